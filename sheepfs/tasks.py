@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from contextlib import aclosing, asynccontextmanager, contextmanager
 from typing import TypeVar
@@ -10,6 +11,14 @@ import trio
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")
+
+
+def wall_clock() -> float:
+    """Return seconds since 1970.
+
+    For default arguments: `time.time` there would stay the real clock in a simulation.
+    """
+    return time.time()
 
 
 async def sleep_about(seconds: float) -> None:

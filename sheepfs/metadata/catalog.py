@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import time
 from collections.abc import Callable, Collection, Mapping
 
 from sheepfs.core.errors import UsageError
@@ -23,6 +22,7 @@ from sheepfs.metadata.transfer import refuse_half_done
 from sheepfs.metadata.trash_records import TrashRecords
 from sheepfs.metadata.vdi_names import VdiNames
 from sheepfs.metadata.vdi_records import VdiRecords
+from sheepfs.tasks import wall_clock
 
 
 def with_texts(old: Mapping[str, str], texts: Mapping[str, str | None]) -> dict[str, str]:
@@ -52,7 +52,7 @@ class Catalog:
         claims: decides who may take a VDI.
     """
 
-    def __init__(self, store: Store, keys: Keys, clock: Callable[[], float] = time.time) -> None:
+    def __init__(self, store: Store, keys: Keys, clock: Callable[[], float] = wall_clock) -> None:
         self.store = store
         self.keys = keys
         self.records = Records(store, keys, clock)

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import logging
 import random
-import time
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
@@ -20,6 +19,7 @@ from sheepfs.core.keys import Keys
 from sheepfs.core.kv import Delete, KeyValue, Put, Transaction, Unchanged
 from sheepfs.core.records import Record
 from sheepfs.metadata.store import PATIENCE_S, Store
+from sheepfs.tasks import wall_clock
 from sheepfs.turns import in_turns
 
 log = logging.getLogger(__name__)
@@ -99,7 +99,7 @@ class Records:
         clock: gives the time in seconds since 1970 for the records' times.
     """
 
-    def __init__(self, store: Store, keys: Keys, clock: Callable[[], float] = time.time) -> None:
+    def __init__(self, store: Store, keys: Keys, clock: Callable[[], float] = wall_clock) -> None:
         self.store = store
         self.keys = keys
         self.clock = clock

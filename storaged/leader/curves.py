@@ -8,7 +8,6 @@ Always holds:
 from __future__ import annotations
 
 import logging
-import time
 from collections.abc import Callable
 from typing import Any
 
@@ -18,6 +17,7 @@ from sheepfs.core.curves import HOUR, CurvePoint, Curves, due, extended, point
 from sheepfs.core.errors import MALFORMED, SheepError
 from sheepfs.metadata.curve_points import CurvePoints
 from sheepfs.net.router import Router
+from sheepfs.tasks import wall_clock
 from storaged.leader.statuses import ask_others
 
 log = logging.getLogger(__name__)
@@ -38,7 +38,7 @@ class CurveKeeper:
         router: Router,
         is_leader: Callable[[], bool],
         points: CurvePoints,
-        wall: Callable[[], float] = time.time,
+        wall: Callable[[], float] = wall_clock,
     ) -> None:
         self._node = node
         self._own = own

@@ -18,7 +18,6 @@ from __future__ import annotations
 
 import logging
 import math
-import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 
@@ -33,6 +32,7 @@ from sheepfs.core.room import Room
 from sheepfs.metadata.roots import EmptyPools
 from sheepfs.metadata.store import NO_ANSWER, RETRY_S, LeaseGoneError, Store
 from sheepfs.monitoring.logs import Complaint
+from sheepfs.tasks import wall_clock
 from storaged.leader.decision import Joined, as_in_map, decide
 from storaged.leader.downtime import Downtimes
 from storaged.leader.epochlog import log_changes, log_losses
@@ -89,7 +89,7 @@ class Leader:
         has_company: Callable[[], bool] = lambda: True,
         heard: Callable[[], Mapping[Run, float]] = dict,
         served: Callable[[], ClusterMap] = lambda: ClusterMap(0, ""),
-        wall: Callable[[], float] = time.time,
+        wall: Callable[[], float] = wall_clock,
         rooms: Callable[[], Mapping[int, Room]] = dict,
     ) -> None:
         self.is_leader = False

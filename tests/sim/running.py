@@ -16,11 +16,16 @@ ALL_SEEDS = ("0-1999 h0-499",) if SOAK else ("0-99 --faults 1", "h0-4")
 LIMIT_S = 36_000 if SOAK else 1500
 
 
-def simulate(*arguments: str) -> subprocess.CompletedProcess[str]:
-    """Run `python -m sim` with these arguments."""
+def simulate(*arguments: str, real_time: float | None = None) -> subprocess.CompletedProcess[str]:
+    """Run `python -m sim` with these arguments; `real_time`: what the machine's clock says."""
+    program = ("-m", "sim")
+    if real_time is not None:
+        run = "runpy.run_module('sim', run_name='__main__')"
+        program = ("-c", f"import runpy, time; time.time = lambda: {real_time}; {run}")
     return subprocess.run(
-        [sys.executable, "-m", "sim", *arguments],
+        [sys.executable, *program, *arguments],
         cwd=TESTS,
+        env={**os.environ, "PYTHONHASHSEED": "0"},
         capture_output=True,
         text=True,
         timeout=LIMIT_S,

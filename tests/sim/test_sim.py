@@ -27,15 +27,16 @@ def test_no_seed_finds_a_violation(seeds: Seeds) -> None:
     assert code == 0, printed[-20_000:]
 
 
-@in_turn(1)
-def test_a_seed_is_one_run(tmp_path: Path) -> None:
+@pytest.mark.parametrize("seed", ["6", "h1", "f1"])
+def test_a_seed_is_one_run_whatever_the_real_time(seed: str, tmp_path: Path) -> None:
     histories = []
-    for number in range(2):
-        history = tmp_path / str(number)
-        simulate("6", "--faults", "1", "--history", str(history))
-        histories.append(history.read_text())
+    for now in (1_800_000_001.0, 1_800_000_059.5):
+        history = tmp_path / str(now)
+        options = ("--faults", "2", "--operations", "400", "--history", str(history))
+        simulate(seed, *options, real_time=now)
+        histories.append(history.read_text().splitlines())
     assert histories[0] == histories[1]
-    assert len(histories[0]) > 10_000
+    assert len(histories[0]) > 50
 
 
 @in_turn(0)

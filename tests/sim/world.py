@@ -28,13 +28,12 @@ from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT
 from sheepfs.core.keys import Keys
 from sheepfs.core.kv import KeyValue, Put, Transaction
 from sheepfs.core.records import LeaderRecord, RecoveryRecord, ScrubRecord
-from sheepfs.net import link, router
+from sheepfs.net import connection, link, router
 from sheepfs.volume import convergence, flusher, vdimap, volume
 from sim.machine import HOST, KilledError, ProcessDisk, SimEtcd, SimEtcdServer, Threads
 from sim.network import SimHost, SimNetwork
 from storaged import server, wiring
 from storaged.daemon import Daemon, Machine, Options
-from storaged.leader import leader
 from storaged.membership import membership
 from storaged.recovery import recovery
 from storaged.replica import diskwork
@@ -516,11 +515,8 @@ def determined(world: World, seed: int) -> Iterator[None]:
         return start + trio.current_time() + (host.clock_s if host else 0.0)
 
     put(time, "time", wall_clock)
-    put(
-        leader.Leader.__init__,
-        "__kwdefaults__",
-        {**(leader.Leader.__init__.__kwdefaults__ or {}), "wall": wall_clock},
-    )
+    for module in (connection, server):
+        put(module, "perf_counter_ns", lambda: int(world.network.now * 1e9))
     setting = partial(RecoveryRecord, out_after_s=world.out_after_s, parallel=world.parallel)
     put(wiring, "RecoveryRecord", setting)
     for (module, name), value in world.knobs.items():
