@@ -23,10 +23,12 @@ from ebs.keys import KeyRing
 from ebs.pending import BLOCK, LOOK_S
 from ebs.records import EbsSettings
 from ebs.service import GIB, Service
+from ebs.turns import Turns
 from fakes.aws_client import AwsClient, read, signed_by_path
 from sheepfs.callbacks import read_bytes
 from sheepfs.core.errors import ObjectNotFoundError, OutcomeUnknownError
 from sheepfs.replication.object_reader import ObjectReader
+from sheepfs.volume.volume import Volume
 from tools.test_ebs_actions import READER, ZONE, Shop, in_shop
 
 
@@ -347,6 +349,25 @@ def test_another_service_goes_on_with_a_snapshot() -> None:
                 for who in (here, there, here, there):
                     nursery.start_soon(patiently, partial(who.complete, snapshot, blocks))
         assert await here.blocks(snapshot) == blocks
+
+    in_shop(story)
+
+
+def test_who_waited_while_another_service_completed_a_snapshot_succeeds(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def story(shop: Shop) -> None:
+        here, attach = Direct(shop), Turns._attach
+        async with second_service(shop) as there:
+            snapshot = await here.start()
+
+            async def too_late(turns: Turns, volume: Volume) -> None:
+                monkeypatch.setattr(Turns, "_attach", attach)
+                await there.complete(snapshot, {})
+                await attach(turns, volume)
+
+            monkeypatch.setattr(Turns, "_attach", too_late)
+            await here.complete(snapshot, {})
 
     in_shop(story)
 

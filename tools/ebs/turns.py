@@ -25,7 +25,7 @@ from ebs.pending import BLOCK, DIGEST, Pending, PendingSnapshots, whole_size
 from ebs.records import PENDING, PendingFacts, facts_of
 from sheepfs.callbacks import OperationError, completion, read_bytes
 from sheepfs.cluster.cluster import Cluster
-from sheepfs.core.errors import HeldElsewhereError, NoSpaceError, RetryableError
+from sheepfs.core.errors import HeldElsewhereError, NoSpaceError, RetryableError, VdiNotFoundError
 from sheepfs.core.records import LockRecord
 from sheepfs.tasks import first_error
 from sheepfs.volume.volume import Volume
@@ -214,6 +214,8 @@ class Turns:
         except Exception as raised:
             # Also a bug ends the requests that wait for the turn, and not the service.
             turn.failed = first_error(raised)
+            if isinstance(turn.failed, VdiNotFoundError):
+                turn.failed = _not_pending()  # Another service completed it while this one waited.
             if turn.ready.is_set():
                 log.warning("a pending snapshot was not let go in order", exc_info=raised)
         finally:
