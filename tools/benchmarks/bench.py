@@ -15,6 +15,7 @@ import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -24,7 +25,8 @@ from sheepfs.core.errors import UsageError
 MIB = 1 << 20
 EPILOG = (
     "`tools/bench recovery` measures recovery, on a cluster of its own, `tools/bench growth` what"
-    " very many objects cost: see their --help."
+    " very many objects cost, `tools/bench programs` qemu-img, PostgreSQL and several disks at"
+    " once: see their --help."
 )
 
 
@@ -150,12 +152,8 @@ def table(results: Sequence[Result]) -> str:
 
 def main() -> int:
     """Entry point."""
-    other = sys.argv[1:2]
-    if other in (["recovery"], ["growth"]):
-        from benchmarks import bench_growth, bench_recovery
-
-        del sys.argv[1]
-        return bench_recovery.main() if other == ["recovery"] else bench_growth.main()
+    if sys.argv[1:2] in (["recovery"], ["growth"], ["programs"]):
+        return int(import_module(f"benchmarks.bench_{sys.argv.pop(1)}").main())
     parser = argparse.ArgumentParser(prog="tools/bench", description=__doc__, epilog=EPILOG)
     parser.add_argument("file", type=Path, help="the file to measure; ITS CONTENT IS OVERWRITTEN")
     parser.add_argument(
