@@ -23,6 +23,7 @@ DEFAULT_ETCD = "127.0.0.1:2379"
 DEFAULT_CLUSTER = "default"
 SETTINGS_FILE = "/etc/default/sheepfs"
 """What all programs of a host go by; systemd gives it to the services."""
+_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
 _SETTINGS = ("SHEEPFS_ETCD", "SHEEPFS_CLUSTER", "SHEEPFS_IDENTITY")
 
 
@@ -90,6 +91,19 @@ def calm_garbage_collector() -> None:
     gc.collect()
     gc.freeze()
     gc.set_threshold(50_000, 20, 50)
+
+
+def keep_freed_memory() -> None:
+    """Have malloc reuse the memory of large requests: fresh pages cost a fault for each 4 KiB.
+
+    Source: mallopt(3). Other C libraries than glibc stay as they are.
+    """
+    import ctypes  # Imported late: sheepctl starts faster.
+
+    with suppress(AttributeError):
+        mallopt = ctypes.CDLL(None).mallopt
+        mallopt(_M_MMAP_THRESHOLD, 8 << 20)
+        mallopt(_M_TRIM_THRESHOLD, 32 << 20)
 
 
 def add_version(parser: argparse.ArgumentParser) -> None:

@@ -11,7 +11,7 @@ from typing import NoReturn
 
 import trio
 
-from sheepfs import __version__
+from sheepfs import __version__, poller
 from sheepfs.core.errors import DiskError, SheepError, UsageError
 from sheepfs.core.names import check_cluster_name
 from sheepfs.monitoring.logs import add_log_options, fields, log_to_stderr
@@ -23,6 +23,7 @@ from sheepfs.service import (
     calm_garbage_collector,
     find_cluster,
     find_identity,
+    keep_freed_memory,
     notify,
     raise_open_files,
     run_program,
@@ -119,6 +120,7 @@ async def _main(daemon: Daemon, standstill: Standstill) -> None:
 def _ready(line: str) -> None:
     log.info("%s", line, extra=fields(event="started", version=__version__))
     calm_garbage_collector()
+    keep_freed_memory()
     notify(f"READY=1\nSTATUS={line}")
 
 
@@ -143,7 +145,7 @@ def main() -> None:
             args.data_dir, etcd, cluster, args.listen, args.advertise, args.zone,
             args.weight, args.pgs, args.metrics,
         )  # fmt: skip
-        trio.run(_main, Daemon(options), Standstill(args.data_dir))
+        poller.run(_main, Daemon(options), Standstill(args.data_dir))
     except UsageError as error:
         print(f"sheepfs-storaged: {error}", file=sys.stderr)
         raise SystemExit(2) from error

@@ -16,7 +16,7 @@ _COUNTERS = {
     "repaired_blocks": "Blocks repaired from a peer.",
     "restored_objects": "Objects that were missing here and came back from a peer.",
     "unverified_objects": "Objects taken as they were after an unclean stop: no peer knew better.",
-    "pulled_objects": "Objects brought level with a peer's.",
+    "pulled_objects": "Objects resynced from a peer.",
     "pulled_bytes": "Bytes that this took.",
 }
 _GAUGES = {

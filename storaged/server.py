@@ -39,7 +39,7 @@ from sheepfs.core.errors import (
 )
 from sheepfs.core.records import SecurityRecord
 from sheepfs.core.traffic import Traffic
-from sheepfs.core.wire import FLAG_ROOM, MAX_FRAME, REPLY, Buffer, Header, Op
+from sheepfs.core.wire import FLAG_ROOM, MAX_FRAME, REPLY, Buffer, Header, Op, decode_writes
 from sheepfs.identity.roles import MAY, REPLACED, REVOKED
 from sheepfs.net.connection import Connection
 from sheepfs.net.greeting import Greeting, check_greeting
@@ -65,6 +65,7 @@ COMPANY_S = 2.0
 """Who sent a ping within this time can be reached."""
 
 _READ, _WRITE, _FLUSH = int(Op.READ), int(Op.WRITE), int(Op.FLUSH)
+_WRITES, _ACKS = int(Op.WRITES), int(Op.ACKS)
 _KINDS = {_READ: "read", _WRITE: "write", _FLUSH: "flush"}
 _FAILURES = frozenset({Status.CORRUPT, Status.NO_SPACE, Status.IO_ERROR})
 
@@ -97,6 +98,7 @@ class Client:
         self.goes_on = False
         """It said that it gives this connection up, and lives."""
         self.last_request = 0
+        self.unanswered_writes = 0
         self.hold = connection.hold
         self._traffic = traffic
         self._has_room = has_room
@@ -128,6 +130,8 @@ class Client:
     ) -> None:
         """Queue the reply to a request."""
         op = header.op
+        if op == _WRITE:
+            self.unanswered_writes -= 1
         if status:
             # Replies to changes of one object must come in order.
             self.send_acks()
@@ -153,7 +157,10 @@ class Client:
 
     def acknowledge(self, header: Header) -> None:
         """Reply OK to a change; changes that came together share one frame."""
-        size = header.span if header.op == _WRITE else 0
+        size = 0
+        if header.op == _WRITE:
+            size = header.span
+            self.unanswered_writes -= 1
         if self.connection.handling:
             self._acks.append(header.request)
             self._acked_bytes += size
@@ -167,7 +174,7 @@ class Client:
             count = len(self._acks)
             payload = struct.pack(f"<{count}I", *self._acks)
             self._acks.clear()
-            self.connection.reply(Op.ACKS, 0, payload, FLAG_ROOM if self._has_room() else 0)
+            self.connection.reply(_ACKS, 0, payload, FLAG_ROOM if self._has_room() else 0)
             self._traffic.write.add_many(count, self._took(), self._acked_bytes)
             self._acked_bytes = 0
 
@@ -380,14 +387,14 @@ class Server:
                 return
             connection.put_back(begun)
         client.handlers = self.handlers
-        await connection.receive(partial(self._hello, client), one=True)
+        await connection.receive_one(partial(self._hello, client))
 
     async def _greet_known(self, client: Client, peer: Peer) -> None:
         """Greet a client that has shown a certificate."""
         client.certificate = peer
         may = MAY[peer.role]
         client.handlers = {op: handle for op, handle in self.handlers.items() if op in may}
-        await client.connection.receive(partial(self._hello, client), one=True)
+        await client.connection.receive_one(partial(self._hello, client))
 
     def _hello(self, client: Client, header: Header, payload: Buffer) -> None:
         if header.op != Op.HELLO:
@@ -406,7 +413,7 @@ class Server:
         client.name = str(greeting.get("client", ""))[:128] or secrets.token_hex(8)
         client.wants_maps = bool(greeting.get("maps"))
         session = secrets.randbits(62) | 1
-        answer = {**self._greet(), "session": session}
+        answer = {**self._greet(), "session": session, "batches": True}
         if client.is_local and self._directory:
             answer["directory"] = self._directory
         keys = None
@@ -438,7 +445,14 @@ class Server:
         if header.request <= client.last_request:
             raise ProtocolError(f"request {header.request} after {client.last_request}: a replay?")
         client.last_request = header.request
-        handler = client.handlers.get(header.op)
+        op = header.op
+        if op == _WRITE:
+            client.unanswered_writes += 1
+        elif op == _WRITES:
+            for write, data in decode_writes(header.span, payload):
+                self._dispatch(client, write, data)
+            return
+        handler = client.handlers.get(op)
         if handler is None:
             self._refuse(client, header)
             return

@@ -155,7 +155,7 @@ class Attachments:
     async def _may_be_free(self, vdi: int, purpose: Purpose, held_for: str, give_up: float) -> bool:
         """Return whether a VDI may be free now that another mount holds for a moment."""
         is_patient = trio.current_time() <= give_up
-        if purpose is Purpose.LEVEL:
+        if purpose is Purpose.RESYNC:
             return False
         if held_for == Purpose.WORK and is_patient:
             await trio.sleep(POLL_S)
@@ -164,7 +164,7 @@ class Attachments:
             # That may wait for minutes until all replicas are equal. A program goes first; other
             # work does not, or two would go on taking the VDI from each other.
             return purpose is Purpose.USE and await make_way(self._catalog, vdi)
-        return held_for == Purpose.LEVEL and is_patient and await make_way(self._catalog, vdi)
+        return held_for == Purpose.RESYNC and is_patient and await make_way(self._catalog, vdi)
 
     async def take_from_holder(self, vdi: int, seen: int | None = None) -> str | None:
         """Take a VDI from its holder by force, and return who that was.
@@ -190,7 +190,7 @@ class Attachments:
     async def is_kept_in_order(self, vdi: int) -> bool:
         """Return whether a mount holds the VDI that sees to its replicas."""
         lock = await self._catalog.store.get(self._catalog.keys.lock(vdi))
-        return lock is not None and held_by("", lock).purpose != Purpose.LEVEL
+        return lock is not None and held_by("", lock).purpose != Purpose.RESYNC
 
     async def is_used_elsewhere(self, vdi: int) -> bool:
         """Return whether another mount holds the VDI for programs that write to it."""
@@ -198,7 +198,7 @@ class Attachments:
         if lock is None:
             return False
         holder = held_by("", lock)
-        return holder.purpose not in (Purpose.WORK, Purpose.LEVEL) and holder.owner != self._owner
+        return holder.purpose not in (Purpose.WORK, Purpose.RESYNC) and holder.owner != self._owner
 
     async def is_free(self, vdi: int) -> bool:
         """Return whether nobody has the VDI, nor may have it. Raises VdiNotFoundError."""

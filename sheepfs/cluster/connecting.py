@@ -85,7 +85,7 @@ async def connect(
         etcd: `HOST:PORT[,HOST:PORT]`.
         owner: names this mount in messages to others.
         journal: of a mount whose process may be replaced; what is in it is gone on with.
-        stays: it also does what nobody waits for: levels what dead mounts left.
+        stays: it also does what nobody waits for: resyncs what dead mounts left.
 
     Raises:
         UnreachableError: etcd does not answer, or no storage daemon is up.

@@ -137,7 +137,7 @@ async def ask(
 
 
 async def make_way(catalog: Catalog, vdi: int) -> bool:
-    """Ask who only levels a VDI to let it go; False: it is held for longer by now, or no answer.
+    """Ask a mount that only resyncs a VDI to let it go; False: it needs it now, or is silent.
 
     Raises: UnreachableError.
     """
@@ -165,7 +165,7 @@ async def make_way(catalog: Catalog, vdi: int) -> bool:
 async def delete_vdi(
     catalog: Catalog, name: str, keep_s: float = TRASH_KEEP_S, *, vdi: int = 0
 ) -> None:
-    """Delete a VDI, also one that a mount is just levelling.
+    """Delete a VDI, also one that a mount is just resyncing.
 
     Args:
         vdi: its id, for who found it by that; 0: whichever has the name.
@@ -176,7 +176,7 @@ async def delete_vdi(
         await catalog.vdis.delete(name, keep_s=keep_s, vdi=vdi)
     except HeldElsewhereError as error:
         record, _ = await catalog.vdis.get(name)
-        if error.purpose != Purpose.LEVEL or not await make_way(catalog, record.id):
+        if error.purpose != Purpose.RESYNC or not await make_way(catalog, record.id):
             raise
         await catalog.vdis.delete(name, keep_s=keep_s, vdi=vdi)
 

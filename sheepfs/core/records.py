@@ -300,7 +300,7 @@ class Purpose(StrEnum):
     """A program writes to it, or an operator says --force."""
     WORK = "work"
     """A change of the VDI as a whole: a snapshot, another size, a deletion. Held for a moment."""
-    LEVEL = "level"
+    RESYNC = "level"  # Its name in etcd, which older versions know.
     """To make equal what a dead holder left; whoever wants the VDI may have it meanwhile."""
 
 

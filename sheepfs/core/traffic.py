@@ -101,7 +101,7 @@ class Meter:
         )
 
     def encode(self) -> dict[str, Any]:
-        """Give it as JSON; trailing empty buckets are left out."""
+        """Return it as JSON; trailing empty buckets are left out."""
         used = BUCKETS
         while used and not self.buckets[used - 1]:
             used -= 1
@@ -160,7 +160,7 @@ class Traffic:
         return sum(m.count + m.errors for m in (self.read, self.write, self.flush))
 
     def encode(self) -> dict[str, Any]:
-        """Give it as JSON."""
+        """Return it as JSON."""
         return {kind: getattr(self, kind).encode() for kind in KINDS}
 
     @classmethod

@@ -12,6 +12,7 @@ Always holds:
 from __future__ import annotations
 
 import struct
+from collections.abc import Sequence
 from enum import IntEnum
 from typing import NamedTuple, TypeAlias
 
@@ -51,6 +52,10 @@ FLAG_EARLY = 4
 """A write that a program was told is done: it may use up a part of the reserve."""
 FLAG_ROOM = 1
 """In ACKS: a mount may acknowledge writes before this node has them; its disk is far from full."""
+FLAG_BEHIND = 1
+"""FLUSH: it is meant for writes that are not answered yet, too; BUSY if one of them has to wait."""
+MAX_WRITES = 64
+"""The most that one WRITES frame holds."""
 FLAG_YIELD = 1
 """PULL: nobody waits for it; BUSY while the source has clients' requests to see to."""
 FLAG_SALVAGE = 2
@@ -97,6 +102,7 @@ class Op(IntEnum):
     VOUCH = 26
     CERTIFY = 27
     RECLAIM_PART = 28
+    WRITES = 29
 
 
 class Header(NamedTuple):
@@ -211,7 +217,18 @@ def prepare(
     """
     start = _START.pack(HEADER_SIZE + payload_length, op, flags, 0)
     rest = _REST.pack(request, epoch, vdi, pool, pg, token, oid, offset, span, prev, version)
-    return Unsealed(start, rest, int.from_bytes(start, "little") ^ payload_checksum)
+    return _new_header(Unsealed, (start, rest, int.from_bytes(start, "little") ^ payload_checksum))
+
+
+def prepare_writes(request: int, writes: Sequence[tuple[bytes, Buffer]]) -> tuple[Unsealed, bytes]:
+    """Return header and payload of a WRITES frame, for (packed `HEADER`, data) of each write."""
+    headers, data = zip(*writes, strict=True)
+    payload = b"".join(headers + data)
+    size, checksum = len(payload), xxh3_64_intdigest(payload)
+    unsealed = prepare(
+        Op.WRITES, 0, request, 0, 0, 0, 0, 0, 0, 0, len(writes), 0, 0, size, checksum
+    )
+    return unsealed, payload
 
 
 def frame_length(buffer: Buffer, position: int, limit: int = MAX_FRAME) -> int:
@@ -240,3 +257,26 @@ def decode(session: int, frame: memoryview) -> tuple[Header, memoryview]:
     if xxh3_64_intdigest(frame[_CHECKSUM_END:HEADER_SIZE], seed) != checksum:
         raise ProtocolError("frame checksum does not match")
     return _new_header(Header, HEADER.unpack_from(frame)), payload
+
+
+def decode_writes(count: int, payload: memoryview) -> list[tuple[Header, memoryview]]:
+    """Return the requests of a WRITES frame: `count` headers, then the data of each.
+
+    Raises:
+        ProtocolError: they are no writes, or do not fill the payload exactly.
+    """
+    start = count * HEADER_SIZE
+    if not 0 < count <= MAX_WRITES or start > len(payload):
+        raise ProtocolError(f"{count} writes in {len(payload)} bytes")
+    write = int(Op.WRITE)
+    writes = []
+    for fields in HEADER.iter_unpack(payload[:start]):
+        header = _new_header(Header, fields)
+        if header.op != write:
+            raise ProtocolError(f"operation {header.op} among writes")
+        end = start + header.span
+        writes.append((header, payload[start:end]))
+        start = end
+    if start != len(payload):
+        raise ProtocolError(f"writes of {start} bytes in a payload of {len(payload)}")
+    return writes

@@ -18,7 +18,7 @@ from typing import NoReturn
 
 import trio
 
-from sheepfs import __version__
+from sheepfs import __version__, poller
 from sheepfs.core.backend import Namespace
 from sheepfs.core.errors import SheepError, UnreachableError, UsageError
 from sheepfs.core.names import check_cluster_name
@@ -38,6 +38,7 @@ from sheepfs.service import (
     calm_garbage_collector,
     find_cluster,
     find_identity,
+    keep_freed_memory,
     notify,
     raise_open_files,
     run_program,
@@ -306,7 +307,7 @@ def _serve(
     # Loaded first: it takes longer than all that a program waits for while the process changes.
     connect = connect or _load_connect()
     with _plain_errors():
-        trio.run(_mounted, settings, place, connect, ready)
+        poller.run(_mounted, settings, place, connect, ready)
     return 0
 
 
@@ -321,6 +322,7 @@ async def _mounted(
             extra=fields(event="mounted", version=__version__),
         )  # fmt: skip
         calm_garbage_collector()
+        keep_freed_memory()
         ready()
 
     async with trio.open_nursery() as nursery:
@@ -421,7 +423,7 @@ async def _watch_signals(
 
 
 async def _stays_in_use(wishes: Wishes) -> bool:
-    """Tell whether programs have files open; who has just closed one is heard of a little later."""
+    """Return whether programs have files open; the kernel reports a close a little later."""
     give_up = trio.current_time() + CLOSING_S
     while wishes.is_in_use():
         if trio.current_time() > give_up:

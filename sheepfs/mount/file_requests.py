@@ -1,10 +1,9 @@
 """Requests that the mount answers itself, without libfuse: data, space, open files.
 
 Always holds:
-- Every request gets exactly one reply, from the callback or task that finishes it, written
-  straight to the device.
-- READ and WRITE start no task and copy nothing but a write's data out of the receive buffer.
-- READ, WRITE and FSYNC are counted when their replies are written, if their VDI is open.
+- Every request gets exactly one reply, from the callback or task that finishes it.
+- READ and WRITE start no task and copy only a write's data, and that of a small read.
+- READ, WRITE and FSYNC are counted when their replies are ready, if their VDI is open.
 - QEMU is told that it need not widen what a guest writes to whole blocks. It would read the rest of
   the block first, and write garbage there if that read failed.
 - A write with O_DSYNC or O_SYNC (or RWF_DSYNC) is flushed before its reply: the kernel sends no
@@ -42,7 +41,7 @@ _transfer = protocol.TRANSFER.unpack_from
 _AT = protocol.IN_HEADER_SIZE
 _OUT_SIZE = protocol.OUT_HEADER_SIZE
 _pack_out = protocol.OUT_HEADER.pack
-_writev = os.writev
+_SMALL_REPLY = _OUT_SIZE + (16 << 10)
 _clock = perf_counter_ns
 
 Handler = Callable[[int, memoryview], None]
@@ -59,7 +58,6 @@ class Requests:
 
     def __init__(self, replies: Replies, handles: Handles, nursery: trio.Nursery) -> None:
         self._replies = replies
-        self._device = replies.device
         self._handles = handles
         self._by_fh = handles.by_fh
         self._nursery = nursery
@@ -104,11 +102,11 @@ class Requests:
             length = _OUT_SIZE
             for part in buffers:
                 length += len(part)
-            try:
-                _writev(self._device, (_pack_out(length, 0, unique), *buffers))
-                replies.answered += 1
-            except OSError as error:
-                replies.refused(error)
+            parts = (_pack_out(length, 0, unique), *buffers)
+            if length <= _SMALL_REPLY:
+                replies.send_soon(b"".join(parts))
+            else:
+                replies.send(parts)
             meter.add(_clock() - began, length - _OUT_SIZE)
 
         volume = handle.node.volume
@@ -139,11 +137,7 @@ class Requests:
                 meter.errors += 1
                 self._replies.fail(unique, code)
                 return
-            try:
-                _writev(self._device, (protocol.encode_written(unique, size),))
-                replies.answered += 1
-            except OSError as error:
-                replies.refused(error)
+            replies.send_soon(protocol.encode_written(unique, size))
             meter.add(_clock() - began, size)
 
         done = _flush_between(node, replied) if flags & _O_DSYNC else replied

@@ -104,6 +104,8 @@ RESENT = 1 << 63
 """In a request's number: the kernel sends it again; it may have been carried out before."""
 IN_HEADER = struct.Struct("<IIQQIIIHH")
 """len, opcode, unique, nodeid, uid, gid, pid, total_extlen, padding."""
+IN_ADDRESS = struct.Struct("<4xIQQ")
+"""Of that header: operation, number of the request, node."""
 IN_HEADER_SIZE = IN_HEADER.size
 _PROCESS = struct.Struct("<I")
 _PROCESS_AT = 32

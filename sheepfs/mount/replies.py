@@ -9,12 +9,16 @@ from collections.abc import Awaitable, Callable, Sequence
 
 import trio
 
+from sheepfs import poller
 from sheepfs.core.wire import Buffer
 from sheepfs.mount import protocol
 from sheepfs.mount.handles import code_of
 from sheepfs.mount.interrupts import Interrupts
 
 log = logging.getLogger(__name__)
+
+AT_ONCE = 32
+"""After a reply has waited for others in vain, so many do not wait."""
 
 
 class Replies:
@@ -27,23 +31,54 @@ class Replies:
     """
 
     def __init__(self, device: int, nursery: trio.Nursery, interrupts: Interrupts) -> None:
-        self.device = device
+        self._device = device
         self.answered = 0
         """Requests whose reply the kernel has taken."""
         self._nursery = nursery
         self._interrupts = interrupts
+        self._poller = poller.current()
+        self._gathered: list[bytes] = []
+        self._at_once = 0
+
+    def send_soon(self, reply: bytes) -> None:
+        """Write a reply once the requests that came with its own are handled.
+
+        A reply wakes a program, which may take this processor, and the next request would find its
+        caches cold. But a program that asks for one thing at a time is answered at once.
+        """
+        if self._at_once > 0 or self._poller is None:
+            self._at_once -= 1
+            self._write(reply)
+            return
+        if not self._gathered:
+            self._poller.call_soon(self._send_gathered)
+        self._gathered.append(reply)
+
+    def _send_gathered(self) -> None:
+        replies, self._gathered = self._gathered, []
+        if len(replies) == 1:
+            self._at_once = AT_ONCE
+        for reply in replies:
+            self._write(reply)
+
+    def _write(self, reply: bytes) -> None:
+        try:
+            os.write(self._device, reply)
+            self.answered += 1
+        except OSError as error:
+            self._refused(error)
 
     def send(self, parts: Sequence[Buffer]) -> bool:
         """Write a reply to the kernel; False if the request is gone (interrupted, unmounted)."""
         try:
-            os.writev(self.device, parts)
+            os.writev(self._device, parts)
         except OSError as error:
-            self.refused(error)
+            self._refused(error)
             return False
         self.answered += 1
         return True
 
-    def refused(self, error: OSError) -> None:
+    def _refused(self, error: OSError) -> None:
         """Tell a reply that came too late, which is normal, from one that was wrong."""
         # ENOENT: interrupted meanwhile, or a file that the kernel does not know. The others: the
         # mount is gone.
@@ -65,7 +100,7 @@ class Replies:
     def notify(self, notification: bytes) -> bool:
         """Write a notification; False if the kernel does not know it, or the mount is gone."""
         try:
-            os.write(self.device, notification)
+            os.write(self._device, notification)
         except OSError as error:
             log.debug("the kernel refused a notification: %s", error)
             return False

@@ -15,15 +15,16 @@ from __future__ import annotations
 
 import errno
 import logging
-import os
 import socket
 import struct
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from typing import NamedTuple
 
 import trio
 
+from sheepfs import poller
 from sheepfs.core.errors import ProtocolError
 from sheepfs.journal import Journal
 from sheepfs.mount import protocol
@@ -34,7 +35,7 @@ from sheepfs.mount.replies import Replies
 
 log = logging.getLogger(__name__)
 
-BURST = 32
+BURST = 16
 """Requests taken from the kernel before other tasks get their turn."""
 READDIR_LIMIT = 32 << 10
 """Bytes of one READDIR reply."""
@@ -54,6 +55,7 @@ _REMOVALS = frozenset({Op.UNLINK, Op.RENAME, Op.RENAME2})
 FINISH_S = 10.0
 """For how long a process that leaves the mount waits for answers."""
 FINISH_POLL_S = 0.002
+_address = protocol.IN_ADDRESS.unpack_from
 
 
 class Pair(NamedTuple):
@@ -122,42 +124,33 @@ class Tap:
 
     async def serve_kernel(self) -> None:
         """Take the kernel's requests until the mount is gone, or `finish` is called."""
-        with self._reading:
-            await self._read()
+        # Unlike os.read, a file object raises nothing when no request is there.
+        with self._reading, open(self._device, "rb", 0, closefd=False) as device:  # noqa: ASYNC230
+            buffer = memoryview(bytearray(protocol.RECEIVE_BUFFER))
+            await poller.while_readable(self._device, partial(self._read, device.readinto, buffer))
 
-    async def _read(self) -> None:
-        buffer = bytearray(protocol.RECEIVE_BUFFER)
-        view = memoryview(buffer)
-        buffers = [buffer]
-        device = self._device
-        readv = os.readv
-        header = protocol.IN_HEADER.unpack_from
+    def _read(self, read: Callable[[memoryview], int | None], buffer: memoryview) -> bool:
+        """Take a burst of requests; return False when the mount is gone."""
         later = self._later
-        burst = 0
-        while True:
+        for _ in range(BURST):
             try:
-                size = readv(device, buffers)
-            except BlockingIOError:
-                burst = 0
-                await trio.lowlevel.wait_readable(device)
-                continue
+                size = read(buffer)
             except OSError as error:
                 # ENOENT: the request was taken back by a signal before we read it.
                 if error.errno in (errno.ENOENT, errno.EINTR):
                     continue
                 if error.errno in (errno.ENODEV, errno.ECONNABORTED):
                     log.info("the kernel has ended the mount")
-                    return
+                    return False
                 raise
-            _, op, unique, node, _, _, _, _, _ = header(buffer)
+            if size is None:
+                break
+            op, unique, node = _address(buffer)
             if node in later:
-                later[node].append(bytes(view[:size]))
+                later[node].append(bytes(buffer[:size]))
             else:
-                self._take(op, unique, view[:size])
-            burst += 1
-            if burst >= BURST:
-                burst = 0
-                await trio.lowlevel.checkpoint()
+                self._take(op, unique, buffer[:size])
+        return True
 
     def _take(self, op: int, unique: int, request: memoryview) -> None:
         answer = self._answers.get(op)
@@ -228,7 +221,7 @@ class Tap:
     async def _hold_again(self, vdi: int) -> None:
         await self._handles.go_on(vdi)
         for request in self._later.pop(vdi):
-            _, op, unique, _, _, _, _, _, _ = protocol.IN_HEADER.unpack_from(request)
+            op, unique, _ = _address(request)
             self._take(op, unique, memoryview(request))
 
     async def finish(self) -> None:

@@ -1,7 +1,7 @@
 """One connection between a client (or a daemon) and a storage daemon: frames in, frames out.
 
 Always holds:
-- One reader (the task in `run`) and one writer task for each connection; no task per request.
+- One reader (the task in `receive`) and one writer task for each connection; no task per request.
 - A frame is checked (its length, then its checksum) before anybody looks inside it.
 - The receive buffer grows with what came: a frame that is only declared takes no memory.
 - What `send` was given goes out in that order, and in one system call for all that is queued.
@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 
 import trio
 
+from sheepfs import poller, turns
 from sheepfs.core.errors import ProtocolError
 from sheepfs.core.wire import (
     HEADER_SIZE,
@@ -32,7 +33,6 @@ from sheepfs.core.wire import (
     frame_length,
 )
 from sheepfs.net.transport import Transport
-from sheepfs.turns import Turn
 
 if TYPE_CHECKING:
     from sheepfs.identity.sealing import Seal
@@ -45,10 +45,6 @@ _BATCH_BUFFER = 512 << 10
 _TRUST = 32
 """There is room for a whole frame once this part of it is there; before, for twice what came."""
 _MAX_IOVECS = 512
-_FAIR_TURNS = 8
-"""Reads in a row before other tasks get their turn."""
-_FRAMES = 8
-"""Frames handled between two looks at the clock: thousands may come together."""
 
 
 class Connection:
@@ -76,17 +72,17 @@ class Connection:
         """When the frames that are being handled were there (`perf_counter_ns`)."""
         self.on_handled: Callable[[], None] | None = None
         """Called when all of them are handled."""
-        self.on_output: Callable[[], None] = self.wake_writer
-        """Called when output is queued: by default the writer task sends it."""
+        self._poller = poller.current()
         self.go_over(transport)
-        self._buffer = bytearray(_FIRST_BUFFER)
+        self._buffer = memoryview(bytearray(_FIRST_BUFFER))
+        self._arrived_ns = perf_counter_ns()
         self._start = 0
         self._end = 0
         self._out: list[Buffer] = []
         self._announced = False
-        """`on_output` was called and nothing was sent since."""
+        """What is queued will be sent after this round of handlers or tasks."""
         self._wake = trio.Event()
-        self._drained = trio.Event()
+        self._drained = trio.lowlevel.ParkingLot()
 
     def go_over(self, transport: Transport) -> None:
         """Read and write on another transport from now on."""
@@ -125,7 +121,10 @@ class Connection:
         self.queued_bytes += len(header) + len(payload)
         if not self.handling and not self._announced:
             self._announced = True
-            self.on_output()
+            if self._poller is None:
+                self._wake.set()
+            else:
+                self._poller.call_soon(self._send_queued)
 
     def reply(self, op: int, request: int, payload: Buffer = b"", flags: int = 0) -> None:
         """Queue the reply "OK" to request number `request` of operation `op`."""
@@ -137,32 +136,19 @@ class Connection:
     def hold(self, size_bytes: int) -> None:
         """Count memory held for the peer besides queued frames; negative when it is let go."""
         self.queued_bytes += size_bytes
-        if size_bytes < 0:
-            self._drained.set()
+        if size_bytes < 0 and self._drained:
+            self._drained.unpark_all()
 
     async def _drain(self, limit_bytes: int) -> None:
         while self.queued_bytes > limit_bytes and not self.closed:
-            self._drained = trio.Event()
-            await self._drained.wait()
+            await self._drained.park()
 
-    def wake_writer(self) -> None:
-        """Have the writer task send what is queued."""
-        self._wake.set()
-
-    def send_at_once(self, queue: Callable[[], None]) -> None:
-        """Send what `queue` queues without the writer task, unless not all of it is taken."""
-        if self.handling:
-            queue()
-            return
-        self.handling = True
-        try:
-            queue()
-        finally:
-            self.handling = False
+    def _send_queued(self) -> None:
+        """Send what is queued now; the writer task sends what the kernel does not take at once."""
         # Who reads from a connection that broke meets the error, too.
         with suppress(OSError):
             if not self.transmit():
-                self.wake_writer()
+                self._wake.set()
 
     async def flush(self) -> None:
         """Send what is queued, where no writer task runs."""
@@ -204,100 +190,109 @@ class Connection:
             self.is_over = True
             raise
         finally:
-            if self.queued_bytes <= self.pause_above_bytes:
-                self._drained.set()
+            if self._drained and self.queued_bytes <= self.pause_above_bytes:
+                self._drained.unpark_all()
         return True
 
-    async def receive(self, handle: Handler, *, one: bool = False) -> None:
-        """Read frames and give each to `handle` until the peer closes (or after `one`).
+    async def receive_one(self, handle: Handler) -> None:
+        """Give the next frame to `handle`, unless the peer closes before. Raises as `receive`."""
+        while (frame := self._next_frame()) is None:
+            try:
+                if not self._fill():
+                    return
+            except BlockingIOError:
+                await self.transport.wait_readable()
+        handle(*frame)
+
+    async def receive(self, handle: Handler) -> None:
+        """Read frames and give each to `handle` until the peer closes.
 
         What the handlers queue on this connection goes out in one call when all frames that
         came together are handled.
 
         Raises:
             ProtocolError: the peer sent something else than frames of this session.
-            OSError: the connection broke.
+            OSError, ClosedResourceError: the connection broke, or was closed here.
         """
-        turns = 0
-        turn = Turn()
-        arrived_ns = perf_counter_ns()
-        while True:
-            self.handling = True
-            self.received_ns = arrived_ns
+        has_ended = False
+
+        def readable() -> bool:
+            nonlocal has_ended
             try:
-                paused = self._handle_frames(handle, one, turn)
-                if self.on_handled:
-                    self.on_handled()
-            finally:
-                self.handling = False
-            if self._out and not one and not self.transmit():
-                self.wake_writer()
-            if one and paused:
-                return
-            if paused:
-                if self.queued_bytes > self.pause_above_bytes:
-                    await self._drain(self.pause_above_bytes // 2)
-                    arrived_ns = perf_counter_ns()
-                await turn.give_way()
-                continue
-            if self._start == self._end:
-                self._start = self._end = 0
-            elif self._end == len(self._buffer):
-                self._make_room(HEADER_SIZE)
-            try:
-                with memoryview(self._buffer) as whole, whole[self._end :] as space:
-                    received = self._read(space)
+                has_ended = not self._fill()
             except BlockingIOError:
-                turns = 0
-                await self.transport.wait_readable()
-                turn.begin()
-                continue
-            except ConnectionError:
-                self.is_over = True
-                raise
-            if not received:
-                self._peer_closed()
-                return
-            arrived_ns = perf_counter_ns()
-            self._end += received
-            self.received_bytes += received
-            if self._end == len(self._buffer) < _BATCH_BUFFER:
-                self._grow(2 * len(self._buffer))
-            turns += 1
-            if turns >= _FAIR_TURNS:
-                turns = 0
+                return True
+            return not has_ended and self._handle_frames(handle) and not self.closed
+
+        while not has_ended:
+            if self.queued_bytes > self.pause_above_bytes:
+                await self._drain(self.pause_above_bytes // 2)
+                self._arrived_ns = perf_counter_ns()
+            if self._handle_frames(handle):
+                await self.transport.while_readable(readable)
+            else:
                 await trio.lowlevel.checkpoint()
-                turn.begin()
 
-    def _peer_closed(self) -> None:
-        self.is_over = True
-        if self._end > self._start:
-            raise ProtocolError("the peer closed in the middle of a frame")
+    def _fill(self) -> bool:
+        """Read once; False at the end of the stream. Raises BlockingIOError, and as `receive`."""
+        if self._start == self._end:
+            self._start = self._end = 0
+        elif self._end == len(self._buffer):
+            self._make_room(HEADER_SIZE)
+        try:
+            received = self._read(self._buffer[self._end :])
+        except ConnectionError:
+            self.is_over = True
+            raise
+        if not received:
+            self.is_over = True
+            if self._end > self._start:
+                raise ProtocolError("the peer closed in the middle of a frame")
+            return False
+        self._arrived_ns = perf_counter_ns()
+        self._end += received
+        self.received_bytes += received
+        if self._end == len(self._buffer) < _BATCH_BUFFER:
+            self._grow(2 * len(self._buffer))
+        return True
 
-    def _handle_frames(self, handle: Handler, one: bool, turn: Turn) -> bool:
-        """Handle the whole frames in the buffer.
+    def _handle_frames(self, handle: Handler) -> bool:
+        """Handle the whole frames in the buffer, and send what that has queued.
 
         Returns:
-            True if stopped early: after `one`, to drain, or to let other tasks go on.
+            False if stopped early: to drain, or to let others go on.
         """
-        whole = memoryview(self._buffer)
-        seal = self.seal
-        count = 0
-        while self._end - self._start >= HEADER_SIZE:
-            length = frame_length(self._buffer, self._start, self.frame_limit)
-            if self._end - self._start < length:
-                self._make_room(length)
-                break
-            frame = whole[self._start : self._start + length]
-            header, payload = decode(self.session, frame) if seal is None else seal.open(frame)
-            self._start += length
-            handle(header, payload)
-            if one or self.queued_bytes > self.pause_above_bytes:
-                return True
-            count += 1
-            if not count % _FRAMES and turn.is_over:
-                return True
-        return False
+        self.handling = True
+        self.received_ns = self._arrived_ns
+        until_ns = perf_counter_ns() + turns.TURN_S * 1e9
+        goes_on = True
+        try:
+            while goes_on and (frame := self._next_frame()):
+                handle(*frame)
+                goes_on = self.queued_bytes <= self.pause_above_bytes
+                if self._start == self._end:
+                    break
+                goes_on = goes_on and perf_counter_ns() < until_ns
+            if self.on_handled:
+                self.on_handled()
+        finally:
+            self.handling = False
+        if self._out and not self.transmit():
+            self._wake.set()
+        return goes_on
+
+    def _next_frame(self) -> tuple[Header, memoryview] | None:
+        """Take a frame out of the buffer, and check it; None if no whole one is there."""
+        start = self._start
+        if self._end - start < HEADER_SIZE:
+            return None
+        length = frame_length(self._buffer, start, self.frame_limit)
+        if self._end - start < length:
+            self._make_room(length)
+            return None
+        self._start = start + length
+        frame = self._buffer[start : start + length]
+        return decode(self.session, frame) if self.seal is None else self.seal.open(frame)
 
     def _make_room(self, length: int) -> None:
         """Make room for more of a frame of `length` (already checked) that begins at `_start`."""
@@ -314,18 +309,18 @@ class Connection:
 
     def _grow(self, size: int) -> None:
         have = self._end - self._start
-        grown = bytearray(size)
-        grown[:have] = memoryview(self._buffer)[self._start : self._end]
+        grown = memoryview(bytearray(size))
+        grown[:have] = self._buffer[self._start : self._end]
         self._buffer = grown
         self._start, self._end = 0, have
 
     def close(self) -> None:
         """Close the stream at once; the reader and writer tasks end with an error."""
         # Whoever still refers to the connection must not keep its buffers.
-        self._buffer = bytearray()
+        self._buffer = memoryview(bytearray())
         self._start = self._end = 0
         self._out.clear()
         self.closed = True
-        self._drained.set()
+        self._drained.unpark_all()
         self._wake.set()
         self.transport.close()

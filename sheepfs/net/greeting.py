@@ -101,7 +101,7 @@ async def _greet(connection: Connection, **about: Any) -> Greeting:
     connection.send(Op.HELLO, 0, payload)
     await connection.flush()
     answers: list[tuple[Header, bytes]] = []
-    await connection.receive(lambda h, p: answers.append((h, bytes(p))), one=True)
+    await connection.receive_one(lambda h, p: answers.append((h, bytes(p))))
     if not answers:
         raise UnreachableError("the daemon closed the connection instead of greeting")
     header, body = answers[0]

@@ -49,7 +49,7 @@ _NUMBER = struct.Struct("<I")
 
 
 def next_request() -> int:
-    """Return a request number (u32; a link that would wrap is replaced long before)."""
+    """Return a request number (u32). When it wraps, each link ends and is made anew."""
     return next(_numbers) & 0xFFFFFFFF
 
 
@@ -64,6 +64,8 @@ class Link:
         """What the daemon had seen when it greeted."""
         self.directory = str(greeting.get("directory", ""))
         """Its data directory, if it is on this host."""
+        self.takes_batches = greeting.get("batches") is True
+        """It knows WRITES, and FLUSH with `FLAG_BEHIND`; older versions do not."""
         self.session = connection.session
         self.pending: dict[int, Answer] = {}
         self.changes: dict[int, Change] = {}

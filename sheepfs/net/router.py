@@ -14,7 +14,6 @@ import json
 import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from functools import partial
 from uuid import uuid4
 
 import trio
@@ -22,7 +21,6 @@ import trio
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, endpoint
 from sheepfs.core.errors import ProtocolError, SheepError, UnreachableError
 from sheepfs.core.wire import Buffer, Header, Op
-from sheepfs.net.connection import Connection
 from sheepfs.net.greeting import connect
 from sheepfs.net.link import Link, next_request
 from sheepfs.net.transport import TCP, Network
@@ -77,8 +75,6 @@ class Router:
         self._map_event = trio.Event()
         self._link_event = trio.Event()
         self._retry = trio.Event()
-        self._output: list[Connection] = []
-        self._output_wanted = trio.Event()
 
     def link(self, node: int) -> Link | None:
         """Return the live link to a node, if there is one."""
@@ -92,7 +88,6 @@ class Router:
                 self._nursery = nursery
                 self._keep_links()
                 nursery.start_soon(self._poll_map)
-                nursery.start_soon(self._pump)
                 task_status.started()
         finally:
             for listener in list(self.on_end):
@@ -235,7 +230,6 @@ class Router:
             link.give_up()
             return None
         link.on_map = self.take_encoded
-        connection.on_output = partial(self._send_soon, connection)
         return link
 
     async def _serve(self, link: Link) -> None:
@@ -261,26 +255,6 @@ class Router:
                 for lost in list(self.on_lost):
                     lost(link)
             nursery.cancel_scope.cancel()
-
-    def _send_soon(self, connection: Connection) -> None:
-        self._output.append(connection)
-        self._output_wanted.set()
-
-    async def _pump(self) -> None:
-        """Send what was queued on any link: one task to wake for a burst to all replicas."""
-        while True:
-            await self._output_wanted.wait()
-            self._output_wanted = trio.Event()
-            connections, self._output = self._output, []
-            for connection in dict.fromkeys(connections):
-                if not connection.closed:
-                    try:
-                        if connection.transmit():
-                            continue
-                    except OSError as error:
-                        log.debug("a link broke: %s", error)
-                    # The writer waits until the kernel takes more, or meets the same error.
-                    connection.wake_writer()
 
     async def _ping(self, link: Link) -> None:
         """Notice a node that went silent while its connection still looks alive."""

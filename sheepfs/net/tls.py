@@ -107,6 +107,12 @@ class TlsTransport:
         """See Transport."""
         await self.raw.wait_readable()
 
+    async def while_readable(self, handler: Callable[[], bool]) -> None:
+        """See Transport."""
+        while handler():
+            if not self._tls.pending():
+                await self.raw.wait_readable()
+
     async def wait_writable(self) -> None:
         """See Transport."""
         await self.raw.wait_writable()

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Protocol
 
 import trio
 
+from sheepfs import poller
 from sheepfs.core.errors import RetryableError, UsageError
 from sheepfs.core.wire import Buffer
 
@@ -42,6 +43,9 @@ class Transport(Protocol):
 
     async def wait_readable(self) -> None:
         """Wait until `read` would not raise BlockingIOError."""
+
+    async def while_readable(self, handler: poller.Handler) -> None:
+        """Call `handler` whenever there is something to read, until it returns False or raises."""
 
     async def wait_writable(self) -> None:
         """Wait until `write` would not raise BlockingIOError."""
@@ -152,6 +156,11 @@ class TcpTransport:
         self._check_open()
         await trio.lowlevel.wait_readable(self._sock)
 
+    async def while_readable(self, handler: poller.Handler) -> None:
+        """See Transport."""
+        self._check_open()
+        await poller.while_readable(self._fd, handler)
+
     async def wait_writable(self) -> None:
         """See Transport."""
         self._check_open()
@@ -159,6 +168,8 @@ class TcpTransport:
 
     def close(self) -> None:
         """See Transport."""
+        if running := poller.current():
+            running.notify_closing(self._fd)
         self._fd = -1
         self._sock.close()
 

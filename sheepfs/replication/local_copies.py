@@ -28,6 +28,7 @@ from weakref import WeakSet
 import trio
 from xxhash import xxh3_64_intdigest
 
+from sheepfs.core.checksums import block_digests
 from sheepfs.core.errors import SheepError
 from sheepfs.core.geometry import BLOCK_SIZE, describe_oid, object_path
 from sheepfs.core.wire import Buffer, Op
@@ -36,7 +37,7 @@ from sheepfs.turns import Turn
 if TYPE_CHECKING:
     from sheepfs.net.link import Link
     from sheepfs.replication.object_reader import ObjectReader
-    from sheepfs.replication.object_writes import ObjectState
+    from sheepfs.replication.object_writes import ObjectState, ObjectWrite
 
 log = logging.getLogger(__name__)
 
@@ -52,6 +53,7 @@ MISSES = 64
 """After so many blocks that were not as expected, the table is got anew."""
 LOOK_EVERY_S = 5.0
 """Files that were removed since are closed then: until that is done, they take space."""
+_WRITE = int(Op.WRITE)
 _UNKNOWN = 0
 _ZEROS = xxh3_64_intdigest(bytes(BLOCK_SIZE))
 
@@ -78,26 +80,34 @@ class LocalCopy:
             table[block] = expected
         self.file, self._sums = file, table
 
-    def change(self, op: int, offset: int, span: int, checksum: int) -> None:
+    def change(self, write: ObjectWrite) -> None:
         """Note what is about to be written."""
-        first, last = offset // BLOCK_SIZE, (offset + span - 1) // BLOCK_SIZE
-        is_block = op == Op.WRITE and span == BLOCK_SIZE and not offset % BLOCK_SIZE
-        expected = checksum if is_block else _UNKNOWN
+        offset, span = write.offset, write.span
+        first = offset // BLOCK_SIZE
         known = self._changed if self._sums is None else self._sums
-        for block in range(first, last + 1):
-            known[block] = expected
+        if write.op != _WRITE or (offset | span) % BLOCK_SIZE or write.base is not None:
+            for block in range(first, -(-(offset + span) // BLOCK_SIZE)):
+                known[block] = _UNKNOWN
+        elif span == BLOCK_SIZE:
+            known[first] = write.checksum
+        else:
+            for block, expected in enumerate(block_digests(memoryview(write.payload)), first):
+                known[block] = expected
 
     def read(self, offset: int, length: int) -> Buffer | None:
-        """Return the bytes; None if they are not in memory, or not as they must be."""
+        """Return the bytes; None if they are not in memory, or not as they must be.
+
+        The kernel begins to read what is not in memory, so the daemon soon finds it there.
+        """
         sums = self._sums
         if sums is None:
             return None
-        first, skip = divmod(offset, BLOCK_SIZE)
+        first, skip = offset // BLOCK_SIZE, offset % BLOCK_SIZE
         end = -(-(offset + length) // BLOCK_SIZE)
         size = (end - first) * BLOCK_SIZE
         data = bytearray(size)
         try:
-            if os.preadv(self.file, (data,), first * BLOCK_SIZE, os.RWF_NOWAIT) != size:
+            if os.preadv(self.file, (data,), offset - skip, os.RWF_NOWAIT) != size:
                 return None
         except BlockingIOError:
             return None
@@ -108,10 +118,8 @@ class LocalCopy:
         if size == BLOCK_SIZE:
             is_good = xxh3_64_intdigest(data) == sums[first] != _UNKNOWN
         else:
-            view, digest = memoryview(data), xxh3_64_intdigest
-            found = [digest(view[at : at + BLOCK_SIZE]) for at in range(0, size, BLOCK_SIZE)]
-            expected = sums[first:end]
-            is_good = _UNKNOWN not in expected and found == expected.tolist()
+            expected = sums[first:end].tolist()
+            is_good = all(expected) and block_digests(memoryview(data)) == expected
         if not is_good:
             self.misses += 1
             return None
@@ -171,13 +179,11 @@ class LocalCopies:
 
     def _member(self, oid: int) -> tuple[Link, str] | None:
         """Return a member on this host, and the path of its file, if there is one."""
-        place = self._router.map.address(oid)
-        pool, pg = place["pool"], place["pg"]
-        for node in self._router.map.pools[pool][pg].members:
-            link = self._router.link(node)
-            if link is not None and link.directory:
-                return link, f"{link.directory}/{object_path(oid, pool, pg)}"
-        return None
+        pool, pg = self._router.map.place(oid)
+        link = self._objects.source(oid, pool, pg)
+        if link is None or not link.directory:
+            return None
+        return link, f"{link.directory}/{object_path(oid, pool, pg)}"
 
     async def _begin(self, oid: int) -> None:
         member = self._member(oid)
@@ -189,7 +195,7 @@ class LocalCopies:
         copy = state.local = LocalCopy()
         # Those under way may or may not be in the table that comes.
         for write in (*state.writes, *state.queue):
-            copy.change(write.op, write.offset, write.span, write.checksum)
+            copy.change(write)
         try:
             sums = await self._objects.sums(oid)
             file = await trio.to_thread.run_sync(

@@ -14,7 +14,6 @@ import logging
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import partial
-from itertools import count
 from typing import TYPE_CHECKING, Any
 
 import trio
@@ -29,15 +28,15 @@ from sheepfs.core.errors import (
     SheepError,
     StaleEpochError,
 )
-from sheepfs.core.geometry import describe_oid, pg_of, pool_of
+from sheepfs.core.geometry import describe_oid
 from sheepfs.core.wire import Buffer, Header, Op, prepare
 from sheepfs.net.link import Link, ignore_answer, next_request
 from sheepfs.net.router import Router
 from sheepfs.replication.local_copies import LocalCopies
+from sheepfs.replication.object_writes import EQUAL
 from sheepfs.replication.stalls import why_silent
 
 if TYPE_CHECKING:
-    from sheepfs.replication.object_writes import ObjectState
     from sheepfs.replication.replicator import Replicator
 
 log = logging.getLogger(__name__)
@@ -67,7 +66,6 @@ class ObjectReader:
         self.local: LocalCopies | None = None
         self._router = router
         self.vdi = vdi
-        self._turn = count()
         self._waiting: dict[object, int] = {}
         """One key for each read that waits -> its object, in their order."""
 
@@ -79,6 +77,34 @@ class ObjectReader:
             "token": 0 if self.holder is None or self.holder.is_over else self.holder.token,
         }
 
+    def source(self, oid: int, pool: int, pg: int) -> Link | None:
+        """Return the link to the member that an object is read from first; None: there is none.
+
+        One on this host, if possible. Always the same one, so that one disk reads ahead and one
+        page cache keeps the data, not those of all members. Clones of an image take different ones.
+        """
+        links = self._router.links
+        sync = sorted(self._router.map.pools[pool][pg].sync)
+        linked = [links[node] for node in sync if node in links]
+        nearest = [link for link in linked if link.directory] or linked
+        return nearest[(oid + self.vdi) % len(nearest)] if nearest else None
+
+    def read_here(self, oid: int, offset: int, length: int) -> Buffer | None:
+        """Return bytes that a member on this host has in memory; None: `read` is needed."""
+        holder = self.holder
+        if self.local is None or holder is None:
+            return None
+        state = holder.objects.get(oid)
+        copy = None if state is None else state.local
+        if state is not None and copy is not None and not holder.is_over:
+            if state.early and state.is_early_in(offset, offset + length):
+                return None
+            is_even = state.replicas is EQUAL or not holder.must_open(oid)
+            if is_even and (data := copy.read(offset, length)):
+                return data
+        self.local.asked(oid, copy)
+        return None
+
     def read(self, oid: int, offset: int, length: int, done: ReadDone, later: Later) -> None:
         """Read from one member; the buffers are valid during `done` only."""
         holder = self.holder
@@ -86,17 +112,11 @@ class ObjectReader:
             state = holder.objects.get(oid)
             if state and state.early and state.is_early_in(offset, offset + length):
                 state.later.append(partial(self.read, oid, offset, length, done, later))
-                return
-            data = self._read_here(holder, oid, state, offset, length)
-            if data is not None:
-                done(0, (data,))
+                holder.sender.send_gathered()
                 return
         cluster_map = self._router.map
-        pool = pool_of(oid)
-        pgs = cluster_map.pools[pool]
-        pg = pg_of(oid, len(pgs))
-        sync = pgs[pg].sync
-        link = self._router.links.get(sync[next(self._turn) % len(sync)]) if sync else None
+        pool, pg = cluster_map.place(oid)
+        link = self.source(oid, pool, pg)
         if holder is None:
             token, is_good = 0, not self.compares
         else:
@@ -120,20 +140,6 @@ class ObjectReader:
             offset, length, 0, 0, 0, 0,
         )  # fmt: skip
         link.connection.send_prepared(unsealed)
-
-    def _read_here(
-        self, holder: Replicator, oid: int, state: ObjectState | None, offset: int, length: int
-    ) -> Buffer | None:
-        """Return bytes that a member on this host has in memory; None: a member is to be asked."""
-        if self.local is None:
-            return None
-        copy = None if state is None else state.local
-        if copy is not None and not holder.is_over and not holder.must_open(oid):
-            data = copy.read(offset, length)
-            if data is not None:
-                return data
-        self.local.asked(oid, copy)
-        return None
 
     async def _read_slowly(
         self, oid: int, offset: int, length: int, done: ReadDone, first: int = 0
@@ -210,7 +216,8 @@ class ObjectReader:
                     raise LostWritesError(f"{describe_oid(oid)}: what it held may be lost")
                 if holder.must_open(oid):
                     await holder.open(holder.state(oid))
-                if state := holder.objects.get(oid):
+                if (state := holder.objects.get(oid)) and state.early:
+                    holder.sender.send_gathered()
                     await state.wait_early()
             fields = self._fields(oid)
             sync = self._router.map.pools[fields["pool"]][fields["pg"]].sync

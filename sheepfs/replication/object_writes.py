@@ -75,7 +75,10 @@ class ObjectState:
 
     def is_early_in(self, start: int, end: int) -> bool:
         """Return whether a program was told of bytes in a range that members do not have yet."""
-        return any(start < last and first < end for first, last in self.early.values())
+        for first, last in self.early.values():  # noqa: SIM110 (a generator takes much longer)
+            if start < last and first < end:
+                return True
+        return False
 
     async def wait_early(self) -> None:
         """Wait until members have all that programs were told is written until now."""

@@ -234,7 +234,7 @@ class Replicator:
         write.version = state.version = self._sequence
         state.used = True
         if state.local is not None:
-            state.local.change(write.op, write.offset, write.span, write.checksum)
+            state.local.change(write)
         state.writes.append(write)
         self.sender.under_way[write] = None
         self.sender.send(write)
@@ -254,7 +254,7 @@ class Replicator:
                 self.sender.take_back(each)
         del state.writes[0]
         del self.sender.under_way[write]
-        self.unflushed.add(state)
+        self.unflushed.completed(write)
         if not self.sender.under_way:
             self._idle.set()
         for each in earlier:
@@ -447,6 +447,7 @@ class Replicator:
             await self._wait_idle()
 
     async def _wait_idle(self) -> None:
+        self.sender.send_gathered()
         if self._idle.is_set():
             self._idle = trio.Event()
         await self._idle.wait()

@@ -5,22 +5,29 @@ Always holds:
   them is not linked, it is parked, and sent again as soon as that may have changed.
 - When a group changes, what is under way is sent again to all its members, in the order of the
   versions; answers to the former sending are ignored.
+- Writes are first sent in the order of their versions, whether they were gathered or not.
 """
 
 from __future__ import annotations
 
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
 from operator import attrgetter
 
 import trio
 
 from sheepfs.core.clustermap import ClusterMap
-from sheepfs.core.wire import prepare
+from sheepfs.core.wire import FLAG_EARLY, HEADER, Buffer, prepare, prepare_writes
 from sheepfs.net.link import Link, next_request
 from sheepfs.net.router import Router
 from sheepfs.replication.object_writes import Group, ObjectWrite
 from sheepfs.replication.stalls import why_silent
 
 RETRY_S = 0.02
+BATCH_WRITES = 32
+BATCH_BYTES = 256 << 10
+GATHER_S = 0.01
+"""Early acknowledged writes go out when there are so many, or so much, or after so long."""
 
 _by_version = attrgetter("version")
 
@@ -30,6 +37,7 @@ class Sender:
 
     Attributes:
         under_way: what was submitted and is not complete, in the order of the versions.
+        takes_batches: all linked nodes do; not while a cluster is being upgraded.
     """
 
     def __init__(self, router: Router, vdi: int, token: int) -> None:
@@ -40,31 +48,90 @@ class Sender:
         self._parked: dict[ObjectWrite, None] = {}
         self._routes: dict[Group, list[Link]] = {}
         self._retry = trio.Event()
+        self._gathered: dict[ObjectWrite, None] = {}
+        self._gathered_bytes = 0
+        self._has_gathered = trio.Event()
+        self.forget_routes()
 
     def send(self, write: ObjectWrite) -> None:
-        """Send a write to all members of its group, or park it."""
-        state = write.state
-        links = self._routes.get(state.group) or self._route(state.group)
-        if links is None:
-            self.park(write)
+        """Send a write to all members of its group, or park it.
+
+        One that was acknowledged early waits a little for others: nobody waits for it.
+        """
+        gathered = self._gathered
+        if write.flags != FLAG_EARLY:
+            if gathered:
+                self.send_gathered()
+            self._send_one(write)
             return
-        write.request = request = next_request()
-        write.epoch = epoch = self._router.map.epoch
-        write.left = len(links)
-        payload = write.payload
+        if not gathered:
+            self._has_gathered.set()
+        gathered[write] = None
+        self._gathered_bytes += write.span
+        if len(gathered) >= BATCH_WRITES or self._gathered_bytes >= BATCH_BYTES:
+            self.send_gathered()
+
+    def send_gathered(self) -> None:
+        """Send the writes that wait for others now, in one frame for each node."""
+        writes, self._gathered = self._gathered, {}
+        self._gathered_bytes = 0
+        if len(writes) > 1 and self.takes_batches:
+            self._send_batch(writes)
+        else:
+            for write in writes:
+                self._send_one(write)
+
+    def _send_one(self, write: ObjectWrite) -> None:
+        links = self._begin(write)
+        state, payload = write.state, write.payload
         pool, pg = state.group
         unsealed = prepare(
-            write.op, write.flags, request, epoch, self._vdi, pool, pg, self._token,
+            write.op, write.flags, write.request, write.epoch, self._vdi, pool, pg, self._token,
             state.oid, write.offset, write.span, write.prev, write.version,
             len(payload), write.checksum,
         )  # fmt: skip
         for link in links:
-            if link.lost:
-                self._routes.pop(state.group, None)
-                self.park(write)
-                return
-            link.changes[request] = write
             link.connection.send_prepared(unsealed, payload)
+
+    def _send_batch(self, writes: Iterable[ObjectWrite]) -> None:
+        request = next_request()  # Lower than those in it: numbers only grow.
+        shares: defaultdict[Link, list[tuple[bytes, Buffer]]] = defaultdict(list)
+        for write in writes:
+            links = self._begin(write)
+            state = write.state
+            pool, pg = state.group
+            header = HEADER.pack(
+                0, write.op, write.flags, 0, 0, write.request, write.epoch, self._vdi, pool, pg,
+                self._token, state.oid, write.offset, write.span, write.prev, write.version,
+            )  # fmt: skip
+            part = header, write.payload
+            for link in links:
+                shares[link].append(part)
+        former = None
+        for link, share in shares.items():
+            # With as many nodes as copies all get the same: it is hashed and encrypted once.
+            if share != former:
+                former, frame = share, prepare_writes(request, share)
+            link.connection.send_prepared(*frame)
+
+    def _begin(self, write: ObjectWrite) -> Sequence[Link]:
+        """Number a write and expect its answers; return where to send it: nowhere if parked."""
+        group = write.state.group
+        links = self._routes.get(group) or self._route(group)
+        if links is None:
+            self.park(write)
+            return ()
+        for link in links:
+            if link.lost:
+                del self._routes[group]
+                self.park(write)
+                return ()
+        write.request = request = next_request()
+        write.epoch = self._router.map.epoch
+        write.left = len(links)
+        for link in links:
+            link.changes[request] = write
+        return links
 
     def _route(self, group: Group) -> list[Link] | None:
         """Return links to all members, if the group takes writes and all of them are linked."""
@@ -94,6 +161,7 @@ class Sender:
     def forget_routes(self) -> None:
         """Look for the members' links anew."""
         self._routes.clear()
+        self.takes_batches = all(link.takes_batches for link in self._router.links.values())
 
     def take_back(self, write: ObjectWrite) -> None:
         """Answers to a write are ignored from now on."""
@@ -102,6 +170,7 @@ class Sender:
             del self.under_way[write]
             write.state.writes.remove(write)
         self._parked.pop(write, None)
+        self._gathered.pop(write, None)
 
     def park(self, write: ObjectWrite) -> None:
         """Send a write again a little later, or as soon as the map or a link changes."""
@@ -112,7 +181,7 @@ class Sender:
 
     def send_parked(self) -> None:
         """Send again what waits for links."""
-        self._routes.clear()
+        self.forget_routes()
         self._send_again(list(self._parked))
 
     def send_stale(self, new: ClusterMap) -> None:
@@ -126,13 +195,24 @@ class Sender:
         self._send_again([write for write in self.under_way if is_stale(write)])
 
     def _send_again(self, writes: list[ObjectWrite]) -> None:
-        for write in sorted(writes, key=_by_version):
+        for write in sorted({*writes, *self._gathered}, key=_by_version):
             if write in self.under_way:
                 self._parked.pop(write, None)
-                self.send(write)
+                self._gathered.pop(write, None)
+                self._send_one(write)
 
     async def run(self) -> None:
-        """Send parked writes again, until cancelled."""
+        """Send parked and gathered writes in their time, until cancelled."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._retry_parked)
+            while True:
+                if not self._gathered:
+                    self._has_gathered = trio.Event()
+                    await self._has_gathered.wait()
+                await trio.sleep(GATHER_S)
+                self.send_gathered()
+
+    async def _retry_parked(self) -> None:
         while True:
             await self._retry.wait()
             self._retry = trio.Event()

@@ -3,6 +3,8 @@
 Always holds:
 - A group is in `groups` from the completion of a write until a later flush has succeeded on all
   its members. So a flush covers exactly what was complete before it (I1).
+- A flush may be sent right behind writes, to save a round trip. It covers such a write only if all
+  members accept that very sending: they refuse the flush if they have not applied it by then.
 - If all members that had accepted unflushed writes are lost at once, the next flush reports it. No
   flush succeeds before the map names only what is left (sheepfs.volume.losses).
 """
@@ -10,17 +12,17 @@ Always holds:
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from typing import TYPE_CHECKING
 
 import trio
 
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import FencedError, LostWritesError, Status
-from sheepfs.core.wire import Header, Op
+from sheepfs.core.wire import FLAG_BEHIND, Header, Op, prepare
 from sheepfs.monitoring.logs import fields
 from sheepfs.net.link import Link, describe, next_request
-from sheepfs.replication.object_writes import Group, ObjectState
+from sheepfs.replication.object_writes import Group, ObjectState, ObjectWrite
 
 if TYPE_CHECKING:
     from sheepfs.replication.replicator import Replicator
@@ -64,6 +66,18 @@ class Unflushed:
         self._flushing: set[Group] = set()
         self._unanswered: set[int] = set()
         """Nodes that it waits for."""
+        self._ahead: dict[ObjectWrite, int] = {}
+        """Incomplete writes that were sent ahead of it -> the numbers of these requests."""
+
+    def completed(self, write: ObjectWrite) -> None:
+        """Every member has accepted a write."""
+        state = write.state
+        if self._ahead and self._ahead.get(write) == write.request:
+            del self._ahead[write]
+            self._flushing.add(state.group)
+            state.flush = max(state.flush, self._begun - 1)
+        else:
+            self.add(state)
 
     def add(self, state: ObjectState) -> None:
         """An object has changed, on all its members or some."""
@@ -204,35 +218,48 @@ class Unflushed:
         if not self._intact:
             raise LostWritesError(f"VDI {vdi}: unflushed writes were lost with their nodes")
 
-    def flush_directly(self, done: Callable[[bool], None]) -> bool:
+    def flush_directly(
+        self, done: Callable[[bool], None], behind: Collection[ObjectWrite] = ()
+    ) -> bool:
         """Start what `make_durable` does, without a task; only while no other flush runs.
+
+        Args:
+            behind: writes that are sent and not complete. They are made durable, too.
 
         Returns:
             False: it is not that simple now; nothing was started. Else `done` is called once,
-            with False if `make_durable` must do it after all.
+            with False if `make_durable` must do it after all, once these writes are complete.
         """
-        if not self.groups or self._replicator.fenced or not self._intact:
+        if not (self.groups or behind) or self._replicator.fenced or not self._intact:
             return False
         router = self._replicator.router
         epoch = router.map.epoch
         taken, layers = self.groups, self.layers
+        groups = set(taken)
+        for write in behind:
+            groups.add(write.state.group)
+            layers.add(write.state.layer)
+            self._ahead[write] = write.request
         self._begun = number = self._begun + 1
 
-        def flushed(good: bool) -> None:
-            self._flushing = set()
-            now = router.map.pools
-            if not self._intact or any(now[pool][pg].changed > epoch for pool, pg in taken):
-                good = False
+        def end(good: bool) -> None:
+            self._flushing, self._ahead = set(), {}
             if good:
                 self._covered = number
             else:
                 self.groups |= taken
                 self.layers |= layers
+
+        def flushed(good: bool) -> None:
+            now = router.map.pools
+            has_changed = any(now[pool][pg].changed > epoch for pool, pg in taken)
+            good = good and self._intact and not (self._ahead or has_changed)
+            end(good)
             done(good)
 
         self._flushing, self.groups, self.layers = taken, set(), set()
-        if not self._flush_nodes(self._members(taken), _one(layers), flushed):
-            self._flushing, self.groups, self.layers = set(), taken, layers
+        if not self._flush_nodes(self._members(groups), _one(layers), flushed):
+            end(False)
             return False
         return True
 
@@ -268,15 +295,12 @@ class Unflushed:
             if not unanswered:
                 done(good)
 
+        flags = FLAG_BEHIND if self._ahead else 0
+        request, vdi, token = next_request(), replicator.vdi, replicator.token
+        unsealed = prepare(Op.FLUSH, flags, request, 0, vdi, 0, 0, token, 0, 0, 0, 0, layer, 0, 0)
         for link in links:
-            link.request(
-                Op.FLUSH,
-                next_request(),
-                answer,
-                version=layer,
-                vdi=replicator.vdi,
-                token=replicator.token,
-            )
+            link.pending[request] = answer
+            link.connection.send_prepared(unsealed)
         return True
 
 

@@ -211,7 +211,7 @@ class Attached:
 
     def need(self, purpose: Purpose) -> None:
         """Somebody works on the VDI for a moment: another mount cannot have it just now."""
-        if self.purpose is Purpose.LEVEL and purpose is not Purpose.LEVEL:
+        if self.purpose is Purpose.RESYNC and purpose is not Purpose.RESYNC:
             self.purpose = Purpose.WORK
 
     @property
@@ -221,7 +221,7 @@ class Attached:
         That takes minutes after a crash, and a VM must be able to start meanwhile.
         """
         is_waiting = not (self.convergence.ended.is_set() or self.gate.is_busy)
-        return self.purpose is Purpose.LEVEL or (self.purpose is Purpose.WORK and is_waiting)
+        return self.purpose is Purpose.RESYNC or (self.purpose is Purpose.WORK and is_waiting)
 
     @property
     def stalled(self) -> str:
@@ -286,7 +286,10 @@ class Attached:
 
     def flush(self, done: Done) -> None:
         """Make durable on every member what is complete, or was said to be (I1)."""
-        self.write_back.when_complete(partial(self.flusher.flush, done))
+        one_by_one = partial(self.write_back.when_complete, partial(self.flusher.flush, done))
+        sent = self.write_back.send_all()
+        if not (sent and self.flusher.flush_directly(done, one_by_one, sent)):
+            one_by_one()
 
     def write(self, offset: int, data: Buffer, done: Done) -> None:
         """Write; `done` when that can be told. Grows the VDI."""
@@ -474,6 +477,7 @@ class Attached:
                 is_lost = True  # It can be given up, and made anew.
             while state.early:
                 # Else the next process of this mount would write it again, if this one died.
+                self.replicator.sender.send_gathered()
                 await state.wait_early()
             if self.map.get(index) != layer or index in self.map.creating:
                 return  # Somebody else punched it meanwhile.

@@ -14,8 +14,9 @@ from __future__ import annotations
 
 import errno
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
 from contextlib import asynccontextmanager
+from functools import partial
 from typing import NamedTuple
 
 import trio
@@ -25,6 +26,7 @@ from sheepfs.core.errors import LostWritesError, SheepError, to_errno
 from sheepfs.core.geometry import BLOCK_SIZE, describe_oid, map_object
 from sheepfs.core.map_page import PAGES_PER_OBJECT
 from sheepfs.core.wire import FLAG_CREATE, Op
+from sheepfs.replication.object_writes import ObjectWrite
 from sheepfs.replication.replicator import Replicator
 from sheepfs.volume.vdimap import VdiMap
 
@@ -86,34 +88,45 @@ class Flusher:
         """Make every change completed before this call durable on every member (I1)."""
         if self._replicator.fenced or self._closed:
             done(errno.EIO)
-        elif self._busy:
-            self._waiters.append(done)
-        elif not self._start_directly(done):
-            self._waiters.append(done)
+        elif not self.flush_directly(done, partial(self._ask, done)):
+            self._ask(done)
+
+    def _ask(self, done: Completed) -> None:
+        self._waiters.append(done)
+        if not self._busy:
             self._wanted.set()
 
-    def _start_directly(self, done: Completed) -> bool:
-        """Flush without waking a task, if there is only data to flush. That is the usual case."""
+    def flush_directly(
+        self, done: Completed, instead: Callable[[], None], behind: Collection[ObjectWrite] = ()
+    ) -> bool:
+        """Flush without waking a task, if there is only data to flush. That is the usual case.
+
+        Args:
+            instead: called in place of `done` if it turns out not to be that simple.
+            behind: writes that are sent and not complete. They are made durable, too.
+
+        Returns:
+            False: nothing was started, and neither is called.
+        """
         more = self._map.is_dirty or self.discarded or not self._is_saved()
-        if more or self._unreported or self._lost or self._pausing:
+        if more or self._busy or self._closed or self._unreported or self._lost or self._pausing:
             return False
 
         def flushed(good: bool) -> None:
             if not good and not self._closed:
-                self._waiters.insert(0, done)
+                instead()
             self._end()
             if good or self._closed:
                 done(0 if good else errno.EIO)
 
-        self._busy = True
-        started = self._replicator.unflushed.flush_directly(flushed)
-        self._busy = started and self._busy
-        return started
+        self._busy = self._replicator.unflushed.flush_directly(flushed, behind)
+        return self._busy
 
     def _end(self) -> None:
         self._busy = False
-        self._freed.set()
-        self._freed = trio.Event()
+        if self._pausing:
+            self._freed.set()
+            self._freed = trio.Event()
         if self._waiters:
             self._wanted.set()
 

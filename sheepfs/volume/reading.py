@@ -99,6 +99,8 @@ class MapReader:
                 done(0, (_ZEROS[:length],))
         elif layer is None:
             self._read_after(partial(vdi_map.load, index), index, within, length, done)
+        elif data := objects.read_here(data_object(layer, index), within, length):
+            done(0, (data,))
         else:
             slowly = partial(self._read_slowly, index, within, length, done)
             objects.read(data_object(layer, index), within, length, done, slowly)

@@ -210,7 +210,7 @@ class Volume:
 
         Raises: HeldElsewhereError, SheepError.
         """
-        attached = await self._attach(Purpose.LEVEL)
+        attached = await self._attach(Purpose.RESYNC)
         await attached.convergence.ended.wait()
         await self.give_back()
 
@@ -480,7 +480,7 @@ class Volume:
             # Its holder may have let it go after the record was read.
             self.refresh(*await self._attacher.read_record(self._record.id))
             if not self.record.clean:
-                await self._attach(Purpose.LEVEL)
+                await self._attach(Purpose.RESYNC)
             return True
         except (HeldElsewhereError, *NO_ANSWER) as error:
             log.debug("%s is read as it is: %s", self.name, error)

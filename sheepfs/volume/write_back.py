@@ -3,8 +3,8 @@
 Always holds:
 - Such a write is on its way to all members, and what they do not have yet is in the mount's write
   cache. If this process dies, the next one of the mount writes it again before anything else.
-- A flush begins when all that was acknowledged before it is complete (I1). A read of an object's
-  bytes waits for the writes to them; so does whatever settles the volume.
+- A flush ends only when all that was acknowledged before it is complete and durable (I1). A read
+  of an object's bytes waits for the writes to them; so does whatever settles the volume.
 - Only writes of whole blocks to objects whose replicas are known to be equal are acknowledged
   early, and only as long as no node is full. So there is no damage that such a write could meet; if
   one fails all the same, every later flush reports it.
@@ -20,7 +20,7 @@ from typing import NamedTuple
 from sheepfs.core.backend import Done
 from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.core.wire import FLAG_EARLY, Buffer, Op
-from sheepfs.replication.object_writes import EQUAL, ObjectState
+from sheepfs.replication.object_writes import EQUAL, ObjectState, ObjectWrite
 from sheepfs.replication.replicator import Replicator
 from sheepfs.write_cache import Unfinished, WriteCache
 
@@ -30,6 +30,7 @@ MOST_AHEAD = 64
 """Up to this many incomplete writes of a VDI are acknowledged. A flush waits for them."""
 LARGEST = 128 << 10
 """The most bytes that one such write may have: larger ones gain nothing by it."""
+_WRITE = int(Op.WRITE)
 
 
 class _Waiting(NamedTuple):
@@ -99,11 +100,12 @@ class WriteBack:
             if self._waiting:
                 self._begin_waiting()
 
+        # First: `done` may ask for a flush, which sends what was gathered.
+        replicator.change(state, _WRITE, within, length, data, completed, FLAG_EARLY)
         if len(under_way) > MOST_AHEAD:
             self._untold[number] = done
         else:
             done(0)
-        replicator.change(state, Op.WRITE, within, length, data, completed, FLAG_EARLY)
         return True
 
     def unfinished(self, size: int) -> list[Unfinished]:
@@ -130,9 +132,17 @@ class WriteBack:
 
         return finish
 
+    def send_all(self) -> list[ObjectWrite]:
+        """Send what was gathered; return all incomplete writes if a flush may follow, else none."""
+        sender = self._replicator.sender
+        sender.send_gathered()
+        sent = [write for write in sender.under_way if write.flags == FLAG_EARLY and write.request]
+        return sent if sender.takes_batches and len(sent) == len(self._under_way) else []
+
     def when_complete(self, begin: Callable[[], None]) -> None:
         """Call `begin` once all writes are complete that were acknowledged until now."""
         if self._under_way:
+            self._replicator.sender.send_gathered()
             self._waiting.append(_Waiting(self._number, begin))
         else:
             begin()

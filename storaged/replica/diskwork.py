@@ -10,12 +10,15 @@ Always holds:
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, TypeAlias, TypeVar, TypeVarTuple
 
 import trio
 
+from sheepfs import poller
 from sheepfs.core.errors import SheepError
 from storaged.replica.stillness import Stillness
 from storaged.store.disk import Activity
@@ -28,20 +31,28 @@ _Arguments = TypeVarTuple("_Arguments")
 
 WRITERS = 40
 """Threads of one data directory for writes and syncs: as many as trio has for all else."""
+READERS = 32
+"""Threads for clients' reads of what is not in memory."""
 
-
+Done: TypeAlias = Callable[[SheepError | None], None]
+"""Gets the error that the work raised."""
 Ended: TypeAlias = "Callable[[outcome.Outcome[None]], None]"
 
 
 def start_thread(work: Callable[[], None], ended: Ended) -> None:
     """Run `work` in a thread; `ended` is told in trio what came of it. No task waits for that."""
-    trio_token = trio.lowlevel.current_trio_token()
+    running = poller.current()
+    call = running.call_from_thread if running else trio.lowlevel.current_trio_token().run_sync_soon
 
     def deliver(result: outcome.Outcome[None]) -> None:
         with suppress(trio.RunFinishedError):
-            trio_token.run_sync_soon(ended, result)
+            call(partial(ended, result))
 
-    trio.lowlevel.start_thread_soon(work, deliver)
+    if running:
+        # Just before the loop sleeps: until then the thread would only fight for the interpreter.
+        running.call_soon(partial(trio.lowlevel.start_thread_soon, work, deliver))
+    else:
+        trio.lowlevel.start_thread_soon(work, deliver)
 
 
 class DiskWork:
@@ -55,6 +66,12 @@ class DiskWork:
         self._reading = Stillness()
         self._writing = Stillness()
         self._writers = trio.CapacityLimiter(WRITERS)
+        self._reads: deque[tuple[Callable[[], None], Done]] = deque()
+        """They wait for a thread."""
+        self._readers = 0
+        self._started = 0
+        self._one_ended = trio.Event()
+        self.is_finishing = False
 
     async def read(
         self, work: Callable[[*_Arguments], _Result], *arguments: *_Arguments
@@ -68,11 +85,32 @@ class DiskWork:
         """Run in a thread what only writes or syncs. Raises what `work` does."""
         return await _watched(self._writing, self._writers, work, *arguments)
 
-    def start(self, work: Callable[[], None], done: Callable[[SheepError | None], None]) -> None:
-        """Do as `write` does, without a task: `done` gets the error that `work` raised."""
+    def start_write(self, work: Callable[[], None], done: Done) -> None:
+        """Do as `write` does, without a task. The caller limits how many run at once."""
+        self._start(self._writing, work, done)
 
+    def start_read(self, work: Callable[[], None], done: Done) -> None:
+        """Do as `read` does, without a task; nothing once `finish` was called."""
+        self._reads.append((work, done))
+        self._start_reads()
+
+    def _start_reads(self) -> None:
+        while self._reads and self._readers < READERS and not self.is_finishing:
+            work, done = self._reads.popleft()
+            self._readers += 1
+            self._start(self._reading, work, partial(self._has_read, done))
+
+    def _has_read(self, done: Done, error: SheepError | None) -> None:
+        self._readers -= 1
+        self._start_reads()
+        done(error)
+
+    def _start(self, stillness: Stillness, work: Callable[[], None], done: Done) -> None:
         def ended(result: outcome.Outcome[None]) -> None:
-            self._writing.end()
+            stillness.end()
+            self._started -= 1
+            if self.is_finishing:
+                self._one_ended.set()
             try:
                 result.unwrap()
             except SheepError as error:
@@ -80,8 +118,17 @@ class DiskWork:
             else:
                 done(None)
 
-        self._writing.begin()
+        stillness.begin()
+        self._started += 1
         start_thread(work, ended)
+
+    async def finish(self) -> None:
+        """Wait, even if cancelled, for what was started without a task: its files close next."""
+        self.is_finishing = True
+        with trio.CancelScope(shield=True):
+            while self._started:
+                self._one_ended = trio.Event()
+                await self._one_ended.wait()
 
     def look(self, activity: Activity | None) -> int:
         """Return the number of looks in a row at which nothing that is waited for had moved.

@@ -1,4 +1,4 @@
-"""Marking objects before their first change, and flushing: once for all requests that wait.
+"""Marking objects before their first change, and flushing.
 
 Always holds:
 - Nothing waits for the space of deleted objects to be free, not even a flush.
@@ -7,22 +7,33 @@ Always holds:
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 
 import trio
 
-from sheepfs.core.errors import SheepError
-from sheepfs.core.wire import Buffer, Header
+from sheepfs.core.errors import SheepError, Status
+from sheepfs.core.geometry import OBJECT_SIZE
+from sheepfs.core.wire import FLAG_BEHIND, FLAG_CREATE, Buffer, Header
 from sheepfs.tasks import sleep_about
 from sheepfs.turns import Turn
-from storaged.replica.gate import check_token
+from storaged.replica.diskwork import Done
+from storaged.replica.gate import Refusal, check_token
 from storaged.replica.local import Local
-from storaged.replica.requests import Request, Requests
+from storaged.replica.requests import TASK_BYTES, Request, Requests
 from storaged.server import Client
 from storaged.store.flush import FlushJob
 
+FLUSHES = 8
+"""So many run side by side: one VM's commit does not wait for another one's gigabytes."""
+STREAM_BYTES = 256 << 10
+"""A write of so much is taken for a part of a stream."""
+AHEAD = 32
+"""A stream that makes an object has so many marked at once."""
+BEHIND = 256
+"""The most objects that wait for `write_behind`; the next flush sees to the others."""
 REMOVE_EVERY_S = 1.0
 REST = 3.0
 """After freeing some files, the thread rests so many times as long as that took."""
@@ -41,14 +52,15 @@ class Durability:
         self._requests = requests
         self._tokens = tokens
         self._to_mark: list[int] = []
+        self._to_mark_ahead: list[int] = []
         self._mark_wanted = trio.Event()
         self._flushes: list[Request] = []
         """They wait for the next flush."""
-        self._flushing: list[Request] = []
-        """They wait for the one under way."""
-        self._is_over = False
-        self._last_flushed = trio.Event()
-        """Set once it is over and no flush is under way."""
+        self._flushing = 0
+        """Flushes under way for clients."""
+        self._filled: deque[int] = deque(maxlen=BEHIND)
+        """Objects that a stream has left."""
+        self._has_filled = trio.Event()
         self._trim_wanted = trio.Event()
         self._removed = trio.Event()
         self._removed.set()  # Something may be left from before the start.
@@ -56,23 +68,45 @@ class Durability:
 
     async def run(self) -> None:
         """Mark and flush for all requests; runs as long as the daemon."""
-        try:
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._mark, nursery)
-                nursery.start_soon(self._trim)
-                nursery.start_soon(self._remove)
-        finally:
-            self._is_over = True
-            if self._flushing:
-                # Its thread uses files that are closed next.
-                with trio.CancelScope(shield=True):
-                    await self._last_flushed.wait()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._mark, nursery)
+            nursery.start_soon(self._write_filled)
+            nursery.start_soon(self._trim)
+            nursery.start_soon(self._remove)
 
     def mark_first(self, client: Client, header: Header, payload: Buffer) -> None:
         """Hold a request's object until it is marked dirty, then carry out the request."""
         self._requests.wait(client, header, payload)
         self._to_mark.append(header.oid)
+        if header.flags & FLAG_CREATE and header.span >= STREAM_BYTES:
+            self._to_mark_ahead += filter(self._may_come, range(header.oid, header.oid + AHEAD))
         self._mark_wanted.set()
+
+    def _may_come(self, oid: int) -> bool:
+        """Return whether an object would be made here. As it is absent, no suspect comes of it."""
+        gate = self._local.gate
+        return gate.node in gate.map.group(oid).members and self._store.get(oid) is None
+
+    def write_behind(self, header: Header) -> None:
+        """Have the disk begin with an object if this large write has reached its end.
+
+        Otherwise it idles while a stream fills the page cache, and the next flush has all to do.
+        """
+        if header.offset + header.span == OBJECT_SIZE:
+            self._filled.append(header.oid)
+            self._has_filled.set()
+
+    async def _write_filled(self) -> None:
+        while True:
+            await self._has_filled.wait()
+            self._has_filled = trio.Event()
+            while self._filled:
+                try:
+                    # One by one: a long queue at the disk would stand before every commit.
+                    await self._disk.write(self._store.write_out, self._filled.popleft())
+                except SheepError as error:
+                    self._disk.failed(error)
+                    return
 
     async def _mark(self, nursery: trio.Nursery) -> None:
         """Mark objects dirty on disk before their first change; one sync for all that wait."""
@@ -80,8 +114,9 @@ class Durability:
             await self._mark_wanted.wait()
             self._mark_wanted = trio.Event()
             oids, self._to_mark = self._to_mark, []
+            ahead, self._to_mark_ahead = self._to_mark_ahead, []
             try:
-                await self._disk.write(self._store.mark, oids)
+                await self._disk.write(self._store.mark, oids + ahead)
             except SheepError as error:
                 for oid in oids:
                     self._requests.release_failed(oid, error)
@@ -127,79 +162,68 @@ class Durability:
     def flush_for(self, client: Client, header: Header, payload: Buffer) -> None:
         """FLUSH: answer when all that was applied before is durable.
 
-        Who asks while a flush is under way shares the next one. All of it happens without a task:
+        Who asks while `FLUSHES` are under way shares the next one. There is no task for it:
         what a program waits for with each of its commits must not wait for trio's turns.
         """
         self._counters.client_requests += 1
         check_token(header, self._tokens)
+        if header.flags & FLAG_BEHIND and client.unanswered_writes:
+            raise Refusal(Status.BUSY, "a write that came before this flush has to wait")
+        client.hold(TASK_BYTES)
         self._flushes.append(Request(client, header, b"", client.received_ns))
-        if not (self._flushing or self._is_over):
-            self._flush_for_all()
+        self._flush_for_waiting()
 
-    def _flush_for_all(self) -> None:
-        """Begin a flush for everyone who has asked."""
-        self._flushing, self._flushes = self._flushes, []
-        layers = {request.header.version for request in self._flushing}
-        try:
-            job = self._store.begin_flush(*(() if 0 in layers else layers))
-        except SheepError as error:
-            self._flushed(error)
-        else:
-            self._run(job)
+    def _flush_for_waiting(self) -> None:
+        if self._flushes and self._flushing < FLUSHES and not self._disk.is_finishing:
+            requests, self._flushes = self._flushes, []
+            layers = {request.header.version for request in requests}
+            self._flushing += 1
+            self._begin(() if 0 in layers else layers, partial(self._answer, requests))
 
-    def _run(self, job: FlushJob | None) -> None:
-        if job is None:
-            self._flushed(None)
-        else:
-            self._disk.start(job.run, partial(self._ran, job))
-
-    def _ran(self, job: FlushJob, error: SheepError | None) -> None:
-        try:
-            if error is not None:
-                raise error
-            following = self._store.end_flush(job)
-        except SheepError as raised:
-            self._disk.failed(raised)
-            self._flushed(raised)
-        else:
-            self._run(following)
-
-    def _flushed(self, error: SheepError | None) -> None:
-        """Answer who waited for the flush that has ended, and begin the next one."""
-        flushing, self._flushing = self._flushing, []
-        for request in flushing:
-            request.client.connection.send_at_once(partial(self._answer, request, error))
-        self._trim_if_needed()
-        if self._is_over:
-            self._last_flushed.set()
-        elif self._flushes:
-            self._flush_for_all()
-
-    def _answer(self, request: Request, error: SheepError | None) -> None:
-        if error is not None:
-            self._requests.fail(request.client, request.header, error)
-            return
-        request.client.received_ns = request.received_ns
-        request.client.reply(request.header)
+    def _answer(self, requests: list[Request], error: SheepError | None) -> None:
+        self._flushing -= 1
+        for client, header, _, received_ns in requests:
+            client.hold(-TASK_BYTES)
+            if error is None:
+                client.received_ns = received_ns
+                client.reply(header)
+            else:
+                self._requests.fail(client, header, error)
+        self._flush_for_waiting()
 
     async def flush(self, *layers: int) -> None:
         """Make every change applied before this call durable (of these layers, or of all).
 
-        Durability: all of it, on return. Raises DiskError, for good: the node must leave (I5).
+        Durability: all of it, on return. Cancellation: only before it begins.
+        Raises DiskError, for good: the node must leave (I5).
         """
-        job = self._store.begin_flush(*layers)
-        while job is not None:
-            try:
-                await self._disk.write(job.run)
-            except SheepError as error:
-                self._disk.failed(error)
-                raise
-            job = self._store.end_flush(job)
-        self._trim_if_needed()
+        await trio.lowlevel.checkpoint_if_cancelled()
+        tell, told = trio.open_memory_channel[SheepError | None](1)
+        self._begin(layers, tell.send_nowait)
+        with trio.CancelScope(shield=True):
+            if error := await told.receive():
+                raise error
 
-    def _trim_if_needed(self) -> None:
-        if self._store.needs_trim:
+    def _begin(self, layers: Iterable[int], done: Done) -> None:
+        self._step(partial(self._store.begin_flush, *layers), done, None)
+
+    def _step(
+        self, next_job: Callable[[], FlushJob | None], done: Done, error: SheepError | None
+    ) -> None:
+        """Go on with a flush; `error`: what its last job raised."""
+        try:
+            job = None if error else next_job()
+        except SheepError as raised:
+            job, error = None, raised
+        if job is not None:
+            following = partial(self._store.end_flush, job)
+            self._disk.start_write(job.run, partial(self._step, following, done))
+            return
+        if error is not None:
+            self._disk.failed(error)
+        elif self._store.needs_trim:
             self._trim_wanted.set()
+        done(error)
 
     async def _trim(self) -> None:
         """Forget marks beside the flushes: with many objects that takes seconds."""

@@ -28,19 +28,21 @@ from sheepfs.core.geometry import OBJECT_SIZE, describe_oid, is_map_object, laye
 from sheepfs.core.wire import BASE, FLAG_COPY, FLAG_CREATE, FLAG_EARLY, Buffer, Header, Op
 from storaged.membership.hearsay import Hearsay
 from storaged.replica.comparing import Comparing
-from storaged.replica.durability import Durability
+from storaged.replica.durability import STREAM_BYTES, Durability
 from storaged.replica.fences import Fences
 from storaged.replica.gate import Refusal, Role, check_token, check_write_token
 from storaged.replica.joining import Join
 from storaged.replica.local import Local
 from storaged.replica.pacing import Pacer
-from storaged.replica.requests import Requests
+from storaged.replica.requests import TASK_BYTES, Requests
 from storaged.replica.resync_from_peer import Children, Resyncer
 from storaged.replica.trust import Copies, Trust, copy_map
 from storaged.server import Client
 from storaged.store.entry import StoredObject
 
 _MAKES = FLAG_CREATE | FLAG_COPY
+_SYNC, _WRITE = Role.SYNC, int(Op.WRITE)
+"""For the data path: to look up a member of an enum takes as long as two calls."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,7 +96,6 @@ class Replica:
         self.comparing = Comparing(local, requests, self.trust, self.pacer, self.fences)
         self._copies = Copies(local, requests, self.trust, self.durability)
         self._hearsay = hearsay
-        self._nursery = nursery
         # Looked at for each request, so each is one step away.
         self._waiting = requests.waiting
         self._tokens = self.fences.tokens
@@ -120,9 +121,12 @@ class Replica:
 
     async def run(self) -> None:
         """Do what requests wait for; runs as long as the daemon."""
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(self.durability.run)
-            nursery.start_soon(self.pacer.run)
+        try:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self.durability.run)
+                nursery.start_soon(self.pacer.run)
+        finally:
+            await self.local.disk.finish()
 
     def handle(self, client: Client, header: Header, payload: Buffer) -> None:
         """Carry out one request, now or when its object is free; always ends in one reply."""
@@ -166,24 +170,30 @@ class Replica:
             self.trust.resolve_first(client, header, payload)
             return
         if data is None:
-            client.hold(header.span)
-            self._nursery.start_soon(self._cold_read, client, header, client.received_ns)
+            self._read_cold(client, header)
         else:
             client.reply(header, as_buffer(data))
 
-    async def _cold_read(self, client: Client, header: Header, received_ns: int) -> None:
-        def read() -> Buffer:
-            data = self.store.read(header.oid, header.offset, header.span, wait=True)
-            return as_buffer(b"" if data is None else data)
+    def _read_cold(self, client: Client, header: Header) -> None:
+        """Read from the disk, as most reads of a large node do: in a thread, without a task."""
+        received_ns = client.received_ns
+        data: Buffer = b""
 
-        try:
-            data = await self.local.disk.read(read)
-            client.received_ns = received_ns
-            client.reply(header, data)
-        except SheepError as error:
-            self.trust.refuse_or_repair(client, header, b"", error)
-        finally:
-            client.hold(-header.span)
+        def read() -> None:
+            nonlocal data
+            pieces = self.store.read(header.oid, header.offset, header.span, wait=True)
+            data = as_buffer(pieces or ())
+
+        def answer(error: SheepError | None) -> None:
+            client.hold(-header.span - TASK_BYTES)
+            if error is None:
+                client.received_ns = received_ns
+                client.reply(header, data)
+            else:
+                self.trust.refuse_or_repair(client, header, b"", error)
+
+        client.hold(header.span + TASK_BYTES)
+        self.local.disk.start_read(read, answer)
 
     # -- changes ----------------------------------------------------------------------------
 
@@ -196,8 +206,8 @@ class Replica:
         if (
             entry is not None
             and entry.version == header.prev
-            and role is Role.SYNC
-            and header.op == Op.WRITE
+            and role is _SYNC
+            and header.op == _WRITE
             and not (header.flags & _MAKES or entry.state)
             and len(payload) == header.span
             and self.store.is_marked(oid)
@@ -205,6 +215,8 @@ class Replica:
             # Nearly every write. What is not as simple is judged below.
             early = header.flags == FLAG_EARLY
             self.store.write(oid, header.offset, payload, header.version, early=early)
+            if header.span >= STREAM_BYTES:
+                self.durability.write_behind(header)
             if self._awaited:
                 self.comparing.arrived(oid)
             client.acknowledge(header)

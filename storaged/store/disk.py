@@ -17,6 +17,7 @@ import errno
 import fcntl
 import logging
 import os
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -29,6 +30,9 @@ from sheepfs.core.wire import Buffer
 log = logging.getLogger(__name__)
 _PUNCH_HOLE_KEEP_SIZE = 0x02 | 0x01
 """FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE. Source: linux/falloc.h."""
+_WRITE_AND_WAIT = 0x02 | 0x04
+"""SYNC_FILE_RANGE_WRITE | SYNC_FILE_RANGE_WAIT_AFTER. Source: linux/fs.h."""
+_SYNC_LOCKS = 251
 WRITE_SIZE = 64 << 10
 """The most that one call writes. The page cache keeps what a call wrote as folios of up to that
 size, and each small write later goes through a whole folio: three times the work after 4 MiB."""
@@ -85,6 +89,9 @@ class Disk(Protocol):
 
     def fdatasync(self, fd: int, /) -> None:
         """Make a file's content and size durable."""
+
+    def write_out(self, fd: int, /) -> None:
+        """Hand a file's changes to the disk, and wait; not durable. No sync repeats its error."""
 
     def drop_cache(self, fd: int, /) -> None:
         """Have what is durable of a file read from the disk the next time, where that can be."""
@@ -166,6 +173,12 @@ class FileDisk:
         if number != errno.EOPNOTSUPP:
             raise OSError(number, os.strerror(number))
         write_all(self, fd, bytes(length), offset)
+
+    def write_out(self, fd: int, /) -> None:
+        if self._libc.sync_file_range(fd, ctypes.c_int64(0), ctypes.c_int64(0), _WRITE_AND_WAIT):
+            number = ctypes.get_errno()
+            if number not in (errno.ENOSYS, errno.EPERM):  # A sandbox may not have this call.
+                raise OSError(number, os.strerror(number))
 
     def drop_cache(self, fd: int, /) -> None:
         os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
@@ -358,6 +371,33 @@ class Health:
         self.failed: DiskError | None = None
         self.unreadable = 0
         """How often a block could not be read, about: threads count it without a lock."""
+        self._syncing = [threading.RLock() for _ in range(_SYNC_LOCKS)]
+        self._syncing_all = threading.Lock()
+        self._syncs_of_all = 0
+
+    def sync(self, sync: Callable[[_Target], None], target: _Target) -> None:
+        """Sync a file or a directory. Blocks. Raises DiskError, for good.
+
+        Syncs of the same target take turns: Linux tells only one of them that data was lost.
+        """
+        with self._syncing[hash(target) % _SYNC_LOCKS]:
+            self._sync(sync, target)
+
+    def sync_all(self, syncfs: Callable[[], None]) -> None:
+        """Do as `sync` does, for everything. All who wait for one such sync share the next."""
+        begun = self._syncs_of_all
+        with self._syncing_all:
+            if self._syncs_of_all == begun:
+                self._syncs_of_all += 1
+                self._sync(syncfs)
+            self.check()
+
+    def _sync(self, sync: Callable[..., None], *target: int | str) -> None:
+        self.check()
+        try:
+            sync(*target)
+        except OSError as error:
+            raise self.fail(error, "flush") from error
 
     def check(self) -> None:
         """Raise DiskError once the disk has failed."""

@@ -7,6 +7,7 @@ Always holds:
 - An unclean object is marked in the dirty log. A deleted one stays unclean until its directory
   is synced: after a power cut the file may be back, half written. That nobody waits for: flushes of
   a layer leave it out, or each would sync the whole disk while another VM's objects are deleted.
+- A flush of a layer syncs the directories of its own objects only, for the same reason.
 - What an overlay inherits is made durable with it, also from objects of other layers.
 - An overlay that has new blocks of its own needs two syncs, one before its header names them
   (entry.py): `end` then gives the second job.
@@ -49,16 +50,13 @@ class FlushJob:
         Raises DiskError: a sync failed; the store is out of use for good (I5).
         """
         self.health.check()
-        try:
-            if len(self.files) + len(self.directories) > _SYNC_ALL and not self.in_background:
-                self.disk.syncfs()
-                return
-            for file in self.files:
-                self.disk.fdatasync(file.fd)
-            for directory in self.directories:
-                self.disk.fsync_dir(directory)
-        except OSError as error:
-            raise self.health.fail(error, "flush") from error
+        if len(self.files) + len(self.directories) > _SYNC_ALL and not self.in_background:
+            self.health.sync_all(self.disk.syncfs)
+            return
+        for file in self.files:
+            self.health.sync(self.disk.fdatasync, file.fd)
+        for directory in self.directories:
+            self.health.sync(self.disk.fsync_dir, directory)
 
 
 class FlushTracker:
@@ -135,7 +133,7 @@ class FlushTracker:
             known = layers or self._layers
             found = {o: e for layer in known for o, e in self._layers.get(layer, {}).items()}
             entries = self._with_bases(found)
-        directories = {*self._directories, *(() if layers else self._emptied)}
+        directories = self._above(entries) if layers else {*self._directories, *self._emptied}
         return self._job(entries, directories) if entries or directories else None
 
     def begin_deletions(self) -> FlushJob | None:
@@ -149,6 +147,14 @@ class FlushTracker:
         return FlushJob(
             self._disk, self._health, (), (), list(self._emptied), self._clock, (), True
         )
+
+    def _above(self, entries: Sequence[StoredObject]) -> set[str]:
+        """Return the changed directories on the paths of these objects."""
+        if not (self._directories and entries):
+            return set()
+        own = {entry.directory for entry in entries}
+        paths = {"objects", *own, *(path.rpartition("/")[0] for path in own)}
+        return paths & self._directories.keys()
 
     def _with_bases(self, objects: dict[int, StoredObject]) -> list[StoredObject]:
         """Add the unclean objects that these inherit from. The caller holds the lock."""
@@ -172,6 +178,7 @@ class FlushTracker:
                     continue  # Evicted, so synced already; its directory may still need it.
                 if entry.changed:
                     self._files.write_meta(entry, file)
+                    self._header_written(entry)
                 files.append(file)
                 overlay = file.overlay
                 if overlay is None:
@@ -185,6 +192,13 @@ class FlushTracker:
         with self._marks.lock:
             objects = [(entry, self._changes.get(entry.oid, 0)) for entry in entries]
         return FlushJob(self._disk, self._health, objects, files, directories, self._clock, pending)
+
+    def _header_written(self, entry: StoredObject) -> None:
+        """Count a new header as a change: no job that began before it makes the object clean."""
+        with self._marks.lock:
+            if entry.oid in self._changes:
+                self._clock += 1
+                self._changes[entry.oid] = self._clock
 
     def end(self, job: FlushJob) -> FlushJob | None:
         """Record that a job has succeeded: what did not change meanwhile is clean. Loop only.
@@ -217,7 +231,7 @@ class FlushTracker:
                 emptied = self._emptied
                 self._deleted = {oid: at for oid, at in self._deleted.items() if at in emptied}
         if again:
-            return self._job(again, list(self._directories), is_second=True)
+            return self._job(again, self._above(again), is_second=True)
         self._files.evict_clean()
         return None
 

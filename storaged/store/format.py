@@ -23,6 +23,7 @@ from typing import NamedTuple
 
 from xxhash import xxh3_64_intdigest
 
+from sheepfs.core.checksums import block_digests
 from sheepfs.core.errors import CorruptError
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, OBJECT_SIZE, format_oid
 from sheepfs.core.wire import Buffer
@@ -180,8 +181,7 @@ def block_sum(block: Buffer) -> int:
 
 def block_sums(view: memoryview) -> list[int]:
     """Return the table entries of the whole blocks in `view`."""
-    digest = xxh3_64_intdigest
-    sums = [digest(view[i : i + BLOCK_SIZE]) for i in range(0, len(view), BLOCK_SIZE)]
+    sums = block_digests(view)
     if _ZERO_DIGEST not in sums and 0 not in sums:
         return sums
     return [
@@ -198,8 +198,7 @@ def mismatches(view: memoryview, sums: tuple[int, ...]) -> list[int]:
 
     Blocks that `view` is too short for do not match.
     """
-    digest = xxh3_64_intdigest
-    found = [digest(view[i : i + BLOCK_SIZE]) for i in range(0, len(view), BLOCK_SIZE)]
+    found = block_digests(view)
     if tuple(found) == sums and len(view) == BLOCK_SIZE * len(sums):
         return []
     found += [0] * (len(sums) - len(found))

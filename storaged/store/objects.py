@@ -145,6 +145,15 @@ class ObjectStore:
         file = None if entry is None else entry.file
         return file is not None and (file.overlay is None or file.overlay.pending == {})
 
+    def write_out(self, oid: int) -> None:
+        """Hand to the disk what an object has in the page cache. Blocks.
+
+        Durability: none. Raises DiskError: the store is out of use (I5).
+        """
+        entry = self._catalog.get(oid)
+        if entry is not None and (file := entry.file) is not None:
+            self.health.sync(self._disk.write_out, file.fd)
+
     def renew_header(self, oid: int) -> None:
         """Have the next flush write header and table of a marked object anew, if it is open.
 
@@ -155,7 +164,7 @@ class ObjectStore:
             self._tracker.changing(entry)
 
     def quarantine(self, oid: int) -> None:
-        """Move an object out of the way, if it is there; durable with the next flush.
+        """Move an object out of the way, if it is there; durable with a flush of everything.
 
         What it inherits is copied to it, and to others what they inherit from it. Blocks then.
 

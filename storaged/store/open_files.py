@@ -207,12 +207,12 @@ class OpenFiles:
         try:
             if entry.changed:
                 self.write_meta(entry, file)
-            self._disk.fdatasync(file.fd)
+            self._health.sync(self._disk.fdatasync, file.fd)
             if file.overlay is not None and file.overlay.pending:
                 # What was written is durable now, and the header may say so.
                 file.overlay.pending = {}
                 self.write_meta(entry, file)
-                self._disk.fdatasync(file.fd)
+                self._health.sync(self._disk.fdatasync, file.fd)
             entry.synced = True
         except OSError as error:
             raise self._health.fail(error, f"sync of {format_oid(entry.oid)}") from error

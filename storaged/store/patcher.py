@@ -319,7 +319,7 @@ class Patcher:
         """Write blocks in place, durably before the table that says what was there goes."""
         try:
             _write(self._disk, fd, patch)
-            self._disk.fdatasync(fd)
+            self._health.sync(self._disk.fdatasync, fd)
         except OSError as error:
             raise self._health.refuse(error, f"object {format_oid(entry.oid)}") from error
         if overlay is not None:

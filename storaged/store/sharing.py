@@ -281,7 +281,7 @@ class Sharing:
                         write_all(self._disk, file.fd, block, i * BLOCK_SIZE)
                         copied.append(i)
             written = True
-            self._disk.fdatasync(file.fd)
+            self._health.sync(self._disk.fdatasync, file.fd)
             file.sequence += 1
             try:
                 for i in copied:
@@ -291,7 +291,7 @@ class Sharing:
                 file.sequence += 1
             self._catalog.grow(entry, len(copied))
             self._files.write_meta(entry, file)
-            self._disk.fdatasync(file.fd)
+            self._health.sync(self._disk.fdatasync, file.fd)
         except OSError as error:
             failed = self._health.fail if written else self._health.refuse
             raise failed(error, f"copy of blocks to {format_oid(entry.oid)}") from error

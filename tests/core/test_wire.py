@@ -9,10 +9,13 @@ from sheepfs.core.wire import (
     HEADER_SIZE,
     MAX_FRAME,
     MAX_HELLO,
+    MAX_WRITES,
     Op,
     decode,
+    decode_writes,
     encode,
     frame_length,
+    prepare_writes,
 )
 
 u8, u16 = st.integers(0, 2**8 - 1), st.integers(0, 2**16 - 1)
@@ -139,3 +142,33 @@ def test_every_status_stands_for_an_error_of_that_status(status: Status) -> None
 
 def test_an_unknown_status_is_a_protocol_error() -> None:
     assert isinstance(error_for(9999, "why"), ProtocolError)
+
+
+def _write(number: int, data: bytes, op: int = Op.WRITE) -> tuple[bytes, bytes]:
+    return encode(0, op, number, span=len(data)), data
+
+
+@given(st.lists(st.binary(), min_size=1, max_size=MAX_WRITES))
+def test_writes_come_out_of_their_frame_as_they_went_in(data: list[bytes]) -> None:
+    writes = [_write(*numbered) for numbered in enumerate(data)]
+    unsealed, payload = prepare_writes(1, writes)
+    assert payload == b"".join([*(header for header, _ in writes), *data])
+    assert unsealed.seal(7) == encode(7, 29, 1, payload, span=len(data))
+    found = decode_writes(len(data), memoryview(payload))
+    assert [(header.request, bytes(part)) for header, part in found] == list(enumerate(data))
+
+
+@pytest.mark.parametrize(
+    ("count", "payload"),
+    [
+        pytest.param(0, b"", id="none"),
+        pytest.param(2, b"".join(_write(1, b"a")), id="too few"),
+        pytest.param(MAX_WRITES + 1, _write(1, b"")[0] * (MAX_WRITES + 1), id="too many"),
+        pytest.param(1, b"".join(_write(1, b"ab"))[:-1], id="too short"),
+        pytest.param(1, b"".join(_write(1, b"a")) + b"b", id="too long"),
+        pytest.param(1, b"".join(_write(1, b"a", Op.WRITES)), id="nested"),
+    ],
+)
+def test_a_frame_of_writes_that_does_not_add_up_is_refused(count: int, payload: bytes) -> None:
+    with pytest.raises(ProtocolError):
+        decode_writes(count, memoryview(payload))

@@ -65,6 +65,13 @@ class Sender:
     async def wait_readable(self) -> None:
         await trio.lowlevel.checkpoint()
 
+    async def while_readable(self, handler: Callable[[], bool]) -> None:
+        """See Transport."""
+        while True:
+            await self.wait_readable()
+            if not handler():
+                return
+
     async def wait_writable(self) -> None:
         await trio.lowlevel.checkpoint()
 

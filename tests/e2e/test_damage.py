@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from e2e.mounted_cluster import Mounted, object_bytes, run
+from e2e.test_monitoring import metrics
 from local.processes import wait_for
 from sheepfs.core.geometry import OBJECT_SIZE
 
@@ -20,7 +21,7 @@ PATTERN = (bytes(range(1, 251)) * 16778)[:OBJECT_SIZE]
 
 @pytest.fixture
 def victim(mounted: Mounted, request: pytest.FixtureRequest) -> tuple[Path, Path]:
-    """A flushed VDI of one object, and one of its three replica files."""
+    """A flushed VDI of one object, and the replica file that it is read from."""
     before = set(mounted.object_files())
     name = f"damage{abs(hash(request.node.name)) % 10**8}"
     path = mounted.create(name, "4M")
@@ -29,13 +30,23 @@ def victim(mounted: Mounted, request: pytest.FixtureRequest) -> tuple[Path, Path
     new = {oid: files for oid, files in mounted.object_files().items() if oid not in before}
     (files,) = [f for f in new.values() if object_bytes(f[0]) == PATTERN]
     assert len(files) == 3
-    return path, files[1]
+    served = read_bytes_of_nodes(mounted)
+    assert path.read_bytes() == PATTERN
+    wait_for(
+        lambda: sum(read_bytes_of_nodes(mounted).values()) >= sum(served.values()) + OBJECT_SIZE,
+        20,
+        "the metrics to count the read",
+    )
+    now = read_bytes_of_nodes(mounted)
+    source = mounted.cluster.node_directory(max(now, key=lambda node: now[node] - served[node]))
+    return path, next(file for file in files if file.is_relative_to(source))
 
 
-def read_often(path: Path) -> None:
-    """Read often enough that every replica is asked for every block."""
-    for _ in range(9):
-        assert path.read_bytes() == PATTERN
+def read_bytes_of_nodes(mounted: Mounted) -> dict[int, float]:
+    return {
+        number: metrics(mounted, node.name)["sheepfs_node_read_bytes_total"]
+        for number, node in mounted.cluster.nodes.items()
+    }
 
 
 def repaired(mounted: Mounted) -> int:
@@ -52,7 +63,7 @@ def test_a_flipped_byte_in_one_replica_is_never_read_and_is_repaired(
         byte = file.read(1)
         file.seek(1_000_000)
         file.write(bytes([byte[0] ^ 0x40]))
-    read_often(path)
+    assert path.read_bytes() == PATTERN
     wait_for(
         lambda: object_bytes(replica) == PATTERN,
         20,
@@ -79,7 +90,7 @@ def test_a_deleted_object_file_is_never_read_as_zeros_and_is_restored(
     mounted.cluster.nodes[number].stop()
     mounted.cluster.start_node(number)
     mounted.wait_healthy()
-    read_often(path)
+    assert path.read_bytes() == PATTERN
     wait_for(replica.exists, 20, "the object file to be back")
     mounted.assert_replicas_agree(path.stem)
     assert object_bytes(replica) == PATTERN

@@ -168,6 +168,9 @@ class FaultyDisk:
     def fdatasync(self, fd: int, /) -> None:
         self._settle(self._file(fd))
 
+    def write_out(self, fd: int, /) -> None:
+        """See Disk. A power cut keeps any part of what is not synced anyway."""
+
     def drop_cache(self, fd: int, /) -> None:
         """See Disk: reads are of what the disk will have, but for a failed write-back's pages."""
         with self._lock:

@@ -53,7 +53,7 @@ async def refusal(
     return ""
 
 
-@pytest.mark.parametrize("purpose", [Purpose.WORK, Purpose.LEVEL])
+@pytest.mark.parametrize("purpose", [Purpose.WORK, Purpose.RESYNC])
 async def test_a_holder_keeps_its_vdi_until_it_is_known_to_have_ended(purpose: Purpose) -> None:
     assert "is in use by host1:1:/mnt" in await refusal([ENDED, HEARD], purpose=purpose)
     assert "may be in use by host1:1:/mnt" in await refusal([SILENT, GIVEN_UP], purpose=purpose)

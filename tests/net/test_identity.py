@@ -21,7 +21,7 @@ from sheepfs.core.errors import (
     UsageError,
 )
 from sheepfs.core.records import SecurityRecord
-from sheepfs.core.wire import Buffer, Header, Op, prepare
+from sheepfs.core.wire import Buffer, Header, Op, encode, prepare, prepare_writes
 from sheepfs.identity.authority import Authority, new_id
 from sheepfs.identity.files import AUTHORITY, CERTIFICATE, replace
 from sheepfs.identity.identity import Identity
@@ -204,13 +204,24 @@ async def test_a_role_may_do_what_the_table_says(make: Make, role: Role) -> None
         connect_node(address, CLUSTER, network=network) as link,
     ):
         allowed = set()
-        for operation in set(Op) - {Op.ACKS}:
+        for operation in set(Op) - {Op.ACKS, Op.WRITES}:
             with suppress(UsageError):
                 await link.call(operation)
                 allowed.add(operation)
-        assert allowed == MAY[role] - {Op.ACKS}
-        refused = len(Op) - 1 - len(allowed)
+        assert allowed == MAY[role] - {Op.ACKS, Op.WRITES}
+        refused = len(Op) - 2 - len(allowed)
         assert server.refusals.status()["certificate"] == refused
+
+
+async def test_who_may_not_write_may_not_in_a_batch_either(make: Make) -> None:
+    async with (
+        daemon(make(Role.NODE)) as (address, server),
+        connect_node(address, CLUSTER, network=make(Role.MONITOR)) as link,
+    ):
+        frame = prepare_writes(next_request(), [(encode(0, Op.WRITE, next_request()), b"")])
+        link.connection.send_prepared(*frame)
+        await link.call(Op.PING)
+        assert server.refusals.status()["certificate"] == 1
 
 
 async def test_who_has_no_certificate_is_told_so(make: Make) -> None:

@@ -73,7 +73,7 @@ async def test_a_daemon_that_stops_waits_for_the_last_flush(tmp_path: Path) -> N
         async def stop() -> None:
             with trio.CancelScope() as scope:
                 scope.cancel()
-                await node.replica.durability.run()
+                await node.replica.run()
             assert ended.is_set()
 
         disk.fdatasync = slowly  # type: ignore[method-assign]

@@ -184,13 +184,13 @@ async def test_a_fence_survives_a_crash_of_the_node(tmp_path: Path) -> None:
 async def test_what_a_hung_member_was_asked_goes_to_the_others_once_it_is_voted_out(
     tmp_path: Path,
 ) -> None:
-    async with holding(tmp_path) as (cluster, _, holder), trio.open_nursery() as nursery:
+    async with holding(tmp_path) as (cluster, router, holder), trio.open_nursery() as nursery:
         await holder.create(OID, b"a" * BLOCK)
         for op in (Op.READ, Op.WRITE, Op.FLUSH):
             cluster.nodes[3].server.handlers[op] = lambda client, header, payload: None
         found: list[bytes] = []
-        for _ in cluster.nodes:  # Reads go round.
-            holder.reader.read(
+        for clone in cluster.nodes:  # Each reads from another member.
+            ObjectReader(router, clone).read(
                 OID, 0, BLOCK,
                 lambda _, buffers: found.append(b"".join(buffers)),
                 lambda work, _: nursery.start_soon(work),

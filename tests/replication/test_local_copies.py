@@ -187,3 +187,22 @@ async def test_who_lets_the_disk_go_reads_nothing_here(tmp_path: Path) -> None:
         await mount.volume.detach()
         assert await mount.read(0, BLOCK_SIZE) == b"a" * BLOCK_SIZE
         assert asked
+
+
+async def test_what_a_large_write_changed_is_read_here(tmp_path: Path) -> None:
+    async with read_here(tmp_path) as (_, mount, asked):
+        data = os.urandom(5 * BLOCK_SIZE)
+        await mount.write(BLOCK_SIZE, data)
+        assert await mount.read(BLOCK_SIZE, len(data)) == data
+        assert not asked
+
+
+@pytest.mark.parametrize("near", [1, 2, 3])
+async def test_the_member_on_this_host_is_asked(tmp_path: Path, near: int) -> None:
+    async with read_here(tmp_path) as (_, mount, asked):
+        for node in {1, 2, 3} - {near}:
+            mount.router.links[node].directory = ""
+        await mount.write(0, b"b")  # The mount does not know this block's checksum now.
+        for _read in range(3):
+            assert await mount.read(0, 2) == b"ba"
+        assert asked == [near] * 3

@@ -64,6 +64,7 @@ def main() -> int:
     parser.add_argument("--bug", default="", choices=["", *ALL], help="plant a bug")
     parser.add_argument("--without", default="", metavar="FAULT,…", help="leave faults out")
     parser.add_argument("--only", default="", metavar="FAULT,…", help="leave all others out")
+    parser.add_argument("--writethrough", action="store_true", help="mounts without a write cache")
     parser.add_argument("--first", action="store_true", help="end with the first seed that fails")
     parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1)
     parser.add_argument("--history", metavar="FILE", help="write the last seed's history there")
@@ -80,6 +81,7 @@ def main() -> int:
         left_out=_names(arguments.without),
         only=_names(arguments.only),
         bug=arguments.bug,
+        has_write_cache=not arguments.writethrough,
     )
     seeds = [seed for text in arguments.seeds for seed in _seeds(text)]
     # A simulated cluster is many small objects that live long: looking through them for circles at

@@ -84,6 +84,7 @@ class SimClient:
             if not self._goes_on:
                 self._unanswered.clear()
                 self._journal = Journal(create_file())
+            self._journal.writes.is_used = self.world.has_write_cache
             self._files.add(self._journal.file)
             self._goes_on = False
             with trio.CancelScope() as self._scope:
@@ -253,10 +254,10 @@ class SimClient:
                 self.left -= 1
                 (operation,) = self._random.choices(
                     (
-                        self.write, self.read, self.flush, self.punch, self.snapshot,
-                        self.read_snapshot, self.delete_snapshot, self.clone,
+                        self.write, self.read, self.flush, self.commit, self.punch,
+                        self.snapshot, self.read_snapshot, self.delete_snapshot, self.clone,
                     ),
-                    (50, 30, 12, 8, *self.shelf.weights),
+                    (45, 30, 7, 6, 8, *self.shelf.weights),
                 )  # fmt: skip
                 nursery.start_soon(one, operation)
         if problem:
@@ -319,6 +320,11 @@ class SimClient:
             data = await read_bytes(volume, first * SECTOR, count * SECTOR)
             self.say(f"{name} read {first}+{count}")
             model.check(first, data, issued)
+
+    async def commit(self, volume: Volume, model: Model, name: str) -> None:
+        """Write and flush at once, as a database does: both are under way together."""
+        await self.write(volume, model, name)
+        await self.flush(volume, model, name)
 
     async def flush(self, volume: Volume, model: Model, name: str) -> None:
         """Make durable."""

@@ -531,6 +531,13 @@ class SimTransport:
         if not is_checked:
             await trio.lowlevel.checkpoint()
 
+    async def while_readable(self, handler: Callable[[], bool]) -> None:
+        """See Transport."""
+        while True:
+            await self.wait_readable()
+            if not handler():
+                return
+
     async def wait_writable(self) -> None:
         """See Transport."""
         while not (self.closed or self._broken) and self.out.size >= WINDOW:

@@ -187,6 +187,7 @@ def free_deleted_objects_in_the_loop(put: Put) -> None:
 def flush_before_early_writes(put: Put) -> None:
     """A flush does not wait for what programs were told is written."""
     put(write_back.WriteBack, "when_complete", lambda self, begin: begin())
+    put(write_back.WriteBack, "send_all", lambda self: [])
 
 
 IN_FAMILIES: dict[str, Callable[[Put], None]] = {

@@ -11,7 +11,11 @@ from pathlib import Path
 from e2e.soak import SOAK
 
 TESTS = Path(__file__).parents[1]
-ALL_SEEDS = ("0-1999 h0-499",) if SOAK else ("0-99 --faults 1", "h0-4")
+ALL_SEEDS = (
+    ("0-1999 h0-499", "0-1999 --writethrough")
+    if SOAK
+    else ("0-99 --faults 1", "h0-4", "100-103 --faults 1 --writethrough")
+)
 """What is run one after the other; a seed brings two faults otherwise."""
 LIMIT_S = 36_000 if SOAK else 1500
 

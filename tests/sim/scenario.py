@@ -80,6 +80,7 @@ class Size:
     """Names of those that do, if not all."""
     bug: str = ""
     """Name of a planted one."""
+    has_write_cache: bool = True
 
     def of(self, seed: int) -> Size:
         """Return what a seed does."""
@@ -97,6 +98,7 @@ def run(seed: int, size: Size, scenario: Main) -> Outcome:
     """Run a seed."""
     size = size.of(seed)
     world = World(seed, size.nodes, harsh=size.harsh)
+    world.has_write_cache = size.has_write_cache
     handlers = (HistoryLog(world.history), ScrubWatch(world))
     root = logging.getLogger()
     level = root.level

@@ -185,7 +185,7 @@ def test_no_request_ends_a_daemon(seed: int) -> None:
         await change(cluster, "v1.raw", 0, b"a" * 4096)
         nodes = cluster.router.map.nodes
         garbage, samples = Garbage(seed), documents(cluster)
-        operations = [op for op in Op if op not in (Op.HELLO, Op.ACKS)]
+        operations = [op for op in Op if op not in (Op.HELLO, Op.ACKS, Op.WRITES)]
         objects = [make(record.map, 0) for make in (data_object, map_object)]
         good = {"vdi": record.id, "token": 1, "span": 4096, "version": 1}
         for node in world.nodes:

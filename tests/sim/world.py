@@ -29,6 +29,7 @@ from sheepfs.core.keys import Keys
 from sheepfs.core.kv import KeyValue, Put, Transaction
 from sheepfs.core.records import LeaderRecord, RecoveryRecord, ScrubRecord
 from sheepfs.net import connection, link, router
+from sheepfs.replication import sending
 from sheepfs.volume import convergence, flusher, vdimap, volume
 from sim.machine import HOST, KilledError, ProcessDisk, SimEtcd, SimEtcdServer, Threads
 from sim.network import SimHost, SimNetwork
@@ -263,6 +264,7 @@ class World:
         self.scrub_every_s = scrub_rng.choice((0.0, 5.0, 15.0))
         """How often scrubbing looks at everything; 0: by its default, so never."""
         self.knobs[agreement, "SECOND_LOOK_S"] = scrub_rng.choice((0.5, 10.0))
+        self.knobs[sending, "GATHER_S"] = random.Random(f"gather {seed}").choice((0.01, 0.3))
         self.hints = random.Random(f"hints {seed}").random() < 0.5
         """Whether daemons push each new map to their clients, which nothing may depend on."""
         self.gone: set[int] = set()
@@ -290,6 +292,8 @@ class World:
         """Told when a node has lost what was not synced, and lives."""
         self.died: Callable[[SimNode], None] = lambda node: None
         """Told of a node that ends without having flushed."""
+        self.has_write_cache = True
+        """False: mounts run as with `--cache writethrough`."""
         self.harsh = harsh
         if not harsh:
             self.knobs = {knob: n for knob, n in self.knobs.items() if not knob[1].endswith("_S")}

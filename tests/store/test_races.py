@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 from fakes.faulty_disk import FaultyDisk
 from sheepfs.core.errors import RetryableError
@@ -108,3 +108,36 @@ def test_an_heir_stays_open_while_it_gets_its_own_copy_whatever_is_flushed() -> 
     _read_others(store)
     assert get(store, B, 0, len(_DATA)) == _DATA
     assert bad_blocks(store, B) == []
+
+
+def test_a_flush_covers_what_was_written_however_others_overlap() -> None:
+    """An overlay's flush has two jobs: the end of an older one must not pass for a newer one's."""
+    for seed in range(400):
+        rng, disk = random.Random(seed), FaultyDisk()
+        store = open_store(disk)
+        put(store, A, 0, _DATA, create=True)
+        copy(store, A, B)
+        flush(store)
+        blocks = rng.randint(2, 3)
+        flushes = [_write_and_flush(store, block) for block in range(blocks)]
+        begun = set()
+        for _ in range(rng.randint(6, 14)):
+            begun.add(block := rng.randrange(blocks))
+            next(flushes[block], None)
+        flush(store)
+        disk.power_cut(rng)
+        store = open_store(disk)
+        store.accept_unverified(B, 1)
+        for block in begun:
+            assert get(store, B, block * 4096, 4096) == b"n" * 4096, seed
+
+
+def _write_and_flush(store: ObjectStore, block: int) -> Iterator[None]:
+    """Stop wherever the loop or a thread may do something else."""
+    put(store, B, block * 4096, b"n" * 4096)
+    job = store.begin_flush()
+    while job is not None:
+        yield
+        job.run()
+        yield
+        job = store.end_flush(job)

@@ -317,7 +317,7 @@ def test_force_takes_a_volume_from_the_instance_that_is_named_and_from_no_other(
         assert await shop.code("DetachVolume", **where) == "VolumeInUse"
         assert await store.get(key) is not None
         # A mount that only makes its replicas equal, as after the death of a host.
-        shop.host.detach = partial(another_holder_comes, Purpose.LEVEL)  # type: ignore[method-assign]
+        shop.host.detach = partial(another_holder_comes, Purpose.RESYNC)  # type: ignore[method-assign]
         assert (await shop("DetachVolume", **where))["State"] == "busy"
         assert await store.get(key) is not None
         shop.host.detach = silent  # type: ignore[method-assign, assignment]

@@ -47,7 +47,7 @@ class Recorder:
     def in_use(self, state: ObjectState) -> bool:
         return bool(state.queue)
 
-    def flush_directly(self, done: Callable[[bool], None]) -> bool:
+    def flush_directly(self, done: Callable[[bool], None], behind: object) -> bool:
         if not self.groups:
             return False
         self.events.append("flush directly")

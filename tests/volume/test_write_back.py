@@ -82,7 +82,7 @@ async def test_a_read_sees_what_is_written(tmp_path: Path) -> None:
 
         with held_up(cluster) as go_on:
             await mount.write_back(0, b"b" * BLOCK)
-            for _ in range(3):  # Each time another member is asked.
+            for _ in range(3):
                 nursery.start_soon(read, 0)
             assert await mount.read(BLOCK, BLOCK) == b"a" * BLOCK, "others do not wait"
             await trio.testing.wait_all_tasks_blocked(0.01)

@@ -16,15 +16,17 @@ from unittest.mock import patch
 
 import trio
 
+from sheepfs import poller
 from storaged import __main__ as main
 
 WORTH_NOTING_MS = 1.0
 
 
-class Turns(trio.abc.Instrument):
+class Turns(poller.Poller):
     """Notes long turns, in processor time: on a busy machine the clock tells of others, too."""
 
     def __init__(self, file: TextIO) -> None:
+        super().__init__()
         self._file = file
         self._began = 0
 
@@ -34,9 +36,18 @@ class Turns(trio.abc.Instrument):
 
     def after_task_step(self, task: trio.lowlevel.Task) -> None:
         """It waits for something, or has ended."""
+        self._note(task.name)
+
+    def serve(self, events: list[tuple[int, int]]) -> None:
+        """Requests are handled between the turns of tasks."""
+        self._began = time.thread_time_ns()
+        super().serve(events)
+        self._note("requests")
+
+    def _note(self, what: str) -> None:
         took_ms = (time.thread_time_ns() - self._began) / 1e6
         if took_ms >= WORTH_NOTING_MS:
-            self._file.write(json.dumps({"ms": took_ms, "task": task.name}) + "\n")
+            self._file.write(json.dumps({"ms": took_ms, "task": what}) + "\n")
             self._file.flush()
 
 
@@ -50,6 +61,6 @@ def longest(file: Path, since: int) -> tuple[dict[str, Any], int]:
 if __name__ == "__main__":
     with (
         open(sys.argv.pop(1), "a") as notes,
-        patch.object(trio, "run", partial(trio.run, instruments=[Turns(notes)])),
+        patch.object(poller, "Poller", partial(Turns, notes)),
     ):
         main.run()

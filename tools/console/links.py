@@ -44,7 +44,7 @@ class OpenLinks:
 
     @asynccontextmanager
     async def connect(self, address: str, cluster: str) -> AsyncIterator[Link]:
-        """Give the link to a node. Raises as `connect_node` does."""
+        """Yield the link to a node. Raises as `connect_node` does."""
         link, use = self._links.get(address, (None, None))
         if link is None or use is None or link.lost:
             assert self._nursery is not None

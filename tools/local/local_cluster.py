@@ -395,6 +395,7 @@ class LocalCluster:
             *(sys.executable, "-m", "sheepfs.mount.__main__", str(path), "-f", "--replace"),
             *self.options_as(self.mount_identity if self.secure else self.identity),
             *("--metrics", f"127.0.0.1:{self.ports[f'{process.name}-metrics']}"),
+            *os.environ.get("SHEEPFS_MOUNT_OPTIONS", "").split(),
         ]
         process.env = self.env
         process.start()

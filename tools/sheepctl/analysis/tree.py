@@ -36,7 +36,7 @@ class Branch:
         }
 
     def all(self) -> Iterator[Branch]:
-        """Give it and all below."""
+        """Yield it and all below."""
         yield self
         for child in self.children:
             yield from child.all()

@@ -129,7 +129,7 @@ def _this_one(hosts: Sequence[Host]) -> Host:
 def _in_order(
     session: Session, me: Host, found: ClusterMap, others: Sequence[str]
 ) -> Iterator[Step]:
-    """Give the steps.
+    """Yield the steps.
 
     Args:
         others: where etcd goes on.

@@ -120,7 +120,7 @@ def steps(
     get_identity: Callable[[], None] | None,
     others: Sequence[str],
 ) -> Iterator[Step]:
-    """Give what makes this host what it is to be.
+    """Yield what makes this host what it is to be.
 
     Args:
         address: of this host, if it keeps metadata.

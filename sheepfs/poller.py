@@ -1,0 +1,216 @@
+"""The data path's share of the event loop: descriptors that are served without a turn of trio.
+
+A turn of trio (arm epoll, wait, schedule a task, resume it) costs more than most requests. So the
+mount and the storage daemon wait in an epoll of their own whenever trio has nothing to do, and call
+the handlers from there. Other programs, tests and the simulation call the same handlers from tasks.
+
+Always holds:
+- Handlers run in trio's thread between two steps of tasks, so code between two awaits stays atomic.
+  They may wake and start tasks, but have no current task, and must not set an earlier deadline.
+- Neither side starves. Trio gets its turn after the round of handlers in which a task, a deadline
+  or one of its descriptors became ready; handlers get a round with each turn of trio.
+- What a handler raises is raised in the task that waits for it.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import select
+import threading
+from collections import deque
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from time import monotonic
+from typing import TypeAlias, TypeVar, TypeVarTuple
+
+import outcome
+import trio
+
+log = logging.getLogger(__name__)
+
+Handler: TypeAlias = Callable[[], bool]
+"""Reads some of what is there, which may be nothing; returns whether to be called again."""
+_Result = TypeVar("_Result")
+_Arguments = TypeVarTuple("_Arguments")
+
+_START_S = 100_000.0
+"""As on trio's own clock, the time 0 is long ago, also just after booting."""
+_LONGEST_WAIT_S = 3600.0
+_ROUND = 16
+"""The most descriptors that are served before trio is looked at; epoll takes them in turn."""
+
+
+class Poller(trio.abc.Clock, trio.abc.Instrument):
+    """Trio's clock, which is asked when trio would sleep, and an instrument that sees its turns."""
+
+    def __init__(self) -> None:
+        self._epoll = select.epoll()
+        self._handlers: dict[int, Handler] = {}
+        self._tasks: dict[int, trio.lowlevel.Task] = {}
+        self._soon: deque[Callable[[], None]] = deque()
+        self._from_threads: deque[Callable[[], None]] = deque()
+        self._is_trios_turn = False
+        self._has_polled = False
+        # A file object: a thread that ends after `close` must not write to a reused number.
+        self._bell = open(os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK), "r+b", 0)  # noqa: SIM115
+        self._watch(self._bell.fileno(), self._hear_bell)
+
+    def close(self) -> None:
+        """Close the descriptors, after trio's end."""
+        self._epoll.close()
+        self._bell.close()
+
+    # -- for the data path ------------------------------------------------------------------
+
+    async def while_readable(self, fd: int, handler: Handler) -> None:
+        """See the function of this name."""
+        await trio.lowlevel.checkpoint_if_cancelled()
+
+        def abort(_: object) -> trio.lowlevel.Abort:
+            self._forget(fd)
+            return trio.lowlevel.Abort.SUCCEEDED
+
+        self._watch(fd, handler)
+        self._tasks[fd] = trio.lowlevel.current_task()
+        await trio.lowlevel.wait_task_rescheduled(abort)
+
+    def notify_closing(self, fd: int) -> None:
+        """Raise ClosedResourceError in the task that waits for a descriptor, if one does."""
+        self._end(fd, outcome.Error(trio.ClosedResourceError("the descriptor was closed")))
+
+    def call_soon(self, function: Callable[[], None]) -> None:
+        """Call a function after this round of handlers or tasks. If it raises, the program ends."""
+        self._soon.append(function)
+
+    def call_from_thread(self, function: Callable[[], None]) -> None:
+        """Do as `call_soon` does, from any thread; nothing once trio has ended."""
+        self._from_threads.append(function)
+        with suppress(ValueError):
+            os.eventfd_write(self._bell.fileno(), 1)
+
+    # -- for trio ---------------------------------------------------------------------------
+
+    def start_clock(self) -> None:
+        """See trio.abc.Clock."""
+        try:
+            # Trio has no public name for it.
+            trios = trio._core._run.GLOBAL_RUN_CONTEXT.runner.io_manager._epoll.fileno()
+        except AttributeError:
+            log.warning("trio %s hides its epoll: requests take longer", trio.__version__)
+        else:
+            self._watch(trios, self._hear_trio)
+            _running.poller = self
+
+    def current_time(self) -> float:
+        """See trio.abc.Clock."""
+        return monotonic() + _START_S
+
+    def deadline_to_sleep_time(self, deadline: float) -> float:
+        """See trio.abc.Clock. No task can run: serve descriptors until one can."""
+        if _running.poller is not self:
+            return deadline - self.current_time()
+        until = min(deadline - _START_S, monotonic() + _LONGEST_WAIT_S)
+        self._is_trios_turn = False
+        self._call_due()
+        while not self._is_trios_turn and (left_s := until - monotonic()) > 0:
+            self._has_polled = True
+            self.serve(self._epoll.poll(left_s, _ROUND))
+        return 0.0
+
+    def before_io_wait(self, timeout: float) -> None:
+        """See trio.abc.Instrument. Tasks that keep trio busy must not hold up the handlers."""
+        if not self._has_polled:
+            self.serve(self._epoll.poll(0, _ROUND))
+        self._has_polled = False
+
+    def task_scheduled(self, task: trio.lowlevel.Task) -> None:
+        """See trio.abc.Instrument."""
+        self._is_trios_turn = True
+
+    # -- a round ----------------------------------------------------------------------------
+
+    def serve(self, events: list[tuple[int, int]]) -> None:
+        """Call the handlers of the descriptors that epoll has named, then what they left to do."""
+        handlers = self._handlers
+        for fd, _ in events:
+            try:
+                # An earlier handler of this round may have closed it.
+                if fd in handlers and not handlers[fd]():
+                    self._end(fd, outcome.Value(None))
+            except BaseException as error:
+                if not self._end(fd, outcome.Error(error)):
+                    log.exception("a handler failed after its task had stopped waiting")
+        if self._soon:
+            self._call_due()
+
+    def _call_due(self) -> None:
+        while self._soon:
+            try:
+                self._soon.popleft()()
+            except BaseException as error:
+                # Trio would only log what an instrument raises.
+                trio.lowlevel.current_trio_token().run_sync_soon(outcome.Error(error).unwrap)
+
+    def _hear_trio(self) -> bool:
+        self._is_trios_turn = True
+        return True
+
+    def _hear_bell(self) -> bool:
+        self._bell.read(8)
+        for _ in range(len(self._from_threads)):
+            self._soon.append(self._from_threads.popleft())
+        return True
+
+    def _watch(self, fd: int, handler: Handler) -> None:
+        self._epoll.register(fd, select.EPOLLIN)
+        self._handlers[fd] = handler
+
+    def _forget(self, fd: int) -> trio.lowlevel.Task:
+        self._epoll.unregister(fd)
+        del self._handlers[fd]
+        return self._tasks.pop(fd)
+
+    def _end(self, fd: int, result: outcome.Outcome[None]) -> bool:
+        """Wake the task that waits for a descriptor; return whether there is one."""
+        if fd not in self._tasks:
+            return False
+        trio.lowlevel.reschedule(self._forget(fd), result)
+        return True
+
+
+class _Running(threading.local):
+    poller: Poller | None = None
+
+
+_running = _Running()
+
+
+def current() -> Poller | None:
+    """Return the poller of this thread's event loop; None if it has none."""
+    return _running.poller
+
+
+def run(main: Callable[[*_Arguments], Awaitable[_Result]], *arguments: *_Arguments) -> _Result:
+    """Do as `trio.run` does, with a poller."""
+    poller = Poller()
+    try:
+        return trio.run(main, *arguments, clock=poller, instruments=[poller])
+    finally:
+        _running.poller = None
+        poller.close()
+
+
+async def while_readable(fd: int, handler: Handler) -> None:
+    """Call `handler` whenever there is something to read, until it returns False or raises.
+
+    Who closes the descriptor meanwhile calls `notify_closing` first, of trio and of the poller;
+    this raises ClosedResourceError then. A handler that closes it returns False.
+    """
+    if poller := current():
+        await poller.while_readable(fd, handler)
+        return
+    while True:
+        await trio.lowlevel.wait_readable(fd)
+        if not handler():
+            return

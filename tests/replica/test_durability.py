@@ -1,0 +1,117 @@
+"""Flushes side by side, and what a node does ahead of and behind a stream of writes."""
+
+from __future__ import annotations
+
+import errno
+from pathlib import Path
+from threading import Event
+from unittest.mock import patch
+
+import pytest
+import trio
+import trio.testing
+from store.helpers import flush, put
+
+from fakes.static_cluster import static_cluster
+from fakes.static_mount import StaticMount, StaticRecord
+from fakes.waiting import wait_until
+from replica.test_damaged_source import BLOCK, OID
+from sheepfs.core.errors import DiskError
+from sheepfs.core.geometry import OBJECT_SIZE, data_object, layer_of, make_layer
+from sheepfs.core.wire import Op
+from storaged.replica.requests import TASK_BYTES
+from storaged.store.disk import Health
+
+MIB = 1 << 20
+
+
+async def test_no_vdi_waits_for_the_flush_of_another(tmp_path: Path) -> None:
+    async with static_cluster(tmp_path, 1) as (cluster, router):
+        store, link = cluster.nodes[1].store, router.links[1]
+        put(store, OID, 0, b"a" * BLOCK, create=True)
+        flush(store)
+        put(store, OID, 0, b"b" * BLOCK)
+        large = make_layer(5, 6, 3)
+        for index in range(1, 30):
+            put(store, data_object(large, index), 0, b"c" * BLOCK, create=True, pg=index)
+        begun, may_end = Event(), Event()
+
+        def slowly() -> None:
+            begun.set()
+            may_end.wait(10)
+
+        with patch.object(store.directory.disk, "syncfs", slowly):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(lambda: link.call(Op.FLUSH, version=large))
+                await wait_until(begun.is_set)
+                await link.call(Op.FLUSH, version=layer_of(OID), timeout_s=5)
+                may_end.set()
+
+
+async def test_two_syncs_of_one_file_both_fail_though_linux_tells_only_one() -> None:
+    health, begun, may_end = Health(), Event(), Event()
+
+    def sync(fd: int) -> None:
+        if not begun.is_set():
+            begun.set()
+            may_end.wait(10)
+            raise OSError(errno.EIO, "lost")
+
+    async def fails() -> None:
+        with pytest.raises(DiskError):
+            await trio.to_thread.run_sync(health.sync, sync, 3)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(fails)
+        await wait_until(begun.is_set)
+        nursery.start_soon(fails)
+        await trio.testing.wait_all_tasks_blocked(0.05)
+        may_end.set()
+
+
+async def test_a_stream_is_marked_ahead_and_written_behind(tmp_path: Path) -> None:
+    async with static_cluster(tmp_path) as (cluster, _):
+        mount, node = StaticMount(cluster, StaticRecord()), cluster.nodes[1]
+        await mount.start()
+        disk = node.store.directory.disk
+        with (
+            patch.object(node.store, "mark", wraps=node.store.mark) as mark,
+            patch.object(disk, "write_out", wraps=disk.write_out) as write_out,
+        ):
+            for offset in range(0, 3 * OBJECT_SIZE, MIB):
+                await mount.write(offset, b"a" * MIB)
+            assert mark.call_count == 1
+            await wait_until(lambda: write_out.call_count == 3)
+            # No sync would tell of this error again.
+            write_out.side_effect = OSError(errno.EIO, "lost")
+            await mount.write(OBJECT_SIZE - MIB, b"b" * MIB)
+            await wait_until(lambda: bool(node.disk_errors))
+        node.clean = False
+
+
+async def test_who_waits_for_a_sync_of_everything_shares_the_next_one() -> None:
+    health, may_end, calls = Health(), Event(), list[None]()
+
+    def syncfs() -> None:
+        calls.append(None)
+        may_end.wait(10)
+
+    async with trio.open_nursery() as nursery:
+        for _ in range(8):
+            nursery.start_soon(trio.to_thread.run_sync, health.sync_all, syncfs)
+        await trio.testing.wait_all_tasks_blocked(0.2)
+        may_end.set()
+    assert 2 <= len(calls) < 8
+
+
+async def test_flushes_that_wait_count_as_held_for_their_client(tmp_path: Path) -> None:
+    async with static_cluster(tmp_path, 1) as (cluster, router):
+        node, may_end = cluster.nodes[1], Event()
+        put(node.store, OID, 0, b"a" * BLOCK, create=True)
+        with patch.object(node.store.directory.disk, "fdatasync", lambda fd: may_end.wait(10)):
+            async with trio.open_nursery() as nursery:
+                for _ in range(100):
+                    nursery.start_soon(router.links[1].call, Op.FLUSH)
+                await wait_until(lambda: node.server.statistics()["held_bytes"] >= 100 * TASK_BYTES)
+                may_end.set()
+        await wait_until(lambda: not node.server.statistics()["held_bytes"])

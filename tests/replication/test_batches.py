@@ -1,0 +1,120 @@
+"""Writes that share a frame, and flushes that are sent right behind them."""
+
+from __future__ import annotations
+
+from itertools import count
+from pathlib import Path
+
+import pytest
+import trio
+from volume.test_write_back import BLOCK, held_up, written_once
+
+from fakes.static_cluster import StaticCluster
+from fakes.waiting import wait_until
+from sheepfs.core.wire import FLAG_BEHIND, Header, Op
+from sheepfs.net import link
+from sheepfs.replication import sending
+from storaged.server import Client, Server
+
+
+@pytest.fixture
+def seen(monkeypatch: pytest.MonkeyPatch) -> list[Header]:
+    """Give the list of all requests that nodes get. Nothing is sent because time has passed."""
+    headers: list[Header] = []
+    dispatch = Server._dispatch
+
+    def note(server: Server, client: Client, header: Header, payload: memoryview) -> None:
+        headers.append(header)
+        dispatch(server, client, header, payload)
+
+    monkeypatch.setattr(Server, "_dispatch", note)
+    monkeypatch.setattr(sending, "GATHER_S", 3600)
+    return headers
+
+
+def flushes(seen: list[Header]) -> list[int]:
+    return [header.flags for header in seen if header.op == Op.FLUSH]
+
+
+def is_durable(cluster: StaticCluster) -> bool:
+    return all(node.store.begin_flush() is None for node in cluster.nodes.values())
+
+
+@pytest.mark.parametrize("has_old_node", [False, True])
+async def test_a_commit_takes_one_round_trip_if_all_nodes_know_how(
+    tmp_path: Path, seen: list[Header], has_old_node: bool
+) -> None:
+    async with written_once(tmp_path) as (cluster, mount):
+        mount.router.links[2].takes_batches = not has_old_node
+        mount.held.replicator.sender.forget_routes()
+        await mount.write(0, b"a" * BLOCK)  # Finds the route again.
+        seen.clear()
+        for letter in b"bcd":
+            await mount.write_back(0, bytes([letter]) * BLOCK)
+        await mount.flush()
+        assert [h.span for h in seen if h.op == Op.WRITES] == ([] if has_old_node else [3] * 3)
+        assert flushes(seen) == [0 if has_old_node else FLAG_BEHIND] * 3
+        assert is_durable(cluster)
+        assert not mount.held.replicator.unflushed.groups, "a power cut would count as a loss"
+        assert await mount.read(0, BLOCK) == b"d" * BLOCK
+
+
+async def test_a_flush_that_overtakes_a_write_does_not_count(
+    tmp_path: Path, seen: list[Header]
+) -> None:
+    async with written_once(tmp_path) as (cluster, mount):
+        handlers = cluster.nodes[1].server.handlers
+        flush = handlers[Op.FLUSH]
+        with held_up(cluster) as go_on:
+
+            def flush_then_write(client: Client, header: Header, payload: object) -> None:
+                flush(client, header, b"")
+                go_on()
+
+            handlers[Op.FLUSH] = flush_then_write
+            await mount.write_back(0, b"b" * BLOCK)
+            await mount.flush()
+        assert is_durable(cluster)
+
+
+async def test_a_write_that_is_sent_again_is_flushed_again(
+    tmp_path: Path, seen: list[Header]
+) -> None:
+    async with written_once(tmp_path) as (cluster, mount):
+        await mount.write_back(0, b"b" * BLOCK)
+        cluster.publish([1, 2, 3])  # The write is refused for its epoch; the flush has none.
+        await mount.flush()
+        assert not mount.held.replicator.busy
+        assert is_durable(cluster)
+
+
+async def test_nobody_waits_for_more_writes_to_come(tmp_path: Path, seen: list[Header]) -> None:
+    async with written_once(tmp_path) as (_, mount):
+        await mount.write_back(0, b"b" * BLOCK)
+        assert await mount.read(0, BLOCK) == b"b" * BLOCK
+        await mount.write_back(0, b"c" * BLOCK)
+        await mount.write_back(0, b"d")
+        assert await mount.read(0, 2) == b"dc"
+        await mount.write_back(0, b"e" * BLOCK)
+        await mount.snapshot()
+
+
+async def test_a_single_write_is_sent_long_before_the_next_flush(tmp_path: Path) -> None:
+    async with written_once(tmp_path) as (_, mount):
+        await mount.write_back(0, b"b" * BLOCK)
+        with trio.fail_after(3):
+            await wait_until(lambda: not mount.held.replicator.busy)
+
+
+@pytest.mark.parametrize("left", range(4))
+async def test_request_numbers_may_run_out(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, left: int
+) -> None:
+    """A busy mount uses all of them within days."""
+    async with written_once(tmp_path) as (cluster, mount):
+        monkeypatch.setattr(link, "_numbers", count((1 << 32) - left))
+        await mount.write_back(0, b"b" * BLOCK)
+        await mount.write_back(BLOCK, b"c" * BLOCK)
+        await mount.flush()
+        assert is_durable(cluster)
+        assert await mount.read(BLOCK - 1, 2) == b"bc"
