@@ -334,14 +334,16 @@ def test_disks_that_hang_all_at_once_lose_nothing_and_the_status_says_who_waits(
 def test_what_a_disk_that_hangs_is_to_read_comes_from_others() -> None:
     async def story(world: World, cluster: Cluster) -> None:
         await cluster.catalog.vdis.create("v1.raw", 16 * MIB, 3)
-        await change(cluster, "v1.raw", 0, b"a" * 4096)
+        offsets = (0, 4 * MIB, 8 * MIB)  # Each object is read from another member.
+        for offset in offsets:
+            await change(cluster, "v1.raw", offset, b"a" * 4096)
         for node in world.nodes:
             node.disk.is_cold = True
         async with cluster.opened((await cluster.lookup("v1.raw")).id) as volume:
             with world.threads.hanging("n2"):
-                for _ in range(3):
+                for offset in offsets:
                     with trio.fail_after(10):
-                        assert await read_bytes(volume, 0, 4096) == b"a" * 4096
+                        assert await read_bytes(volume, offset, 4096) == b"a" * 4096
                 assert world.state_of("n2") is NodeState.DOWN
 
     tell(story)

@@ -20,6 +20,8 @@ from sheepctl import sheep_cp
 from sheepctl.transfer import file_copy
 
 MIB = 1 << 20
+EXTENT_TREE = 16
+"""Sectors that a file system may take for the map of a fragmented file."""
 
 
 @pytest.fixture
@@ -46,7 +48,7 @@ def test_a_copy_is_equal_and_as_sparse_as_its_source(
     target = sparse.with_name("copy.raw")
     assert run(monkeypatch, sparse, target) == 0
     assert target.read_bytes() == sparse.read_bytes()
-    assert target.stat().st_blocks <= sparse.stat().st_blocks
+    assert target.stat().st_blocks <= sparse.stat().st_blocks + EXTENT_TREE
 
 
 def test_chunks_of_zeros_become_holes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -73,7 +75,7 @@ def test_an_existing_target_is_overwritten_unless_told_otherwise(
     os.utime(target, (1e9, 1e9))
     assert run(monkeypatch, "-u", sparse, target) == 0
     assert target.read_bytes() == sparse.read_bytes()
-    assert target.stat().st_blocks <= sparse.stat().st_blocks
+    assert target.stat().st_blocks <= sparse.stat().st_blocks + EXTENT_TREE
 
 
 def test_a_directory_as_target_takes_the_name_of_the_source(
