@@ -18,7 +18,7 @@ from sheepfs.mount.interrupts import Interrupts
 log = logging.getLogger(__name__)
 
 AT_ONCE = 32
-"""After a reply has waited for others in vain, so many do not wait."""
+"""After a round with a single reply, this many replies are written without delay."""
 
 
 class Replies:

@@ -216,9 +216,8 @@ class ObjectReader:
                     raise LostWritesError(f"{describe_oid(oid)}: what it held may be lost")
                 if holder.must_open(oid):
                     await holder.open(holder.state(oid))
-                if (state := holder.objects.get(oid)) and state.early:
-                    holder.sender.send_gathered()
-                    await state.wait_early()
+                if state := holder.objects.get(oid):
+                    await holder.wait_early(state)
             fields = self._fields(oid)
             sync = self._router.map.pools[fields["pool"]][fields["pg"]].sync
             bad: dict[int, SheepError] = {}

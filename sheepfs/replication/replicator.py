@@ -436,6 +436,12 @@ class Replicator:
         """Return the header fields that address an object in the current epoch."""
         return {**self.router.map.address(oid), "vdi": self.vdi, "token": self.token}
 
+    async def wait_early(self, state: ObjectState) -> None:
+        """Send an object's early acknowledged writes now, and wait until they are complete."""
+        if state.early:
+            self.sender.send_gathered()
+            await state.wait_early()
+
     async def settle(self) -> None:
         """Wait until no write is under way."""
         while self.busy:

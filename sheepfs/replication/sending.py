@@ -27,7 +27,7 @@ RETRY_S = 0.02
 BATCH_WRITES = 32
 BATCH_BYTES = 256 << 10
 GATHER_S = 0.01
-"""Early acknowledged writes go out when there are so many, or so much, or after so long."""
+"""Gathered writes are sent when any of these three limits is reached."""
 
 _by_version = attrgetter("version")
 
@@ -37,7 +37,7 @@ class Sender:
 
     Attributes:
         under_way: what was submitted and is not complete, in the order of the versions.
-        takes_batches: all linked nodes do; not while a cluster is being upgraded.
+        takes_batches: whether all linked nodes know WRITES; older versions do not.
     """
 
     def __init__(self, router: Router, vdi: int, token: int) -> None:
@@ -56,7 +56,7 @@ class Sender:
     def send(self, write: ObjectWrite) -> None:
         """Send a write to all members of its group, or park it.
 
-        One that was acknowledged early waits a little for others: nobody waits for it.
+        An early acknowledged write is held back briefly, to share a frame with others.
         """
         gathered = self._gathered
         if write.flags != FLAG_EARLY:

@@ -108,7 +108,7 @@ class Attached:
         self.flusher = Flusher(
             name, replicator, self.map, self.live.save_if_changed, self.live.is_saved
         )
-        self.write_back = WriteBack(replicator, attachment.journal.writes, self.flusher.lose)
+        self.write_back = WriteBack(replicator, attachment.journal.writes, self.flusher)
         self.gate = WriteGate(replicator)
         self.copies = CopyOnWrite(
             replicator, self.objects, self.map, nursery, self.gate, self.half_made
@@ -286,10 +286,7 @@ class Attached:
 
     def flush(self, done: Done) -> None:
         """Make durable on every member what is complete, or was said to be (I1)."""
-        one_by_one = partial(self.write_back.when_complete, partial(self.flusher.flush, done))
-        sent = self.write_back.send_all()
-        if not (sent and self.flusher.flush_directly(done, one_by_one, sent)):
-            one_by_one()
+        self.write_back.flush(done)
 
     def write(self, offset: int, data: Buffer, done: Done) -> None:
         """Write; `done` when that can be told. Grows the VDI."""
@@ -477,8 +474,7 @@ class Attached:
                 is_lost = True  # It can be given up, and made anew.
             while state.early:
                 # Else the next process of this mount would write it again, if this one died.
-                self.replicator.sender.send_gathered()
-                await state.wait_early()
+                await self.replicator.wait_early(state)
             if self.map.get(index) != layer or index in self.map.creating:
                 return  # Somebody else punched it meanwhile.
             self.map.discard(index)

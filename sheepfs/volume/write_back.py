@@ -15,6 +15,7 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from typing import NamedTuple
 
 from sheepfs.core.backend import Done
@@ -22,6 +23,7 @@ from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.core.wire import FLAG_EARLY, Buffer, Op
 from sheepfs.replication.object_writes import EQUAL, ObjectState, ObjectWrite
 from sheepfs.replication.replicator import Replicator
+from sheepfs.volume.flusher import Flusher
 from sheepfs.write_cache import Unfinished, WriteCache
 
 log = logging.getLogger(__name__)
@@ -45,13 +47,13 @@ class WriteBack:
 
     Args:
         cache: of the mount.
-        lost: called when a write failed that a program was told is done.
+        flusher: makes writes durable, and reports those that failed after they were acknowledged.
     """
 
-    def __init__(self, replicator: Replicator, cache: WriteCache, lost: Callable[[], None]) -> None:
+    def __init__(self, replicator: Replicator, cache: WriteCache, flusher: Flusher) -> None:
         self._replicator = replicator
         self._cache = cache
-        self._lost = lost
+        self._flusher = flusher
         self._number = 0
         self._under_way: dict[int, None] = {}
         """Numbers of writes that are not complete, in their order."""
@@ -90,7 +92,7 @@ class WriteBack:
                 untold(code)
             elif code:
                 cache.leave(replicator.vdi, place)
-                self._lost()
+                self._flusher.lose()
             else:
                 cache.remove(place)
             state.end_early(number)
@@ -125,12 +127,19 @@ class WriteBack:
 
         def finish(code: int) -> None:
             if code:
-                self._lost()
+                self._flusher.lose()
             else:
                 self._cache.remove(write.place)
             done(0)
 
         return finish
+
+    def flush(self, done: Done) -> None:
+        """Make every acknowledged write durable (I1), in one round trip if possible."""
+        after_writes = partial(self.when_complete, partial(self._flusher.flush, done))
+        sent = self.send_all()
+        if not (sent and self._flusher.flush_directly(done, after_writes, sent)):
+            after_writes()
 
     def send_all(self) -> list[ObjectWrite]:
         """Send what was gathered; return all incomplete writes if a flush may follow, else none."""

@@ -29,9 +29,9 @@ from storaged.store.flush import FlushJob
 FLUSHES = 8
 """So many run side by side: one VM's commit does not wait for another one's gigabytes."""
 STREAM_BYTES = 256 << 10
-"""A write of so much is taken for a part of a stream."""
+"""A write of at least this size counts as part of a stream."""
 AHEAD = 32
-"""A stream that makes an object has so many marked at once."""
+"""Objects that are marked together when a stream creates the first of them."""
 BEHIND = 256
 """The most objects that wait for `write_behind`; the next flush sees to the others."""
 REMOVE_EVERY_S = 1.0
@@ -83,14 +83,14 @@ class Durability:
         self._mark_wanted.set()
 
     def _may_come(self, oid: int) -> bool:
-        """Return whether an object would be made here. As it is absent, no suspect comes of it."""
+        """Return whether an object belongs here and is absent: marking it creates no suspect."""
         gate = self._local.gate
         return gate.node in gate.map.group(oid).members and self._store.get(oid) is None
 
     def write_behind(self, header: Header) -> None:
-        """Have the disk begin with an object if this large write has reached its end.
+        """Start writing an object to disk if this large write has reached its end.
 
-        Otherwise it idles while a stream fills the page cache, and the next flush has all to do.
+        Otherwise the disk idles during a stream, and the next flush must write everything.
         """
         if header.offset + header.span == OBJECT_SIZE:
             self._filled.append(header.oid)
