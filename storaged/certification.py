@@ -12,7 +12,7 @@ from typing import Any
 from sheepfs.core.errors import UsageError
 from sheepfs.core.wire import Buffer, Header
 from sheepfs.identity.authority import new_id
-from sheepfs.identity.identity import TOKEN
+from sheepfs.identity.credentials import TOKEN
 from sheepfs.identity.private_key import load_public
 from sheepfs.identity.roles import Role
 from sheepfs.metadata.identities import Identities

@@ -27,7 +27,7 @@ class Control:
         current_map: Callable[[], ClusterMap],
         tell_epoch: Callable[[Client, Header, int], object],
         joined: Callable[[Client, Header, int, int, list[JoinedGroup]], object],
-        caught_up: Callable[[], list[JoinedGroup]],
+        resynced_groups: Callable[[], list[JoinedGroup]],
         status: Callable[[], dict[str, Any]],
         client: Callable[[dict[str, Any]], dict[str, Any]],
     ) -> None:
@@ -37,14 +37,14 @@ class Control:
             tell_epoch: sees to the reply to a client that knows a map of this epoch.
             joined: sees to the reply to a client that says which groups a run of a node has caught
                 up with.
-            caught_up: gives those of this node.
+            resynced_groups: gives those of this node.
             client: answers what is asked of a client (KeyError, TypeError, ValueError).
         """
         self._leader = leader
         self._current_map = current_map
         self._tell_epoch = tell_epoch
         self._hear_joined = joined
-        self._caught_up = caught_up
+        self._resynced_groups = resynced_groups
         self._status = status
         self.mounts = MountReports()
         self._client = client
@@ -90,7 +90,7 @@ class Control:
     def _joined(self, client: Client, header: Header, payload: Buffer) -> None:
         """Say what this node has caught up with, or hear that of another one."""
         if not payload:
-            client.reply_json(header, self._caught_up())
+            client.reply_json(header, self._resynced_groups())
             return
         content = json_object(payload)
         if not self._leader.is_leader:

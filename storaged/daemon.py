@@ -22,7 +22,7 @@ from sheepfs.core.keys import Keys
 from sheepfs.core.records import ClusterConfig
 from sheepfs.core.room import FULL, NEARLY_FULL
 from sheepfs.metadata.etcd import Etcd
-from sheepfs.metadata.events import events_kept
+from sheepfs.metadata.event_log import events_kept
 from sheepfs.metadata.store import NO_ANSWER, Store, parse_endpoints
 from sheepfs.metadata.transactions import Records
 from sheepfs.monitoring.exporter import Exporter

@@ -50,7 +50,7 @@ from storaged.presence import Presence
 from storaged.refusals import Refusals, Refused
 
 if TYPE_CHECKING:
-    from sheepfs.identity.identity import Identity, Peer
+    from sheepfs.identity.credentials import Identity, Peer
 
 log = logging.getLogger(__name__)
 

@@ -35,7 +35,7 @@ from sheepfs.net.router import Router
 from sheepfs.net.transport import Network
 from storaged.control import Control
 from storaged.diskwatch import DiskWatch
-from storaged.leader.curves import CurveKeeper
+from storaged.leader.curve_keeper import CurveKeeper
 from storaged.leader.leader import Leader
 from storaged.leader.liveness import Ping
 from storaged.leader.ping import ping_by_link
@@ -143,7 +143,7 @@ class Services:
             lambda: self.replica.gate.map,
             self._hear_of_map,
             self._hear_joined,
-            self.replica.local.joins.caught_up,
+            self.replica.local.joins.resynced_groups,
             self._status,
             self._client,
         )
@@ -224,7 +224,7 @@ class Services:
             link = self.router.link(node)
             if link is None or link.incarnation != incarnation:
                 raise UnreachableError(f"node {node} cannot be asked for what it has")
-            known = await self._caught_up(link)
+            known = await self._resynced_groups(link)
             # A group may have changed since the report: the node tells of it again.
             confirmed = groups if known is None else [group for group in groups if group in known]
             if groups and not confirmed:
@@ -236,7 +236,7 @@ class Services:
 
         self.replica.requests.answer(client, header, check)
 
-    async def _caught_up(self, link: Link) -> set[JoinedGroup] | None:
+    async def _resynced_groups(self, link: Link) -> set[JoinedGroup] | None:
         """Ask a node what it has caught up with; None: its version does not tell."""
         try:
             return set(parse_joined(await link.call_json(Op.JOINED, timeout_s=JOINED_TIMEOUT_S)))

@@ -17,7 +17,7 @@ from sheepfs.core.keys import Keys
 from sheepfs.journal import Journal
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.etcd import Etcd
-from sheepfs.metadata.events import events_kept
+from sheepfs.metadata.event_log import events_kept
 from sheepfs.metadata.restored import refuse_restored
 from sheepfs.metadata.store import Store
 from sheepfs.monitoring.logs import watch_slow

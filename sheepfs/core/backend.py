@@ -65,7 +65,7 @@ class Capacity:
     available: int
 
 
-class Pace(Protocol):
+class Throttle(Protocol):
     """Limits of one disk."""
 
     def begin(self, size_bytes: int, start: Callable[[], None]) -> None:
@@ -84,7 +84,7 @@ class OpenVolume(Protocol):
     """What was done through this mount; whoever serves requests counts them."""
 
     @property
-    def pace(self) -> Pace | None:
+    def throttle(self) -> Throttle | None:
         """What whoever serves reads and writes asks before each; None: there are no limits."""
 
     @property

@@ -23,8 +23,8 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from sheepfs.core.errors import UsageError
+from sheepfs.identity.credentials import ETCD_PEER, common_name, role_of
 from sheepfs.identity.files import AUTHORITY, AUTHORITY_KEY, write, write_identity
-from sheepfs.identity.identity import ETCD_PEER, common_name, role_of
 from sheepfs.identity.private_key import PrivateKey, PublicKey, load_private, make_key, private_pem
 from sheepfs.identity.roles import Role
 

@@ -24,9 +24,9 @@ from sheepfs.core.errors import SheepError, TerminalError, UnreachableError
 from sheepfs.core.keys import Keys
 from sheepfs.core.records import EventRecord, IdentityRecord, Rotation, SecurityRecord
 from sheepfs.identity.authority import Authority
-from sheepfs.identity.identity import Peer
+from sheepfs.identity.credentials import Peer
 from sheepfs.metadata.etcd import Etcd
-from sheepfs.metadata.events import EventRecords
+from sheepfs.metadata.event_log import EventRecords
 from sheepfs.metadata.identities import Identities
 from sheepfs.metadata.store import parse_endpoints
 from sheepfs.metadata.transactions import Draft, Records

@@ -522,7 +522,7 @@ def _role(identity: Path | None) -> str:
     if identity is None:
         return ""
     # Imported late: programs without an identity start faster.
-    from sheepfs.identity.identity import describe
+    from sheepfs.identity.credentials import describe
 
     return describe(identity).role.value
 

@@ -13,7 +13,7 @@ from sheepfs.core.errors import UnreachableError
 
 
 class SeparateError(UnreachableError):
-    """Endpoints lead to several etcd clusters: there is no store until somebody mends that."""
+    """Endpoints lead to several etcd clusters: there is no store until somebody repairs that."""
 
 
 class Identity(NamedTuple):

@@ -19,7 +19,7 @@ from sheepfs.core.keys import Keys
 from sheepfs.core.kv import Delete, Put, Transaction, Unchanged
 from sheepfs.core.records import IdentityRecord, SecurityRecord
 from sheepfs.identity.authority import DAYS, Authority
-from sheepfs.identity.identity import role_of
+from sheepfs.identity.credentials import role_of
 from sheepfs.identity.private_key import PublicKey
 from sheepfs.identity.roles import Role
 from sheepfs.metadata.etcd import Etcd

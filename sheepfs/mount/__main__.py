@@ -28,8 +28,8 @@ from sheepfs.monitoring.logs import FORMATS, LEVELS, add_log_options, fields, lo
 from sheepfs.mount import background as daemon
 from sheepfs.mount import keeper
 from sheepfs.mount import mountpoint as mountpoints
+from sheepfs.mount.openers import describe as describe_users
 from sheepfs.mount.session import Place, Wishes, serve
-from sheepfs.mount.users import describe as describe_users
 from sheepfs.net.transport import TCP
 from sheepfs.service import (
     add_cluster_options,

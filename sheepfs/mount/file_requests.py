@@ -110,10 +110,10 @@ class Requests:
             meter.add(_clock() - began, length - _OUT_SIZE)
 
         volume = handle.node.volume
-        if volume.pace is None:
+        if volume.throttle is None:
             volume.read(offset, size, done)
         else:
-            volume.pace.begin(size, lambda: volume.read(offset, size, done))
+            volume.throttle.begin(size, lambda: volume.read(offset, size, done))
 
     def _write(self, unique: int, request: memoryview) -> None:
         fh, offset, size, _, _, flags, _ = _transfer(request, _AT)
@@ -144,7 +144,7 @@ class Requests:
         if flags & _O_APPEND and not unique & protocol.RESENT:
             self._append(node, offset, data, done)
             return
-        if node.attached and node.volume.pace is None:
+        if node.attached and node.volume.throttle is None:
             node.volume.write(offset, data, done)
             return
         self._handles.when_attached(
@@ -279,10 +279,10 @@ class Requests:
 def _write_in_turn(node: Node, offset: int, data: bytes, done: Done) -> None:
     """Write when the disk's limits allow it."""
     volume = node.volume
-    if volume.pace is None:
+    if volume.throttle is None:
         volume.write(offset, data, done)
     else:
-        volume.pace.begin(len(data), lambda: volume.write(offset, data, done))
+        volume.throttle.begin(len(data), lambda: volume.write(offset, data, done))
 
 
 def _flush_between(node: Node, done: Done) -> Done:

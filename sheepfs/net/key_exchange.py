@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 
 from sheepfs.core.errors import ProtocolError
 from sheepfs.core.wire import MAX_FRAME
-from sheepfs.identity.identity import Identity, Peer
+from sheepfs.identity.credentials import Identity, Peer
 from sheepfs.identity.roles import Role
 from sheepfs.identity.sealing import KEY_SIZE, OVERHEAD, PayloadKey, Seal, make_key
 from sheepfs.net.connection import Connection

@@ -15,7 +15,7 @@ from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 import trio
 
 from sheepfs.core.wire import Buffer
-from sheepfs.identity.identity import Identity, Peer, whose
+from sheepfs.identity.credentials import Identity, Peer, whose
 from sheepfs.net.transport import Transport
 
 Turn = Callable[[], AbstractAsyncContextManager[None]]

@@ -20,7 +20,7 @@ from sheepfs.core.errors import RetryableError, UsageError
 from sheepfs.core.wire import Buffer
 
 if TYPE_CHECKING:
-    from sheepfs.identity.identity import Identity
+    from sheepfs.identity.credentials import Identity
 
 _SOCKET_BUFFER = 2 << 20
 _BACKLOG = 128
@@ -208,7 +208,7 @@ class Tcp:
         """
         if directory is not None:
             # Imported late: programs without an identity start faster.
-            from sheepfs.identity.identity import Identity
+            from sheepfs.identity.credentials import Identity
 
             self.identity = Identity(directory)
 

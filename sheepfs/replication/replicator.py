@@ -60,10 +60,10 @@ class Replicator:
         self.vdi = vdi
         self.token = token
         self.generation = generation
-        self.is_converged = True
+        self.is_resynced = True
         """False while replicas may still differ because an earlier holder ended uncleanly."""
         self.objects: dict[int, ObjectState] = {}
-        """What is not here is equal on all members, once `is_converged`."""
+        """What is not here is equal on all members, once `is_resynced`."""
         self._turn: deque[int] = deque()
         """Objects, in the order in which they are considered for forgetting."""
         self.fenced = False
@@ -104,7 +104,7 @@ class Replicator:
     def left_all_equal(self) -> bool:
         """Whether the next holder need not compare any replicas."""
         is_unsure = self.fenced or self._resyncer.failed or self.unflushed.losses
-        return self.is_converged and not is_unsure and not self.has_uneven
+        return self.is_resynced and not is_unsure and not self.has_uneven
 
     @property
     def has_uneven(self) -> bool:
@@ -378,8 +378,8 @@ class Replicator:
         """Return whether an object's replicas may differ: it is opened before it is read."""
         state = self.objects.get(oid)
         if state is None:
-            return not self.is_converged
-        return state.replicas is not EQUAL and (state.is_uneven or not self.is_converged)
+            return not self.is_resynced
+        return state.replicas is not EQUAL and (state.is_uneven or not self.is_resynced)
 
     async def open(self, state: ObjectState) -> None:
         """Make sure that an object's replicas are equal and its version known.

@@ -119,7 +119,7 @@ class Resyncer:
         self._replicator.opened(state, failure)
 
     async def _resync(self, state: ObjectState, damaged: set[int]) -> bool:
-        """Ask all sync members for the version, mend those that differ; True when all agree.
+        """Ask all sync members for the version, repair those that differ; True when all agree.
 
         Args:
             damaged: nodes whose copy turned out not to be readable; may become more.

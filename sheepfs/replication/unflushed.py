@@ -41,7 +41,7 @@ class Unflushed:
         groups: groups with complete changes that were not flushed.
         layers: layers of their objects; `ALL_LAYERS` stands for any.
         losses: how often every member that had accepted unflushed changes of a group was lost.
-        lost: the groups of losses that are not mended yet.
+        lost: the groups of losses that are not repaired yet.
         is_losing: writes were lost, and the map does not tell yet what is left.
         turned: set when `is_losing` changes; another event takes its place.
         on_turn: called then, too.
@@ -129,18 +129,18 @@ class Unflushed:
         self._replicator.fail_groups(groups)
 
     async def wait_lost(self) -> None:
-        """Wait until writes are lost, and the map is to be mended."""
+        """Wait until writes are lost, and the map is to be repaired."""
         while not self.is_losing:
             await self.turned.wait()
 
-    def mended(self, losses: int) -> None:
+    def repaired(self, losses: int) -> None:
         """The map names only what the first `losses` losses have left; more may have come since."""
         if losses == self.losses:
             self.lost = set()
             self._turn(is_losing=False)
 
     def end(self) -> None:
-        """The VDI was taken over or let go: no loss is mended any more."""
+        """The VDI was taken over or let go: no loss is repaired any more."""
         self._is_over = True
         self._turn(is_losing=False)
 

@@ -39,10 +39,10 @@ from sheepfs.replication.object_reader import ObjectReader
 from sheepfs.replication.replicator import Replicator
 from sheepfs.turns import Turn
 from sheepfs.volume.attacher import Attacher
-from sheepfs.volume.convergence import Convergence
 from sheepfs.volume.copyonwrite import CopyOnWrite
+from sheepfs.volume.crash_resync import CrashResync
 from sheepfs.volume.flusher import Flusher
-from sheepfs.volume.losses import mend_map
+from sheepfs.volume.losses import repair_map
 from sheepfs.volume.recording import LiveRecord
 from sheepfs.volume.sweeping import find_orphans
 from sheepfs.volume.unstored import Unstored
@@ -55,7 +55,7 @@ log = logging.getLogger(__name__)
 MEASURE_AT_DETACH_S = 0.5
 DISCARD_PATIENCE_S = 0.5
 RETRY_S = 1.0
-MEND_AGAIN_S = 1.0
+REPAIR_AGAIN_S = 1.0
 RECLAIM_EVERY_S = 300.0
 
 Write = Callable[[int, Buffer, Done], None]
@@ -96,7 +96,7 @@ class Attached:
         self.replicator = replicator = Replicator(
             router, nursery, record.id, attachment.token, attachment.generation
         )
-        replicator.is_converged = attachment.was_clean
+        replicator.is_resynced = attachment.was_clean
         self.objects = ObjectReader(router, record.id, replicator)
         replicator.watch(self.objects)
         self.objects.local = self.local_copies = LocalCopies(self.objects, nursery)
@@ -113,7 +113,7 @@ class Attached:
         self.copies = CopyOnWrite(
             replicator, self.objects, self.map, nursery, self.gate, self.half_made
         )
-        self.convergence = Convergence(replicator)
+        self.crash_resync = CrashResync(replicator)
         self._attacher = attacher
         self._nursery = nursery
         self._map_lock = map_lock
@@ -131,13 +131,13 @@ class Attached:
         """
         self._nursery.start_soon(self._run)
         unflushed = self.replicator.unflushed
-        if not self.replicator.is_converged:
+        if not self.replicator.is_resynced:
             # What the last holder had acknowledged and not flushed is this one's to flush.
             layers = (self.open_layer, self.attachment.record.layer, self.map.layer)
             unflushed.add_everything(set(map(copies_of, layers)))
             await self._take_unstored()
             self._nursery.start_soon(
-                self.convergence.run, self.name, self.map, self._clear_end, self.sweep
+                self.crash_resync.run, self.name, self.map, self._clear_end, self.sweep
             )
         self._has_taken_over.set()
         unflushed.watch_losses(self.unstored.epoch, self.unstored.intact)
@@ -220,7 +220,7 @@ class Attached:
 
         That takes minutes after a crash, and a VM must be able to start meanwhile.
         """
-        is_waiting = not (self.convergence.ended.is_set() or self.gate.is_busy)
+        is_waiting = not (self.crash_resync.ended.is_set() or self.gate.is_busy)
         return self.purpose is Purpose.RESYNC or (self.purpose is Purpose.WORK and is_waiting)
 
     @property
@@ -249,7 +249,7 @@ class Attached:
     async def settle(self) -> SheepError | None:
         """Make everything durable, for a detach; return what went wrong."""
         self.live.hurry()
-        self.convergence.stop()
+        self.crash_resync.stop()
         with trio.move_on_after(MEASURE_AT_DETACH_S):
             await self.live.measure()
         replicator, flusher = self.replicator, self.flusher
@@ -298,8 +298,8 @@ class Attached:
             if offset + size > MAX_VDI_SIZE:
                 done(errno.EFBIG)
                 return
-            if not self.convergence.end_is_clear.is_set():
-                self._write_after(self.convergence.end_is_clear.wait, offset, data, done)
+            if not self.crash_resync.end_is_clear.is_set():
+                self._write_after(self.crash_resync.end_is_clear.wait, offset, data, done)
                 return
             done = self._growing(offset + size, done)
         live.modified = time.time()
@@ -484,7 +484,7 @@ class Attached:
 
     async def resize(self, size: int) -> None:
         """Cut or grow; what is cut is gone. Raises LetGoError, SheepError."""
-        await self.convergence.end_is_clear.wait()
+        await self.crash_resync.end_is_clear.wait()
         if size < self.live.size:
             await self.punch(size, self.live.size - size)
             async with self.whole_map(), self.gate.held():
@@ -553,17 +553,17 @@ class Attached:
             await self.replicator.unflushed.wait_lost()
             try:
                 async with self._map_lock, self.flusher.paused(), self.gate.held():
-                    await self._mend_map()
+                    await self._repair_map()
             except SheepError as error:
                 log.error("%s: what is left is not known yet: %s", self.name, error)
-                await trio.sleep(MEND_AGAIN_S)
+                await trio.sleep(REPAIR_AGAIN_S)
 
-    async def _mend_map(self) -> None:
+    async def _repair_map(self) -> None:
         replicator, maps = self.replicator, self.attachment.record.maps
         losses = replicator.unflushed.losses
-        gone = await mend_map(self.name, self.map, maps, replicator)
+        gone = await repair_map(self.name, self.map, maps, replicator)
         self.live.allocated -= gone * OBJECT_SIZE
-        replicator.unflushed.mended(losses)
+        replicator.unflushed.repaired(losses)
 
     async def _freeze_former(self) -> None:
         """Freeze the layer that a snapshot was to freeze which did not come to its end.

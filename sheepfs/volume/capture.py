@@ -67,7 +67,7 @@ async def capture(held: Attached, begin: Begin, commit: Commit, together: Togeth
     Raises:
         SheepError: what `begin` or `commit` raised; or the data could not be made durable.
     """
-    async with held.whole_map(after=held.convergence.ended):
+    async with held.whole_map(after=held.crash_resync.ended):
         # The more is flushed now, the shorter flushes have to wait below. And `begin` lets reclaim
         # into what a snapshot that failed had frozen: the stored map has to name that first.
         await completion(held.flusher.flush)

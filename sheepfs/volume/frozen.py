@@ -24,7 +24,7 @@ class FrozenVolume:
     """
 
     read_only = True
-    pace = None
+    throttle = None
 
     def __init__(
         self, name: str, record: SnapshotRecord, router: Router, nursery: trio.Nursery

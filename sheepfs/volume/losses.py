@@ -10,8 +10,8 @@ Always holds:
 - Other objects that survived stay. Nodes that merely restarted at the same time have lost nothing.
 - Groups that lost nothing keep all that they have, new copies too.
 - Writes under way in a group that lost something fail at once: they build on what may be gone.
-  Later ones wait until the map is mended, or they would be given up as well.
-- No flush runs before the map is mended, so no stored map ever names what is gone. From then on
+  Later ones wait until the map is repaired, or they would be given up as well.
+- No flush runs before the map is repaired, so no stored map ever names what is gone. From then on
   every flush reports the loss, until the VDI is let go (sheepfs.volume.flusher).
 """
 
@@ -27,7 +27,7 @@ from sheepfs.volume.vdimap import VdiMap
 log = logging.getLogger(__name__)
 
 
-async def mend_map(name: str, vdi_map: VdiMap, stored_maps: int, replicator: Replicator) -> int:
+async def repair_map(name: str, vdi_map: VdiMap, stored_maps: int, replicator: Replicator) -> int:
     """Let go of what is gone; no change is under way, and none begins meanwhile.
 
     Args:

@@ -55,8 +55,8 @@ async def replace_map(held: Attached, make: Make, commit: CommitMap) -> None:
         held.unstored.begin(record.map)
         held.flusher.discarded = {}
         # Frozen objects were equal on all members when they were frozen.
-        held.replicator.is_converged = True
-        held.convergence.stop()
+        held.replicator.is_resynced = True
+        held.crash_resync.stop()
 
 
 async def move_map(
@@ -145,7 +145,7 @@ async def share(held: Attached, entries: dict[int, int], size: int) -> dict[int,
     Durability: with the next flush.
     """
     vdi_map, live = held.map, held.live
-    async with held.whole_map(after=held.convergence.end_is_clear):
+    async with held.whole_map(after=held.crash_resync.end_is_clear):
         for index in entries:
             if vdi_map.get(index) is None:
                 await vdi_map.load(index)
@@ -180,6 +180,6 @@ async def sweep(held: Attached) -> None:
     Durability: what is found is deleted by the next flush. Ordering: no snapshot begins meanwhile,
     since what that freezes is named by another map.
     """
-    async with held.whole_map(after=held.convergence.ended):
+    async with held.whole_map(after=held.crash_resync.ended):
         await held.map.load_all()
         await held.sweep()

@@ -89,7 +89,7 @@ class MapReader:
         vdi_map, objects = self.map, self.objects
         holder = objects.holder
         if holder is not None and holder.unflushed.is_losing:
-            self._read_after(self.mended, index, within, length, done)
+            self._read_after(self.repaired, index, within, length, done)
             return
         layer = vdi_map.get(index)
         if layer == 0 or index in vdi_map.creating:
@@ -139,7 +139,7 @@ class MapReader:
 
         in_task(self._nursery, self._name, read, fail)
 
-    async def mended(self) -> None:
+    async def repaired(self) -> None:
         """If writes were lost, wait until the map names only what is left."""
         while (holder := self.objects.holder) is not None and holder.unflushed.is_losing:
             await holder.unflushed.turned.wait()
@@ -149,7 +149,7 @@ class MapReader:
 
         None if there is none. Raises SheepError.
         """
-        await self.mended()
+        await self.repaired()
         return await seek(self.map, self.objects.extents, size, offset, data=data)
 
 

@@ -33,8 +33,8 @@ from sheepfs.net.router import Router
 from sheepfs.replication.object_reader import ObjectReader
 from sheepfs.volume.attached import Attached
 from sheepfs.volume.attacher import Attacher
-from sheepfs.volume.pace import Pace
 from sheepfs.volume.reading import MapReader, failed
+from sheepfs.volume.throttle import Throttle
 from sheepfs.volume.vdimap import VdiMap
 from sheepfs.volume.write_gate import LetGoError
 
@@ -83,7 +83,7 @@ class Volume:
         self._attacher = attacher
         self._nursery = nursery
         self._record = record
-        self.pace: Pace | None = None
+        self.throttle: Throttle | None = None
         self.follow_limits()
         self._reads = MapReader(name, nursery, *self._stored())
         self._map_read = 0.0
@@ -129,9 +129,9 @@ class Volume:
         return self._reads.stalled if self.attached is None else self.attached.stalled
 
     @property
-    def converging(self) -> bool:
+    def is_resyncing(self) -> bool:
         """Whether replicas may still differ from the time of an earlier, unclean holder."""
-        return self.attached is not None and not self.attached.replicator.is_converged
+        return self.attached is not None and not self.attached.replicator.is_resynced
 
     def attributes(self) -> Attributes:
         """Current attributes, with what is not yet in etcd."""
@@ -176,12 +176,12 @@ class Volume:
     def follow_limits(self) -> None:
         """Go by the limits that the record has now."""
         iops, bandwidth = self.record.iops, self.record.bandwidth
-        if self.pace is not None:
-            self.pace.set(iops, bandwidth)
+        if self.throttle is not None:
+            self.throttle.set(iops, bandwidth)
         if not (iops or bandwidth):
-            self.pace = None
-        elif self.pace is None:
-            self.pace = Pace(self._nursery, iops, bandwidth)
+            self.throttle = None
+        elif self.throttle is None:
+            self.throttle = Throttle(self._nursery, iops, bandwidth)
 
     # -- attach -----------------------------------------------------------------------------
 
@@ -211,7 +211,7 @@ class Volume:
         Raises: HeldElsewhereError, SheepError.
         """
         attached = await self._attach(Purpose.RESYNC)
-        await attached.convergence.ended.wait()
+        await attached.crash_resync.ended.wait()
         await self.give_back()
 
     async def is_used_elsewhere(self) -> bool:

@@ -36,7 +36,7 @@ class LetGoError(RetryableError):
 
 
 class WriteGate:
-    """The gate of one attach. It opens and closes by itself when writes are lost and mended."""
+    """The gate of one attach. It opens and closes by itself when writes are lost and repaired."""
 
     def __init__(self, replicator: Replicator) -> None:
         self.state = OPEN

@@ -96,7 +96,7 @@ class Joins:
         self._joins = {join.group[:2]: join for join in joins}
         return joins
 
-    def caught_up(self) -> list[JoinedGroup]:
+    def resynced_groups(self) -> list[JoinedGroup]:
         """Return the groups that the node joins and has all of, durably."""
         joins = self._joins.values()
         return [join.group for join in joins if join.is_durable and self.is_current(join)]

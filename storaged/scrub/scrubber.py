@@ -150,7 +150,7 @@ class Scrubber:
                     return
             work.advance(number, Position(pool, pg, END_OF_GROUP))
             await trio.lowlevel.checkpoint()
-        await trio.to_thread.run_sync(self._replica.store.directory.mend_tokens)
+        await trio.to_thread.run_sync(self._replica.store.directory.repair_tokens)
         self._finish(Kind.DEEP, number)
 
     async def _compare(self, work: Pass) -> None:

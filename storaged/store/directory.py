@@ -76,7 +76,7 @@ class DataDirectory:
         self.tokens = self._tokens.all
         self.set_token = self._tokens.set
         self.set_tokens = self._tokens.set_all
-        self.mend_tokens = self._tokens.mend
+        self.repair_tokens = self._tokens.repair
         self.removed = RemovedFiles(disk, self.health)
         self.space = SpaceGuard(disk, reserve_bytes, self.removed)
         self.reader = Reader(disk, self.health, self.catalog, self.files)

@@ -96,7 +96,7 @@ class TokenLog:
                 if not (known and isinstance(refused, NoSpaceError)):
                     raise refused from error
 
-    def mend(self) -> None:
+    def repair(self) -> None:
         """Write the files anew if the disk has lost something of one. Blocks.
 
         Raises DiskError: the disk failed; the store is out of use.

@@ -11,7 +11,7 @@ from typing import Any, cast
 import pytest
 
 from sheepfs.core.errors import UsageError
-from sheepfs.identity.identity import TOKEN, Peer
+from sheepfs.identity.credentials import TOKEN, Peer
 from sheepfs.identity.private_key import PublicKey, make_key, public_pem
 from sheepfs.identity.roles import Role
 from storaged.certification import Certification

@@ -26,7 +26,7 @@ from sheepfs.core.errors import ProtocolError, UsageError
 from sheepfs.core.records import ClusterConfig
 from sheepfs.core.wire import VERSION, Buffer, Header, Op, encode
 from sheepfs.identity.authority import Authority, new_id
-from sheepfs.identity.identity import Identity
+from sheepfs.identity.credentials import Identity
 from sheepfs.identity.roles import Role
 from sheepfs.identity.sealing import PayloadKey, Seal, make_key
 from sheepfs.net.connection import Connection

@@ -17,7 +17,7 @@ from sheepfs.cluster.cluster import Cluster
 from sheepfs.cluster.connecting import connect
 from sheepfs.cluster.holder_requests import delete_vdi
 from sheepfs.core.errors import HeldElsewhereError, VdiNotFoundError
-from sheepfs.volume import convergence
+from sheepfs.volume import crash_resync
 from sheepfs.volume.volume import Volume
 
 pytestmark = in_turn(2)
@@ -68,7 +68,7 @@ async def levelling(
 ) -> AsyncIterator[None]:
     """While `there` levels a VDI and does not come to an end; it is let go afterwards."""
     with monkeypatch.context() as patched:
-        patched.setattr(convergence, "converge", never)
+        patched.setattr(crash_resync, "resync_all", never)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(abandoned.resync, there, vdi)
             with trio.fail_after(DEADLINE_S):
@@ -89,7 +89,7 @@ async def test_who_wants_a_vdi_that_is_being_levelled_has_it_at_once(
                 assert isinstance(volume, Volume)
                 await volume.attach()
                 await completion(partial(volume.write, 0, b"c"))
-                while volume.converging:
+                while volume.is_resyncing:
                     await trio.sleep(0.01)
             record, _ = await here.catalog.vdis.get("wanted.raw")
             assert record.clean

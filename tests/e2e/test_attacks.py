@@ -34,8 +34,8 @@ from sheepfs.core.errors import SheepError
 from sheepfs.core.keys import Keys
 from sheepfs.core.wire import HEADER_SIZE, MAX_FRAME, Op, encode
 from sheepfs.identity.authority import Authority, new_id
+from sheepfs.identity.credentials import Identity
 from sheepfs.identity.files import AUTHORITY
-from sheepfs.identity.identity import Identity
 from sheepfs.identity.roles import Role
 from sheepfs.metadata.etcd import Etcd
 from sheepfs.metadata.identities import Identities

@@ -24,8 +24,8 @@ from e2e.test_attacks import authority_of
 from e2e.witness import StampingWriter, now
 from local.local_cluster import LocalCluster
 from local.processes import wait_for
+from sheepfs.identity.credentials import describe
 from sheepfs.identity.files import AUTHORITY
-from sheepfs.identity.identity import describe
 
 pytestmark = in_turn(2)
 

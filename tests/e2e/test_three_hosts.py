@@ -30,7 +30,7 @@ from e2e.partition import Hosts
 from e2e.soak import only_at_full_length
 from local.processes import StartError, wait_for
 from sheepfs.core.records import Rotation
-from sheepfs.identity.identity import TOKEN
+from sheepfs.identity.credentials import TOKEN
 
 SUITES = ("bookworm", "trixie")
 NAMES = ("host1", "host2", "host3")

@@ -16,7 +16,7 @@ from botocore.parsers import create_parser
 from botocore.serialize import create_serializer
 
 from ebs.api import Api
-from ebs.errors import Reply
+from ebs.api_errors import Reply
 from ebs.signature import Request
 
 KEY, SECRET = "AKIATESTTESTTEST", "secretsecretsecret"

@@ -13,7 +13,7 @@ import urllib.request
 from collections.abc import Iterable
 from pathlib import Path
 
-from sheepfs.identity.identity import Identity
+from sheepfs.identity.credentials import Identity
 
 START_S = 20.0
 

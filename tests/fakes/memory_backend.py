@@ -178,7 +178,7 @@ class MemoryCluster:
 class MemoryVolume:
     """An open VDI of one mount."""
 
-    pace = None
+    throttle = None
 
     def __init__(self, namespace: MemoryNamespace, vdi: MemoryVdi) -> None:
         self._namespace = namespace

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import trio
 
-from ebs.host import Host
+from ebs.api_records import InstanceRecord
 from ebs.ids import Ids
-from ebs.records import InstanceRecord
+from ebs.local_machines import Host
 from sheepfs.metadata.catalog import Catalog
 
 VM1 = "i-00000000000040008"

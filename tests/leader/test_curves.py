@@ -13,7 +13,7 @@ from sheepfs.core.curves import DAY, HOUR, MONTH, CurvePoint, Curves
 from sheepfs.metadata.curve_points import CurvePoints
 from sheepfs.metadata.transactions import Records
 from sheepfs.net.router import Router
-from storaged.leader.curves import CurveKeeper
+from storaged.leader.curve_keeper import CurveKeeper
 
 NOW = 1.7e9 // MONTH.step_s * MONTH.step_s
 """Seconds since 1970, when a test begins: all spans take a step."""

@@ -13,11 +13,11 @@ from sheepfs.core.keys import Keys
 from sheepfs.core.kv import Delete, Transaction
 from sheepfs.core.records import Rotation
 from sheepfs.identity.authority import Authority, new_id
-from sheepfs.identity.identity import describe, read_certificate
+from sheepfs.identity.credentials import describe, read_certificate
 from sheepfs.identity.private_key import make_key
 from sheepfs.identity.roles import Role
 from sheepfs.metadata.authority_rotation import AuthorityRotation
-from sheepfs.metadata.events import EventRecords
+from sheepfs.metadata.event_log import EventRecords
 from sheepfs.metadata.identities import Identities
 from sheepfs.metadata.transactions import Records
 

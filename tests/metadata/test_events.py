@@ -11,8 +11,8 @@ from trio.testing import MockClock
 from fakes.memory_etcd import FakeEtcd
 from sheepfs.core.keys import Keys
 from sheepfs.core.records import EventRecord
-from sheepfs.metadata import events
-from sheepfs.metadata.events import ALIKE, WAITING, EventRecords, events_kept
+from sheepfs.metadata import event_log
+from sheepfs.metadata.event_log import ALIKE, WAITING, EventRecords, events_kept
 from sheepfs.metadata.transactions import Records
 from sheepfs.monitoring.logs import fields
 
@@ -40,7 +40,7 @@ async def texts(records: Records) -> list[str]:
 async def test_new_events_take_the_places_of_the_oldest(
     records: Records, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(events, "CAPACITY", 7)
+    monkeypatch.setattr(event_log, "CAPACITY", 7)
     kept = EventRecords(records)
     for first in range(0, 20, 4):
         await kept.add([event(f"{number}") for number in range(first, first + 4)])
@@ -108,4 +108,4 @@ async def test_an_etcd_that_hangs_does_not_hold_up_the_end(
     async with events_kept(records, "node 3"):
         fake_etcd.partition(silent=True)
         log.info("stopping", extra=fields(event="stopping"))
-    assert trio.current_time() - began <= events.LAST_WORDS_S
+    assert trio.current_time() - began <= event_log.LAST_WORDS_S

@@ -13,8 +13,8 @@ from fakes.memory_etcd import FakeEtcd
 from sheepfs.core.errors import UnreachableError, UsageError
 from sheepfs.core.keys import Keys
 from sheepfs.identity.authority import Authority, new_id
+from sheepfs.identity.credentials import describe, read_certificate
 from sheepfs.identity.files import write
-from sheepfs.identity.identity import describe, read_certificate
 from sheepfs.identity.private_key import load_private
 from sheepfs.identity.roles import Role
 from sheepfs.metadata.identities import Identities

@@ -15,7 +15,7 @@ from sheepfs.core.errors import UnreachableError, UsageError
 from sheepfs.core.keys import Keys
 from sheepfs.core.kv import Put, Transaction
 from sheepfs.identity.authority import Authority, new_id
-from sheepfs.identity.identity import describe
+from sheepfs.identity.credentials import describe
 from sheepfs.identity.roles import Role
 from sheepfs.metadata.etcd import DeniedError, Etcd
 from sheepfs.metadata.identities import Identities

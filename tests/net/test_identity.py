@@ -23,8 +23,8 @@ from sheepfs.core.errors import (
 from sheepfs.core.records import SecurityRecord
 from sheepfs.core.wire import Buffer, Header, Op, encode, prepare, prepare_writes
 from sheepfs.identity.authority import Authority, new_id
+from sheepfs.identity.credentials import Identity
 from sheepfs.identity.files import AUTHORITY, CERTIFICATE, replace
-from sheepfs.identity.identity import Identity
 from sheepfs.identity.private_key import load_private, make_key
 from sheepfs.identity.roles import MAY, Role
 from sheepfs.net import key_exchange

@@ -191,7 +191,7 @@ async def test_what_a_cut_holds_up_arrives_when_it_is_mended(nursery: trio.Nurse
     await trio.sleep(0.05)
     with pytest.raises(BlockingIOError):
         far.read(memoryview(bytearray(3)))
-    network.mend()
+    network.repair()
     assert await read_all(far, 3) == b"one"
 
 

@@ -154,6 +154,6 @@ async def test_a_copy_without_a_header_does_not_keep_the_others_in_doubt(tmp_pat
         found = await read(ask, 2)
         assert found[4 * BLOCK :] == b"a" * 4 * BLOCK
         with pytest.raises(CorruptError):
-            await ask(1, Op.READ, span=BLOCK)  # What finds the damage has it mended.
+            await ask(1, Op.READ, span=BLOCK)  # What finds the damage has it repaired.
         await wait_until(lambda: not entry.suspect)
         assert await read(ask, 1) == found

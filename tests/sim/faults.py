@@ -330,7 +330,7 @@ class Faults:
         if both:
             self.world.network.cut(other, one)
         await trio.sleep(self._some_time())
-        self.world.network.mend()
+        self.world.network.repair()
 
     async def slow_link(self) -> None:
         """Everything between one host and all others is late, one way or both."""
@@ -356,7 +356,7 @@ class Faults:
                     self.world.network.cut(node.name, name)
                     self.world.network.cut(name, node.name)
             await self._without_etcd(node.name if with_etcd else "")
-            self.world.network.mend()
+            self.world.network.repair()
 
     async def _without_etcd(self, name: str) -> None:
         client = self.world.clients.get(name)

@@ -56,7 +56,7 @@ class Two:
 
     def heal(self) -> None:
         self.world.clients["mount"].heal()
-        self.world.network.mend()
+        self.world.network.repair()
 
     async def write(self, data: bytes, offset: int = 0) -> None:
         """Write as the VM does: an error would be for good."""
@@ -149,7 +149,7 @@ def test_a_vm_starts_elsewhere_while_a_snapshot_waits_for_equal_replicas(asked: 
         assert isinstance(volume, Volume)
         await (volume.attach() if asked else volume.borrow())
         assert volume.attached is not None
-        volume.attached.convergence.ended = trio.Event()
+        volume.attached.crash_resync.ended = trio.Event()
         async with trio.open_nursery() as nursery:
             taker = two.other if asked else two.one
             nursery.start_soon(taker.snapshot, record.id, "daily")

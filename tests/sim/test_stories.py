@@ -136,7 +136,7 @@ def test_a_mount_goes_on_soon_after_it_was_cut_off_from_a_node_for_long() -> Non
         async with flushing(cluster, "v1.raw", lambda: cut_off(world, "mount", "n1")) as done:
             await trio.sleep(30)
             assert not done.is_set()
-            world.network.mend()
+            world.network.repair()
             with trio.fail_after(10):
                 await done.wait()
 
@@ -155,7 +155,7 @@ def test_a_flush_does_not_wait_for_a_node_that_has_vanished() -> None:
             with trio.fail_after(15):
                 await completion(volume.flush)
             world.clients["n3"].heal()
-            world.network.mend()
+            world.network.repair()
 
     tell(story)
 
@@ -426,7 +426,7 @@ def test_a_leader_that_only_reaches_etcd_stops_nobody_for_long(nodes: int) -> No
                         await completion(volume.flush)
                     await trio.sleep(0.1)
             finally:
-                world.network.mend()
+                world.network.repair()
             found = world.map()
             assert found is not None
             down = [n.id for n in found.nodes.values() if n.state is NodeState.DOWN]

@@ -73,7 +73,7 @@ def test_an_acknowledged_write_outlives_the_first_node_that_had_it() -> None:
                     await trio.sleep(LONGEST_WAIT_S)
                     assert not written.is_set(), "the others are members, and do not have it"
                     await first.kill(power=False)
-                    world.network.mend()
+                    world.network.repair()
                 assert await read_bytes(volume, 0, 4096) == b"b" * 4096
 
     tell(story)

@@ -153,7 +153,7 @@ class Tolerated(Faults):
                     world.network.cut(name, other)
                     world.network.cut(other, name)
         await trio.sleep(length_s)
-        world.network.mend()
+        world.network.repair()
         if etcd and client is not None:
             client.heal()
 

@@ -45,7 +45,7 @@ async def check(world: World, shelf: Shelf) -> None:
             with trio.fail_after(DEADLINE_S):
                 await completion(volume.flush)
                 await _check_all(volume, model, issued)
-                while volume.converging:
+                while volume.is_resyncing:
                     await trio.sleep(0.1)
             await volume.close()
             named |= await _named_by(cluster, volume.record)

@@ -30,7 +30,7 @@ from sheepfs.core.kv import KeyValue, Put, Transaction
 from sheepfs.core.records import LeaderRecord, RecoveryRecord, ScrubRecord
 from sheepfs.net import connection, link, router
 from sheepfs.replication import sending
-from sheepfs.volume import convergence, flusher, vdimap, volume
+from sheepfs.volume import crash_resync, flusher, vdimap, volume
 from sim.machine import HOST, KilledError, ProcessDisk, SimEtcd, SimEtcdServer, Threads
 from sim.network import SimHost, SimNetwork
 from storaged import server, wiring
@@ -59,7 +59,7 @@ KNOBS: dict[tuple[ModuleType, str], Sequence[float]] = {
     (flusher, "FLUSH_EVERY_S"): (0.5, 5.0),
     (recovery, "PARALLEL_GROUPS"): (1, 4),
     (turns, "TURN_S"): (-1.0, 0.002),
-    (convergence, "PARALLEL_OPENS"): (1, 8),
+    (crash_resync, "PARALLEL_OPENS"): (1, 8),
     (vdimap, "PAGES_PER_LOAD"): (1, 16),
     (volume, "READER_MAP_S"): (0.05, 1.0),
     (membership, "ALIVE_TTL_S"): (3, 5, 10),

@@ -220,11 +220,11 @@ def test_a_directory_of_a_former_version_has_no_second_file(disk: FaultyDisk) ->
 def test_damage_to_tokens_is_mended_from_memory(disk: FaultyDisk, offset: int) -> None:
     log = _with_tokens(disk)
     disk.calls.clear()
-    log.mend()
+    log.repair()
     assert "pwrite" not in disk.calls
     for path in ("tokens.log", SECOND):
         disk.rot(path, offset)
-    log.mend()
+    log.repair()
     assert _tokens(disk).all() == {1: 10, 2: 10}
 
 

@@ -21,7 +21,7 @@ from sheepctl.disks import create_vdi
 from sheepfs.core.curves import HOUR, CurvePoint
 from sheepfs.core.records import EventRecord, NodeWish
 from sheepfs.metadata.curve_points import CurvePoints
-from sheepfs.metadata.events import EventRecords
+from sheepfs.metadata.event_log import EventRecords
 
 GIB = 1 << 30
 HOSTILE = """<script>alert("1")</script>'"""

@@ -61,9 +61,9 @@ def test_a_disk_in_use_on_another_host_grows_and_is_snapshot_and_cloned() -> Non
                 await do(**refused)
         told = "let v1.raw have 500 reads and writes/s and 50 MiB/s"
         assert await do("limit", iops="500", bandwidth="50M") == told
-        assert two.volume.pace is not None
+        assert two.volume.throttle is not None
         assert await do("limit") == "let v1.raw have no limits"
-        assert two.volume.pace is None
+        assert two.volume.throttle is None
         assert await do("copies", copies="2") == "gave v1.raw 2 copies"
         assert (await catalog.vdis.get("v1.raw"))[0].copies == 2
         await do("snapshot", tag="b")

@@ -13,11 +13,11 @@ from typing import Any
 import pytest
 import trio
 
+from ebs.access_keys import KeyRing, create_key, delete_key
 from ebs.actions import EC2
 from ebs.api import Api
-from ebs.keys import KeyRing, create_key, delete_key
-from ebs.records import EbsSettings
-from ebs.service import GIB, Service
+from ebs.api_records import EbsSettings
+from ebs.resources import GIB, Service
 from fakes.aws_client import KEY, SECRET, AwsClient
 from fakes.memory_host import VM1, MemoryHost
 from sheepfs.callbacks import read_bytes

@@ -13,9 +13,9 @@ import trio
 from botocore.exceptions import ClientError
 
 from ebs import pulls
+from ebs.api_records import RegionRecord
 from ebs.other_region import OtherRegion, RefusedError
 from ebs.pending import BLOCK, LOOK_S
-from ebs.records import RegionRecord
 from ebs.regions import add_region
 from fakes.aws_client import KEY, SECRET
 from fakes.sheepctl_bench import Bench

@@ -16,14 +16,14 @@ import trio
 from botocore.exceptions import ClientError
 
 from ebs import pending
+from ebs.access_keys import KeyRing
 from ebs.api import Api
+from ebs.api_records import EbsSettings
 from ebs.direct import Tokens
-from ebs.images import KNOWN_S
-from ebs.keys import KeyRing
+from ebs.open_snapshots import KNOWN_S
 from ebs.pending import BLOCK, LOOK_S
-from ebs.records import EbsSettings
-from ebs.service import GIB, Service
-from ebs.turns import Turns
+from ebs.resources import GIB, Service
+from ebs.writer_turns import Turns
 from fakes.aws_client import AwsClient, read, signed_by_path
 from sheepfs.callbacks import read_bytes
 from sheepfs.core.errors import ObjectNotFoundError, OutcomeUnknownError

@@ -10,8 +10,16 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ebs import instance_filters, modifications, places, snapshots, status, tags, volumes
-from ebs.errors import ApiError
+from ebs import (
+    instance_filters,
+    modifications,
+    places,
+    snapshot_actions,
+    status,
+    tags,
+    volume_actions,
+)
+from ebs.api_errors import ApiError
 from ebs.filters import page, select
 from fakes.aws_client import MODELS
 
@@ -76,11 +84,11 @@ def test_an_unknown_filter_is_refused(name: str) -> None:
 @pytest.mark.parametrize(
     ("action", "paths"),
     [
-        ("DescribeVolumes", volumes.FILTERS),
+        ("DescribeVolumes", volume_actions.FILTERS),
         ("DescribeVolumesModifications", modifications.FILTERS),
         ("DescribeVolumeStatus", status.FILTERS),
-        ("DescribeSnapshots", snapshots.FILTERS),
-        ("DescribeFastSnapshotRestores", snapshots.FAST_FILTERS),
+        ("DescribeSnapshots", snapshot_actions.FILTERS),
+        ("DescribeFastSnapshotRestores", snapshot_actions.FAST_FILTERS),
         ("DescribeTags", tags.FILTERS),
         ("DescribeInstances", instance_filters.INSTANCES),
         ("DescribeInstanceStatus", instance_filters.STATUSES),

@@ -9,13 +9,12 @@ from typing import Any
 import pytest
 import trio
 
-from ebs import host as hosts
-from ebs import qmp
-from ebs.errors import ApiError
-from ebs.host import Host
+from ebs import local_machines, qmp
+from ebs.api_errors import ApiError
 from ebs.ids import Ids
 from ebs.libvirt import Domain
-from ebs.machine import Drive, Machine, check_device, drives, state_of
+from ebs.local_machines import Host
+from ebs.qemu_machine import Drive, Machine, check_device, drives, state_of
 from fakes.fake_qemu import UUID, serve
 from fakes.memory_etcd import FakeServer
 from sheepfs.core.keys import Keys
@@ -103,7 +102,7 @@ async def test_machines_with_one_id_are_left_alone_and_what_hung_and_ended_is_fo
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(qmp, "ANSWER_S", 0.2)
-    monkeypatch.setattr(hosts, "LOOK_S", 0.05)
+    monkeypatch.setattr(local_machines, "LOOK_S", 0.05)
     catalog = Catalog(FakeServer().client(), Keys("test"))
     host, hangs = Host("host1", catalog, Ids("0" * 32), tmp_path, tmp_path), trio.Event()
 

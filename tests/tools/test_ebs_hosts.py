@@ -8,9 +8,9 @@ from dataclasses import replace
 import pytest
 import trio
 
-from ebs.errors import ApiError
-from ebs.host import Host
-from ebs.hosts import Hosts
+from ebs.all_machines import Hosts
+from ebs.api_errors import ApiError
+from ebs.local_machines import Host
 from fakes.memory_host import VM1, MemoryHost
 from sheepfs.core.errors import RetryableError
 from sim.test_holders import Two, tell_two

@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from ebs.__main__ import main
-from ebs.settings import agree
+from ebs.shared_settings import agree
 from fakes.memory_etcd import FakeEtcd
 from fakes.sheepctl_bench import Bench
 from fakes.snapshot_taker import KEYS

@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ebs.actions import EC2, STS
-from ebs.errors import ApiError, Reply, refusal
+from ebs.api_errors import ApiError, Reply, refusal
 from ebs.model import Shape, load
 from ebs.query import parse, parse_form, serialize, serialize_sts
 from fakes.aws_client import read, serialized

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ebs.actions import DIRECT
-from ebs.errors import ApiError, refusal
+from ebs.api_errors import ApiError, refusal
 from ebs.model import Shape, load
 from ebs.restjson import find, parse, serialize
 from ebs.signature import Request

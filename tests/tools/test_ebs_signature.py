@@ -14,7 +14,7 @@ from botocore.credentials import Credentials
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ebs.errors import ApiError
+from ebs.api_errors import ApiError
 from ebs.signature import CLOCK_S, Request, claim_of, verify
 from fakes.aws_client import KEY, SECRET, received, signed, signed_by_path
 

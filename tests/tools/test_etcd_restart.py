@@ -16,7 +16,7 @@ from sheepctl.setup import etcd_restart
 from sheepctl.setup.etcd_restart import EtcdRestart
 from sheepfs.core.errors import TerminalError
 from sheepfs.core.kv import Put, Transaction
-from sheepfs.identity.identity import Peer
+from sheepfs.identity.credentials import Peer
 from sheepfs.identity.roles import Role
 from sheepfs.metadata.etcd_identity import EtcdMember
 

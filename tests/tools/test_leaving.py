@@ -14,8 +14,8 @@ from sheepctl.analysis.hosts import Host
 from sheepctl.analysis.leaving import objections
 from sheepctl.cluster_session import Answers, Session
 from sheepctl.commands import leave
-from sheepctl.setup import etcd_member
-from sheepctl.setup.etcd_member import MARK, EtcdMember
+from sheepctl.setup import host_etcd
+from sheepctl.setup.host_etcd import MARK, EtcdMember
 from sheepctl.setup.steps import Step
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
 from sheepfs.core.errors import TerminalError
@@ -121,9 +121,9 @@ class Etcdctl:
 @pytest.fixture
 def etcd(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Etcdctl:
     etcdctl = Etcdctl()
-    monkeypatch.setattr(etcd_member, "run", etcdctl.run)
-    monkeypatch.setattr(etcd_member, "SETTINGS", tmp_path / "etcd")
-    monkeypatch.setattr(etcd_member, "DATA", tmp_path / "data")
+    monkeypatch.setattr(host_etcd, "run", etcdctl.run)
+    monkeypatch.setattr(host_etcd, "SETTINGS", tmp_path / "etcd")
+    monkeypatch.setattr(host_etcd, "DATA", tmp_path / "data")
     return etcdctl
 
 

@@ -18,12 +18,12 @@ from fakes.snapshot_taker import KEYS
 from sheepctl.__main__ import main
 from sheepctl.cluster_session import Session
 from sheepctl.commands import join
-from sheepctl.setup import admission
+from sheepctl.setup import enrollment
 from sheepctl.setup.token import Token
 from sheepfs.core.errors import TerminalError
 from sheepfs.core.records import ClusterConfig
 from sheepfs.identity.authority import Authority, new_id
-from sheepfs.identity.identity import TOKEN, Identity, describe
+from sheepfs.identity.credentials import TOKEN, Identity, describe
 from sheepfs.identity.private_key import load_public
 from sheepfs.identity.roles import Role
 from sheepfs.metadata.catalog import Catalog
@@ -148,7 +148,7 @@ async def test_nobody_gets_the_certificate_of_another(
     async def give(*_: object, **__: object) -> bytes:
         return (tmp_path / "host1" / "identity.crt").read_bytes()
 
-    monkeypatch.setattr(admission, "ask_for_certificate", give)
+    monkeypatch.setattr(enrollment, "ask_for_certificate", give)
     with pytest.raises(TerminalError, match="was given a certificate of host1"):
-        await admission.renew(session, tmp_path / "prometheus", now=True)
+        await enrollment.renew(session, tmp_path / "prometheus", now=True)
     assert describe(tmp_path / "prometheus") == before

@@ -213,7 +213,7 @@ async def test_a_read_fails_if_the_vdi_is_taken_over_before_the_map_is_mended(
         here = await mount_of(cluster, StaticRecord())
         await here.write(0, A)
         replicator = here.held.replicator
-        async with here.volume._map_lock:  # The map is not mended meanwhile.
+        async with here.volume._map_lock:  # The map is not repaired meanwhile.
             replicator.unflushed.lose(set())
             replicator.fence("taken over")
             for node in cluster.nodes.values():
@@ -490,7 +490,7 @@ async def test_what_waits_until_a_loss_is_mended_fails_when_another_mount_takes_
             here.volume.fence("another mount took it over")
             raise FencedError("another mount took it over")
 
-        monkeypatch.setattr("sheepfs.volume.attached.mend_map", taken_over)
+        monkeypatch.setattr("sheepfs.volume.attached.repair_map", taken_over)
         await lose_power(cluster, here)
         await wait_until(lambda: len(failed) == 2)
         with pytest.raises(OperationError, match="EIO"):
@@ -526,7 +526,7 @@ async def test_whoever_waits_for_convergence_does_not_keep_the_vdi_from_being_le
     async def differ(*_: object) -> bool:
         return False
 
-    monkeypatch.setattr("sheepfs.volume.convergence.converge", differ)
+    monkeypatch.setattr("sheepfs.volume.crash_resync.converge", differ)
     async with static_cluster(tmp_path) as (cluster, _):
         etcd = StaticRecord()
         old = await mount_of(cluster, etcd)
@@ -551,7 +551,7 @@ async def test_a_write_that_waits_until_a_loss_is_mended_attaches_a_vdi_that_is_
         await here.write(0, A)
         codes: list[int] = []
         async with trio.open_nursery() as nursery:
-            async with here.volume._map_lock:  # The map is not mended meanwhile.
+            async with here.volume._map_lock:  # The map is not repaired meanwhile.
                 nursery.start_soon(let_go, here)
                 await trio.testing.wait_all_tasks_blocked()
                 lose(here, 0)

@@ -404,7 +404,7 @@ class Model:
     async def finish(self) -> None:
         await self.return_node()
         await self.mount.volume.attach()
-        await wait_until(lambda: not self.mount.volume.converging)
+        await wait_until(lambda: not self.mount.volume.is_resyncing)
         await self.reattach()
         assert await self.mount.read(0, MAX_SIZE) == self.bytes[: self.size]
         await self.mount.volume.detach()

@@ -26,8 +26,7 @@ from sheepfs.core.errors import (
 from sheepfs.core.geometry import OBJECT_SIZE, data_object, pg_of
 from sheepfs.core.wire import Op
 from sheepfs.replication import replicator
-from sheepfs.volume import convergence
-from sheepfs.volume.convergence import converge
+from sheepfs.volume import crash_resync
 from sheepfs.volume.mapping import sweep
 
 OID = data_object(LAYER, 1)
@@ -59,7 +58,7 @@ async def test_all_replicas_become_equal_without_a_read(tmp_path: Path) -> None:
         mount = StaticMount(cluster, etcd)
         await mount.start()
         await mount.volume.attach()
-        await wait_until(lambda: not mount.volume.converging)
+        await wait_until(lambda: not mount.volume.is_resyncing)
         assert on_disk(cluster) == {b"b" * BLOCK}
         await mount.volume.detach()
         assert etcd.record.clean
@@ -161,7 +160,7 @@ async def test_a_holder_removes_what_is_of_no_use_when_it_is_asked_to(tmp_path: 
         await mount.volume.detach()
         make_unnamed(cluster, (3,))
         await mount.volume.attach()
-        assert not mount.volume.converging, "it was left in order"
+        assert not mount.volume.is_resyncing, "it was left in order"
         await mount.volume.as_holder(sweep)
         await mount.flush()
         await wait_swept(cluster)
@@ -179,7 +178,7 @@ async def test_what_a_holder_was_about_to_make_goes_wherever_it_is(
         mount = StaticMount(cluster, etcd)
         await mount.start()
         await mount.volume.attach()
-        await wait_until(lambda: not mount.volume.converging)
+        await wait_until(lambda: not mount.volume.is_resyncing)
         await mount.flush()
         await wait_swept(cluster)
         assert on_disk(cluster) == {b"b" * BLOCK}
@@ -202,7 +201,7 @@ async def test_a_damaged_copy_is_levelled_with_a_good_one_although_it_is_newer(
         await mount.start()
         await mount.volume.attach()
         assert await mount.read(OBJECT_SIZE, BLOCK) == b"a" * BLOCK
-        await wait_until(lambda: not mount.volume.converging)
+        await wait_until(lambda: not mount.volume.is_resyncing)
         assert on_disk(cluster) == {b"a" * BLOCK}
 
 
@@ -428,7 +427,7 @@ async def test_who_was_taken_over_waits_for_no_member_and_reads_no_more_of_the_m
             await trio.testing.wait_all_tasks_blocked()
             replicator.fence("another mount took it over")
             with trio.fail_after(5):
-                assert not await converge(vdi_map, replicator)
+                assert not await crash_resync.resync_all(vdi_map, replicator)
         assert len(loads) == 1
 
 
@@ -606,7 +605,7 @@ async def borrowed(
     async def for_long(*_: object) -> None:
         await trio.sleep_forever()
 
-    monkeypatch.setattr(convergence, "converge", for_long)
+    monkeypatch.setattr(crash_resync, "resync_all", for_long)
     async with static_cluster(tmp_path) as (cluster, _):
         etcd = StaticRecord(4 * OBJECT_SIZE)
         await leave_differing(cluster, etcd)

@@ -71,7 +71,7 @@ async def _main(args: argparse.Namespace) -> None:
     from console.works import Works
     from sheepctl.cluster_session import open_cluster, open_session
     from sheepctl.transfer.access import Access
-    from sheepfs.metadata.events import events_kept
+    from sheepfs.metadata.event_log import events_kept
 
     endpoint = find_endpoint(args)
     with plain_errors(), trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:

@@ -26,7 +26,7 @@ from sheepfs.core.records import EventRecord, NodeWish
 from sheepfs.core.traffic import KINDS
 from sheepfs.metadata.curve_points import CurvePoints
 from sheepfs.metadata.etcd_identity import EtcdMember
-from sheepfs.metadata.events import EventRecords
+from sheepfs.metadata.event_log import EventRecords
 from sheepfs.metadata.snapshot_records import Snapshot
 
 SAMPLE_S = 1.0

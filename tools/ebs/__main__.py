@@ -99,7 +99,7 @@ def build_parser() -> argparse.ArgumentParser:
 
 def _check(args: argparse.Namespace) -> None:
     """Refuse what cannot be served, or only by mistake (UsageError)."""
-    from ebs.settings import check_name
+    from ebs.shared_settings import check_name
     from sheepfs.mount.mountpoint import connection_at, resolve
 
     find_endpoint(args)
@@ -113,11 +113,11 @@ def _check(args: argparse.Namespace) -> None:
 
 
 async def _main(args: argparse.Namespace, etcd: str, cluster: str) -> None:
+    from ebs.access_keys import KeyRing
     from ebs.api import Api
-    from ebs.keys import KeyRing
-    from ebs.server import application
-    from ebs.service import Service
-    from ebs.settings import agree
+    from ebs.http_server import application
+    from ebs.resources import Service
+    from ebs.shared_settings import agree
     from sheepfs.cluster.connecting import connect
     from sheepfs.monitoring.exporter import Exporter
 

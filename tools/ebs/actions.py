@@ -9,19 +9,19 @@ from ebs import (
     copying,
     direct,
     instances,
-    locks,
     modifications,
     places,
     recycle_bin,
-    snapshots,
+    snapshot_actions,
+    snapshot_locks,
     status,
     tags,
-    volumes,
+    volume_actions,
 )
-from ebs.errors import ApiError, unsupported
+from ebs.api_errors import ApiError, unsupported
 from ebs.model import Model
 from ebs.query import parse
-from ebs.service import Call, Service
+from ebs.resources import Call, Service
 
 Handler: TypeAlias = Callable[[Service, Call], Awaitable[dict[str, Any]]]
 
@@ -60,53 +60,60 @@ _VOLUME = (
 )
 EC2: Mapping[str, Action] = {
     "CreateVolume": _writes(
-        volumes.create_volume,
+        volume_actions.create_volume,
         f"AvailabilityZone AvailabilityZoneId SnapshotId VolumeInitializationRate {_VOLUME}",
     ),
-    "CopyVolumes": _writes(volumes.copy_volumes, f"SourceVolumeId {_VOLUME}"),
+    "CopyVolumes": _writes(volume_actions.copy_volumes, f"SourceVolumeId {_VOLUME}"),
     "DescribeVolumes": _reads(
-        volumes.describe_volumes, f"VolumeIds IncludeManagedResources {_LIST}"
+        volume_actions.describe_volumes, f"VolumeIds IncludeManagedResources {_LIST}"
     ),
-    "DeleteVolume": _writes(volumes.delete_volume, "VolumeId"),
+    "DeleteVolume": _writes(volume_actions.delete_volume, "VolumeId"),
     "ModifyVolume": _writes(
         modifications.modify_volume, "VolumeId Size VolumeType Iops Throughput MultiAttachEnabled"
     ),
     "DescribeVolumesModifications": _reads(
         modifications.describe_volumes_modifications, f"VolumeIds IncludeManagedResources {_LIST}"
     ),
-    "DescribeVolumeAttribute": _reads(volumes.describe_volume_attribute, "VolumeId Attribute"),
+    "DescribeVolumeAttribute": _reads(
+        volume_actions.describe_volume_attribute, "VolumeId Attribute"
+    ),
     "DescribeVolumeStatus": _reads(
         status.describe_volume_status, f"VolumeIds IncludeManagedResources {_LIST}"
     ),
-    "CreateSnapshot": _writes(snapshots.create_snapshot, "VolumeId Description TagSpecifications"),
+    "CreateSnapshot": _writes(
+        snapshot_actions.create_snapshot, "VolumeId Description TagSpecifications"
+    ),
     "CreateSnapshots": _writes(
-        snapshots.create_snapshots,
+        snapshot_actions.create_snapshots,
         "InstanceSpecification Description TagSpecifications CopyTagsFromSource",
     ),
     "LockSnapshot": _writes(
-        locks.lock_snapshot, "SnapshotId LockMode CoolOffPeriod LockDuration ExpirationDate"
+        snapshot_locks.lock_snapshot,
+        "SnapshotId LockMode CoolOffPeriod LockDuration ExpirationDate",
     ),
-    "UnlockSnapshot": _writes(locks.unlock_snapshot, "SnapshotId"),
-    "DescribeLockedSnapshots": _reads(locks.describe_locked_snapshots, f"SnapshotIds {_LIST}"),
+    "UnlockSnapshot": _writes(snapshot_locks.unlock_snapshot, "SnapshotId"),
+    "DescribeLockedSnapshots": _reads(
+        snapshot_locks.describe_locked_snapshots, f"SnapshotIds {_LIST}"
+    ),
     "CopySnapshot": _writes(
         copying.copy_snapshot,
         "SourceRegion SourceSnapshotId Description TagSpecifications Encrypted KmsKeyId"
         " CompletionDurationMinutes DestinationRegion PresignedUrl",
     ),
     "DescribeSnapshots": _reads(
-        snapshots.describe_snapshots, f"SnapshotIds OwnerIds RestorableByUserIds {_LIST}"
+        snapshot_actions.describe_snapshots, f"SnapshotIds OwnerIds RestorableByUserIds {_LIST}"
     ),
-    "DeleteSnapshot": _writes(snapshots.delete_snapshot, "SnapshotId"),
+    "DeleteSnapshot": _writes(snapshot_actions.delete_snapshot, "SnapshotId"),
     "DescribeSnapshotAttribute": _reads(
-        snapshots.describe_snapshot_attribute, "SnapshotId Attribute"
+        snapshot_actions.describe_snapshot_attribute, "SnapshotId Attribute"
     ),
-    "DescribeFastSnapshotRestores": _reads(snapshots.describe_fast_snapshot_restores, _LIST),
+    "DescribeFastSnapshotRestores": _reads(snapshot_actions.describe_fast_snapshot_restores, _LIST),
     "EnableFastSnapshotRestores": _writes(
-        snapshots.enable_fast_snapshot_restores,
+        snapshot_actions.enable_fast_snapshot_restores,
         "AvailabilityZones AvailabilityZoneIds SourceSnapshotIds",
     ),
     "DisableFastSnapshotRestores": _writes(
-        snapshots.disable_fast_snapshot_restores,
+        snapshot_actions.disable_fast_snapshot_restores,
         "AvailabilityZones AvailabilityZoneIds SourceSnapshotIds",
     ),
     "CreateTags": _writes(tags.create_tags, "Resources Tags"),

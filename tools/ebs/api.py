@@ -19,12 +19,12 @@ from typing import Any, NamedTuple
 import trio
 
 from ebs import restjson
+from ebs.access_keys import KeyRing
 from ebs.actions import DIRECT, EC2, STS, prepare
-from ebs.errors import ApiError, Reply, from_sheepfs, refusal
-from ebs.keys import KeyRing
+from ebs.api_errors import ApiError, Reply, from_sheepfs, refusal
 from ebs.model import Model, load
 from ebs.query import parse_form, serialize, serialize_sts
-from ebs.service import Call, Service
+from ebs.resources import Call, Service
 from ebs.signature import Claim, Request, claim_of, verify
 from sheepfs.core.errors import SheepError
 from sheepfs.monitoring.exposition import family, labels

@@ -6,15 +6,15 @@ import time
 from dataclasses import replace
 from typing import Any
 
-from ebs.errors import invalid
+from ebs.api_errors import invalid
+from ebs.api_records import PendingFacts, SnapshotFacts, facts_of, with_facts
 from ebs.once import make_once
 from ebs.other_region import Source
-from ebs.records import PendingFacts, SnapshotFacts, facts_of, with_facts
 from ebs.regions import find_region
-from ebs.service import GIB, Call, Service, description, tags_of
-from ebs.snapshots import begin_once
+from ebs.resources import GIB, Call, Service, description, tags_of
+from ebs.snapshot_actions import begin_once
 from ebs.tags import specified
-from ebs.volumes import check_encryption
+from ebs.volume_actions import check_encryption
 from sheepfs.cluster.birth import Birth
 from sheepfs.metadata.snapshot_records import Snapshot
 

@@ -12,7 +12,7 @@ from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
-from ebs.errors import ApiError, invalid
+from ebs.api_errors import ApiError, invalid
 from ebs.query import moment
 
 Resource = Mapping[str, Any]

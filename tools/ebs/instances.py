@@ -6,15 +6,15 @@ import logging
 from collections.abc import Mapping
 from typing import Any
 
-from ebs.errors import ApiError, invalid
+from ebs.api_errors import ApiError, invalid
+from ebs.api_records import InstanceRecord
 from ebs.filters import page, select
-from ebs.host import no_instance
 from ebs.ids import VOLUME
 from ebs.instance_filters import INSTANCES, STATUSES, TYPES
-from ebs.machine import check_device
-from ebs.records import InstanceRecord
-from ebs.service import Attachment, Call, Service, Volume, choose
-from ebs.volumes import attachment, check_free, in_use
+from ebs.local_machines import no_instance
+from ebs.qemu_machine import check_device
+from ebs.resources import Attachment, Call, Service, Volume, choose
+from ebs.volume_actions import attachment, check_free, in_use
 from sheepfs.core.errors import HeldElsewhereError, RetryableError
 
 log = logging.getLogger(__name__)

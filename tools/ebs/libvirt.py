@@ -17,8 +17,8 @@ from xml.sax.saxutils import quoteattr
 
 import trio
 
-from ebs.errors import ApiError
-from ebs.machine import MIB, Disk, Drive, check_file, device_in, disks_of, ident_of, name_with
+from ebs.api_errors import ApiError
+from ebs.qemu_machine import MIB, Disk, Drive, check_file, device_in, disks_of, ident_of, name_with
 from ebs.qmp import MonitorError, QemuError, SilentError
 
 ANSWER_S = 20.0

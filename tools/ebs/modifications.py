@@ -8,10 +8,10 @@ from dataclasses import replace
 from typing import Any
 
 from ebs import performance
-from ebs.errors import ApiError
-from ebs.records import VolumeFacts, facts_of, with_facts
-from ebs.service import Call, Service, gib, no_volume
-from ebs.volumes import listed, wanted_facts, wanted_size
+from ebs.api_errors import ApiError
+from ebs.api_records import VolumeFacts, facts_of, with_facts
+from ebs.resources import Call, Service, gib, no_volume
+from ebs.volume_actions import listed, wanted_facts, wanted_size
 
 FILTERS = {
     "modification-state": "ModificationState",

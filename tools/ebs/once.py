@@ -13,9 +13,9 @@ import json
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
-from ebs.errors import ApiError
-from ebs.records import TokenRecord
-from ebs.service import Call, Service
+from ebs.api_errors import ApiError
+from ebs.api_records import TokenRecord
+from ebs.resources import Call, Service
 from sheepfs.core.errors import SheepError
 from sheepfs.metadata.transactions import Draft
 

@@ -2,7 +2,7 @@
 
 Always holds:
 - A block is taken only if it has the checksum that was sent with it.
-- What another try may mend is a RetryableError; what none will is an ApiError.
+- What another try may repair is a RetryableError; what none will is an ApiError.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from typing import Any, NamedTuple, TypeAlias
 
 import trio
 
-from ebs.errors import ApiError
-from ebs.records import RegionRecord
+from ebs.api_errors import ApiError
+from ebs.api_records import RegionRecord
 from sheepfs.core.errors import RetryableError
 
 Ask: TypeAlias = Callable[[str, str, dict[str, Any]], Awaitable[Mapping[str, Any]]]

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from ebs.errors import ApiError, invalid, missing
-from ebs.records import VolumeFacts
+from ebs.api_errors import ApiError, invalid, missing
+from ebs.api_records import VolumeFacts
 
 MOST_IOPS = 256_000
 MOST_THROUGHPUT = 2_000

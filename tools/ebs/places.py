@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from ebs.errors import invalid
+from ebs.api_errors import invalid
 from ebs.filters import select
-from ebs.service import Call, Service, choose
+from ebs.resources import Call, Service, choose
 
 REGION_FILTERS = {
     "endpoint": "Endpoint",

@@ -16,12 +16,12 @@ from functools import partial
 
 import trio
 
-from ebs.errors import ApiError
+from ebs.api_errors import ApiError
+from ebs.api_records import PENDING, PendingFacts, RegionRecord, SnapshotFacts, facts_of
 from ebs.other_region import OtherRegion, SourceBlock, reach
 from ebs.pending import BLOCK, LOOK_S, Pending, PendingSnapshots
-from ebs.records import PENDING, PendingFacts, RegionRecord, SnapshotFacts, facts_of
 from ebs.regions import find_region
-from ebs.turns import take_from_dead
+from ebs.writer_turns import take_from_dead
 from sheepfs.callbacks import OperationError, completion
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.core.errors import HeldElsewhereError, RetryableError, SheepError

@@ -14,7 +14,7 @@ from datetime import UTC, datetime
 from typing import Any, TypeAlias
 from urllib.parse import parse_qsl
 
-from ebs.errors import ApiError, invalid, missing
+from ebs.api_errors import ApiError, invalid, missing
 from ebs.model import Shape
 from ebs.xml_text import is_xml, xml_text
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import re
 
-from ebs.records import SETTINGS, EbsSettings, RegionRecord
-from ebs.settings import check_name
+from ebs.api_records import SETTINGS, EbsSettings, RegionRecord
+from ebs.shared_settings import check_name
 from sheepfs.core.errors import UsageError, VdiNotFoundError
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.transactions import Draft

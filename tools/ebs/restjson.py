@@ -14,7 +14,7 @@ from functools import cache
 from typing import Any
 from urllib.parse import unquote
 
-from ebs.errors import ApiError, Reply, invalid, missing
+from ebs.api_errors import ApiError, Reply, invalid, missing
 from ebs.model import Model, Operation, Shape
 from ebs.query import parse_form
 from ebs.signature import Request

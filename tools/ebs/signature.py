@@ -17,7 +17,7 @@ from datetime import UTC, datetime
 from typing import NamedTuple
 from urllib.parse import quote, unquote
 
-from ebs.errors import ApiError
+from ebs.api_errors import ApiError
 
 ALGORITHM = "AWS4-HMAC-SHA256"
 CLOCK_S = 300

@@ -6,8 +6,8 @@ from typing import Any
 
 import trio
 
-from ebs.service import Call, Service, Volume
-from ebs.volumes import describe, listed
+from ebs.resources import Call, Service, Volume
+from ebs.volume_actions import describe, listed
 from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.errors import SheepError
 from sheepfs.core.geometry import OBJECT_SIZE, copies_of, data_object

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
-from ebs.errors import ApiError, invalid, missing
+from ebs.api_errors import ApiError, invalid, missing
 from ebs.filters import page, select
 from ebs.ids import VOLUME, kind_of
-from ebs.service import Call, Service, no_snapshot, no_volume, tags_of, volume_tags
+from ebs.resources import Call, Service, no_snapshot, no_volume, tags_of, volume_tags
 from sheepfs.core.errors import VdiNotFoundError
 from sheepfs.core.names import INTERNAL, user_attributes
 

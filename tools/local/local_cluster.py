@@ -24,8 +24,8 @@ from typing import Any
 
 from local.processes import ManagedProcess, StartError, wait_for
 from sheepfs.identity.authority import Authority, new_id
+from sheepfs.identity.credentials import ETCD_PEER, Identity
 from sheepfs.identity.files import AUTHORITY, CERTIFICATE, KEY
-from sheepfs.identity.identity import ETCD_PEER, Identity
 from sheepfs.identity.roles import Role
 
 FIRST_PORTS = range(12370, 12470)

@@ -9,15 +9,15 @@ from pathlib import Path
 
 from sheepctl.cluster_session import open_session
 from sheepctl.output import answer
-from sheepctl.setup.admission import keep_authority, make_authority, refuse_second_cluster
-from sheepctl.setup.host import IDENTITY, Plan, check_address, check_host, own_address, steps
+from sheepctl.setup.enrollment import keep_authority, make_authority, refuse_second_cluster
+from sheepctl.setup.host_plan import IDENTITY, Plan, check_address, check_host, own_address, steps
 from sheepctl.setup.steps import carry_out
 from sheepctl.setup.token import Token
 from sheepfs.core.errors import UsageError
 from sheepfs.core.names import check_cluster_name
 from sheepfs.identity.authority import new_id
+from sheepfs.identity.credentials import TOKEN
 from sheepfs.identity.files import KEY
-from sheepfs.identity.identity import TOKEN
 from sheepfs.identity.roles import Role
 from sheepfs.metadata.etcd import Etcd
 from sheepfs.metadata.identities import Identities

@@ -5,8 +5,8 @@ from __future__ import annotations
 import shlex
 from argparse import Namespace
 
-from ebs.keys import all_keys, create_key, delete_key
-from ebs.records import SETTINGS, EbsSettings
+from ebs.access_keys import all_keys, create_key, delete_key
+from ebs.api_records import SETTINGS, EbsSettings
 from sheepctl.cluster_session import open_session
 from sheepctl.output import answer, moment, print_facts, print_json, print_list, read_secret
 from sheepfs.core.errors import UsageError

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from argparse import Namespace
 
-from ebs.records import RegionRecord
+from ebs.api_records import RegionRecord
 from ebs.regions import add_region, all_regions, remove_region
 from sheepctl.cluster_session import open_session
 from sheepctl.output import answer, print_list, read_secret

@@ -13,7 +13,7 @@ from sheepctl.output import print_json, printable
 from sheepctl.units import format_duration, parse_duration
 from sheepfs.core.errors import SheepError
 from sheepfs.core.records import EventRecord
-from sheepfs.metadata.events import EventRecords
+from sheepfs.metadata.event_log import EventRecords
 
 WORTH_A_MARK = ("warning", "error", "critical")
 

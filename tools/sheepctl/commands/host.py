@@ -13,8 +13,8 @@ from sheepctl.analysis.node_groups import Stopping
 from sheepctl.cluster_session import Answers, Session, open_session
 from sheepctl.commands.node import POLL_S, look_without, say_without, wish
 from sheepctl.output import answer, print_json, print_table, say
-from sheepctl.setup.admission import keep_renewed
-from sheepctl.setup.host import change_settings, endpoints
+from sheepctl.setup.enrollment import keep_renewed
+from sheepctl.setup.host_plan import change_settings, endpoints
 from sheepctl.units import format_duration, parse_duration
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import UsageError

@@ -9,12 +9,12 @@ from pathlib import Path
 
 from sheepctl.cluster_session import Answers, Session, open_session
 from sheepctl.output import answer, moment, print_facts, print_json, print_table
-from sheepctl.setup.admission import is_to_renew, read_key, renew
+from sheepctl.setup.enrollment import is_to_renew, read_key, renew
 from sheepfs.core.errors import TerminalError, UsageError
 from sheepfs.core.records import IdentityRecord, Rotation
 from sheepfs.identity.authority import Authority, new_id
+from sheepfs.identity.credentials import describe
 from sheepfs.identity.files import CERTIFICATE, KEY, replace
-from sheepfs.identity.identity import describe
 from sheepfs.identity.roles import Role
 from sheepfs.metadata.authority_rotation import AuthorityRotation
 from sheepfs.metadata.identities import DAY_S, Identities

@@ -11,14 +11,14 @@ from functools import partial
 from pathlib import Path
 
 from sheepctl.cluster_session import open_session
-from sheepctl.setup.admission import (
+from sheepctl.setup.enrollment import (
     addresses,
     ask_for_certificate,
     host_name,
     read_key,
     refuse_second_cluster,
 )
-from sheepctl.setup.host import (
+from sheepctl.setup.host_plan import (
     IDENTITY,
     Plan,
     address_towards,
@@ -31,8 +31,8 @@ from sheepctl.setup.steps import carry_out
 from sheepctl.setup.token import Token
 from sheepfs.core.errors import UsageError
 from sheepfs.core.records import SecurityRecord
+from sheepfs.identity.credentials import Peer, describe
 from sheepfs.identity.files import AUTHORITY, CERTIFICATE, KEY, replace, write_identity
-from sheepfs.identity.identity import Peer, describe
 from sheepfs.identity.private_key import make_key, private_pem, public_pem
 from sheepfs.identity.roles import Role
 from sheepfs.metadata.identities import Identities

@@ -24,7 +24,6 @@ from sheepctl.commands.host import all_hosts
 from sheepctl.commands.node import empty, remove
 from sheepctl.disks import trash_items
 from sheepctl.output import answer, say
-from sheepctl.setup.admission import give_up_certificate, host_name, is_init_begun
 from sheepctl.setup.departure import (
     end_mounts,
     end_services,
@@ -32,8 +31,9 @@ from sheepctl.setup.departure import (
     left_data,
     programs_with_disks,
 )
-from sheepctl.setup.etcd_member import EtcdMember
-from sheepctl.setup.host import IDENTITY, own_address
+from sheepctl.setup.enrollment import give_up_certificate, host_name, is_init_begun
+from sheepctl.setup.host_etcd import EtcdMember
+from sheepctl.setup.host_plan import IDENTITY, own_address
 from sheepctl.setup.steps import Step, carry_out
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import TerminalError, UsageError

@@ -9,11 +9,11 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
-from sheepctl.setup.admission import NEW
-from sheepctl.setup.host import DISK, IDENTITY
+from sheepctl.setup.enrollment import NEW
+from sheepctl.setup.host_plan import DISK, IDENTITY
 from sheepctl.setup.steps import Step, run, without_settings, write
 from sheepfs.core.errors import TerminalError
-from sheepfs.mount import users
+from sheepfs.mount import openers
 from sheepfs.mount.mountpoint import connections
 from sheepfs.service import SETTINGS_FILE
 
@@ -26,7 +26,7 @@ ENABLED = Path("/etc/systemd/system")
 
 def programs_with_disks() -> str:
     """Return who has disks open on this host, as a sentence; empty: nobody."""
-    return "; ".join(filter(None, map(users.describe, connections())))
+    return "; ".join(filter(None, map(openers.describe, connections())))
 
 
 def end_mounts() -> Step:

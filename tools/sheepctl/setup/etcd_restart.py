@@ -12,12 +12,12 @@ from pathlib import Path
 import trio
 
 from sheepctl.cluster_session import Session
-from sheepctl.setup.etcd_member import READY_S, SETTINGS
+from sheepctl.setup.host_etcd import READY_S, SETTINGS
 from sheepctl.setup.steps import run
 from sheepfs.core.errors import SheepError, TerminalError, UnreachableError
 from sheepfs.core.kv import Put, Transaction, Unchanged
+from sheepfs.identity.credentials import Peer
 from sheepfs.identity.files import AUTHORITY
-from sheepfs.identity.identity import Peer
 from sheepfs.metadata.etcd_identity import EtcdMember
 from sheepfs.metadata.store import leased
 

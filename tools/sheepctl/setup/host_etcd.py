@@ -21,8 +21,8 @@ from urllib.parse import urlsplit
 
 from sheepctl.setup.steps import run, write
 from sheepfs.core.errors import SheepError, TerminalError, UsageError
+from sheepfs.identity.credentials import ETCD_PEER
 from sheepfs.identity.files import AUTHORITY, CERTIFICATE, KEY
-from sheepfs.identity.identity import ETCD_PEER
 
 SETTINGS = Path("/etc/default/etcd")
 DATA = Path("/var/lib/etcd/default")

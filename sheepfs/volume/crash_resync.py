@@ -28,7 +28,7 @@ PARALLEL_OPENS = 8
 AGAIN_S = 1.0
 
 
-class Convergence:
+class CrashResync:
     """What one holder does, once, about the unclean end of the holder before it.
 
     Attributes:
@@ -42,7 +42,7 @@ class Convergence:
         self.ended = trio.Event()
         self._replicator = replicator
         self._scope = trio.CancelScope()
-        if replicator.is_converged:
+        if replicator.is_resynced:
             self.stop()
 
     async def run(
@@ -73,13 +73,13 @@ class Convergence:
                             log.error("%s cannot grow, its end is not clear yet: %s", name, error)
                         told = True
                         await trio.sleep(AGAIN_S)
-                while not await converge(vdi_map, replicator):
+                while not await resync_all(vdi_map, replicator):
                     if replicator.fenced:
                         return
                     await trio.sleep(AGAIN_S)
                 await sweep()
                 await trio.lowlevel.checkpoint_if_cancelled()
-                replicator.is_converged = True
+                replicator.is_resynced = True
         finally:
             self.end_is_clear.set()
             self.ended.set()
@@ -91,7 +91,7 @@ class Convergence:
         self.ended.set()
 
 
-async def converge(vdi_map: VdiMap, replicator: Replicator) -> bool:
+async def resync_all(vdi_map: VdiMap, replicator: Replicator) -> bool:
     """Open every object that the map names; return whether all replicas are equal now.
 
     Objects created meanwhile are equal from the start.

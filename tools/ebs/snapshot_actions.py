@@ -7,14 +7,14 @@ from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import replace
 from typing import Any
 
-from ebs.errors import ApiError, invalid, missing, unsupported
+from ebs.api_errors import ApiError, invalid, missing, unsupported
+from ebs.api_records import SnapshotFacts, facts_of, with_facts
 from ebs.filters import Resource, page, select
-from ebs.host import no_instance
 from ebs.ids import SNAPSHOT
+from ebs.local_machines import no_instance
 from ebs.once import make_once, reserve_id
 from ebs.pending import BLOCK, Pending
-from ebs.records import SnapshotFacts, facts_of, with_facts
-from ebs.service import Call, Service, choose, description, gib, no_snapshot, tags_of
+from ebs.resources import Call, Service, choose, description, gib, no_snapshot, tags_of
 from ebs.tags import limited, specified
 from sheepfs.cluster.birth import Birth
 from sheepfs.cluster.group_snapshots import Wanted

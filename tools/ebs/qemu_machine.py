@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 import trio
 
-from ebs.errors import ApiError, invalid
+from ebs.api_errors import ApiError, invalid
 from ebs.ids import VOLUME, VOLUME_LENGTH, is_id
 from ebs.qmp import Monitor, QemuError
 from sheepfs.core.errors import UsageError

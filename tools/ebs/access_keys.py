@@ -9,8 +9,8 @@ from collections.abc import Mapping
 
 import trio
 
-from ebs.errors import ApiError
-from ebs.records import KeyRecord
+from ebs.api_errors import ApiError
+from ebs.api_records import KeyRecord
 from sheepfs.core.errors import UnreachableError, UsageError, VdiExistsError, VdiNotFoundError
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.transactions import Draft

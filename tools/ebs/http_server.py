@@ -21,7 +21,7 @@ from starlette.types import Receive, Scope, Send
 from starlette.websockets import WebSocketClose
 
 from ebs.api import Api
-from ebs.errors import ApiError, Reply
+from ebs.api_errors import ApiError, Reply
 from ebs.pending import BLOCK
 from ebs.signature import Request, is_block
 

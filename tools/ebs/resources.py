@@ -11,15 +11,15 @@ from typing import Any, NamedTuple
 
 import trio
 
-from ebs.errors import ApiError, invalid
-from ebs.host import Host
-from ebs.hosts import Hosts
+from ebs.all_machines import Hosts
+from ebs.api_errors import ApiError, invalid
+from ebs.api_records import PENDING, EbsSettings, SnapshotFacts, VolumeFacts, facts_of
 from ebs.ids import SNAPSHOT, VOLUME, Ids
-from ebs.images import Images
+from ebs.local_machines import Host
+from ebs.open_snapshots import Images
 from ebs.pending import PendingSnapshots
 from ebs.pulls import Pulls
-from ebs.records import PENDING, EbsSettings, SnapshotFacts, VolumeFacts, facts_of
-from ebs.turns import Turns
+from ebs.writer_turns import Turns
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.core.errors import VdiNotFoundError
 from sheepfs.core.names import DELETED, user_attributes

@@ -13,12 +13,12 @@ from pathlib import Path
 
 import trio
 
-from ebs.errors import ApiError
+from ebs.api_errors import ApiError
+from ebs.api_records import InstanceRecord, VolumeFacts, facts_of
 from ebs.ids import Ids
 from ebs.libvirt import Domain, look
-from ebs.machine import Machine
+from ebs.qemu_machine import Machine
 from ebs.qmp import MonitorError, QemuError, SilentError, connected
-from ebs.records import InstanceRecord, VolumeFacts, facts_of
 from sheepfs.core.errors import MALFORMED, SheepError
 from sheepfs.core.names import split_name
 from sheepfs.metadata.catalog import Catalog

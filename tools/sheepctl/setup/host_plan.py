@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from sheepctl.setup.etcd_member import CLIENTS, EtcdMember
+from sheepctl.setup.host_etcd import CLIENTS, EtcdMember
 from sheepctl.setup.steps import Step, missing_programs, run, with_settings, write
 from sheepfs.core.errors import TerminalError, UsageError
 from sheepfs.identity.files import KEY

@@ -5,9 +5,9 @@ from __future__ import annotations
 import time
 from typing import Any
 
-from ebs.errors import ApiError, invalid, missing
+from ebs.api_errors import ApiError, invalid, missing
 from ebs.filters import page, select
-from ebs.service import Call, Service, choose, no_snapshot
+from ebs.resources import Call, Service, choose, no_snapshot
 from sheepfs.core.errors import SnapshotProtectedError
 from sheepfs.core.snapshot_lock import UNLOCKED, SnapshotLock
 

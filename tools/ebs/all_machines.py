@@ -17,9 +17,9 @@ from typing import TypeAlias
 
 import trio
 
-from ebs.errors import ApiError, from_sheepfs, unsupported
-from ebs.host import Host
-from ebs.records import InstanceRecord
+from ebs.api_errors import ApiError, from_sheepfs, unsupported
+from ebs.api_records import InstanceRecord
+from ebs.local_machines import Host
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.cluster.holder_requests import (
     OnProgress,

@@ -8,11 +8,11 @@ from dataclasses import replace
 from typing import Any
 
 from ebs import performance
-from ebs.errors import ApiError, invalid, missing, unsupported
+from ebs.api_errors import ApiError, invalid, missing, unsupported
+from ebs.api_records import VolumeFacts, with_facts
 from ebs.filters import Resource, page, select
 from ebs.once import make_once
-from ebs.records import VolumeFacts, with_facts
-from ebs.service import (
+from ebs.resources import (
     GIB,
     Attachment,
     Call,

@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from sheepctl.setup import admission, etcd_member, host, steps
-from sheepctl.setup.host import check_address, own_address
+from sheepctl.setup import enrollment, host_etcd, host_plan, steps
+from sheepctl.setup.host_plan import check_address, own_address
 from sheepctl.setup.steps import Step, carry_out, with_settings, without_settings
 from sheepctl.setup.token import Token
 from sheepfs.core.errors import TerminalError, UsageError
@@ -109,9 +109,9 @@ def disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     def run(*words: Any, **more: Any) -> str:
         return real(*words, **more) if words[0] in ("wipefs", "mkfs.ext4", "blkid") else ""
 
-    monkeypatch.setattr("sheepctl.setup.host.run", run)
-    monkeypatch.setattr(host, "DISK", tmp_path / "disk1")
-    monkeypatch.setattr(host, "FSTAB", tmp_path / "fstab")
+    monkeypatch.setattr("sheepctl.setup.host_plan.run", run)
+    monkeypatch.setattr(host_plan, "DISK", tmp_path / "disk1")
+    monkeypatch.setattr(host_plan, "FSTAB", tmp_path / "fstab")
     monkeypatch.setattr("stat.S_ISBLK", lambda _: True)
     path = tmp_path / "sdb"
     with path.open("wb") as file:
@@ -126,8 +126,8 @@ def label(disk: Path) -> str:
 
 def test_an_empty_disk_is_formatted_once(disk: Path, tmp_path: Path) -> None:
     for _ in range(2):
-        host.use_disk(disk)
-        assert label(disk) == host.LABEL
+        host_plan.use_disk(disk)
+        assert label(disk) == host_plan.LABEL
     assert (tmp_path / "fstab").read_text().count("ext4") == 1
 
 
@@ -143,7 +143,7 @@ def test_a_disk_with_signatures_of_two_kinds_is_left_alone(disk: Path) -> None:
     subprocess.run(["mkfs.ext4", "-q", "-E", "nodiscard", "-L", "photos", disk], check=True)
     assert not subprocess.run(["blkid", "-p", disk], capture_output=True, check=False).stdout
     with pytest.raises(UsageError, match="ext4 photos"):
-        host.use_disk(disk)
+        host_plan.use_disk(disk)
     assert label(disk) == "photos"
 
 
@@ -151,7 +151,7 @@ def test_the_data_of_a_node_is_not_covered_by_a_disk(disk: Path, tmp_path: Path)
     (tmp_path / "disk1").mkdir()
     (tmp_path / "disk1" / "sheepfs.json").write_text("{}")
     with pytest.raises(UsageError, match="joined without --disk"):
-        host.use_disk(disk)
+        host_plan.use_disk(disk)
     assert label(disk) == ""
 
 
@@ -159,37 +159,37 @@ def test_another_disk_than_the_one_in_use_is_not_taken_for_it(
     disk: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """After `sheepctl leave` the old disk is still mounted, and the new one is to be used."""
-    monkeypatch.setattr(host, "DISK", Path("/proc"))
+    monkeypatch.setattr(host_plan, "DISK", Path("/proc"))
     monkeypatch.setattr(Path, "is_block_device", lambda _: True)
-    step, _ = host._storage(disk)
+    step, _ = host_plan._storage(disk)
     assert not step.is_done()
     with pytest.raises(UsageError, match="another disk is mounted at /proc"):
-        host.use_disk(disk)
+        host_plan.use_disk(disk)
     assert label(disk) == ""
 
 
 def test_who_began_a_cluster_joins_no_other_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(admission, "IDENTITY", tmp_path / "identity")
-    monkeypatch.setattr(admission, "NEW", tmp_path)
+    monkeypatch.setattr(enrollment, "IDENTITY", tmp_path / "identity")
+    monkeypatch.setattr(enrollment, "NEW", tmp_path)
     with pytest.raises(UsageError, match="`sheepctl leave` undoes that"):
-        admission.refuse_second_cluster(Authority.create("default").certificate)
-    admission.refuse_second_cluster()  # `sheepctl cluster init` goes on.
+        enrollment.refuse_second_cluster(Authority.create("default").certificate)
+    enrollment.refuse_second_cluster()  # `sheepctl cluster init` goes on.
 
 
 def test_a_second_host_of_the_same_name_is_told_so(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    members = [{"ID": 1, "name": etcd_member._name(), "peerURLs": ["https://10.0.0.1:2380"]}]
+    members = [{"ID": 1, "name": host_etcd._name(), "peerURLs": ["https://10.0.0.1:2380"]}]
     done: list[Any] = []
 
     def run(*words: Any, **_: Any) -> str:
         done.append(words)
         return json.dumps({"members": members})
 
-    monkeypatch.setattr(etcd_member, "run", run)
-    monkeypatch.setattr(etcd_member, "SETTINGS", tmp_path / "etcd")
+    monkeypatch.setattr(host_etcd, "run", run)
+    monkeypatch.setattr(host_etcd, "SETTINGS", tmp_path / "etcd")
     with pytest.raises(UsageError, match="hostnamectl set-hostname"):
-        etcd_member.EtcdMember("10.0.0.2", tmp_path).join(["10.0.0.1"])
+        host_etcd.EtcdMember("10.0.0.2", tmp_path).join(["10.0.0.1"])
     assert all("list" in words for words in done)

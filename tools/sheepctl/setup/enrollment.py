@@ -12,14 +12,14 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from sheepctl.cluster_session import Session
 from sheepctl.setup.etcd_restart import EtcdRestart
-from sheepctl.setup.host import IDENTITY, share_identity
+from sheepctl.setup.host_plan import IDENTITY, share_identity
 from sheepfs.core.errors import MALFORMED, ProtocolError, TerminalError, UsageError
 from sheepfs.core.keys import Keys
 from sheepfs.core.records import IdentityRecord, SecurityRecord
 from sheepfs.core.wire import Op
 from sheepfs.identity.authority import DAYS, Authority, new_id
+from sheepfs.identity.credentials import Identity, describe, read_certificate
 from sheepfs.identity.files import AUTHORITY, CERTIFICATE, KEY, replace
-from sheepfs.identity.identity import Identity, describe, read_certificate
 from sheepfs.identity.private_key import PrivateKey, load_private, public_pem
 from sheepfs.identity.roles import REVOKED, Role
 from sheepfs.metadata.authority_rotation import AuthorityRotation

@@ -18,7 +18,7 @@ LOOK_AGAIN_S = 1.0
 """Who waits for long sees within this time that the limits were changed."""
 
 
-class Pace:
+class Throttle:
     """Lets requests begin when it is their turn.
 
     Args:

@@ -6,7 +6,7 @@ import re
 from dataclasses import replace
 from typing import Any
 
-from ebs.records import SETTINGS, EbsSettings
+from ebs.api_records import SETTINGS, EbsSettings
 from sheepfs.core.errors import UsageError
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.transactions import Draft
