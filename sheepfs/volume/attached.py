@@ -186,7 +186,7 @@ class Attached:
                 nursery.start_soon(self.replicator.run)
                 nursery.start_soon(self.flusher.run)
                 nursery.start_soon(self.local_copies.run)
-                nursery.start_soon(self._mend_losses)
+                nursery.start_soon(self._repair_losses)
                 nursery.start_soon(self.live.measure_now_and_then)
                 nursery.start_soon(self._freeze_former)
                 nursery.start_soon(self._reclaim_now_and_then)
@@ -547,7 +547,7 @@ class Attached:
 
     # -- what was lost, and what is of no use -----------------------------------------------
 
-    async def _mend_losses(self) -> None:
+    async def _repair_losses(self) -> None:
         """Whenever writes were lost that were not flushed: go on with a map of what is left."""
         while True:
             await self.replicator.unflushed.wait_lost()

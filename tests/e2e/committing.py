@@ -142,14 +142,14 @@ class Machine:
         assert self.process.poll() is None, f"QEMU ended: {text[-3000:]}"
         return text
 
-    def boot(self, *, repair: bool = False) -> None:
+    def boot(self, *, fsck: bool = False) -> None:
         """Boot, check the file system and what the databases hold; then it commits more.
 
         Args:
-            repair: have e2fsck repair what the kernel leaves to it after errors.
+            fsck: have e2fsck repair what the kernel leaves to it after errors.
         """
         self.boots += 1
-        task = "commit new" if self.boots == 1 else "commit repair" if repair else "commit"
+        task = "commit new" if self.boots == 1 else "commit fsck" if fsck else "commit"
         self._qemu = self._start(self.disk, task)
         wait_for(
             lambda: self._commits.are_there(self._text()), BOOT_S, "the guest to read its databases"

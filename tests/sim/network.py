@@ -20,7 +20,7 @@ import trio.abc
 
 from sheepfs.core.errors import RetryableError
 from sheepfs.core.wire import Buffer
-from sheepfs.identity.identity import Identity
+from sheepfs.identity.credentials import Identity
 from sheepfs.net.transport import Serve
 
 WINDOW = 4 << 20
@@ -126,7 +126,7 @@ class SimNetwork:
         """Let nothing pass from one host to another."""
         self._cut.add((source, target))
 
-    def mend(self) -> None:
+    def repair(self) -> None:
         """End all cuts."""
         self._cut.clear()
         self.retry()
