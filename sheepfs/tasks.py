@@ -21,15 +21,18 @@ def wall_clock() -> float:
     return time.time()
 
 
-async def sleep_about(seconds: float) -> None:
-    """Sleep for so long, give or take half a second: until a tick that all such sleepers share.
+def tick_after(seconds: float) -> float:
+    """Return the deadline that is `seconds` away, rounded to a tick of at most one second.
 
-    For whatever looks around every now and then: a process with nothing to do wakes up once for
-    all of them.
+    Periodic tasks share these ticks, so an idle process wakes up once for all of them.
     """
     tick_s = min(seconds, 1.0)
-    next_tick = round(trio.current_time() / tick_s + 1) * tick_s
-    await trio.sleep_until(next_tick + seconds - tick_s)
+    return round(trio.current_time() / tick_s) * tick_s + seconds
+
+
+async def sleep_about(seconds: float) -> None:
+    """Sleep until `tick_after(seconds)`."""
+    await trio.sleep_until(tick_after(seconds))
 
 
 async def gather(

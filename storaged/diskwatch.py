@@ -75,7 +75,7 @@ class DiskWatch:
                 self._come_back()
                 return
         else:
-            activity = self._objects.activity()
+            activity = self._objects.activity() if self._work.is_busy else None
             still_s = self._work.look(activity) * LOOK_EVERY_S
             if still_s < self._limit_s() * (UNSEEN if activity is None else 1):
                 return

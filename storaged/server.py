@@ -56,7 +56,9 @@ log = logging.getLogger(__name__)
 
 MAX_HELD_BYTES = 32 << 20
 HELLO_TIMEOUT_S = 5.0
-WEIGH_EVERY_S = 0.25
+WEIGH_EVERY_S = 1.0
+WEIGH_CROWD_EVERY_S = 0.25
+"""With so many connections that together they could take too much."""
 ENDS_SOON_S = 30 * 86400.0
 """Certificates are named so long before they end."""
 OLD_S = 86400.0
@@ -260,10 +262,11 @@ class Server:
 
         From half of that on each may hold an equal share only, which costs nobody his connection.
         """
+        half = MAX_MEMORY_BYTES // 2
         while True:
-            await sleep_about(WEIGH_EVERY_S)
+            is_crowded = len(self.clients) * MAX_HELD_BYTES > half
+            await sleep_about(WEIGH_CROWD_EVERY_S if is_crowded else WEIGH_EVERY_S)
             self._shut_out()
-            half = MAX_MEMORY_BYTES // 2
             is_much = sum(client.memory_bytes for client in self.clients) > half
             share = min(MAX_HELD_BYTES, half // len(self.clients)) if is_much else MAX_HELD_BYTES
             if share != self._share_bytes:

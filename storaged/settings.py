@@ -7,6 +7,7 @@ that it understands, by the default.
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Awaitable, Callable
 from typing import Generic, TypeVar
 
@@ -18,6 +19,10 @@ from sheepfs.metadata.store import Store
 from sheepfs.monitoring.logs import Complaint
 
 log = logging.getLogger(__name__)
+
+POLL_S = 30.0
+"""Watches report changes at once. Polling covers a watch that died unnoticed."""
+RETRY_S = 5.0
 
 RecordType = TypeVar("RecordType", bound=Record)
 
@@ -56,10 +61,15 @@ class Setting(Generic[RecordType]):
 async def follow(store: Store, key: str, read: Callable[[], Awaitable[None]]) -> None:
     """Call `read` now and whenever a key of etcd may have changed, until cancelled."""
     complaint = Complaint()
-    async with store.watch(key) as hints:
-        async for _ in hints:
+    async with store.watch(key, poll_s=POLL_S) as hints:
+        retry_s = math.inf
+        while True:
+            with trio.move_on_after(retry_s):
+                await hints.receive()
             try:
                 await read()
+                retry_s = math.inf
             except (UnreachableError, ProtocolError) as error:
+                retry_s = RETRY_S
                 if complaint.due():
                     log.warning("cannot read %s, going by the last: %s", key, error)

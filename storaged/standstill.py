@@ -40,7 +40,7 @@ class Standstill:
         try:
             while True:
                 self._turns += 1
-                await sleep_about(LOOK_EVERY_S / 2)
+                await sleep_about(LOOK_EVERY_S)
         finally:
             self._over.set()
 
@@ -49,8 +49,9 @@ class Standstill:
         looks = 0
         seen = (0, "")
         while not self._over.wait(LOOK_EVERY_S):
-            now = (self._turns, self._switches())
-            if now == seen:
+            turns = self._turns
+            now = (turns, self._switches() if turns == seen[0] else "")
+            if seen in (now, (turns, "")):
                 looks += 1
                 if looks == LIMIT_LOOKS:
                     self._complain()

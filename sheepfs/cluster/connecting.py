@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, nullcontext
+from functools import lru_cache
 
 import trio
 
@@ -28,10 +29,14 @@ from sheepfs.tasks import plain_errors
 START_TIMEOUT_S = 10.0
 
 
+_decode_map = lru_cache(maxsize=1)(ClusterMap.decode)
+"""The map is polled much more often than it changes."""
+
+
 async def fetch_map(store: Store, keys: Keys) -> ClusterMap | None:
     """Read the cluster map from etcd."""
     found = await store.get(keys.map)
-    return None if found is None else ClusterMap.decode(found.value)
+    return None if found is None else _decode_map(found.value)
 
 
 @asynccontextmanager

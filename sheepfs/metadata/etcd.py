@@ -240,17 +240,21 @@ class Etcd:
 
         def call(member: Member, client: Any, timeout_s: float) -> bool:
             known = member.guard.known
-            requests = iter([etcdrpc.LeaseKeepAliveRequest(ID=lease)])
-            replies = client.leasestub.LeaseKeepAlive(requests, timeout_s, metadata=_NEEDS_LEADER)
-            for reply in replies:
-                replies.cancel()
-                if reply.header.revision < known.revision:
-                    # Of a renewal it is this member's own, which may just be behind.
-                    member.look(client, timeout_s)
-                else:
-                    member.guard.note(reply.header.revision, known)
-                return bool(reply.TTL > 0)
-            raise UnreachableError("etcd ended the renewal without an answer")
+            # A stream of one message is a unary call on the wire, which takes no new threads.
+            renew = client.channel.unary_unary(
+                "/etcdserverpb.Lease/LeaseKeepAlive",
+                etcdrpc.LeaseKeepAliveRequest.SerializeToString,
+                etcdrpc.LeaseKeepAliveResponse.FromString,
+            )
+            reply = renew(etcdrpc.LeaseKeepAliveRequest(ID=lease), timeout_s, _NEEDS_LEADER)
+            if reply is None:
+                raise UnreachableError("etcd ended the renewal without an answer")
+            if reply.header.revision < known.revision:
+                # A renewal has this member's own revision, which may just be behind.
+                member.look(client, timeout_s)
+            else:
+                member.guard.note(reply.header.revision, known)
+            return bool(reply.TTL > 0)
 
         return await self._run(call, limiter=self._leases)
 

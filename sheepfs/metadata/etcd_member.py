@@ -54,6 +54,9 @@ _GRPC_OPTIONS = [
     ("grpc.keepalive_time_ms", 10_000),
     ("grpc.keepalive_timeout_ms", 3_000),
     ("grpc.use_local_subchannel_pool", 1),
+    # Or a ping and a timer would follow every reply, to measure the bandwidth.
+    ("grpc.http2.bdp_probe", 0),
+    ("grpc.enable_channelz", 0),
 ]
 
 

@@ -193,6 +193,7 @@ class LeaseKeeper:
         self.lost = trio.Event()
         """Set once the store said that the lease has ended, or `revoke` ended it."""
         self.ttl_s = ttl_s
+        self.on_renewal: Callable[[], None] = lambda: None
         self._store = store
         self._lease = lease
         self._renewed = 0.0
@@ -253,6 +254,7 @@ class LeaseKeeper:
                 continue
             self._renewed = sent
             complaint.end()
+            self.on_renewal()
             with trio.move_on_after(self.ttl_s / 3):
                 await self.lost.wait()
 

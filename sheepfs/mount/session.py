@@ -31,6 +31,7 @@ from sheepfs.mount.handles import Handles
 from sheepfs.mount.keeper import Kept
 from sheepfs.mount.namespace import Directory
 from sheepfs.mount.tap import Tap, socketpair
+from sheepfs.tasks import tick_after
 
 log = logging.getLogger(__name__)
 
@@ -225,7 +226,7 @@ async def _set_when_set(first: trio.Event, second: trio.Event) -> None:
 async def _watch_keeper(keep: Keep, leave: trio.Event, ended: trio.Event) -> None:
     """Have a keeper as long as the mount is served, and above all when it is left."""
     while not ended.is_set():
-        with trio.move_on_after(KEEPER_S):
+        with trio.move_on_at(tick_after(KEEPER_S)):
             await leave.wait()
         if not await keep():
             await trio.sleep(RETRY_S)

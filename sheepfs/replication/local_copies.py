@@ -32,6 +32,7 @@ from sheepfs.core.checksums import block_digests
 from sheepfs.core.errors import SheepError
 from sheepfs.core.geometry import BLOCK_SIZE, describe_oid, object_path
 from sheepfs.core.wire import Buffer, Op
+from sheepfs.tasks import sleep_about
 from sheepfs.turns import Turn
 
 if TYPE_CHECKING:
@@ -224,7 +225,7 @@ class LocalCopies:
     async def run(self) -> None:
         """Close files that are of no use any more or were removed, until cancelled."""
         while True:
-            await trio.sleep(LOOK_EVERY_S)
+            await sleep_about(LOOK_EVERY_S)
             turn = Turn()
             for oid in list(self._open):
                 if (opened := self._open.get(oid)) is not None:

@@ -28,6 +28,7 @@ from sheepfs.core.map_page import PAGES_PER_OBJECT
 from sheepfs.core.wire import FLAG_CREATE, Op
 from sheepfs.replication.object_writes import ObjectWrite
 from sheepfs.replication.replicator import Replicator
+from sheepfs.tasks import tick_after
 from sheepfs.volume.vdimap import VdiMap
 
 log = logging.getLogger(__name__)
@@ -162,7 +163,7 @@ class Flusher:
         """Flush for everyone who asked before it began, until cancelled; then nobody waits."""
         try:
             while True:
-                with trio.move_on_after(FLUSH_EVERY_S):
+                with trio.move_on_at(tick_after(FLUSH_EVERY_S)):
                     await self._wanted.wait()
                 self._wanted = trio.Event()
                 if not self._busy and not self._pausing:

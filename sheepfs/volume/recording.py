@@ -17,6 +17,7 @@ from sheepfs.core.geometry import object_count
 from sheepfs.core.records import VdiRecord
 from sheepfs.metadata.attach import Attachment, LockGoneError
 from sheepfs.replication.replicator import Replicator
+from sheepfs.tasks import sleep_about
 from sheepfs.volume.attacher import Attacher
 from sheepfs.volume.measuring import data_named
 from sheepfs.volume.unstored import Unstored
@@ -169,7 +170,7 @@ class LiveRecord:
         took_s = 0.0
         while True:
             pause_s = max(MEASURE_EVERY_S, MEASURE_REST * took_s)
-            await trio.sleep(min(pause_s, MEASURE_AT_LEAST_EVERY_S))
+            await sleep_about(min(pause_s, MEASURE_AT_LEAST_EVERY_S))
             began = trio.current_time()
             await self.measure()
             took_s = trio.current_time() - began

@@ -32,7 +32,7 @@ from sheepfs.core.room import Room
 from sheepfs.metadata.roots import EmptyPools
 from sheepfs.metadata.store import NO_ANSWER, RETRY_S, LeaseGoneError, Store
 from sheepfs.monitoring.logs import Complaint
-from sheepfs.tasks import wall_clock
+from sheepfs.tasks import tick_after, wall_clock
 from storaged.leader.decision import Joined, as_in_map, decide
 from storaged.leader.downtime import Downtimes
 from storaged.leader.epochlog import log_changes, log_losses
@@ -46,6 +46,8 @@ from storaged.replica.joining import JoinedGroup
 log = logging.getLogger(__name__)
 
 DECIDE_EVERY_S = 0.5
+"""While time alone may change the decision. Otherwise hints and pings wake the leader."""
+LEAD_POLL_S = 5.0
 OUT_AFTER_S = 600.0
 """A node down for longer is given up: its share is rebuilt elsewhere."""
 BATCH_S = 0.01
@@ -54,7 +56,8 @@ FOLLOW_PING_S = 1.0
 """Its end is noticed at once, by the links to it; silence is not."""
 FOLLOW_PINGS_PER_S = 200
 """Of all followers together, so that a large cluster does not drown its leader."""
-FOLLOW_POLL_S = 1.0
+FOLLOW_POLL_S = 10.0
+"""While the leader answers. If it is silent, its key is read before every ping."""
 AWAY_S = ALIVE_TTL_S * 2 / 3
 """Without an answer of etcd for longer, a lease may have ended: it is renewed at a third."""
 
@@ -100,6 +103,7 @@ class Leader:
         self._keys = keys
         self._config = config
         self._announcer = announcer
+        announcer.on_renewal = self._note_answer
         self._liveness = Liveness(
             announcer.node, ping, heard, has_company, lambda: self._wake.set()
         )
@@ -123,13 +127,21 @@ class Leader:
         self._seen = EtcdState(ClusterMap(0, config.cluster))
         self._at_rest: object = None
         """What was judged last, if nothing was to be changed."""
+        self._is_idle = False
+        """All is well, and time alone changes nothing."""
         self._wake = trio.Event()
         self._urgent = trio.Event()
 
     def report(self, node: int, incarnation: int) -> None:
         """Take somebody's word that a run cannot be reached; it is pinged at once."""
         self._reported.add((node, incarnation))
-        self._urgent.set()
+        if self.is_leader or (node, incarnation) == self._leaders_run:
+            self._urgent.set()
+
+    @property
+    def _leaders_run(self) -> Run | None:
+        leader = self.known_leader
+        return None if leader is None else (leader.node, leader.incarnation)
 
     def joined(self, node: int, incarnation: int, groups: list[JoinedGroup]) -> None:
         """Take a node's report that it has caught up with groups (ignored unless leading)."""
@@ -164,42 +176,28 @@ class Leader:
         """Return once this daemon holds the leader key, at `_revision`."""
         async with trio.open_nursery() as nursery:
             self._wake.set()
-            nursery.start_soon(self._hint, self._keys.leader, FOLLOW_POLL_S)
-            found: KeyValue | None = None
+            nursery.start_soon(self._hint, FOLLOW_POLL_S, self._keys.leader)
             while True:
                 pause_s = max(FOLLOW_PING_S, self._nodes / FOLLOW_PINGS_PER_S)
                 self._downtimes.look(self._served().nodes, trio.current_time())
+                run = self._leaders_run
+                is_well = run not in self._reported and self._liveness.was_heard(run)
+                self._reported, self._urgent = set(), trio.Event()
                 try:
-                    if self._wake.is_set():
+                    if self._wake.is_set() or not is_well:
                         self._wake = trio.Event()
                         found = await self._store.get(self._keys.leader)
                         self._note_answer()
-                    if await self._try_to_win(found):
-                        break
+                        if await self._try_to_win(found):
+                            break
                 except NO_ANSWER as error:
                     self._complain("membership stands still: %s", error)
                     pause_s = RETRY_S
                 except ProtocolError as error:
                     self._complain("cannot follow the leader: %s", error)
-                with trio.move_on_after(pause_s):
-                    await self._wake_or_report()
-            nursery.cancel_scope.cancel()
-
-    async def _wake_or_report(self) -> None:
-        """Wait for a hint, or for a report about the leader."""
-        async with trio.open_nursery() as nursery:
-
-            async def reported() -> None:
-                while True:
-                    await self._urgent.wait()
-                    self._urgent = trio.Event()
-                    reports, self._reported = self._reported, set()
-                    leader = self.known_leader
-                    if leader and (leader.node, leader.incarnation) in reports:
-                        nursery.cancel_scope.cancel()
-
-            nursery.start_soon(reported)
-            await self._wake.wait()
+                if not self._wake.is_set():
+                    with trio.move_on_at(tick_after(pause_s)):
+                        await self._urgent.wait()
             nursery.cancel_scope.cancel()
 
     async def _try_to_win(self, found: KeyValue | None) -> bool:
@@ -256,15 +254,15 @@ class Leader:
         self._liveness.begin_to_lead()
         try:
             async with trio.open_nursery() as nursery:
-                for key in (
+                nursery.start_soon(
+                    *(self._hint, LEAD_POLL_S),
                     *(self._keys.alive, self._keys.pools, self._keys.leader),
                     *(self._keys.wishes, self._keys.accepted_loss, self._keys.settings),
-                ):
-                    nursery.start_soon(self._hint, key)
+                )
                 await nursery.start(self._liveness.run)
                 nursery.start_soon(self._ping_reported)
                 while await self._look_and_decide():
-                    with trio.move_on_after(DECIDE_EVERY_S):
+                    with trio.move_on_after(math.inf if self._is_idle else DECIDE_EVERY_S):
                         await self._wake.wait()
                         await trio.sleep(BATCH_S)
                 nursery.cancel_scope.cancel()
@@ -278,6 +276,7 @@ class Leader:
     async def _look_and_decide(self) -> bool:
         """Do one round; return whether this daemon still leads."""
         self._wake = trio.Event()
+        self._is_idle = False
         served = self._served().epoch
         try:
             seen = await look(self._store, self._keys, self._seen, self._revision, self._complain)
@@ -313,6 +312,7 @@ class Leader:
         relief = self._relief.look(seen.map, self._rooms(), now)
         self._downtimes.look(seen.map.nodes, now)
         if not (taken or relief or empty) and judged == self._at_rest:
+            self._is_idle = alive == seen.alive and not unreachable
             return
         following = decide(
             seen.map,
@@ -412,10 +412,12 @@ class Leader:
 
     # --- hints and reports ---------------------------------------------------------------------
 
-    async def _hint(self, prefix: str, poll_s: float = 5.0) -> None:
-        async with self._store.watch(prefix, poll_s=poll_s) as hints:
+    async def _hint(self, poll_s: float, *prefixes: str) -> None:
+        async with self._store.watch(*prefixes, poll_s=poll_s) as hints:
             async for _ in hints:
                 self._wake.set()
+                if not self.is_leader:
+                    self._urgent.set()
 
     async def _ping_reported(self) -> None:
         async with trio.open_nursery() as nursery:

@@ -148,6 +148,11 @@ class Liveness:
 
     # --- judging -------------------------------------------------------------------------------
 
+    def was_heard(self, run: Run | None) -> bool:
+        """Return whether a run has answered lately on this daemon's own link to it."""
+        heard = None if run is None else self._heard().get(run)
+        return heard is not None and heard > trio.current_time() - LATELY_S
+
     def is_over(self, run: Run) -> bool:
         """Return whether a run has certainly ended."""
         return run in self._reach.over

@@ -163,6 +163,8 @@ class Announcer:
         self.incarnation = 0
         """Number of this run; 0 before the first lease."""
         self.address = address
+        self.on_renewal: Callable[[], None] = lambda: None
+        """Called whenever etcd has granted or renewed the lease."""
         self._store = store
         self._cluster = cluster
         self._config = keys.config
@@ -198,6 +200,7 @@ class Announcer:
         """Announce until `withdraw`; reports the incarnation once the first one has it."""
         while not self._withdrawn.is_set():
             keeper = LeaseKeeper(self._store, self._ttl_s)
+            keeper.on_renewal = lambda: self.on_renewal()
             async with trio.open_nursery() as nursery:
                 lease = await nursery.start(keeper.run)
                 if self.incarnation:
@@ -328,7 +331,7 @@ class MapFollower:
         """
         epoch = self.map.epoch
         found = await self._store.get(self._key)
-        if found is not None:
+        if found is not None and found.value != self.map.encoded:
             cluster_map = ClusterMap.decode(found.value)
             refuse_older_map(cluster_map.epoch, epoch)
             self.take(cluster_map)

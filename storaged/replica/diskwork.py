@@ -130,6 +130,11 @@ class DiskWork:
                 self._one_ended = trio.Event()
                 await self._one_ended.wait()
 
+    @property
+    def is_busy(self) -> bool:
+        """Whether any work waits for the disk."""
+        return bool(self._reading.under_way or self._writing.under_way)
+
     def look(self, activity: Activity | None) -> int:
         """Return the number of looks in a row at which nothing that is waited for had moved.
 

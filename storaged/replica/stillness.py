@@ -13,20 +13,20 @@ class Stillness:
     """For how many looks work of one kind has waited, and the disk has done nothing of it."""
 
     def __init__(self) -> None:
-        self._under_way = 0
+        self.under_way = 0
         self._looks = 0
         self._done: int | None = None
 
     def begin(self) -> None:
         """Some work waits for the disk from now on."""
-        if not self._under_way:
+        if not self.under_way:
             # The first look only tells what the disk had done before.
             self._looks = -1
-        self._under_way += 1
+        self.under_way += 1
 
     def end(self) -> None:
         """Some work is done, or has failed."""
-        self._under_way -= 1
+        self.under_way -= 1
         self._looks = -1
 
     def look(self, done: int | None) -> int:
@@ -38,5 +38,5 @@ class Stillness:
         """
         is_moving = done is not None and done != self._done
         self._done = done
-        self._looks = 0 if is_moving or not self._under_way else self._looks + 1
+        self._looks = 0 if is_moving or not self.under_way else self._looks + 1
         return max(self._looks, 0)
