@@ -1,1 +1,1 @@
-"""A cluster on this machine: `tools/quickstart`, and what the bench measures."""
+"""A cluster on this machine, for `tools/quickstart` and the benchmarks."""

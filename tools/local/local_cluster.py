@@ -1,7 +1,7 @@
-"""A whole cluster on one machine: etcd, storage daemons and mounts as processes of their own.
+"""A whole cluster on one machine: etcd, storage daemons and mounts as separate processes.
 
 `tools/quickstart` and the end-to-end tests are built on it. All state is below one directory;
-whoever opens that directory again finds the processes and the data.
+opening that directory again finds the running processes and the data.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from sheepfs.identity.files import AUTHORITY, CERTIFICATE, KEY
 from sheepfs.identity.roles import Role
 
 FIRST_PORTS = range(12370, 12470)
-"""Tried first: outside of what the kernel gives to outgoing connections."""
+"""Tried first: they are outside the kernel's ephemeral port range."""
 
 
 EBS_PORT = 8773
@@ -49,10 +49,10 @@ _MNT_FORCE, _MNT_DETACH = 1, 2
 
 
 def unmount_lazily(path: Path) -> None:
-    """Take a mount away whatever its server does; who has files open gets ENOTCONN."""
+    """Detach a mount even if its server hangs; programs with open files get ENOTCONN."""
     if os.geteuid() == 0:
-        # Not by a program: a child closes the files that this process has open in the mount, and
-        # waits for the server's answer.
+        # No subprocess: the child would close the files that this process has open in the mount,
+        # and block waiting for the server.
         ctypes.CDLL(None).umount2(os.fsencode(path), _MNT_FORCE | _MNT_DETACH)
     else:
         subprocess.run(["fusermount3", "-uz", str(path)], capture_output=True, check=False)
@@ -63,9 +63,9 @@ class LocalCluster:
 
     Attributes:
         etcd, nodes, mounts, ebs, console: the processes; nodes are numbered from 1.
-        monitors: where virtual machines have the sockets by which `ebs` changes their disks.
-        node_options: further options of all storage daemons that are started.
-        secure: its programs have a certificate, and nobody else is let in.
+        monitors: directory of the QMP sockets through which `ebs` changes the disks of VMs.
+        node_options: extra options for every storage daemon.
+        secure: its programs use certificates; clients without one are refused.
     """
 
     def __init__(
@@ -84,7 +84,7 @@ class LocalCluster:
         self.node_options: list[str] = []
         self._taken: set[int] = set()
         self._reserved: dict[int, int] = {}
-        """Port -> descriptor of the file whose lock keeps others away from it."""
+        """Port -> descriptor of the lock file that reserves it."""
         self.ports: dict[str, int] = {}
         self.mounts: dict[Path, ManagedProcess] = {}
         self.ebs = ManagedProcess("ebs", self.run, [])
@@ -140,9 +140,9 @@ class LocalCluster:
         raise StartError("no free TCP port on 127.0.0.1")
 
     def _reserve(self, port: int) -> bool:
-        """Keep other clusters away from a port, also while nobody listens there.
+        """Reserve a port against other clusters, even while nothing listens on it.
 
-        It lasts until the cluster is stopped. A restarted daemon must find its port free.
+        The reservation lasts until the cluster stops: a restarted daemon needs its port back.
         """
         if not port or port in self._reserved:
             return True
@@ -150,7 +150,7 @@ class LocalCluster:
         try:
             fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o666)
         except OSError:
-            return True  # Another user's; whether the port is free will be seen.
+            return True  # Another user's file; bind() will show whether the port is free.
         try:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError:
@@ -165,7 +165,7 @@ class LocalCluster:
         self._reserved.clear()
 
     def _choose_ports(self) -> None:
-        """Keep the ports of what runs; look for free ones for the rest."""
+        """Keep the ports of running processes; find free ones for the rest."""
         processes = {"etcd": self.etcd, "etcd-peer": self.etcd}
         for number, node in self.nodes.items():
             processes |= {f"node{number}": node, f"node{number}-metrics": node}
@@ -220,12 +220,12 @@ class LocalCluster:
 
     @property
     def identity(self) -> Path:
-        """Directory of the certificate that all programs have, once there is one."""
+        """Directory of the certificate that all programs share, once it exists."""
         return self.directory / "identity"
 
     @property
     def mount_identity(self) -> Path:
-        """Directory of the certificate that mounts have, if they have one for less."""
+        """Directory of the mounts' less privileged certificate, if they have one."""
         return self.directory / "mount-identity"
 
     def _etcd_certificates(self) -> Iterator[str]:
@@ -237,7 +237,7 @@ class LocalCluster:
         yield f"--peer-cert-allowed-hostname={ETCD_PEER}"
 
     def make_identity(self) -> None:
-        """Make the certificate; programs that are started from now on have it."""
+        """Create the certificate; programs started from now on use it."""
         authority = Authority.create(self.cluster)
         authority.save(self.directory / "authority")
         authority.issue(new_id(Role.NODE), "this host", self.identity, addresses=["127.0.0.1"])
@@ -250,7 +250,7 @@ class LocalCluster:
         return f"127.0.0.1:{self.ports.get(name)}"
 
     def enter(self, name: str) -> list[str]:
-        """Words before a process's command line: they take it to where it runs."""
+        """Return the command prefix that runs a process in its environment."""
         return []
 
     @property
@@ -264,7 +264,7 @@ class LocalCluster:
         return self.options_as(self.identity)
 
     def options_as(self, identity: Path) -> list[str]:
-        """Return these options for who has a certificate of his own, if it is there."""
+        """Return `options` for another certificate, if that exists."""
         where = ["--etcd", self.etcd_address, "--cluster", self.cluster]
         return [*where, "--identity", str(identity)] if identity.exists() else where
 
@@ -297,7 +297,7 @@ class LocalCluster:
 
     @contextmanager
     def lock(self) -> Iterator[None]:
-        """Keep a second quickstart in this directory out while this one changes things."""
+        """Lock the directory against a second quickstart."""
         self.directory.mkdir(parents=True, exist_ok=True)
         with (self.directory / "lock").open("w") as file:
             try:
@@ -315,7 +315,7 @@ class LocalCluster:
         self._choose_ports()
         self.start_etcd()
         for number in self.nodes:
-            # The first time one after the other: node ids are given out in order of joining.
+            # The first start is sequential: node ids are assigned in order of joining.
             self.start_node(number, wait=not self.node_directory(number).exists())
         for number in self.nodes:
             self.wait_node(number)
@@ -323,7 +323,7 @@ class LocalCluster:
             self._keep_authority()
 
     def _keep_authority(self) -> None:
-        """Give the authority to the cluster, and let nobody do more in etcd than he needs."""
+        """Hand the authority to the cluster, and restrict etcd access by role."""
         authority = self.directory / "authority"
         if authority.exists():
             self.sheepctl("identity", "adopt", str(authority))
@@ -374,7 +374,7 @@ class LocalCluster:
         return process
 
     def mount(self, path: Path) -> None:
-        """Mount the cluster at `path`, unless it is, or go on with a mount whose process ended."""
+        """Mount the cluster at `path` if needed, or resume a mount whose process exited."""
         path = path.resolve() if not is_mounted(path) else path
         process = self.mounts.get(path) or self._add_mount(path)
         metrics = f"{process.name}-metrics"
@@ -388,7 +388,7 @@ class LocalCluster:
         process.wait_ready(lambda: is_mounted(path), 30)
 
     def start_mount(self, path: Path) -> None:
-        """Start a mount's process; one that runs hands over to it."""
+        """Start a mount's process; it takes over from a running one."""
         process = self.mounts[path]
         process.argv = [
             *self.enter(process.name),
@@ -401,7 +401,7 @@ class LocalCluster:
         process.start()
 
     def serve_ebs(self, mount: Path) -> None:
-        """Start the API of Amazon EBS beside a mount, unless it runs."""
+        """Start the Amazon EBS API for a mount, unless it is running."""
         if self.ebs.pid is None:
             if "ebs" not in self.ports:
                 self.ports["ebs"] = self._free_port(EBS_PORT)
@@ -417,7 +417,7 @@ class LocalCluster:
         self.ebs.wait_ready(lambda: self.is_listening("ebs"), 30)
 
     def serve_console(self) -> None:
-        """Start the console in the browser, unless it runs."""
+        """Start the web console, unless it is running."""
         if self.console.pid is None:
             if "console" not in self.ports:
                 self.ports["console"] = self._free_port(CONSOLE_PORT)
@@ -434,7 +434,7 @@ class LocalCluster:
     # Stop ------------------------------------------------------------------------------------
 
     def unmount(self, path: Path) -> None:
-        """End a mount, also for open files; after 15 s it is taken away by force."""
+        """Stop a mount even if files are open; by force after 15 s."""
         self.mounts[path].stop(how=signal.SIGQUIT)
         if is_mounted(path):
             unmount_lazily(path)
@@ -454,7 +454,7 @@ class LocalCluster:
         self._release_ports()
 
     def destroy(self) -> None:
-        """Kill everything, take the mounts away, remove the data: for tests."""
+        """Kill everything, unmount and remove the data: for tests."""
         self.ebs.kill()
         self.console.kill()
         for path, process in self.mounts.items():
@@ -467,10 +467,10 @@ class LocalCluster:
         shutil.rmtree(self.directory, ignore_errors=True)
 
     def processes(self) -> list[ManagedProcess]:
-        """All that belongs to the cluster, in the order in which it starts."""
+        """All processes of the cluster, in start order."""
         services = [one for one in (self.ebs, self.console) if one.pid_file.exists()]
         return [self.etcd, *self.nodes.values(), *self.mounts.values(), *services]
 
     def running(self) -> list[str]:
-        """Names of what runs."""
+        """Names of the running processes."""
         return [process.name for process in self.processes() if process.pid is not None]

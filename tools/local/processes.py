@@ -1,8 +1,7 @@
 """Processes that outlive the program that started them, found again by pid files.
 
 Always holds:
-- A pid file names a process by pid, start time and boot: a pid that the kernel has given to
-  another process since is never signalled.
+- A pid file records pid, start time and boot id, so a reused pid is never signalled.
 - Everything started here has its own session: Ctrl-C in a terminal does not reach it.
 """
 
@@ -23,11 +22,11 @@ LONGEST_POLL_S = 0.5
 
 
 _children: list[subprocess.Popen[bytes]] = []
-"""What this program has started and not yet seen the end of."""
+"""Children that have not been reaped yet."""
 
 
 def _reap() -> None:
-    """Collect children that have ended, so that they are gone and not zombies."""
+    """Reap children that have exited, so that no zombies remain."""
     _children[:] = [child for child in _children if child.poll() is None]
 
 
@@ -39,7 +38,7 @@ def wait_for(condition: Callable[[], object], deadline_s: float, what: str) -> N
     """Return as soon as `condition` is true.
 
     Raises:
-        StartError: it was not within `deadline_s` seconds; says `what` was waited for.
+        StartError: timeout after `deadline_s` seconds; the message names `what`.
     """
     end = time.monotonic() + deadline_s
     asked = time.monotonic()
@@ -47,7 +46,7 @@ def wait_for(condition: Callable[[], object], deadline_s: float, what: str) -> N
         now = time.monotonic()
         if now > end:
             raise StartError(f"{what}: not within {deadline_s:g} s")
-        # Half of the time at most goes into asking, which may start a program.
+        # Spend at most half the time polling: a poll may start a program.
         time.sleep(min(max(POLL_S, now - asked), LONGEST_POLL_S))
         asked = time.monotonic()
 
@@ -79,7 +78,7 @@ class ManagedProcess:
 
     @property
     def exit_code(self) -> int | None:
-        """How the program ended; None: it has not, or another program started it."""
+        """The exit code; None if it is still running, or another program started it."""
         return None if self._child is None else self._child.poll()
 
     @property
@@ -104,7 +103,7 @@ class ManagedProcess:
         return pid if boot == _boot_id() and process_start(pid) == start else None
 
     def start(self) -> None:
-        """Start the program; it is not said to be ready yet."""
+        """Start the program, without waiting until it is ready."""
         self.directory.mkdir(parents=True, exist_ok=True)
         with self.log.open("ab") as log:
             child = subprocess.Popen(
@@ -132,10 +131,10 @@ class ManagedProcess:
                 return
 
     def stop(self, deadline_s: float = 15.0, how: Signals = Signals.SIGTERM) -> bool:
-        """End the process: by `how`, and SIGKILL when it has not ended in time.
+        """Stop the process with the signal `how`, then with SIGKILL after the deadline.
 
         Returns:
-            True if it ended by itself (or was not there).
+            True if no SIGKILL was needed.
         """
         gently = True
         self.signal(how)
@@ -174,7 +173,7 @@ class ManagedProcess:
             raise StartError(f"{error}{self.last_words()}") from error
 
     def last_words(self, lines: int = 8) -> str:
-        """Return the end of the log, for an error's text."""
+        """Return the end of the log, for an error message."""
         try:
             tail = self.log.read_text(errors="replace").splitlines()[-lines:]
         except OSError:

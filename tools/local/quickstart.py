@@ -1,4 +1,4 @@
-"""Start a one-machine cluster, or stop it: what `tools/quickstart` runs once all is installed.
+"""Start or stop a one-machine cluster; `tools/quickstart` runs this after installing.
 
 usage: tools/quickstart [--dir DIR] [--mount DIR] [--secure] [--ebs] [--console] [--detach | --stop]
 
@@ -7,11 +7,11 @@ Runs until Ctrl-C. Data stays in --dir: the next run finds it again.
 
   --dir DIR    where data, logs and pid files are kept (default: ./.sheepfs)
   --mount DIR  where the disks are shown as files (default: ./mnt)
-  --secure     the first time: with certificates; what is sent is encrypted
-  --ebs        also serve the API of Amazon EBS
-  --console    also serve the console in the browser, and print who may log in
-  --detach     start, then return; everything goes on running
-  --stop       stop what runs for --dir: no process and no mount is left, the data is
+  --secure     use certificates and encrypt all traffic (choose on the first run)
+  --ebs        also serve the Amazon EBS API
+  --console    also serve the web console, and print how to log in
+  --detach     start, then return; everything keeps running
+  --stop       stop all processes and mounts of --dir; the data is kept
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ FIRST_VDI = ("vm1", "20G")
 
 
 def next_steps(cluster: LocalCluster, mount: Path, detached: bool) -> str:
-    """Return what a person can do now."""
+    """Return suggestions for what to try next."""
     bin_directory = Path(sys.executable).parent
     disk = shlex.quote(str(mount / "vm1.raw"))
     where = shlex.quote(str(cluster.directory))
@@ -71,7 +71,7 @@ A sheepfs cluster runs on this machine; every virtual disk is a file in {mount}
 
 
 def console_login(cluster: LocalCluster) -> str:
-    """Say how to log in at the console; the first time somebody is let in for that."""
+    """Return how to log in to the console; create a first user if there is none."""
     if cluster.sheepctl("console", "user", "list", "--names").stdout.strip():
         return "(another user: sheepctl console user create NAME)"
     made = json.loads(cluster.sheepctl("console", "user", "create", "admin", "--json").stdout)
@@ -100,7 +100,7 @@ def stop_on(signal_number: int, _frame: FrameType | None) -> None:
 
 
 def watch(cluster: LocalCluster) -> None:
-    """Say what ends by itself; return when nothing is left (another quickstart stopped it)."""
+    """Report processes that exit; return when none is left (another quickstart stopped them)."""
     alive = cluster.running()
     while alive:
         time.sleep(0.5)

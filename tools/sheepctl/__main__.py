@@ -51,7 +51,7 @@ def _run(arguments: argparse.Namespace) -> int:
         if isinstance(error, KeyboardInterrupt):
             return 130
         if isinstance(error, BrokenPipeError):
-            # `sheepctl ... | head`: nobody reads on. Keep the interpreter's last flush quiet.
+            # `sheepctl ... | head`: the reader is gone. Keep the interpreter's last flush quiet.
             os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
             return 1
         raise
@@ -82,7 +82,7 @@ def main(line: Sequence[str] | None = None) -> int:
 
 def run() -> NoReturn:
     """Console-script entry point."""
-    # A guest that is frozen is thawed, and what is half made removed, whoever ends this program.
+    # Treat these like Ctrl-C, so that a frozen guest is thawed and partial results are removed.
     for number in (signal.SIGTERM, signal.SIGHUP):
         if signal.getsignal(number) is signal.SIG_DFL:
             signal.signal(number, lambda *_: signal.raise_signal(signal.SIGINT))

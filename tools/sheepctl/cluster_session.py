@@ -34,7 +34,7 @@ NODE_TIMEOUT_S = 3.0
 Setting = TypeVar("Setting", bound=Record)
 Answer = TypeVar("Answer")
 Connect = Callable[[str, str], AbstractAsyncContextManager[Link]]
-"""Connects to the daemon at an address, of a cluster."""
+"""Connects to a daemon, given its address and the cluster id."""
 Answers = dict[int, dict[str, Any] | str]
 """Node -> its answer, or why it gave none."""
 
@@ -48,11 +48,11 @@ class Session:
     catalog: Catalog
     config: ClusterConfig
     connect: Connect = connect_node
-    """Gives a link to a node, for one question."""
+    """Opens a link to a node for one request."""
 
     @property
     def ids(self) -> Ids:
-        """What the API of Amazon EBS calls VDIs and snapshots."""
+        """The ids of VDIs and snapshots in the Amazon EBS API."""
         return Ids(self.config.cluster)
 
     async def cluster_map(self) -> ClusterMap:
@@ -68,11 +68,11 @@ class Session:
         return ClusterMap.decode(found.value), found.mod_revision
 
     async def setting(self, name: str, default: Setting) -> Setting:
-        """Read a setting of all nodes."""
+        """Read a cluster-wide setting."""
         return await self.catalog.records.get(self.keys.setting(name), type(default)) or default
 
     async def change_setting(self, name: str, default: Setting, **changes: Any) -> Setting:
-        """Change fields of a setting, and return it; what others change at the same time stays."""
+        """Change fields of a setting and return it; concurrent changes are preserved."""
         key = self.keys.setting(name)
 
         async def decide(draft: Draft) -> Setting:
@@ -85,9 +85,9 @@ class Session:
         return await self.catalog.records.commit(decide)
 
     async def refuse_restored(self) -> None:
-        """Refuse an etcd that was restored from older data, as far as a storage daemon tells.
+        """Refuse an etcd that a storage daemon shows to be restored from older data.
 
-        One of them is enough; if none answers, there is nobody to know better.
+        One daemon's answer is enough. If none answers, etcd is trusted.
 
         Raises:
             UsageError: a daemon has seen more than etcd knows.
@@ -107,7 +107,7 @@ class Session:
         await refuse_restored(self.store, self.keys, witnesses)
 
     async def statuses(self, cluster_map: ClusterMap) -> Answers:
-        """Ask all nodes how they are."""
+        """Ask all nodes for their status."""
         return await self.ask(cluster_map.nodes.values(), Op.STATUS)
 
     async def ask_of_client(self, question: dict[str, Any]) -> list[Mapping[str, Any]]:
@@ -119,7 +119,7 @@ class Session:
     async def ask(
         self, nodes: Iterable[Node], op: Op, question: dict[str, Any] | None = None
     ) -> Answers:
-        """Ask nodes for something in JSON, all at the same time."""
+        """Send a JSON request to several nodes concurrently."""
 
         async def ask(node: Node) -> dict[str, Any] | str:
             cluster = self.config.cluster
@@ -132,7 +132,7 @@ class Session:
 
 @lru_cache(maxsize=1)
 def _decoded(content: bytes) -> ClusterMap:
-    """Decode a map; who looks again and again mostly finds the same."""
+    """Decode a map. Cached, because polling mostly finds it unchanged."""
     return ClusterMap.decode(content)
 
 

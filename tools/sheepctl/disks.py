@@ -1,4 +1,4 @@
-"""Disks as operators see and change them: what sheepctl's commands and the console share."""
+"""Operations on disks, shared by sheepctl and the console."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from sheepfs.core.backend import Attributes
 
 LEAST_SIZE = 1 << 20
-"""Bytes. Files of any size can be made in the mount; here less is a unit that was forgotten."""
+"""Bytes. The mount allows any size; here a smaller one means that the unit was forgotten."""
 LEAST_BANDWIDTH = 64 << 10
 """Bytes a second. Less would take minutes for a single request."""
 MOST_IOPS = 1 << 31
@@ -34,7 +34,7 @@ def vdi_size(text: str) -> int:
 
 
 def vdi_facts(name: str, record: VdiRecord, holder: str = "") -> dict[str, Any]:
-    """Return what operators are told of a VDI."""
+    """Return the fields of a VDI that operators see."""
     facts = record.content()
     for internal in ("generation", "maps"):
         del facts[internal]
@@ -64,7 +64,7 @@ async def create_vdi(session: Session, name: str, size: int, copies: int) -> Vdi
 
 
 def read_iops(text: str) -> int:
-    """Return how many requests a second are allowed; `unlimited` is 0. Raises UsageError."""
+    """Parse a limit in requests per second; `unlimited` is 0. Raises UsageError."""
     if text == "unlimited":
         return 0
     if not (text.isascii() and text.isdigit() and 0 < int(text) < MOST_IOPS):
@@ -73,12 +73,12 @@ def read_iops(text: str) -> int:
 
 
 def read_bandwidth(text: str) -> int:
-    """Return how many bytes a second are allowed; `unlimited` is 0. Raises UsageError."""
+    """Parse a limit in bytes per second; `unlimited` is 0. Raises UsageError."""
     return 0 if text == "unlimited" else parse_size(text, "bandwidth", LEAST_BANDWIDTH)
 
 
 def say_limits(record: VdiRecord) -> str:
-    """Return a VDI's limits for people; empty: it has none."""
+    """Describe a VDI's limits; empty if it has none."""
     limits = [f"{record.iops} reads and writes/s"] if record.iops else []
     limits += [f"{format_size(record.bandwidth)}/s"] if record.bandwidth else []
     return " and ".join(limits)
@@ -94,14 +94,14 @@ def check_grows(name: str, record: VdiRecord, size: int, otherwise: str) -> None
 
 
 async def rename_vdi(catalog: Catalog, old: str, new: str) -> None:
-    """Give a VDI a name that nothing has; missing folders are made (UsageError)."""
+    """Rename a VDI to an unused name, creating missing folders (UsageError)."""
     check_vdi_name(new)
     await catalog.entries.make_way(new, os.getuid(), os.getgid())
     await catalog.vdis.rename(old, new)
 
 
 async def clone(cluster: Cluster, source: int, new: str) -> Attributes:
-    """Make a VDI that is as another one, or a snapshot, is now (UsageError)."""
+    """Clone a VDI or a snapshot (UsageError)."""
     check_vdi_name(new)
     await cluster.catalog.entries.make_way(new, os.getuid(), os.getgid())
     return await cluster.clone(source, new)
@@ -124,12 +124,12 @@ async def delete(
 
 
 def trashed_file(item: TrashRecord) -> str:
-    """Return the name that something deleted had in the mount."""
+    """Return the name that a deleted item had in the mount."""
     return snapshot_file(item.name, item.tag) if item.tag else item.name
 
 
 async def trash_items(catalog: Catalog) -> list[tuple[TrashRecord, bool]]:
-    """Return all that is deleted, and whether it is still in use: then its time has not begun."""
+    """Return each deleted item, and whether it is in use: if so, its retention has not begun."""
     in_use = [
         TrashRecord(record.id, name, "", record.family, record.changed, 0, record.encode().decode())
         for name, record in await catalog.vdis.deleted()
@@ -140,7 +140,7 @@ async def trash_items(catalog: Catalog) -> list[tuple[TrashRecord, bool]]:
 
 
 def trash_facts(item: TrashRecord, in_use: bool) -> dict[str, Any]:
-    """Return what operators are told of something in the trash."""
+    """Return the fields of a deleted item that operators see."""
     kind = SnapshotRecord if item.tag else VdiRecord
     try:
         record = kind.decode(item.record.encode())
@@ -161,7 +161,7 @@ def trash_facts(item: TrashRecord, in_use: bool) -> dict[str, Any]:
 async def restore(
     catalog: Catalog, item: TrashRecord, in_use: bool, name: str | None = None
 ) -> str:
-    """Bring something back, under another name if one is given. Returns its name.
+    """Restore a deleted item, under another name if one is given. Returns its name.
 
     Raises:
         VdiExistsError: the name is taken.

@@ -7,8 +7,8 @@ Start QEMU with the agent's own socket, and qemu-guest-agent inside the guest:
     -device virtserialport,chardev=qga0,name=org.qemu.guest_agent.0
 
 Always holds:
-- Once the freeze was sent, a thaw is sent, whatever happens: an error, a cancellation, Ctrl-C, an
-  answer that got lost, a connection that broke. It is tried for `THAW_S`, then said loudly.
+- Every freeze is followed by a thaw, even after an error, a cancellation, Ctrl-C, a lost reply or a
+  broken connection. The thaw is retried for `THAW_S`; then its failure is reported prominently.
 Source: QEMU, qga/qapi-schema.json and docs/interop/qemu-ga.rst (guest-sync-delimited).
 """
 
@@ -27,9 +27,9 @@ from sheepfs.core.errors import SheepError
 from sheepfs.tasks import plain_errors
 
 SYNC_S = 5.0
-"""For the agent's first answer."""
+"""Timeout for the agent's first answer."""
 FREEZE_S = 30.0
-"""For the freeze: the guest writes out its caches first."""
+"""Timeout for the freeze: the guest writes out its caches first."""
 THAW_S = 30.0
 _RETRY_S = 0.5
 _MAX_ANSWER = 1 << 20
@@ -46,7 +46,7 @@ class Frozen:
 
     file_systems: int
     thawed_early: bool = False
-    """Known after the block: the guest had thawed by itself before, so the freeze was no good."""
+    """Set after the block: the guest had already thawed by itself, so the freeze was useless."""
 
 
 class _Agent:
@@ -58,10 +58,10 @@ class _Agent:
         self._buffer = bytearray()
 
     async def sync(self) -> None:
-        """Get in step: what an earlier client left unread, or half-written, is skipped."""
+        """Synchronize: skip whatever an earlier client left unread or half-written."""
         number = secrets.randbits(31)
         request = {"execute": "guest-sync-delimited", "arguments": {"id": number}}
-        # The delimiter in front makes the agent forget half a request of an earlier client.
+        # The leading delimiter makes the agent discard an earlier client's partial request.
         await self._send(_DELIMITER + json.dumps(request).encode() + b"\n")
         while True:
             await self._until(_DELIMITER)
@@ -123,7 +123,7 @@ class _Agent:
 
 @asynccontextmanager
 async def _connect(path: str) -> AsyncIterator[_Agent]:
-    """Connect and get in step with the agent. Raises GuestAgentError."""
+    """Connect and synchronize with the agent. Raises GuestAgentError."""
     try:
         stream = await trio.open_unix_socket(path)
     except OSError as error:
@@ -150,7 +150,7 @@ async def frozen(path: str) -> AsyncIterator[Frozen]:
         path: unix socket of the guest agent's chardev.
 
     Raises:
-        GuestAgentError: not frozen (the block does not run), or not thawed for certain.
+        GuestAgentError: not frozen (the block does not run), or possibly not thawed.
 
     Cancellation: the guest is thawed first; that takes up to `THAW_S`.
     """
@@ -162,8 +162,7 @@ async def frozen(path: str) -> AsyncIterator[Frozen]:
                 state = Frozen(await agent.execute("guest-fsfreeze-freeze"))
         if scope.cancelled_caught:
             raise GuestAgentError(f"{path}: the guest was not frozen within {FREEZE_S:g} s")
-        # Not connected meanwhile: QEMU serves one client at a time, and the thaw connects anew
-        # in any case.
+        # Disconnected meanwhile: QEMU serves one client at a time, and the thaw reconnects anyway.
         yield state
     except BaseException as error:
         if sent:
@@ -175,7 +174,7 @@ async def frozen(path: str) -> AsyncIterator[Frozen]:
 
 
 async def _thaw_whatever_comes(path: str, because: BaseException | None) -> int:
-    """Thaw, shielded. In a task of its own: Ctrl-C is raised in the main task only, after it."""
+    """Thaw in a shielded task: Ctrl-C is then raised only in the main task, afterwards."""
     results: list[int | GuestAgentError] = []
     with plain_errors():
         async with trio.open_nursery() as nursery:

@@ -39,7 +39,7 @@ def say(text: str) -> None:
 
 @contextmanager
 def told_what_is_done(lines: Sequence[str]) -> Iterator[None]:
-    """Say what was done before if the block fails: then nobody comes to the answer."""
+    """If the block fails, print what was already done: the final answer will not be printed."""
     try:
         yield
     except SheepError:
@@ -49,13 +49,13 @@ def told_what_is_done(lines: Sequence[str]) -> Iterator[None]:
 
 
 def confirm(question: str, otherwise: str) -> None:
-    """Ask a person for a yes.
+    """Ask the user for confirmation.
 
     Args:
-        otherwise: what is the case without it.
+        otherwise: the error message without confirmation.
 
     Raises:
-        UsageError: nobody can answer.
+        UsageError: standard input is not a terminal.
         TerminalError: the answer was no.
     """
     if not sys.stdin.isatty():
@@ -66,7 +66,7 @@ def confirm(question: str, otherwise: str) -> None:
 
 
 def read_secret(question: str) -> str:
-    """Read a secret from standard input; a person is asked, and nothing is shown."""
+    """Read a secret from standard input; on a terminal, prompt without echo."""
     if sys.stdin.isatty():
         from getpass import getpass
 
@@ -80,9 +80,9 @@ def printable(text: str) -> str:
 
 
 def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
-    """Print a table; columns whose title starts with `>` stand to the right.
+    """Print a table; columns whose title starts with `>` are right-aligned.
 
-    Not on a terminal, lines are as long as they must be: pipes do not wrap.
+    Lines are wrapped only on a terminal.
     """
     from rich.box import SIMPLE_HEAD
     from rich.console import Console
@@ -108,7 +108,7 @@ def print_list(
     columns: Sequence[str],
     row: Callable[[dict[str, Any]], Sequence[object]],
 ) -> int:
-    """Print a list: JSON, `key` alone of each item, or a table. Returns exit code 0."""
+    """Print a list: JSON, only `key` of each item, or a table. Returns exit code 0."""
     if arguments.json:
         print_json(items)
     elif key:
@@ -141,20 +141,20 @@ def print_verdict(verdict: str, reasons: Sequence[str]) -> None:
 
 
 def or_dash(value: object) -> object:
-    """Return a value that may be missing, as it stands in a table."""
+    """Return a value for a table cell; a dash if it is missing."""
     return "-" if value is None else value
 
 
 def moment(seconds: float) -> str:
-    """Return a point in time as people write it; nothing for 0 (not known)."""
+    """Format a timestamp as local date and time; empty for 0 (unknown)."""
     return time.strftime("%Y-%m-%d %H:%M", time.localtime(seconds)) if seconds else ""
 
 
 def time_of_day(seconds: float) -> str:
-    """Return a point in time that is near."""
+    """Format a timestamp as local time, without the date."""
     return time.strftime("%H:%M:%S", time.localtime(seconds))
 
 
 def size_or_dash(value: object) -> str:
-    """Return a size of a STATUS field that may be missing."""
+    """Format a size; a dash if it is missing."""
     return format_size(value) if isinstance(value, int | float) else "-"

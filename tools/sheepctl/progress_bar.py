@@ -1,4 +1,4 @@
-"""A progress bar with rate and time left, for what takes longer than a second."""
+"""A progress bar with rate and time left, for work that takes longer than a second."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from contextvars import ContextVar
 
 AFTER_S = 1.0
 HIDDEN = ContextVar("HIDDEN", default=False)
-"""Whether this program shows no bar, as with --json."""
+"""Whether bars are suppressed, as with --json."""
 
 Moved = Callable[[int], None]
 """Called with the number of bytes done since the last call."""
@@ -21,8 +21,8 @@ def progress(title: str, total_bytes: int | None, things: bool = False) -> Itera
     """Show a bar on a terminal (standard error); elsewhere nothing.
 
     Args:
-        total_bytes: None when it is not known before the end.
-        things: it is no bytes that are counted.
+        total_bytes: None when it is not known in advance.
+        things: count items instead of bytes.
     """
     if HIDDEN.get() or not sys.stderr.isatty():
         yield lambda _count: None

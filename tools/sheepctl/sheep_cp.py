@@ -1,8 +1,8 @@
 """Copy virtual disks (or any files), sharing their data where possible: the program `sheep-cp`.
 
-It speaks like cp(1). What differs: holes stay holes always, copies are on stable storage when it
-returns, nothing half-made is left behind, and a target that a program has locked, as QEMU locks
-the disk of a running machine on any host, is not overwritten.
+It behaves like cp(1), except that holes are always preserved, copies are durable when it returns,
+no partial copy is left behind, and a locked target is never overwritten (QEMU locks the disks of a
+running machine, on any host).
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _BY_DEFAULT = "mode,ownership,timestamps"
 _UNLINK_TRIES = 20
 _UNLINK_PAUSE_S = 0.1
 _REPLACEABLE = frozenset({errno.EACCES, errno.EPERM, errno.ETXTBSY})
-"""Why opening a target may fail for -f to remove it first. A snapshot (EROFS) is not removed."""
+"""Errors from opening a target after which -f removes it. A snapshot (EROFS) is not removed."""
 
 
 class CopyError(Exception):
@@ -37,7 +37,7 @@ class CopyError(Exception):
 
 
 class Terminated(BaseException):
-    """A signal ends the program; `number` is which."""
+    """The signal `number` terminates the program."""
 
     def __init__(self, number: int) -> None:
         super().__init__(number)
@@ -57,7 +57,7 @@ def _why(error: OSError) -> str:
 
 @contextlib.contextmanager
 def _failing(to: str) -> Iterator[None]:
-    """Say what an OSError kept from being done: `cannot open 'x' for reading`."""
+    """Turn an OSError into a CopyError with a prefix like `cannot open 'x' for reading`."""
     try:
         yield
     except OSError as error:
@@ -70,7 +70,7 @@ class Copier:
     def __init__(self, options: argparse.Namespace) -> None:
         self._options = options
         self._made: set[tuple[int, int]] = set()
-        """Device and inode of what was made or overwritten in this run."""
+        """Device and inode of files created or overwritten in this run."""
         self.incomplete = False
         """Attributes of a copy could not be kept."""
 
@@ -150,18 +150,18 @@ class Copier:
                 _remove(target)
 
     def _mode(self, source_fd: int, status: os.stat_result) -> int:
-        """Return the mode of a new file, from which the umask is taken as always."""
+        """Return the mode of a new file, before the umask."""
         if not stat.S_ISREG(status.st_mode):
             return 0o644
         mode = stat.S_IMODE(status.st_mode) & 0o777
         name = os.path.basename(os.readlink(f"/proc/self/fd/{source_fd}"))
         if split_name(name)[1] and file_copy.is_on_sheepfs(source_fd):
-            # A snapshot has no write bits; what is made of one is to be used.
+            # A snapshot has no write bits, but its copy should be writable.
             mode |= stat.S_IWUSR
         return mode
 
     def _open_target(self, target: str, mode: int, exists: bool) -> tuple[int, bool]:
-        """Open or make the target; tell whether it was made."""
+        """Open or create the target; also return whether it was created."""
         flags = os.O_WRONLY | os.O_CLOEXEC
         with _failing(f"cannot create regular file {quote(target)}"):
             if exists:
@@ -184,7 +184,7 @@ class Copier:
         kept = set(_PRESERVE) if "all" in wanted else wanted
         try:
             if "ownership" in kept:
-                # As with cp, others than root cannot give files away, and need not.
+                # As with cp, it is no error that only root can give files away.
                 with contextlib.suppress(PermissionError):
                     os.fchown(target_fd, status.st_uid, status.st_gid)
             if "mode" in kept and stat.S_ISREG(status.st_mode):
@@ -224,7 +224,7 @@ def _lock(target: str, fd: int) -> None:
 
 
 def _remove(target: str) -> None:
-    """Remove a target that was not finished, also from a mount that has yet to see it closed."""
+    """Remove an unfinished target; retry while the mount has not yet seen it closed."""
     for _ in range(_UNLINK_TRIES):
         try:
             os.unlink(target)
@@ -294,7 +294,7 @@ are on stable storage when the program returns.""",
     )  # fmt: skip
     add("--sparse", choices=("auto", "always"), help="no effect: holes always stay holes")
     add("-t", "--target-directory", metavar="DIRECTORY", help="copy all files into DIRECTORY")
-    add("-T", "--no-target-directory", action="store_true", help="take TARGET for a file")
+    add("-T", "--no-target-directory", action="store_true", help="treat TARGET as a file")
     add("-u", "--update", action="store_true", help="copy only what is newer than its target")
     add("-v", "--verbose", action="store_true", help="say what is done")
     add_version(result)
@@ -302,7 +302,7 @@ are on stable storage when the program returns.""",
 
 
 _ALONE = {"--reflink": "--reflink=always", "--preserve": f"--preserve={_BY_DEFAULT}"}
-"""Options that take a value with `=` alone, and what they mean without."""
+"""Options that take a value only after `=`, and what they mean without one."""
 
 
 def parse(arguments: Sequence[str]) -> argparse.Namespace:

@@ -1,6 +1,6 @@
 """Names as people type them: `vm1` is `vm1.raw`, `vm1@daily` is `vm1@daily.raw`.
 
-Ids that the API of Amazon EBS shows (`vol-0…`, `snap-0…`) are names, too.
+Ids of the Amazon EBS API (`vol-0…`, `snap-0…`) work as names, too.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ def mount_name(text: str) -> str:
 
 
 def candidates(name: str) -> list[str]:
-    """Return the names that a VDI may have that was called `name`, the very one first."""
+    """Return the VDI names that `name` may mean, the exact match first."""
     return list(dict.fromkeys((name, full_name(name))))
 
 
@@ -44,7 +44,7 @@ def snapshot_name(text: str) -> tuple[str, str]:
 
 
 def check_snapshot_names(texts: Iterable[str]) -> None:
-    """Refuse names that are not of snapshots, before anything is asked (UsageError)."""
+    """Refuse anything but snapshot names, before contacting the cluster (UsageError)."""
     for text in texts:
         if not is_id(text, SNAPSHOT):
             snapshot_name(text)
@@ -72,7 +72,7 @@ async def find_snapshot(catalog: Catalog, text: str) -> Snapshot:
 
     Raises:
         SnapshotNotFoundError: there is none.
-        UsageError: this is no name of a snapshot.
+        UsageError: this is not a snapshot name.
     """
     if is_id(text, SNAPSHOT):
         item = Ids((await catalog.config()).cluster).parse(text, SNAPSHOT)

@@ -17,10 +17,10 @@ def parse_size(text: str, what: str = "size", least: int = 0) -> int:
 
     Args:
         what: names it in errors.
-        least: bytes; less is refused, such as a `20` that was to be 20 GiB.
+        least: the minimum in bytes; it catches a `20` that was meant as 20 GiB.
 
     Raises:
-        UsageError: this is not a size, not a whole number of bytes, or too little.
+        UsageError: this is not a size, not a whole number of bytes, or too small.
     """
     match = _SIZE.fullmatch(text.strip())
     if not match:

@@ -1,4 +1,4 @@
-"""Showing something again and again: on a terminal in place, elsewhere one after another."""
+"""Repeating output: redrawn in place on a terminal, appended elsewhere."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ async def watch(
     look: Callable[[], Awaitable[Shown]],
     show: Callable[[Shown], int],
 ) -> int:
-    """Look and show: once if `interval_s` is None, else until interrupted.
+    """Poll and show: once if `interval_s` is None, else until interrupted.
 
     Args:
-        look: fetches; once it has worked, errors of a later look are shown and it is tried again.
-        show: prints what was fetched and gives the exit code.
+        look: fetches the data; after its first success, errors are printed and retried.
+        show: prints what was fetched and returns the exit code.
 
     Raises:
-        SheepError: the first look failed.
+        SheepError: the first poll failed.
     """
     found = await look()
     if interval_s is None:

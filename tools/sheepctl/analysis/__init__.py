@@ -1,1 +1,1 @@
-"""What commands find out about a cluster: no module here reads a command line or prints."""
+"""Analysis of a cluster's state: no module here reads a command line or prints."""

@@ -1,9 +1,8 @@
-"""Do maps and objects agree? Every object that a map names is there; every object that is there
-is named.
+"""Check that every object named by a map exists, and that every object is named by a map.
 
 Always holds:
-- Only reads; `repair` asks others for what they do by themselves (reclaim, repair of a replica).
-- A cluster in use changes while it is looked at: only what two looks in a row find is reported.
+- It only reads; `repair` just triggers existing mechanisms (reclaim, replica repair).
+- A live cluster changes during a scan, so only what consecutive scans find is reported.
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ CALL_TIMEOUT_S = 30.0
 
 @dataclass
 class Findings:
-    """What is wrong. Object ids; each with the nodes or the maps it is about."""
+    """Problems by object id, each with the nodes or maps involved."""
 
     objects: int = 0
     replicas: int = 0
@@ -53,7 +52,7 @@ class Findings:
     orphans: dict[int, list[int]] = field(default_factory=dict)
     """No map names it, and these nodes have it."""
     misplaced: dict[int, list[int]] = field(default_factory=dict)
-    """These nodes have it and are no members of its group."""
+    """These nodes have it but are not members of its group."""
     unanswered: dict[int, str] = field(default_factory=dict)
     """Nodes that could not be asked, and why."""
 
@@ -65,7 +64,7 @@ class Findings:
         )
 
     def both(self, other: Findings) -> Findings:
-        """Return what this look and an earlier one have found."""
+        """Return the problems that both this scan and an earlier one found."""
         both: dict[str, Any] = {}
         for kind in ("dangling", "missing", "orphans", "misplaced", "unanswered"):
             there = getattr(other, kind)
@@ -81,7 +80,7 @@ class ClusterCheck:
         self._reader = ObjectReader(cluster.router, 0)
 
     async def run(self) -> Findings:
-        """Look, and look again at what seems wrong.
+        """Scan, and scan again to confirm any problems.
 
         Raises:
             SheepError: etcd does not answer, or a map cannot be read from any node.
@@ -101,7 +100,7 @@ class ClusterCheck:
         findings.unanswered = found.unanswered
         families = await self._cluster.catalog.roots.all()
         named = await self._named(families)
-        # Layers in which objects that no map names are normal: they are just being made.
+        # Unnamed objects are normal in these layers: they are still being created.
         excused = {layer for roots in families.values() for layer in (*roots.building, *roots.held)}
         findings.objects = len(named)
         for oid in named.keys() | found.replicas.keys():
@@ -133,15 +132,15 @@ class ClusterCheck:
                     async for index, layer in stored_entries(self._reader, root.map, root.maps):
                         named[data_object(layer, index)].append(root.what)
                 except (ObjectNotFoundError, CorruptError) as error:
-                    # The map object itself is found to dangle.
+                    # The map object itself will be reported as dangling.
                     log.info("map of %s: %s", root.what, error)
         return dict(named)
 
     async def repair(self, findings: Findings) -> None:
-        """Have replicas that lack objects pull them, and orphans removed; returns when done.
+        """Restore missing replicas and remove orphans; return when done.
 
-        A VDI whose holder died and that nobody opened since is opened, and holders are asked: only
-        a holder can tell what of the open layer no map names.
+        Only a holder knows which objects of the open layer are orphans. So holders are asked, and a
+        VDI that has not been opened since its holder died is opened here.
 
         Raises:
             SheepError: etcd or a node does not answer.
@@ -165,7 +164,7 @@ class ClusterCheck:
                     return
 
     async def _sweep(self, layers: set[int]) -> None:
-        """Only the holder can tell what of an open layer is of no use."""
+        """Have holders sweep their open layers: only they know which objects are unused."""
         for _, record, _ in await self._cluster.catalog.vdis.all_alive():
             if layers.intersection((record.layer, record.map)):
                 with suppress(VdiNotFoundError):

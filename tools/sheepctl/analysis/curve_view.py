@@ -1,4 +1,4 @@
-"""What the curves of a cluster show: pure."""
+"""Charts and a fill forecast from the cluster's history. Pure."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from sheepctl.units import format_size
 from sheepfs.core.curves import DAY, MONTH, CurvePoint, Curves, Span
 
 LEAST_POINTS = 8
-"""Fewer tell no pace."""
+"""Fewer points are not enough for a forecast."""
 LONGEST_S = 2 * 365 * 86400.0
-"""What is full later than that is no worry of today."""
+"""Forecasts further ahead than this are not reported."""
 
 
 class Line(NamedTuple):
@@ -22,11 +22,11 @@ class Line(NamedTuple):
 
 
 class Figure(NamedTuple):
-    """What is drawn together.
+    """Lines that share one chart.
 
     Attributes:
-        say: gives a value with its unit.
-        limit: gives what values cannot be higher than; None: there is no such thing.
+        say: formats a value with its unit.
+        limit: returns the upper bound of the values; None: unbounded.
     """
 
     name: str
@@ -36,7 +36,7 @@ class Figure(NamedTuple):
 
 
 def format_count(number: float) -> str:
-    """Return a number of requests: with a digit after the point if it is small."""
+    """Format a request count, with one decimal if it is small."""
     return f"{number:,.1f}" if 0 < number < 10 else f"{number:,.0f}"
 
 
@@ -69,7 +69,7 @@ FIGURES = (
 
 
 class Pace(NamedTuple):
-    """When the disks are full if they go on filling up as they did for `over_s` seconds."""
+    """Time until the disks are full, at the fill rate of the last `over_s` seconds."""
 
     left_s: float
     over_s: float
@@ -80,10 +80,10 @@ class Pace(NamedTuple):
 
 
 def pace(curves: Curves) -> Pace | None:
-    """Return when the disks will be full; None: not soon, or that cannot be told yet."""
+    """Return when the disks will be full; None: not soon, or too little data."""
     for span in (MONTH, DAY):
         points = curves[span.name]
-        # Other disks than now say nothing of these.
+        # Ignore points from when the capacity was different.
         points = [one for one in points if one.total and one.total == points[-1].total]
         if len(points) < LEAST_POINTS:
             continue
@@ -116,7 +116,7 @@ def columns(
     now: float,
     value: Callable[[CurvePoint], float | None],
 ) -> list[float | None]:
-    """Return the values of a span, a step each; None: nothing is known of it."""
+    """Return one value for each step of a span; None where there is no data."""
     found: list[float | None] = [None] * span.steps
     for one in points:
         place = span.steps - 1 - int((now - one.at) // span.step_s)

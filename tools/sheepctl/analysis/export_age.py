@@ -1,4 +1,4 @@
-"""Is an export of the metadata older than the data? Asked of data directories before an import."""
+"""Detect, before an import, that a metadata export is older than the data directories."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from storaged.offline.storedmap import map_layers, read_map
 
 
 def refuse_older(export: Export, salvage: Salvage) -> None:
-    """Raise UsageError, with reasons, if the directories know of what the export does not.
+    """Raise UsageError, with reasons, if the directories are newer than the export.
 
-    That they do not proves nothing: a node that was voted out since, for example, leaves no trace.
+    Passing proves nothing: a node that was voted out since, for example, leaves no trace.
     """
     if reasons := reasons_for_older(export, salvage):
         raise UsageError(
@@ -24,10 +24,10 @@ def refuse_older(export: Export, salvage: Salvage) -> None:
 
 
 def reasons_for_older(export: Export, salvage: Salvage) -> list[str]:
-    """Return what the directories know of and the export does not, in words.
+    """Describe the changes that the directories have and the export lacks.
 
     Raises:
-        UsageError: they are of another cluster.
+        UsageError: they belong to another cluster.
     """
     for directory in salvage.directories:
         if directory.superblock.cluster != export.cluster:

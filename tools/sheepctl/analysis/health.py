@@ -1,4 +1,4 @@
-"""How is the cluster? Pure: from the map and what the nodes say to one verdict with reasons."""
+"""Cluster health: one verdict with reasons, from the map and the nodes' status. Pure."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from sheepfs.core.room import FULL, NEARLY_FULL, Room, can_relieve, room_of, wri
 from sheepfs.metadata.etcd_identity import EtcdMember
 
 NO_ANSWER = "no answer"
-"""In what is said of a node that neither answers nor refuses."""
+"""Part of the error text for a node that timed out instead of refusing the connection."""
 MANY_UNREADABLE = 16
-"""Blocks that a disk could not read: more than a bad sector or two, which are repaired."""
+"""Unreadable blocks before a disk is reported; a bad sector or two are just repaired."""
 AUTHORITY_ENDS_SOON_S = 180 * 86400.0
-"""An authority's end is told so long before."""
+"""Warn this long before an authority expires."""
 Statuses = Mapping[int, Mapping[str, Any] | str]
 """Node -> its STATUS, or why it gave none."""
 
@@ -37,14 +37,14 @@ class PoolHealth:
     stopped: int
     """Too few for writes."""
     joining: int
-    """Groups in which a member catches up."""
+    """Groups in which a member is resyncing."""
     writable: int
-    """Bytes that can still be written to VDIs of so many copies."""
+    """Bytes that can still be written to VDIs in this pool."""
 
 
 @dataclass(frozen=True, slots=True)
 class Health:
-    """The verdict: `ok`, `degraded` (all works, some safety is missing) or `down` (writes stop)."""
+    """The verdict: `ok`, `degraded` (working, but less safe) or `down` (writes stop)."""
 
     verdict: str
     reasons: tuple[str, ...]
@@ -57,7 +57,7 @@ class Health:
     total_bytes: int
     free_bytes: int
     advice: tuple[str, ...] = ()
-    """What to do about nodes that are away, and about what was begun and is not done."""
+    """What to do about absent nodes and unfinished operations."""
 
 
 def pool_health(cluster_map: ClusterMap, copies: int, rooms: Mapping[int, Room]) -> PoolHealth:
@@ -85,7 +85,7 @@ def assess(
     """Return the verdict; the most urgent reasons come first.
 
     Args:
-        members: of etcd, as far as they are known.
+        members: the known etcd members.
     """
     rooms = {n: room_of(status) for n, status in statuses.items() if not isinstance(status, str)}
     rooms = {n: room for n, room in rooms.items() if room.total}
@@ -138,7 +138,7 @@ def assess(
 
 
 def held_until(node: Node) -> float:
-    """Return until when a node that comes and goes is not let in; 0: it may come at any time."""
+    """Return until when a flapping node is held out; 0: it may rejoin at any time."""
     return (
         node.held_until if node.state is NodeState.DOWN and node.held_until > time.time() else 0.0
     )
@@ -179,7 +179,7 @@ def _pool_reasons(pool: PoolHealth, nodes: int) -> list[str]:
 
 
 def _metadata_reasons(members: Sequence[EtcdMember]) -> list[str]:
-    """Say if etcd stands still with the next host that fails."""
+    """Warn if the next host failure could cost etcd its quorum."""
     away = [member.name for member in members if member.is_asked and not member.answers]
     if away:
         return [
@@ -195,7 +195,7 @@ def _metadata_reasons(members: Sequence[EtcdMember]) -> list[str]:
 
 
 def _certificate_reasons(answers: list[Mapping[str, Any]]) -> list[str]:
-    """Name the certificates that end soon: on that day their hosts would be shut out."""
+    """Name the certificates that expire soon: their hosts would be locked out."""
     ending = {whose: until for a in answers for whose, until in a.get("certificates", {}).items()}
     return [
         f"the certificate of the {whose} ends on"
@@ -206,7 +206,7 @@ def _certificate_reasons(answers: list[Mapping[str, Any]]) -> list[str]:
 
 
 def _authority_reasons(answers: list[Mapping[str, Any]]) -> list[str]:
-    """Say if the authority ends soon: on that day nobody recognizes anybody any more."""
+    """Warn if the authority expires soon: all authentication would fail."""
     ends = min((float(a.get("authority_until") or "inf") for a in answers), default=math.inf)
     if ends > time.time() + AUTHORITY_ENDS_SOON_S:
         return []
@@ -224,7 +224,7 @@ def _rotation_advice(answers: list[Mapping[str, Any]]) -> str:
 
 
 def _expected_s(answers: list[Mapping[str, Any]]) -> dict[int, float]:
-    """Return the nodes that are down and not given up yet -> seconds until they are."""
+    """Return the seconds until each down node is given up, unless it already is."""
     left = [item for answer in answers for item in (answer.get("given_up_in_s") or {}).items()]
     return {int(node): left_s for node, left_s in left if left_s}
 
@@ -237,7 +237,7 @@ def _node_reasons(
         if not isinstance(status, str) and status.get("disk_hangs_s"):
             down += f": its disk hangs, for {status['disk_hangs_s']:.0f} s now"
         elif isinstance(status, str) and NO_ANSWER in status:
-            # Where nothing runs, a connection is refused at once.
+            # A reachable host without a daemon refuses the connection at once.
             down += ", and silent: it hangs, or it cannot be reached"
         if held_until(node):
             down += f", and held out for a while as it came back {node.returns} times"
@@ -256,7 +256,7 @@ def _node_reasons(
 
 
 def _advice(node: Node, status: Mapping[str, Any] | str) -> str:
-    """Say what to do about a node that is away; empty: it is there, or comes back by itself."""
+    """Return advice for an absent node; empty if it is up or will return by itself."""
     if held_until(node) or not (node.state is NodeState.DOWN or isinstance(status, str)):
         return ""
     if not isinstance(status, str):
@@ -271,7 +271,7 @@ def _advice(node: Node, status: Mapping[str, Any] | str) -> str:
 
 
 def _room_reasons(cluster_map: ClusterMap, rooms: Mapping[int, Room]) -> list[str]:
-    """Name the nodes that are full, and say what becomes of that."""
+    """Name the nodes that are full, and the consequences."""
     reasons = []
     for n, room in sorted(rooms.items()):
         if room.used <= NEARLY_FULL:

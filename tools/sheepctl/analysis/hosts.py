@@ -1,4 +1,4 @@
-"""What runs on each host of a cluster, and what the others need of it: pure."""
+"""What runs on each host of a cluster, and what depends on it. Pure."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class Host(NamedTuple):
         address: of its storage daemons, or else of its etcd; empty: it has neither.
         keeps_metadata: whether it has a member of etcd.
         disks: VDIs and snapshots that programs have open there.
-        maintenance_s: how long its nodes may be down before they are given up, if that was said.
+        maintenance_s: how long its nodes may be down before they are given up, if set.
     """
 
     name: str
@@ -36,7 +36,7 @@ def hosts_of(
     used: Mapping[str, Iterable[str]],
     wishes: Iterable[NodeWish] = (),
 ) -> list[Host]:
-    """Put together what belongs to one host, by address and by name.
+    """Group nodes, etcd members and open disks by host, matching addresses and names.
 
     Args:
         used: name of a host -> disks that are open there.
@@ -46,7 +46,7 @@ def hosts_of(
     for node in sorted(cluster_map.nodes.values(), key=lambda node: node.id):
         status = statuses.get(node.id, "")
         address = endpoint(node.address).rpartition(":")[0].strip("[]")
-        # A node that does not answer does not say where it is; its zone is the host's name, mostly.
+        # A silent node reports no host name; its zone is usually that name.
         name = node.zone if isinstance(status, str) else str(status.get("host", node.zone))
         host = found.get(address) or Host(name, address)
         maintenance_s = expected.get(node.id, NodeWish(node.id)).may_be_down_s(node.incarnation)
@@ -69,12 +69,12 @@ def hosts_of(
 
 
 def metadata_hosts(known: Sequence[str], members: Iterable[EtcdMember]) -> Sequence[str]:
-    """Return where programs are to look for etcd from now on: `known`, unless others took over.
+    """Return the etcd hosts to use from now on: `known`, unless others took over.
 
-    While there are fewer members than hosts are known, some have yet to join, or to be replaced.
+    Fewer members than known hosts means that some have yet to join or be replaced.
     """
     hosts = sorted({member.hosts[0] for member in members if member.hosts})
-    # Clusters begin with an odd number. One more is there while a host takes over from another.
+    # Clusters start with an odd number; there is one extra while a host replaces another.
     is_complete = len(hosts) >= len(known) or len(known) % 2 == 0
     return hosts if is_complete and hosts and set(hosts) != set(known) else known
 
@@ -90,7 +90,7 @@ def _short(name: str) -> str:
 
 
 def etcd_without(members: Sequence[EtcdMember], host: Host) -> str:
-    """Say what is wrong with etcd if a host stops; empty: nothing."""
+    """Return a warning if etcd would lose its quorum without a host, else an empty string."""
     needed = len(members) // 2 + 1
     left = [member for member in members if member.answers and not is_at(member, host)]
     if len(left) >= needed:

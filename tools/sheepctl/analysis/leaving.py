@@ -13,7 +13,7 @@ from sheepfs.core.room import NEARLY_FULL, Room, room_of
 from sheepfs.metadata.etcd_identity import EtcdMember
 
 SAFE = 3
-"""Members of etcd of which one may fail."""
+"""The fewest etcd members that tolerate one failure."""
 
 
 def objections(
@@ -23,10 +23,10 @@ def objections(
     statuses: Answers,
     members: Sequence[EtcdMember],
 ) -> list[str]:
-    """Say why a host cannot leave now, and what to do; nothing: it can.
+    """Return why a host cannot leave now, and what to do; empty if it can.
 
     Args:
-        hosts: all of the cluster.
+        hosts: all hosts of the cluster.
     """
     if leaving.nodes and set(cluster_map.nodes) <= set(leaving.nodes):
         return [

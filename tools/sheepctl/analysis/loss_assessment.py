@@ -1,7 +1,7 @@
-"""What is lost when nodes never come back: pure, from the map, what nodes have and maps name.
+"""What is lost if nodes never return, from the cluster map, replicas and VDI maps. Pure.
 
-Always holds: nothing is called safe that is not proved to be. What a surviving node has of a group
-that goes on without those that held it may be old.
+Always holds: nothing is reported as safe without proof. If a group continues without its sync
+members, the data on a surviving node may be stale.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ GroupId = tuple[int, int]
 
 @dataclass(frozen=True, slots=True)
 class Survivor:
-    """What becomes of one group: the node to go on with, and how many of its objects it has."""
+    """The node that a group continues with, and how many of the group's objects it has."""
 
     pool: int
     pg: int
@@ -40,21 +40,21 @@ class Damage:
 
     lost: int = 0
     old: int = 0
-    """A surviving node has them as they were when it last was a member."""
+    """Possibly stale: as they were when the surviving node was last a member."""
     maps_lost: int = 0
-    """Parts of its map (2 TiB each): all below them is lost."""
+    """Parts of its map (2 TiB each): all data that they cover is lost."""
     maps_old: int = 0
-    """What was written since may read as before, or as zeros if it was a hole then."""
+    """Later writes may read as the old data, or as zeros where there was a hole."""
 
 
 @dataclass(slots=True)
 class Assessment:
-    """All of it."""
+    """The losses of the whole cluster."""
 
     survivors: list[Survivor] = field(default_factory=list)
     damage: dict[str, Damage] = field(default_factory=dict)
     unreadable: list[str] = field(default_factory=list)
-    """VDIs and snapshots a part of whose map was lost before: what it names is not counted."""
+    """VDIs and snapshots that already lost part of their map; that part is not counted."""
 
     @property
     def waits_for(self) -> list[int]:
@@ -63,7 +63,7 @@ class Assessment:
 
 
 def waiting_groups(cluster_map: ClusterMap) -> dict[GroupId, PlacementGroup]:
-    """Return the groups of which all that hold them are down."""
+    """Return the groups whose sync members are all down."""
     return {
         (copies, pg): group
         for copies, pg, group in groups_of(cluster_map)
@@ -72,7 +72,7 @@ def waiting_groups(cluster_map: ClusterMap) -> dict[GroupId, PlacementGroup]:
 
 
 def group_of(cluster_map: ClusterMap, oid: int) -> GroupId:
-    """Return the group of an object; number 0 of a pool that is not there."""
+    """Return the group of an object; group 0 if its pool does not exist."""
     pool = pool_of(oid)
     return cluster_map.place(oid) if pool in cluster_map.pools else (pool, 0)
 
@@ -80,8 +80,8 @@ def group_of(cluster_map: ClusterMap, oid: int) -> GroupId:
 def choose(cluster_map: ClusterMap, replicas: Mapping[int, Sequence[Replica]]) -> list[Survivor]:
     """Choose for each waiting group the node with the newest data.
 
-    Of those that have something: the one that has the newest known version of most objects. Where
-    nobody has anything, one that is expected to be a member, else the one chosen least often.
+    Prefer the node with the newest known version of the most objects. If no node has any, prefer an
+    expected member, then the node chosen least often.
     """
     waiting = waiting_groups(cluster_map)
     up = [n for n in cluster_map.nodes.values() if n.state is not NodeState.DOWN]
@@ -124,10 +124,10 @@ def assess(
     replicas: Mapping[int, Sequence[Replica]],
     named: Iterable[tuple[str, int]],
 ) -> Assessment:
-    """Say what is lost.
+    """Work out what is lost.
 
     Args:
-        named: (whose map, object) of all objects that maps name, and of the maps themselves.
+        named: (VDI or snapshot, object id) for every map object and every object a map names.
     """
     survivors = choose(cluster_map, replicas)
     node_of = {(s.pool, s.pg): s.node for s in survivors}

@@ -1,4 +1,4 @@
-"""What placement groups need of a node, and whether it may leave: pure."""
+"""How placement groups depend on a node, and whether it may leave. Pure."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from sheepfs.core.clustermap import ClusterMap, NodeState, PlacementGroup
 
 
 class Holding(NamedTuple):
-    """How many groups a node has a part in.
+    """How many groups a node belongs to.
 
     Attributes:
         waiting: groups whose data is on nodes that are down, this one included: nothing is
@@ -36,7 +36,7 @@ def groups_of(cluster_map: ClusterMap) -> Iterator[tuple[int, int, PlacementGrou
 
 
 def waits(cluster_map: ClusterMap, group: PlacementGroup) -> bool:
-    """Return whether all that hold a group are down."""
+    """Return whether all sync members of a group are down."""
     return all(cluster_map.nodes[n].state is NodeState.DOWN for n in group.sync)
 
 
@@ -52,12 +52,12 @@ def holding(cluster_map: ClusterMap, node: int) -> Holding:
 
 
 class Stopping(NamedTuple):
-    """What becomes of placement groups when nodes stop.
+    """What happens to placement groups when nodes stop.
 
     Attributes:
         stopped: groups that would take no more writes; pool -> how many.
-        single: groups of several copies that would have one good copy.
-        may_change: a group would stop now that other nodes are catching up with, or will.
+        single: replicated groups that would be left with one good copy.
+        may_change: waiting may help: other nodes resync, or will, a group that would stop.
     """
 
     stopped: dict[int, int]
@@ -68,7 +68,7 @@ class Stopping(NamedTuple):
 def without(
     cluster_map: ClusterMap, leaving: Collection[int], silent: Collection[int] = ()
 ) -> Stopping:
-    """Look at the groups that nodes are members of, as they would be without them.
+    """Return what would happen to the groups of these nodes without them.
 
     Args:
         silent: nodes that do not answer, whatever the map says: one may be restarting just now.
@@ -114,7 +114,7 @@ def removal_problem(cluster_map: ClusterMap, node: int) -> str:
 
 
 def nowhere_to_go(cluster_map: ClusterMap, leaving: Collection[int]) -> str:
-    """Say why nodes that are drained cannot be emptied; empty: they can."""
+    """Return why these nodes cannot be drained; empty if they can."""
     places = sum(
         node.id not in leaving and node.weight > 0 and node.state is not NodeState.DOWN
         for node in cluster_map.nodes.values()

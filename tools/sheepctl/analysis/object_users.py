@@ -1,4 +1,4 @@
-"""Which VDIs and snapshots use an object? By their maps, as they are stored."""
+"""Find the VDIs and snapshots that use an object, from their stored maps."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ from sheepfs.replication.object_reader import ObjectReader
 
 
 class User(NamedTuple):
-    """Who uses an object. `offset`: of the object in it, in bytes; None: as a part of its map."""
+    """A VDI or snapshot that uses an object: at byte `offset`, or (None) as part of its map."""
 
     name: str
     offset: int | None
 
 
 async def users_of(cluster: Cluster, oids: Collection[int]) -> dict[int, list[User]]:
-    """Find who uses some objects; maps that cannot be read are left out.
+    """Find the users of some objects; unreadable maps are skipped.
 
     Raises:
         UnreachableError: etcd does not answer.

@@ -1,4 +1,4 @@
-"""How far is recovery? Pure: from what the nodes say to one answer."""
+"""The progress of recovery, summarized from the nodes' status. Pure."""
 
 from __future__ import annotations
 
@@ -22,18 +22,18 @@ class NodeRecovery:
     bytes_per_s: int
     for_s: float
     waits: str
-    """Why it does not go on; empty if it does."""
+    """Why it is blocked; empty if it is not."""
 
     @property
     def left_s(self) -> float | None:
-        """How long it takes yet; None if that cannot be told."""
+        """Estimated time left; None if unknown."""
         if not self.bytes_left:
             return 0.0 if not self.waits else None
         return self.bytes_left / self.bytes_per_s if self.bytes_per_s and not self.waits else None
 
 
 def node_recoveries(statuses: Mapping[int, Mapping[str, Any] | str]) -> list[NodeRecovery]:
-    """Return what each node that answers says, in order."""
+    """Return the progress of each node that answers, ordered by id."""
     found = []
     for node, status in sorted(statuses.items()):
         progress = {} if isinstance(status, str) else status.get("recovery")
@@ -58,7 +58,7 @@ class Recovery:
     percent: int
     """Of what this recovery had to copy."""
     left_s: float | None
-    """Until the last node is done; None if that cannot be told."""
+    """Until the last node is done; None if unknown."""
     waits: tuple[str, ...]
 
 
@@ -81,7 +81,7 @@ def whole_recovery(nodes: list[NodeRecovery]) -> Recovery | None:
 
 
 def sentence(recovery: Recovery) -> str:
-    """Say in a few words how far it is."""
+    """Describe the progress in a few words."""
     text = f"recovery is at {recovery.percent} %"
     if recovery.left_s is not None and recovery.bytes_left:
         text += f", {format_duration(recovery.left_s)} left"

@@ -1,10 +1,10 @@
 """Do all replicas of a VDI agree? Asks every sync member for each object's checksums.
 
 Always holds:
-- Nothing is changed; a corrupt block that a member finds while it reads, it repairs itself.
-- An object of a VDI in use may change between two answers: a difference counts only when it is
-  still there after `ATTEMPTS` looks at it while it does not change, or after `IN_USE_S`.
-- What could not be compared is no agreement, whatever the members say instead.
+- Nothing is changed; a member that reads a corrupt block repairs it on its own.
+- An object of a VDI in use may change between two answers. A difference counts only if it persists
+  for `ATTEMPTS` polls; polls that see a new version count only after `IN_USE_S`.
+- Replicas that could not be compared never count as equal, even if their errors match.
 """
 
 from __future__ import annotations
@@ -49,22 +49,22 @@ from sheepfs.tasks import for_each, gather
 ATTEMPTS = 20
 PAUSE_S = 0.25
 IN_USE_S = 60.0
-"""How long an object that changes all the time is looked at."""
+"""How long to keep polling an object that changes constantly."""
 WORKERS = 32
 DEEP_WORKERS = 8
-"""Each has as many objects in memory as there are copies."""
+"""Each worker holds all copies of one object in memory."""
 CALL_TIMEOUT_S = 10.0
 WANT_DIGEST = 1
 """Flag of STAT: compute the checksum of the object's checksum table."""
 
 
 class Answer(NamedTuple):
-    """What a member has of an object.
+    """The state of one member's replica.
 
     Attributes:
-        text: for people; equal when the bytes are, if `is_good`.
-        version: 0 if it has none or did not tell.
-        is_good: it has given all bytes of this version.
+        text: human-readable; if `is_good`, equal data gives equal text.
+        version: 0 if it has none or reported none.
+        is_good: the answer covers all bytes of this version.
     """
 
     text: str
@@ -88,7 +88,7 @@ class Report:
 
     @property
     def agree(self) -> bool:
-        """True when every sync member was asked and all gave the same."""
+        """True when every sync member was asked and all answers match."""
         return not self.differences and not self.unanswered
 
 
@@ -183,7 +183,7 @@ class Checker:
             rows = await list_objects(link, copies_of(layer), pg, self._map.epoch, layer=layer)
             return [row.oid for row in rows]
         except RetryableError:
-            # The group changed meanwhile. What the map names is compared all the same.
+            # The group changed meanwhile. Objects that the map names are still compared.
             return []
 
     def _asked(self, oid: int) -> list[int]:
@@ -196,7 +196,7 @@ class Checker:
         newest = 0
         patience = trio.current_time() + IN_USE_S
         while left:
-            # All at once: what changes meanwhile is then equal the most often.
+            # Ask concurrently: the best chance to see a busy object at the same version.
             answers = dict(await gather(partial(self._ask, oid), self._asked(oid)))
             found = set(answers.values())
             if found <= {MISSING} and oid not in named:

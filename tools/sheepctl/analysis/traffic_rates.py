@@ -25,8 +25,8 @@ class MountSample:
     """What a mount reported at second `at` of its own clock.
 
     Attributes:
-        vdis: by id, each with its name and counters, as it came: most have done nothing since the
-            last sample, so there is no need to decode them.
+        vdis: name and counters by id, not decoded: most VDIs have been idle since the last sample
+            and never need to be.
     """
 
     mount: str
@@ -81,14 +81,14 @@ _IDLE = Rate()
 
 @dataclass(slots=True)
 class Row:
-    """One node or VDI: what was done in windows of time, which may differ from mount to mount."""
+    """The traffic of one node or VDI, in time windows that may differ between mounts."""
 
     name: str = ""
     mounts: list[str] = field(default_factory=list)
     _windows: list[tuple[Traffic, float]] = field(default_factory=list)
 
     def add(self, traffic: Traffic, window_s: float) -> None:
-        """Add what was done within `window_s` seconds."""
+        """Add the traffic of a window of `window_s` seconds."""
         self._windows.append((traffic, window_s))
 
     def rate(self, kind: str) -> Rate:
@@ -125,7 +125,7 @@ def node_rates(before: Sample, after: Sample) -> dict[int, Row]:
 def vdi_rates(before: Sample, after: Sample) -> dict[int, Row]:
     """Return the rates of each VDI as its mounts saw them, by id; the busiest first.
 
-    A mount that has not reported since `before` says nothing. Raises ProtocolError.
+    A mount that has not reported since `before` is skipped. Raises ProtocolError.
     """
     rows: dict[int, Row] = {}
     for client, new in after.mounts.items():
@@ -138,7 +138,7 @@ def vdi_rates(before: Sample, after: Sample) -> dict[int, Row]:
             earlier = old.vdis.get(vdi)
             if told == earlier:
                 continue
-            # One that was not there has been opened since.
+            # A VDI that the earlier sample lacks has been opened since.
             before_that = Traffic.decode(earlier) if earlier else Traffic()
             done = Traffic.decode(told).since(before_that)
             if done.total:

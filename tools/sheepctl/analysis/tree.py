@@ -1,4 +1,4 @@
-"""What was made of what: VDIs and their snapshots as a forest. Pure."""
+"""The ancestry of VDIs and snapshots, as a forest. Pure."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from sheepfs.metadata.snapshot_records import Snapshot
 
 @dataclass(slots=True)
 class Branch:
-    """A VDI or a snapshot, and what was made of it."""
+    """A VDI or a snapshot, and its descendants."""
 
     name: str
     id: int
@@ -25,7 +25,7 @@ class Branch:
     children: list[Branch] = field(default_factory=list)
 
     def as_json(self) -> dict[str, Any]:
-        """Return it, and all below, for JSON."""
+        """Return this subtree for JSON."""
         return {
             "name": self.name,
             "id": self.id,
@@ -36,7 +36,7 @@ class Branch:
         }
 
     def all(self) -> Iterator[Branch]:
-        """Yield it and all below."""
+        """Yield this branch and its descendants."""
         yield self
         for child in self.children:
             yield from child.all()
@@ -45,9 +45,9 @@ class Branch:
 def forest(
     vdis: Iterable[tuple[str, VdiRecord, int]], snapshots: Iterable[Snapshot]
 ) -> list[Branch]:
-    """Return the trees: each snapshot and VDI below the snapshot that it was made of.
+    """Return the trees: each snapshot and VDI below the snapshot that it was made from.
 
-    What was made of a snapshot that is deleted is the root of a tree of its own.
+    A child of a deleted snapshot becomes the root of its own tree.
     """
     branches = [
         Branch(s.file, r.id, r.vdi, r.parent, r.created, r.size, True)
@@ -57,8 +57,8 @@ def forest(
     by_id = {branch.id: branch for branch in branches if branch.is_snapshot}
     roots = []
     for branch in sorted(branches, key=lambda b: (not b.is_snapshot, b.created, b.name)):
-        # A parent is older, and its id smaller, than what was made of it. A VDI that was rolled
-        # back has a parent of whatever age, but nothing below it.
+        # A parent is older than its children and has a smaller id. The exception, a VDI that was
+        # rolled back, is always a leaf.
         parent = by_id.get(branch.parent)
         if parent is None or (branch.is_snapshot and parent.id >= branch.id):
             roots.append(branch)
@@ -68,7 +68,7 @@ def forest(
 
 
 def of_vdi(trees: Sequence[Branch], vdi: int) -> list[Branch]:
-    """Return the trees in which a VDI or a snapshot of it is."""
+    """Return the trees that contain a VDI or one of its snapshots."""
     return [tree for tree in trees if any(branch.vdi == vdi for branch in tree.all())]
 
 
@@ -78,7 +78,7 @@ def with_snapshots(trees: Sequence[Branch]) -> list[Branch]:
 
 
 def draw(trees: Sequence[Branch]) -> Iterator[tuple[str, Branch]]:
-    """Yield one line for each: what stands before its name, and itself."""
+    """Yield (tree-drawing prefix, branch) for each line."""
 
     def below(branch: Branch, indent: str) -> Iterator[tuple[str, Branch]]:
         for number, child in enumerate(branch.children, 1):

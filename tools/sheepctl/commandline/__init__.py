@@ -1,1 +1,1 @@
-"""What may be typed: one module for each word after `sheepctl`, none of which runs anything."""
+"""Help and arguments: one module for each word after `sheepctl`. None of them runs anything."""

@@ -11,17 +11,17 @@ AREA = Area(
     Command(
         "init",
         """
-        Make a cluster, with this host as the first one.
+        Create a cluster, with this host as the first one.
 
           sheepctl cluster init 10.0.0.1 10.0.0.2 10.0.0.3 --disk /dev/sdb
 
-        Name the hosts that are to keep the cluster's metadata, in etcd: three,
-        so that one of them may die, or this one alone. They join later, with
-        the line that this prints at its end, and so does any other host. Each
-        step is told. After a failure, the same command goes on.
+        Name the hosts that will run etcd for the cluster's metadata: three, so that
+        one may fail, or just this one. All other hosts join later, with the command
+        printed at the end. Each step is shown. After a failure, run the command
+        again to resume.
         """,
         Argument("hosts", metavar="ADDRESS", nargs="+", help="IP addresses; one is this host's"),
-        Argument("--name", default="default", help="of the cluster (default: default)"),
+        Argument("--name", default="default", help="cluster name (default: default)"),
         *HOST,
         module="cluster_setup",
         asks_cluster=False,
@@ -30,13 +30,13 @@ AREA = Area(
     Command(
         "token",
         """
-        Print the line by which another host joins.
+        Print the command with which another host joins.
 
           sheepctl cluster token
 
-        Type it there, with --disk for an empty disk. It works for a day, for any
-        number of hosts. Whoever has it can read and write all disks: do not let
-        it lie around.
+        Run it on that host, with --disk for an empty disk. It is valid for a day,
+        for any number of hosts. Keep it secret: anyone who has it can read and write
+        all disks.
         """,
         flag("--no-storage", "for hosts that only use disks, and keep no data"),
         module="cluster_setup",
@@ -49,8 +49,7 @@ AREA = Area(
           sheepctl cluster status
           sheepctl cluster status --watch 5
 
-        Exits with 1 if a placement group has no node that serves it. Writes
-        wait there.
+        Exits with 1 if no node serves some placement group. Writes to it block.
         """,
         WATCH,
     ),
@@ -60,11 +59,11 @@ AREA = Area(
         Show how busy and how full the cluster was.
 
           sheepctl cluster history              the last hour, by the minute
-          sheepctl cluster history day          by the quarter of an hour
-          sheepctl cluster history month        by 6 hours
+          sheepctl cluster history day          in steps of 15 minutes
+          sheepctl cluster history month        in steps of 6 hours
 
-        Programs' reads and writes on all disks together, what recovery copied,
-        and the space on all nodes. The storage daemons keep it in etcd.
+        Shows total client reads and writes, recovery traffic, and the space on all
+        nodes. The storage daemons keep this history in etcd.
         """,
         Argument("span", nargs="?", choices=("hour", "day", "month"), default="hour"),
         module="cluster_history",
@@ -95,8 +94,8 @@ AREA = Area(
           sheepctl cluster recovery --out-after 30m
 
         Nodes copy the data that they lack. They slow down by themselves when
-        clients are busy. Set a limit if that is not enough. It holds for all
-        nodes, at once, until you change it.
+        clients are busy. Set a limit if that is not enough. It applies to all nodes
+        immediately, until you change it.
         """,
         Argument(
             "--parallel", metavar="N", type=int, help="objects a node copies at once (default 4)"
@@ -108,66 +107,65 @@ AREA = Area(
             help="give up a node after this time (default 10m)",
         ),
         flag("--pause", "stop copying"),
-        flag("--resume", "go on copying"),
+        flag("--resume", "resume copying"),
         flag("--watch", "show it every 2 seconds until it is done"),
     ),
     Command(
         "security",
         """
-        Show who has no certificate yet, or let in only who has one.
+        List programs without a certificate, or require certificates.
 
           sheepctl cluster security
-          sheepctl cluster security --require      certificates or nothing
-          sheepctl cluster security --open         as a cluster begins
-          sheepctl cluster security --limit-etcd   each may do there what he needs
+          sheepctl cluster security --require      require certificates
+          sheepctl cluster security --open         do not (the initial state)
+          sheepctl cluster security --limit-etcd   restrict etcd access by role
 
-        A cluster changes over while it runs. Give each host a certificate
-        (sheepctl identity), name it in /etc/default/sheepfs, and restart first
-        all storage daemons, one after the other, then the mounts. From then on
-        what they send is encrypted. When this command names nobody any more,
-        require it.
+        A running cluster can switch to certificates. Give each host one (sheepctl
+        identity) and set it in /etc/default/sheepfs. Restart the storage daemons one
+        at a time, then the mounts. Their traffic is now encrypted. Once this command
+        lists no more programs, use --require.
 
-        Without --limit-etcd, any certificate opens all of etcd. With it, etcd
-        knows who is in `sheepctl identity list`, and lets in nobody else: not
-        even other programs that use this etcd.
+        Without --limit-etcd, any certificate has full access to etcd. With it, etcd
+        accepts only those in `sheepctl identity list`. That also locks out other
+        programs that use this etcd.
         """,
-        flag("--require", "refuse programs without a certificate; refused while there are any"),
+        flag("--require", "refuse programs without a certificate; fails while there are any"),
         flag("--open", "let programs without a certificate do everything"),
-        flag("--limit-etcd", "let each certificate do in etcd only what its role needs"),
-        flag("--force", "shut out whoever has no certificate, or is not in the list"),
+        flag("--limit-etcd", "give each certificate only the etcd access that its role needs"),
+        flag("--force", "do it even if that locks out unlisted or uncertified programs"),
     ),
     Command(
         "upgrade",
         """
-        Lead through an upgrade: one host after the other, while VMs go on.
+        Guide a rolling upgrade, one host at a time, while VMs keep running.
 
           sheepctl cluster upgrade
 
-        Install the new version here first. This says which host is next, as soon
-        as the cluster can do without it for a moment, and goes on once its
-        storage daemons are back with the new version. Ctrl-C is fine at any time.
-        Versions work side by side: there is no hurry, and a way back.
+        Install the new version here first. This command names the next host as soon
+        as the cluster can spare it, and continues once its storage daemons are back
+        with the new version. Ctrl-C is safe at any time. Versions work side by side,
+        so there is no hurry, and you can downgrade.
         """,
         module="cluster_upgrade",
     ),
     Command(
         "recover",
         """
-        Go on without nodes that will never come back.
+        Continue without nodes that will never come back.
 
           sheepctl cluster recover                      what would be lost?
-          sheepctl cluster recover --accept-loss        go on; asks first
+          sheepctl cluster recover --accept-loss        continue; asks first
           sheepctl cluster recover --accept-loss --yes  does not ask
 
         A placement group whose nodes are all down waits for one of them. This
         command shows these nodes, and what each VDI and snapshot would lose
         without them. It changes nothing, and exits with 1 if a group waits.
 
-        With --accept-loss the groups go on with the newest data that is left.
+        With --accept-loss the groups continue with the newest data that is left.
         Lost data reads as an I/O error, never as zeros. There is no way back:
         if a lost node joins later, its data is overwritten.
         """,
-        flag("--accept-loss", "give up data that only the nodes that are down have"),
+        flag("--accept-loss", "give up data that exists only on nodes that are down"),
         flag("--yes", "do not ask"),
         module="cluster_recover",
     ),

@@ -1,6 +1,6 @@
-"""What the command line of sheepctl is built of.
+"""Building blocks of sheepctl's command line.
 
-A command is its help, word for word, and its arguments. What it does is the function of its name:
+A command consists of its verbatim help and its arguments. The function of the same name runs it:
 `sheepctl vdi resize` is `vdi_resize` in sheepctl/commands/vdi.py.
 """
 
@@ -18,7 +18,7 @@ Commands: TypeAlias = "argparse._SubParsersAction[argparse.ArgumentParser]"
 
 
 def existing(*lists: str) -> Completer:
-    """Return what completes names that are in the cluster: these commands print them."""
+    """Return a completer for the names that these sheepctl commands print."""
 
     def complete(parsed_args: argparse.Namespace, **_: Any) -> list[str]:
         # Imported late: only completion needs it.
@@ -53,7 +53,7 @@ NODES = existing("node list --ids")
 
 
 class Argument:
-    """An argument or option: what argparse's `add_argument` takes, and what completes it."""
+    """An argument or option: the parameters of argparse's `add_argument`, and a completer."""
 
     def __init__(self, *names: str, completer: Completer | None = None, **options: Any) -> None:
         self._names = names
@@ -67,7 +67,7 @@ class Argument:
 
 
 def flag(name: str, help: str) -> Argument:
-    """Return an option that is there or not."""
+    """Return a boolean option."""
     return Argument(name, action="store_true", help=help)
 
 
@@ -93,7 +93,7 @@ def data_directories(help: str) -> Argument:
 
 
 def seconds(minimum: float) -> Callable[[str], float]:
-    """Return what parses a time in seconds; argparse shows what is wrong with it."""
+    """Return an argparse type for a time in seconds."""
 
     def parse(text: str) -> float:
         try:
@@ -147,7 +147,7 @@ class Command:
         self._parents = [where(defaults=False)] if asks_cluster else []
 
     def add_to(self, commands: Commands, area: str = "") -> None:
-        """Add it to an area, or beside the areas."""
+        """Add it to an area, or at the top level."""
         summary = self._text.partition("\n")[0].removesuffix(".")
         parser = commands.add_parser(
             self._name,
@@ -187,7 +187,7 @@ class Area:
 
 
 def where(defaults: bool) -> argparse.ArgumentParser:
-    """Return the options that may stand before and after the command."""
+    """Return the options that are accepted both before and after the command."""
     parser = argparse.ArgumentParser(add_help=False)
     add_cluster_options(parser, None if defaults else argparse.SUPPRESS)
     return parser

@@ -12,7 +12,7 @@ AREA = Command(
     Print a completion script for a shell.
 
       eval "$(sheepctl completion bash)"       in ~/.bashrc
-      eval "$(sheepctl completion zsh)"        in ~/.zshrc, behind compinit
+      eval "$(sheepctl completion zsh)"        in ~/.zshrc, after compinit
       sheepctl completion fish | source        in ~/.config/fish/config.fish
     """,
     Argument("shell", choices=("bash", "zsh", "fish")),
@@ -22,14 +22,14 @@ AREA = Command(
 
 
 def script(shell: str) -> str:
-    """Return what the shell runs at its start."""
+    """Return the script for the shell's startup file."""
     from argcomplete import shellcode
 
     return shellcode(["sheepctl"], use_defaults=False, shell=shell)
 
 
 def complete(parser: argparse.ArgumentParser) -> None:
-    """Answer the shell, which calls with the line typed so far in the environment, and exit."""
+    """Complete the line that the shell passes in the environment, and exit."""
     from argcomplete import autocomplete
     from argcomplete.completers import ChoicesCompleter
 

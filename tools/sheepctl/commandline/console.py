@@ -6,29 +6,29 @@ from sheepctl.commandline.command import Area, Argument, Command, existing, flag
 
 AREA = Area(
     "console",
-    "the console in the browser (sheepfs-console)",
+    "the web console (sheepfs-console)",
     Area(
         "user",
-        "who may log in there",
+        "users of the console",
         Command(
             "create",
             """
-            Let somebody use the console.
+            Create a console user.
 
               sheepctl console user create alice
               sheepctl console user create wall --read-only
               sheepctl console user create bob --password < file
 
-            The password is made up and shown once. Give it to who is to use it.
+            The password is generated and shown only once. Pass it on to the user.
             """,
             Argument("name", metavar="NAME", help="letters, digits, '.', '_', '@' and '-'"),
-            flag("--read-only", "may only look"),
+            flag("--read-only", "the user cannot change anything"),
             flag("--password", "read a password of your own from standard input"),
         ),
         Command(
             "list",
             """
-            List who may use the console.
+            List console users.
 
               sheepctl console user list
             """,
@@ -37,12 +37,12 @@ AREA = Area(
         Command(
             "delete",
             """
-            Let somebody use the console no longer.
+            Delete a console user.
 
               sheepctl console user delete alice
 
-            Who is logged in is let in no more within 5 seconds. For another
-            password, delete the user, and create it anew.
+            The user's sessions end within 5 seconds. To change a password, delete the
+            user and create it again.
             """,
             Argument(
                 "name",

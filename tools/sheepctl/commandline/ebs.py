@@ -12,14 +12,14 @@ REGIONS = existing("ebs region list --names")
 
 AREA = Area(
     "ebs",
-    "the API of Amazon EBS (sheepfs-ebs)",
+    "the Amazon EBS API (sheepfs-ebs)",
     Area(
         "key",
-        "access keys: who may use the API",
+        "access keys for the API",
         Command(
             "create",
             """
-            Make an access key.
+            Create an access key.
 
               eval "$(sheepctl ebs key create ci --env)"    then: aws ec2 describe-volumes
               sheepctl ebs key create backup --read-only
@@ -27,9 +27,9 @@ AREA = Area(
 
             The secret is shown once. Whoever can read etcd can read it there.
             """,
-            Argument("name", metavar="NAME", help="who uses it, for people"),
-            flag("--read-only", "it may only look"),
-            flag("--env", "print lines for a shell, which set all that AWS clients need"),
+            Argument("name", metavar="NAME", help="a label that says who uses it"),
+            flag("--read-only", "the key cannot change anything"),
+            flag("--env", "print shell commands that set the environment for AWS clients"),
             Argument(
                 "--endpoint",
                 metavar="URL",
@@ -70,21 +70,22 @@ AREA = Area(
         Command(
             "add",
             """
-            Let snapshots be copied from another cluster, or from Amazon.
+            Add another cluster, or an Amazon region, to copy snapshots from.
 
               sheepctl ebs region add office https://10.1.0.1:8773 --key AKIA… < secret
               aws ec2 copy-snapshot --source-region office --source-snapshot-id snap-0…
               sheepctl ebs region add eu-central-1 --key AKIA… < secret    Amazon's
 
-            There, a key for reading is enough. A region that is there gets this address and key.
+            A read-only key is enough. If the region exists, its address and key are
+            replaced.
             """,
-            Argument("name", metavar="NAME", help="what it is called here; Amazon's as there"),
+            Argument("name", metavar="NAME", help="its local name, or the Amazon region's name"),
             Argument(
                 "url",
                 metavar="URL",
                 nargs="?",
                 default="",
-                help="where its sheepfs-ebs serves; not given: it is Amazon's region of that name",
+                help="URL of its sheepfs-ebs (default: the Amazon region of that name)",
             ),
             Argument(
                 "--key",
@@ -97,7 +98,7 @@ AREA = Area(
                 metavar="FILE",
                 type=Path,
                 completer=files,
-                help="certificates (PEM) that vouch for the one there, if no public authority does",
+                help="CA certificates (PEM) for that server, if no public authority signed it",
             ),
         ),
         Command(
@@ -112,7 +113,7 @@ AREA = Area(
         Command(
             "remove",
             """
-            Forget a region. What was copied from it stays.
+            Remove a region. Snapshots copied from it are kept.
 
               sheepctl ebs region remove office
             """,

@@ -9,14 +9,13 @@ AREA = Command(
     """
     Show what happened to the cluster.
 
-      sheepctl events                  since yesterday at this time
+      sheepctl events                  the last 24 hours
       sheepctl events --since 2h
       sheepctl events --follow         and what happens from now on
 
-    Nodes and mounts tell what happens to them: they start and stop, a node is
-    voted out, a disk fails, hangs or fills up, recovery begins and ends, a VDI
-    stalls. The cluster keeps the last 1,000 events. The logs of the programs
-    tell more.
+    Nodes and mounts report events: they start and stop, a node is voted out, a
+    disk fails, hangs or fills up, recovery begins and ends, a VDI stalls. The
+    cluster keeps the last 1,000. The programs' logs have more detail.
     """,
     Argument(
         "--since",
@@ -24,5 +23,5 @@ AREA = Command(
         default="1d",
         help="how far to look back: 30m, 2h, 7d (default 1d)",
     ),
-    flag("--follow", "go on until Ctrl-C; with --json one line for each event"),
+    flag("--follow", "continue until Ctrl-C; with --json one line for each event"),
 )

@@ -14,7 +14,7 @@ WAIT = flag("--wait", "wait until other hosts have the data, too")
 
 AREA = Area(
     "host",
-    "hosts, with all that runs on them",
+    "hosts and what runs on them",
     Command(
         "list",
         """
@@ -22,7 +22,7 @@ AREA = Area(
 
           sheepctl host list
 
-        Shows each host's storage daemons, whether it keeps metadata, in etcd, and
+        Shows each host's storage daemons, whether it keeps metadata (runs etcd), and
         how many disks are open there.
         """,
         flag("--names", "only the names, one a line"),
@@ -30,14 +30,14 @@ AREA = Area(
     Command(
         "ok-to-stop",
         """
-        Say whether a host may be switched off now.
+        Check whether a host may be switched off now.
 
           sheepctl host ok-to-stop host2
           sheepctl host ok-to-stop host2 --wait && ssh host2 reboot
 
-        Exits with 1 if disks elsewhere would stand still without it, etcd would
-        stop, or programs have disks open there. With --wait it waits for nodes
-        that catch up, until it is only them no more.
+        Exits with 1 if disks on other hosts would stall, etcd would lose its quorum,
+        or programs have disks open there. With --wait it first waits for any resync
+        that would keep disks from stalling.
         """,
         HOST,
         WAIT,
@@ -45,33 +45,32 @@ AREA = Area(
     Command(
         "maintenance",
         """
-        Say that a host will be switched off, and comes back.
+        Announce that a host will be switched off for a while.
 
           sheepctl host maintenance host2 --wait && ssh host2 poweroff
-          sheepctl host maintenance host2 --for 2d     a part has to come first
+          sheepctl host maintenance host2 --for 2d     waiting for a spare part
 
-        A node that is down for 10 minutes is given up: what it keeps is copied to
-        others. This one is waited for. The maintenance ends when the host is back;
-        --end ends it sooner. Exits with 1 if the host may not be switched off yet,
-        and says why, as `sheepctl host ok-to-stop` does.
+        Normally a node is given up after 10 minutes down, and its data is copied to
+        others. In maintenance the cluster waits for it instead, until the host is
+        back or you use --end. Exits with 1 if the host may not be switched off yet,
+        and says why, like `sheepctl host ok-to-stop`.
         """,
         HOST,
         Argument("--for", dest="length", metavar="TIME", default="2h", help="like 30m, 2h, 1d"),
         WAIT,
-        flag("--end", "the host is not to be switched off after all, or stays away"),
+        flag("--end", "end the maintenance: the host stays on, or will not return"),
     ),
     Command(
         "upkeep",
         """
-        Do what this host needs now and then to stay in the cluster.
+        Run the periodic tasks that keep this host in the cluster.
 
           sheepctl host upkeep
 
-        Renews its certificate when a third of its time is left, and notes in
-        /etc/default/sheepfs where the metadata is now, if another host has taken
-        over. Does this host's part in `sheepctl identity rotate`, for which etcd
-        here is restarted. Hosts that joined do this each day
-        (sheepfs-upkeep.timer).
+        Renews its certificate when a third of its year is left. Updates
+        /etc/default/sheepfs if etcd has moved to another host. Does this host's part
+        of `sheepctl identity rotate`, which restarts the local etcd. Hosts that
+        joined run this daily (sheepfs-upkeep.timer).
         """,
         flag("--renew", "renew the certificate now"),
     ),

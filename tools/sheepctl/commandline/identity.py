@@ -8,70 +8,70 @@ _AUTHORITY = Argument(
     "--authority",
     metavar="DIR",
     completer=files,
-    help="where `sheepctl identity authority` made it (default: the cluster has it)",
+    help="directory from `sheepctl identity authority` (default: the authority in etcd)",
 )
-_OWN = "with the certificate (default: this host's)"
+_OWN = "certificate directory (default: this host's)"
 
 AREA = Area(
     "identity",
-    "certificates, by which programs of a cluster know each other",
+    "certificates that authenticate the programs of a cluster",
     Command(
         "authority",
         """
-        Make the authority of a cluster that has none.
+        Create a certificate authority for a cluster that has none.
 
           sheepctl identity authority /root/sheepfs-authority
 
-        It signs the certificates of all programs. Whoever has the key in this
-        directory can be anybody. `sheepctl cluster init` makes one by itself.
+        It signs the certificates of all programs. Whoever has its key can
+        impersonate anyone. `sheepctl cluster init` creates one automatically.
         """,
-        Argument("directory", metavar="DIR", completer=files, help="it must not hold one"),
+        Argument("directory", metavar="DIR", completer=files, help="must not hold an authority"),
         asks_cluster=False,
     ),
     Command(
         "adopt",
         """
-        Let the cluster keep its authority itself, in etcd.
+        Store the cluster's authority in etcd.
 
           sheepctl identity adopt /root/sheepfs-authority
 
         From then on certificates renew themselves, hosts join with tokens, and
         the directory is not needed any more.
         """,
-        Argument("directory", metavar="DIR", completer=files, help="with the authority"),
+        Argument("directory", metavar="DIR", completer=files, help="holds the authority"),
     ),
     Command(
         "save",
         """
-        Keep a copy of the cluster's authority, for the day that etcd is lost.
+        Back up the cluster's authority, in case etcd is lost.
 
           sheepctl identity save /backup/authority
 
-        Exports of the metadata do not have it. Without it, nobody can renew his
-        certificate after an import. Whoever has the copy can be anybody.
+        Metadata exports do not include it, and without it no certificate can be
+        renewed after an import. Whoever has the copy can impersonate anyone.
         """,
-        Argument("directory", metavar="DIR", completer=files, help="it must not hold one"),
+        Argument("directory", metavar="DIR", completer=files, help="must not hold an authority"),
     ),
     Command(
         "issue",
         """
-        Make a certificate for a host.
+        Issue a certificate for a host.
 
           sheepctl identity issue monitor prometheus
           sheepctl identity issue node host1 --address 10.0.0.1 \\
               --authority /root/sheepfs-authority
 
-        A host that joins gets one by itself. This is for others: it is written
-        to a directory that has the name, or to --to. Copy that to where it is
-        needed, and name it in SHEEPFS_IDENTITY. All programs of a host can use
-        one certificate of the role node. What the others may do:
+        Hosts that join get one automatically; this command is for other cases. It
+        writes the directory NAME, or --to. Copy that to where it is needed and point
+        SHEEPFS_IDENTITY at it. All programs of a host can share one certificate with
+        the role node. The other roles:
 
           mount     reads and writes disks
           admin     likewise, and repairs
-          monitor   sees how the cluster is
+          monitor   reads the cluster's status
         """,
         Argument("role", choices=["node", "mount", "admin", "monitor"]),
-        Argument("name", metavar="NAME", help="whom it is for: a host's name, as a rule"),
+        Argument("name", metavar="NAME", help="its owner, usually a host name"),
         _AUTHORITY,
         Argument("--to", metavar="DIR", completer=files, help="where to write it (default NAME)"),
         Argument(
@@ -79,14 +79,14 @@ AREA = Area(
             metavar="ADDRESS",
             action="append",
             default=[],
-            help="where this host's etcd is reached, if it uses the certificate, too; again for"
+            help="address of the host's etcd, if that also uses the certificate; repeat for"
             " each address",
         ),
         Argument(
             "--days",
             type=int,
             default=365,
-            help="valid for so long (default 365); an admin's of less is not renewed",
+            help="lifetime (default 365); shorter admin certificates are not renewed",
         ),
     ),
     Command(
@@ -97,10 +97,10 @@ AREA = Area(
           sheepctl identity renew
           sheepctl identity renew --force
 
-        Hosts that joined see to this by themselves. Programs notice the new one.
-        While `sheepctl identity rotate` waits for this certificate, it is renewed
-        at once, and whoever has it trusts the new authority.
-        `sheepctl cluster status` tells a month before a certificate ends.
+        Hosts that joined do this automatically. Programs pick up the new one. If
+        `sheepctl identity rotate` is waiting for this certificate, it is renewed at
+        once, and its owner then trusts the new authority. `sheepctl cluster status`
+        warns a month before a certificate expires.
         """,
         Argument("directory", metavar="DIR", nargs="?", completer=files, help=_OWN),
         _AUTHORITY,
@@ -109,21 +109,21 @@ AREA = Area(
     Command(
         "rotate",
         """
-        Replace the cluster's authority by a new one, while all goes on.
+        Replace the cluster's authority, without downtime.
 
           sheepctl identity rotate --begin
           sheepctl identity rotate
 
-        For an authority that ends soon, or whose key somebody else may have. It
-        takes three steps: everybody trusts the new one, too; everybody gets a
-        certificate of it; then certificates of the old one are refused. A step
-        begins when all have done the one before.
+        Use this if the authority expires soon or its key may have leaked. There are
+        three steps: all hosts also trust the new authority; all get a certificate
+        from it; old certificates are refused. A step begins when all have finished
+        the one before.
 
-        Hosts that joined do this by themselves, in some days. To do it now, type
-        `sheepctl host upkeep` on each host, again for each step. Without --begin
-        this command shows what the present step waits for.
+        Hosts that joined do this automatically within a few days. To do it now, run
+        `sheepctl host upkeep` on each host, once per step. Without --begin this
+        command shows what the current step is waiting for.
         """,
-        flag("--begin", "make a new authority, unless one is about to take over already"),
+        flag("--begin", "create a new authority, unless a rotation is in progress"),
     ),
     Command(
         "list",
@@ -136,21 +136,21 @@ AREA = Area(
     Command(
         "revoke",
         """
-        Let somebody in no more.
+        Revoke a certificate.
 
           sheepctl identity revoke host4
 
-        For a host that is gone or was broken into. Storage daemons close its
-        connections, and so does etcd if `cluster security --limit-etcd` was said.
-        Disks that it held can be used elsewhere after
-        `sheepctl vdi unlock VDI --force`. Hosts can join again, with a new token.
+        For a host that is gone or compromised. Storage daemons close its
+        connections, and so does etcd after `cluster security --limit-etcd`. To use
+        its disks elsewhere, run `sheepctl vdi unlock VDI --force`. The host can join
+        again with a new token.
         """,
         Argument("who", metavar="NAME|ID", help="as `sheepctl identity list` shows it"),
     ),
     Command(
         "show",
         """
-        Show whom a certificate is for, and until when it is valid.
+        Show a certificate's owner and expiry date.
 
           sheepctl identity show
           sheepctl identity show /etc/sheepfs/identity

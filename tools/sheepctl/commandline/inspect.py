@@ -7,7 +7,7 @@ from sheepctl.commandline.command import Argument, Command, files, flag
 AREA = Command(
     "inspect",
     """
-    Look into the data directory of a stopped storage daemon.
+    Inspect the data directory of a stopped storage daemon.
 
       sheepctl inspect /srv/sheep/disk1
       sheepctl inspect /srv/sheep/disk1 --verify        check every block
@@ -22,7 +22,7 @@ AREA = Command(
     Argument("directory", metavar="DATA_DIR", completer=files),
     flag("--verify", "check every block of every object against its checksum"),
     flag("--list", "one line for each object, in order"),
-    Argument("--object", metavar="OID", help="all about one object (16 hex digits)"),
+    Argument("--object", metavar="OID", help="details of one object (16 hex digits)"),
     Argument("--dump", metavar="OID", help="write the 4 MiB of one object"),
     Argument(
         "--out",

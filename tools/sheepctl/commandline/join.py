@@ -31,28 +31,28 @@ AREA = Command(
 
       sheepctl join TOKEN --disk /dev/sdb
 
-    `sheepctl cluster token` prints the whole line, on any host that is in the
-    cluster. The host gets a certificate, its part of etcd if `cluster init`
-    named it, a storage daemon and the mount. Each step is told. After a
-    failure, the same command goes on.
+    `sheepctl cluster token`, on any host of the cluster, prints the whole
+    command. This host gets a certificate, an etcd member if `cluster init` named
+    it, a storage daemon and the mount. Each step is shown. After a failure, run
+    the command again to resume.
 
-    A host that is made anew joins like a new one. If its address changed, or
-    another host takes its place, and it kept metadata, name the former address:
+    A reinstalled host joins like a new one. If a host that kept metadata has a
+    new address, or is replaced by this one, give its old address:
 
       sheepctl join TOKEN --disk /dev/sdb --replaces 10.0.0.1
 
-    So it is done, too, for a host that is well and is to go: `sheepctl leave`.
+    Do the same to replace a healthy host, before `sheepctl leave` there.
     """,
     Argument(
         "token",
         metavar="TOKEN",
-        help="or -, to read it from standard input: other users of this host see what you type",
+        help="or - for standard input: other users of this host can see command lines",
     ),
     Argument(
         "--replaces",
         metavar="ADDRESS",
         default="",
-        help="a host that kept metadata and is gone for good, or will be: this one does it now",
+        help="take over the metadata from a host that is gone for good, or will be",
     ),
     *HOST,
     asks_cluster=False,

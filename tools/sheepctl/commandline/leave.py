@@ -7,22 +7,21 @@ from sheepctl.commandline.command import Command, flag
 AREA = Command(
     "leave",
     """
-    Let this host leave its cluster for good.
+    Remove this host from its cluster for good.
 
       sheepctl leave --dry-run
       sheepctl leave
 
     First its data moves to other hosts, which may take hours; disks in use
-    elsewhere notice nothing. Then its services end, and the cluster knows it no
-    more. Each step is told. After a failure, the same command goes on.
+    elsewhere are not affected. Then its services stop and the cluster forgets
+    it. Each step is shown. After a failure, run the command again to resume.
 
-    It refuses, and says what to do, while the others need this host: if programs
-    have disks open here, if too few hosts or too little room would be left for
-    the copies, or if another one is to keep the metadata first.
+    It refuses, and says what to do, if programs have disks open here, if too few
+    hosts or too little space would be left for the copies, or if another host
+    must take over the metadata first.
 
-    What is on the host's disk stays there. `sheepctl join` brings it back as a
-    new host, once that is removed. For a host that is dead, see
-    `sheepctl node remove`.
+    The host's disk is not erased. Once you empty it, `sheepctl join` adds the
+    host again, as a new one. For a dead host, see `sheepctl node remove`.
     """,
     flag("--dry-run", "show the steps, and change nothing"),
 )

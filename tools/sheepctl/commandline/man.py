@@ -1,4 +1,4 @@
-"""`sheepctl man`: man pages that are the text of --help.
+"""`sheepctl man`: man pages generated from --help.
 
 argparse-manpage would drop the examples of the commands and break their lines.
 Source: man-pages(7), groff_man(7).
@@ -45,7 +45,7 @@ AREA = Command(
 
 
 class Program(NamedTuple):
-    """A program: where its command line is, and the line under NAME."""
+    """A program: where its parser is, and its summary for the NAME section."""
 
     name: str
     module: str
@@ -53,7 +53,7 @@ class Program(NamedTuple):
     summary: str
 
 
-# By name: what runs here must not load the mount's or the daemon's modules for anything else.
+# Given as strings, so that other commands do not import the mount's or the daemon's modules.
 PROGRAMS = (
     Program("sheepctl", "sheepctl.commandline.parser", "build_parser", "administer a cluster"),
     Program("sheepfs", "sheepfs.mount.__main__", "_parser", "mount a cluster's virtual disks"),
@@ -72,7 +72,7 @@ def parser_of(program: Program) -> argparse.ArgumentParser:
 
 
 def escape(text: str) -> str:
-    """Return text as troff takes it: nothing in it is a request or an escape."""
+    """Escape text so that troff interprets none of it."""
     text = text.replace("\\", "\\e").replace("-", "\\-").replace("'", "\\(aq")
     text = text.replace("`", "\\(ga").replace("^", "\\(ha").replace("~", "\\(ti")
     text = text.replace('"', "\\(dq").replace("…", "...")
@@ -112,7 +112,7 @@ def _help(parser: argparse.ArgumentParser) -> str:
 
 
 def _sections(text: str) -> Iterator[str]:
-    """Yield the help as it stands; lines like `options:` become headings."""
+    """Yield the help verbatim; lines like `options:` become headings."""
     usage, _, rest = text.partition("\n\n")
     yield f".SH SYNOPSIS\n.EX\n{escape(usage.removeprefix('usage: '))}\n.EE\n.SH DESCRIPTION\n.EX"
     for line in rest.split("\n"):

@@ -8,17 +8,17 @@ DATA = data_directories("data directories to compare with")
 
 AREA = Area(
     "metadata",
-    "what etcd keeps, as a file",
+    "back up and restore the metadata in etcd",
     Command(
         "export",
         """
-        Save all that etcd knows of the cluster to a file.
+        Save the cluster's metadata from etcd to a file.
 
           sheepctl metadata export /backup/etcd.json --force
           sheepctl metadata export - | gzip > etcd.json.gz
 
         The file has names, snapshots, nodes and the cluster map, but no data.
-        Run it often, at any time: the file does not know what changes later.
+        It is safe to run at any time. Run it often: later changes are not in it.
         """,
         Argument("file", metavar="FILE", help="the new file, or - (stdout)", completer=files),
         flag("--force", "replace FILE if it exists"),
@@ -44,19 +44,19 @@ AREA = Area(
     Command(
         "accept",
         """
-        Go on with an etcd that was restored from older data.
+        Continue with an etcd that was restored from older data.
 
           sheepctl metadata accept --data /srv/disk1 /srv/disk2
           sheepctl metadata accept              shows what it means, and asks
           sheepctl metadata accept --yes --json
 
-        Storage daemons refuse an etcd that knows less than they have seen. Use
+        Storage daemons refuse an etcd older than what they have seen. Use
         this command if you cannot bring back the newer etcd data. VDIs and
         snapshots made since then lose their names, and `sheepctl cluster check
         --repair` frees their space. See what they are with --data, and rescue
         them first.
 
-        Stop all storage daemons before. Then start them, and all mounts, again.
+        Stop all storage daemons first. Afterwards restart them and all mounts.
         """,
         DATA,
         flag("--yes", "do not ask"),

@@ -26,27 +26,27 @@ AREA = Area(
     Command(
         "info",
         """
-        Show all about one node.
+        Show details of one node.
 
           sheepctl node info 4
 
-        Shows what it holds, who needs it, and whether you can remove it.
+        Shows what it holds, what depends on it, and whether you can remove it.
         """,
         NODE,
     ),
     Command(
         "ok-to-stop",
         """
-        Say whether nodes may be stopped now, for an upgrade or a repair.
+        Check whether nodes may be stopped now, for an upgrade or a repair.
 
           sheepctl node ok-to-stop 2
-          sheepctl node ok-to-stop 3 4           both at once, say of one host
+          sheepctl node ok-to-stop 3 4           both at once, e.g. on one host
           sheepctl node ok-to-stop 2 --wait && ssh host2 reboot
 
-        Exits with 1 if a disk would stand still without them. With --wait it
-        waits for nodes that catch up, until that is no longer so.
+        Exits with 1 if a disk would stall without them. With --wait it first waits
+        for any resync that would prevent that.
 
-        This is about data. More than half of the etcd members must run, too.
+        This checks only data. A majority of etcd members must keep running, too.
         """,
         SEVERAL,
         flag("--wait", "wait until they may be stopped"),
@@ -56,7 +56,7 @@ AREA = Area(
         """
         Move all data of nodes to other nodes.
 
-          sheepctl node drain 4             look with: sheepctl node info 4
+          sheepctl node drain 4             progress: sheepctl node info 4
           sheepctl node drain 4 5 --wait    return when both are empty
           sheepctl node drain 4 --undo      give it data again
 
@@ -79,10 +79,10 @@ AREA = Area(
           sheepctl node remove 4 --drain    empty it, wait, remove it
           sheepctl node remove 4            if it is empty, or down and not needed
 
-        Refused while a node has data that others lack. A node that is up must
-        be empty; --drain sees to that. A node that is down can go if others
-        have all its data. Its daemon ends. With an empty data directory it
-        joins again, as a new node.
+        Refused while a node has data that others lack. A node that is up must be
+        empty; --drain empties it. A node that is down can be removed if others have
+        all its data. The daemon of a removed node exits. With an empty data
+        directory it can join again, as a new node.
         """,
         SEVERAL,
         flag("--drain", "move the data away first, and wait for that"),
@@ -111,9 +111,9 @@ AREA = Area(
           sheepctl node flapping --longest 0     let every node back at once
           sheepctl node flapping --disk 30       for slow network disks
 
-        A node flaps if it comes back again and again, and never stays for 5
-        minutes. After some returns it must wait: 5 s, then 10 s, and so on. A
-        node whose disk hangs is out until the disk works again.
+        A node flaps if it keeps rejoining and never stays for 5 minutes. After a few
+        returns it must wait: 5 s, then 10 s, and so on. A node whose disk hangs is
+        out until the disk works again.
         """,
         Argument("--returns", metavar="N", type=int, help="returns without a wait (default 3)"),
         Argument("--longest", metavar="SECONDS", type=int, help="the longest wait (default 300)"),
@@ -121,7 +121,7 @@ AREA = Area(
             "--disk",
             metavar="SECONDS",
             type=int,
-            help="a disk that does nothing for so long hangs (default 5)",
+            help="a disk counts as hung after this long without progress (default 5)",
         ),
         aliases=("patience",),
     ),
@@ -134,10 +134,10 @@ AREA = Area(
           sheepctl node quarantine --keep 7d
           sheepctl node quarantine --keep 0
 
-        A node that was away may have objects that no other node has. It puts
-        them into quarantine. After this time they are deleted, once no map
-        names them or every member of their group has them as new. What may be
-        the only copy stays.
+        A node that was away may have objects that no other node has. It quarantines
+        them. They are deleted after the --keep time, once no map names them or every
+        member of their group has a version at least as new. An object that may be
+        the only copy is kept.
         """,
         Argument("--keep", metavar="TIME", help="keep it at least this long (default 1h)"),
     ),

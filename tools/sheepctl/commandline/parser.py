@@ -38,7 +38,7 @@ DESCRIPTION = "Administer a sheepfs cluster: disks, snapshots, the trash, the cl
 EPILOG = """\
 examples:
   sheepctl cluster status                  is all well?
-  sheepctl top                             who does how much, and how fast?
+  sheepctl top                             load and latency
   sheepctl events                          what happened last night?
   sheepctl vdi create vm1 20G              the mount shows it as vm1.raw
   sheepctl vdi resize vm1 40G
@@ -46,12 +46,12 @@ examples:
   sheepctl snapshot list vm1               its snapshots
   sheepctl vdi delete vm1                  into the trash, for an hour
   sheepctl trash restore vm1               and back
-  sheepctl metadata export /backup/etcd    for the day that etcd is lost
+  sheepctl metadata export /backup/etcd    in case etcd is lost
 
 names:
   vm1 means the VDI vm1.raw.
   vm1@daily means its snapshot daily. In the mount that is vm1@daily.raw.
-  vol-0… and snap-0…, as the API of Amazon EBS has them, are names, too.
+  vol-0… and snap-0…, the ids of the Amazon EBS API, work as names, too.
 
 environment:
   SHEEPFS_ETCD      where etcd is, as --etcd     (default 127.0.0.1:2379)
@@ -61,7 +61,7 @@ environment:
 
 exit status:
   0    done
-  1    failed, or the answer is bad news
+  1    failed, or found a problem
   2    wrong usage
   130  interrupted
 """

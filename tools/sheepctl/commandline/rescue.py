@@ -15,20 +15,20 @@ AREA = Command(
       sheepctl rescue vm1@daily --metadata etcd.json --out a.img --data /mnt/disk1
 
     Needs neither etcd nor storage daemons. Give the directories of all nodes:
-    one alone may be old. They are not changed, and no daemon may have them
+    one alone may be stale. They are not changed, and no daemon may have them
     open.
 
-    The newest good copy of each object counts. A damaged block is taken from
+    The newest good copy of each object is used. A damaged block is taken from
     any good copy. Data that no directory has becomes a hole in FILE and is
     listed; then the exit code is 1.
 
-    MAP is a number that --list shows. Only an export of the metadata knows
-    names and exact sizes: see sheepctl metadata export
+    MAP is a number that --list shows. Names and exact sizes need a metadata
+    export: see sheepctl metadata export
     """,
     Argument(
         "what", metavar="NAME|MAP", nargs="?", help="a VDI, a snapshot, or the number of a map"
     ),
-    data_directories("data directories, as many as there are"),
+    data_directories("all available data directories"),
     flag("--list", "show what can be rescued"),
     Argument("--metadata", metavar="FILE", help="an export of the metadata", completer=files),
     Argument("--out", metavar="FILE", help="the new image (raw, sparse)", completer=files),

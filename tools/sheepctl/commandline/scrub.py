@@ -29,7 +29,7 @@ AREA = Area(
           sheepctl scrub start --deep
           sheepctl scrub start --node 3 --light
 
-        Starts both passes, or one of them. They keep to the rate that is set,
+        Starts both passes, or one of them. They obey the rate limit,
         and yield to clients. See the progress with: sheepctl scrub status
         """,
         Argument("--node", metavar="N", type=int, help="only on this node (default: on all)"),
@@ -59,7 +59,7 @@ AREA = Area(
         """
         Set how fast and how often nodes scrub.
 
-          sheepctl scrub set                      show what is set
+          sheepctl scrub set                      show the settings
           sheepctl scrub set --rate 50M
           sheepctl scrub set --deep-days 7 --light-days 0.5
         """,

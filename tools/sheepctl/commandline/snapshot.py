@@ -28,7 +28,7 @@ AREA = Area(
           sheepctl snapshot tree
           sheepctl snapshot tree vm1
 
-        A VDI stands below its newest snapshot, or below the one that it was
+        A VDI appears below its newest snapshot, or below the one that it was
         rolled back to or cloned from. VDIs without snapshots are left out.
         """,
         ONE_VDI,
@@ -36,7 +36,7 @@ AREA = Area(
     Command(
         "info",
         """
-        Show all about one snapshot.
+        Show details of one snapshot.
 
           sheepctl snapshot info vm1@daily
         """,
@@ -76,18 +76,17 @@ AREA = Area(
           sheepctl snapshot protect vm1@daily --for 30d       ... or for 30 days
           sheepctl snapshot protect vm1@daily --for 30d --final
 
-        With --final neither sheepctl nor a mount nor the EBS API ends it
-        earlier: it can only be made longer. Who writes to etcd himself still
-        can.
+        With --final the protection can only be extended: sheepctl, mounts and the
+        EBS API cannot end it early. Writing directly to etcd still can.
         """,
         snapshot(nargs="+"),
-        Argument("--for", metavar="TIME", dest="lasts", help="for so long: 12h, 30d"),
-        flag("--final", "nobody can end it earlier"),
+        Argument("--for", metavar="TIME", dest="lasts", help="duration, like 12h or 30d"),
+        flag("--final", "the protection cannot be ended early"),
     ),
     Command(
         "unprotect",
         """
-        Allow again to delete snapshots, unless a lock is final.
+        Remove the protection of snapshots, unless it is final.
 
           sheepctl snapshot unprotect vm1@release
         """,

@@ -23,7 +23,7 @@ AREA = Command(
         metavar="SECONDS",
         type=seconds(2.0),
         default=2.0,
-        help="time between two looks (default 2)",
+        help="time between samples (default 2)",
     ),
-    flag("--once", "look once, then end"),
+    flag("--once", "print once and exit"),
 )

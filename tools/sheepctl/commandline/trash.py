@@ -8,7 +8,7 @@ IDS = existing("trash list --ids")
 
 AREA = Area(
     "trash",
-    "what is deleted and can be restored",
+    "deleted VDIs and snapshots that can be restored",
     Command(
         "list",
         """
@@ -16,8 +16,8 @@ AREA = Area(
 
           sheepctl trash list
 
-        What was deleted while a program uses it is shown as in use. Its hour
-        begins when no program has it open. Restore gives it its name back.
+        An item deleted while open is shown as in use. Its hour in the trash starts
+        when the last program closes it. Restoring gives it its name back.
         """,
         flag("--ids", "only the ids, one a line"),
     ),
@@ -39,12 +39,12 @@ AREA = Area(
     Command(
         "purge",
         """
-        Delete for good what is in the trash.
+        Permanently delete items in the trash.
 
           sheepctl trash purge 17 18
           sheepctl trash purge --all
 
-        The space that nothing else uses is free soon.
+        Space that nothing else uses is freed shortly afterwards.
         """,
         Argument(
             "id",

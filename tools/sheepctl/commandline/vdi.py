@@ -53,7 +53,7 @@ AREA = Area(
     Command(
         "info",
         """
-        Show all about one VDI.
+        Show details of one VDI.
 
           sheepctl vdi info vm1
         """,
@@ -80,10 +80,10 @@ AREA = Area(
 
           sheepctl vdi rename vm1 web
           sheepctl vdi rename vm1 images/100/     into a folder
-          sheepctl vdi rename images/ old/images  a folder, with all that is in it
+          sheepctl vdi rename images/ old/images  a folder, with its contents
 
-        VDIs may be in use. Snapshots are renamed with theirs, and missing folders
-        are made.
+        VDIs may be in use. Their snapshots are renamed too, and missing folders are
+        created.
         """,
         vdi(),
         Argument("new", metavar="NEW", help="its new name"),
@@ -98,7 +98,7 @@ AREA = Area(
 
         They stay in the trash for an hour: sheepctl trash restore brings them
         back. A VDI in use is refused. Snapshots stay. They keep the VDI's name
-        taken until the last of them is deleted.
+        reserved until the last of them is deleted.
         """,
         vdi(nargs="+"),
         flag("--now", "delete for good, not into the trash"),
@@ -145,7 +145,7 @@ AREA = Area(
         """,
         vdi(nargs="+"),
         Argument("--tag", metavar="TAG", help="its name (default: date and time)"),
-        Argument("--freeze", metavar="QMP_SOCKET", help="of the QEMU guest agent", completer=files),
+        Argument("--freeze", metavar="QMP_SOCKET", help="QEMU guest agent socket", completer=files),
     ),
     Command(
         "clone",
@@ -164,11 +164,11 @@ AREA = Area(
     Command(
         "rollback",
         """
-        Set a VDI back to one of its snapshots.
+        Roll a VDI back to one of its snapshots.
 
           sheepctl vdi rollback vm1 daily
 
-        You lose what was written since: take another snapshot before. All
+        You lose what was written since: take another snapshot first. All
         snapshots stay.
         """,
         vdi(),
@@ -188,18 +188,18 @@ AREA = Area(
     Command(
         "limit",
         """
-        Limit how much a VDI may be used, so that others have their share.
+        Throttle a VDI, so that others get their share.
 
           sheepctl vdi limit vm1                       show its limits
           sheepctl vdi limit vm1 --iops 500 --bandwidth 50M
           sheepctl vdi limit vm1 --iops unlimited
 
-        Reads and writes count together. It holds at once, also while the VDI is in
-        use; what comes too fast waits.
+        Reads and writes count together. Limits apply immediately, even while the VDI
+        is in use. Requests over the limit are delayed.
         """,
         vdi(),
-        Argument("--iops", metavar="N", help="reads and writes a second, or 'unlimited'"),
-        Argument("--bandwidth", metavar="SIZE", help="what these move a second, or 'unlimited'"),
+        Argument("--iops", metavar="N", help="reads and writes per second, or 'unlimited'"),
+        Argument("--bandwidth", metavar="SIZE", help="bytes per second, or 'unlimited'"),
     ),
     Command(
         "copies",

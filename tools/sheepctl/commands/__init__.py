@@ -1,4 +1,4 @@
-"""What the commands do: `sheepctl vdi resize` is `vdi_resize` in vdi.py.
+"""The commands' implementations: `sheepctl vdi resize` is `vdi_resize` in vdi.py.
 
-What each is for stands in its help, in sheepctl/commandline.
+Each is documented by its help text, in sheepctl/commandline.
 """

@@ -24,7 +24,7 @@ from sheepfs.core.records import RecoveryRecord, SecurityRecord
 from sheepfs.service import go_first_without_memory
 
 SHOWN = 20
-"""Objects of each kind that `cluster check` lists for people; JSON has all."""
+"""Objects of each kind that `cluster check` lists as text; JSON has all."""
 WATCH_S = 2.0
 
 
@@ -64,8 +64,8 @@ async def cluster_security(arguments: Namespace) -> int:
 
 
 async def _limit_etcd(session: Session, statuses: Answers, *, is_forced: bool) -> None:
-    """Have etcd go by who is known. Raises TerminalError: somebody would be shut out."""
-    # Imported late: what it signs with takes a moment to load.
+    """Restrict etcd to known identities. Raises TerminalError: that would lock one out."""
+    # Imported late: the cryptography library is slow to load.
     from sheepctl.commands.identity import unregistered
     from sheepfs.metadata.identities import Identities
 
@@ -82,7 +82,7 @@ async def _limit_etcd(session: Session, statuses: Answers, *, is_forced: bool) -
 
 
 def _without_certificate(statuses: Answers) -> list[str]:
-    """Return the storage daemons and the hosts of clients that have none, for people."""
+    """Describe the storage daemons and client hosts that have no certificate."""
     found = []
     clients: set[str] = set()
     for node, status in sorted(statuses.items()):
@@ -289,7 +289,7 @@ def _changes(arguments: Namespace) -> dict[str, Any]:
 
 
 async def _show_recovery(session: Session, as_json: bool) -> bool:
-    """Print how far it is; tells whether there is anything left."""
+    """Print the progress; return whether recovery is still running."""
     setting = await session.setting("recovery", RecoveryRecord())
     nodes = node_recoveries(await session.statuses(await session.cluster_map()))
     whole = whole_recovery(nodes)

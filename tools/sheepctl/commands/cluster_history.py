@@ -48,7 +48,7 @@ async def cluster_history(arguments: Namespace) -> int:
 
 
 def draw(values: Sequence[float | None]) -> str:
-    """Return a curve as a line of text; where nothing is known, it is empty."""
+    """Draw a curve as a line of text, blank where there is no data."""
     each = -(-len(values) // WIDTH)
     known = [
         [one for one in values[first : first + each] if one is not None]

@@ -1,11 +1,11 @@
-"""`sheepctl cluster recover`: go on without nodes that will never come back.
+"""`sheepctl cluster recover`: continue without nodes that will never come back.
 
 Always holds:
 - Without `--accept-loss` nothing is changed.
-- The operator's word is one record in etcd, put only if the map is as it was when the losses were
-  shown. The leader acts upon it at most once, in a new epoch, and not in a group that changed.
-- Before that, the nodes to go on with refuse every holder that any node knows to be replaced (I6):
-  nobody else can tell them, as those that held the groups are gone.
+- The operator's decision is one record in etcd, written only if the map is unchanged since the
+  losses were shown. The leader applies it at most once, in a new epoch, and skips changed groups.
+- Before that, the surviving nodes fence every holder that any node knows to be replaced (I6). They
+  cannot learn this from the groups' former members, which are gone.
 """
 
 from __future__ import annotations
@@ -93,7 +93,7 @@ async def _accept(
     map_revision: int,
     losses: Assessment,
 ) -> None:
-    """Give the operator's word, and wait until the groups go on. Raises SheepError: they do not."""
+    """Record the decision, and wait until the groups resume. Raises SheepError: they do not."""
     chosen = {
         (s.pool, s.pg): (s.node, cluster_map.nodes[s.node].incarnation) for s in losses.survivors
     }
@@ -133,7 +133,7 @@ async def _look(cluster: Cluster, cluster_map: ClusterMap) -> Assessment:
 
 
 async def _linked(router: Router) -> None:
-    """Give the links to all nodes that are up some time to be made."""
+    """Wait up to `LINKS_S` for links to all nodes that are up."""
     up = [n.id for n in router.map.nodes.values() if n.state is not NodeState.DOWN]
     with trio.move_on_after(LINKS_S):
         while not all(map(router.link, up)):
@@ -143,7 +143,7 @@ async def _linked(router: Router) -> None:
 async def _touched(
     cluster_map: ClusterMap, reader: ObjectReader, root: RootMap, unreadable: set[str]
 ) -> AsyncIterator[int]:
-    """Yield those of a map's objects, and of what it names, whose groups wait."""
+    """Yield a map's own objects and the objects it names, if their groups are waiting."""
     waiting = waiting_groups(cluster_map)
     for number in set_bits(root.maps):
         oid = map_object(root.map, number)
@@ -160,7 +160,7 @@ async def _touched(
 
 
 async def _fence(session: Session, cluster: Cluster, survivors: Iterable[Survivor]) -> None:
-    """Have the nodes to go on with refuse all tokens that anybody knows to be replaced."""
+    """Fence, on the surviving nodes, every token that is known to be replaced."""
     router = cluster.router
     await _linked(router)
     fences = FenceTable()
@@ -193,7 +193,7 @@ def token_of(lock: KeyValue, fencing: FencingRecord) -> tuple[int, int]:
 
 
 async def _wait(session: Session) -> list[tuple[int, int]]:
-    """Wait for the leader to act; gives the groups that wait all the same."""
+    """Wait for the leader to act; return the groups that are still waiting."""
     with trio.move_on_after(LEADER_ACTS_S):
         async with session.store.watch(session.keys.accepted_loss) as hints:
             async for _ in hints:

@@ -58,7 +58,7 @@ async def cluster_token(arguments: Namespace) -> int:
 
 
 async def _make_token(etcd: str, cluster: str, role: Role) -> str:
-    """Return what a host needs to join, as one word."""
+    """Return an encoded join token."""
     with tempfile.TemporaryDirectory() as directory:
         async with open_session(Namespace(etcd=etcd, cluster=cluster)) as session:
             identities = Identities(session.store, session.keys)

@@ -1,4 +1,4 @@
-"""`sheepctl cluster upgrade`: which host is next, and when it may go."""
+"""`sheepctl cluster upgrade`: which host is next, and when it may restart."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ async def _lead_through(session: Session, host: str, nodes: list[int]) -> None:
 
 
 async def _behind(session: Session) -> Hosts:
-    """Return the hosts with nodes of other versions than this program, or without an answer.
+    """Return the hosts with nodes that are older than this program or do not answer.
 
     Raises UsageError: one is newer.
     """
@@ -67,7 +67,7 @@ async def _behind(session: Session) -> Hosts:
 
 
 def behind(cluster_map: ClusterMap, statuses: Answers, version: str) -> Hosts:
-    """Return the hosts with nodes of former versions, or without an answer.
+    """Return the hosts with nodes that run an older version or do not answer.
 
     Raises UsageError: one is newer than `version`.
     """

@@ -60,7 +60,7 @@ async def _follow(session: Session, since: float, as_json: bool) -> None:
 
 
 async def event_names(session: Session, found: Sequence[EventRecord]) -> Mapping[int, str]:
-    """Return the names of VDIs, if any event is of one."""
+    """Return the names of VDIs, if any event refers to one."""
     if any("vdi" in event.details for event in found):
         return await session.catalog.names.all()
     return {}

@@ -79,7 +79,7 @@ async def host_maintenance(arguments: Namespace) -> int:
 
 
 async def maintain(session: Session, host: Host, expected_s: float) -> None:
-    """Have a host waited for, should it be away for up to so many seconds; 0: as for any other."""
+    """Let a host be down for `expected_s` before it is given up; 0: the usual timeout."""
     nodes = (await session.cluster_map()).nodes
     for node in host.nodes:
         run = nodes[node].incarnation if expected_s else 0
@@ -96,10 +96,10 @@ async def known_host(session: Session, name: str) -> Host:
 
 
 async def _judge(session: Session, host: Host, *, wait: bool) -> tuple[Stopping, list[str]]:
-    """Return what becomes of groups if a host stops now, and what does not go on without it.
+    """Return what happens to groups if a host stops now, and why it must not.
 
     Args:
-        wait: first until no group waits for other nodes to catch up.
+        wait: first wait for resyncs that could change the answer.
     """
     after = await look_without(session, host.nodes)
     if after.may_change and wait:
@@ -121,7 +121,7 @@ def _verdict(host: Host, after: Stopping, problems: Sequence[str]) -> list[str]:
 
 
 def what_needs(host: Host, after: Stopping, members: Sequence[EtcdMember]) -> list[str]:
-    """Say what does not go on without a host."""
+    """Describe what would stop working without a host."""
     problems = [etcd_without(members, host)]
     if after.stopped:
         problems.append(say_without(after))
@@ -134,7 +134,7 @@ async def host_upkeep(arguments: Namespace) -> int:
     known = [endpoint.host.strip("[]") for endpoint in parse_endpoints(arguments.etcd)]
     async with open_session(arguments) as session:
         members = await session.store.members()
-        # Other addresses than those that `sheepctl join` notes are an operator's own.
+        # Endpoints that `sheepctl join` did not write are the operator's: leave them alone.
         is_ours = arguments.etcd == endpoints(known)
         hosts = metadata_hosts(known, members) if is_ours else known
         has_moved = hosts is not known
@@ -163,10 +163,10 @@ async def hosts_with(
     statuses: Answers,
     names: Mapping[int, str] | None = None,
 ) -> list[Host]:
-    """Return all hosts, with what runs there, of nodes that have told how they are.
+    """Like `all_hosts`, from a map and statuses that were already fetched.
 
     Args:
-        names: of all VDIs, by id, if they are known; to read them can take long.
+        names: VDI id -> name, if already known; reading them can be slow.
     """
     if names is None:
         names = {record.id: name for name, record, _ in await session.catalog.vdis.all()}

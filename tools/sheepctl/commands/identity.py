@@ -99,7 +99,7 @@ async def identity_renew(arguments: Namespace) -> int:
         new = authority.certify(me.id, me.name, key, addresses=me.addresses)
         replace(directory / CERTIFICATE, new)
     elif not arguments.authority:
-        # The cluster certifies whoever asks, under the id that he comes with.
+        # The cluster issues the certificate for the id that the caller authenticates with.
         TCP.use_identity(directory)
         async with open_session(arguments) as session:
             is_renewed = await renew(session, directory, now=arguments.force)
@@ -144,7 +144,7 @@ async def identity_rotate(arguments: Namespace) -> int:
 
 
 async def _refuse_unknown(session: Session) -> None:
-    """Raise TerminalError if somebody is there who would not be waited for."""
+    """Raise TerminalError if a client is unregistered: a rotation would not wait for it."""
     statuses = await session.statuses(await session.cluster_map())
     if unknown := await unregistered(session, statuses):
         raise TerminalError(
@@ -154,7 +154,7 @@ async def _refuse_unknown(session: Session) -> None:
 
 
 async def unregistered(session: Session, statuses: Answers) -> list[str]:
-    """Return the ids of those who are connected, and of whom the cluster does not know."""
+    """Return the ids of identities that are connected but not registered."""
     known = {who.id for who in await Identities(session.store, session.keys).all()}
     answers = [status for status in statuses.values() if not isinstance(status, str)]
     return sorted({id_ for answer in answers for id_ in answer.get("identities", ())} - known)
@@ -171,7 +171,7 @@ async def identity_list(arguments: Namespace) -> int:
 
 
 def print_identities(found: Iterable[IdentityRecord]) -> None:
-    """Print who has a certificate, as a table."""
+    """Print identities as a table."""
     rows = ((who.name, who.role, who.id, moment(who.until)) for who in found)
     print_table(("NAME", "ROLE", "ID", "VALID UNTIL"), rows)
 

@@ -43,7 +43,7 @@ class _Layer:
     newest: int = 0
 
     def count(self, copy: StoredCopy) -> None:
-        """Count one object file more."""
+        """Count one more object file."""
         self.maps += is_map_object(copy.oid)
         self.data += not is_map_object(copy.oid)
         self.bytes += copy.blocks * BLOCK_SIZE
@@ -78,7 +78,7 @@ def _oid(text: str) -> int:
     return oid
 
 
-# -- all of it ------------------------------------------------------------------------------
+# -- summary --------------------------------------------------------------------------------
 
 
 def _summary(directory: OfflineDirectory, verify: bool, as_json: bool) -> int:

@@ -84,9 +84,9 @@ def _replaced(hosts: list[str], former: str) -> list[str]:
 async def _certificate(
     token: Token, bearer: Peer, address: str | None
 ) -> Callable[[], None] | None:
-    """Get a certificate for this host; returns what puts it in place. None: it has a good one.
+    """Get a certificate for this host; return a function to install it, or None if it has one.
 
-    Raises UsageError: the token is over.
+    Raises UsageError: the token has expired.
     """
     mine: Peer | None = None
     with suppress(UsageError):
@@ -99,12 +99,12 @@ async def _certificate(
     async with open_session(Namespace(etcd=token.etcd, cluster=token.cluster)) as session:
         known = {who.id for who in await Identities(session.store, session.keys).all()}
         is_valid = mine is not None and not mine.is_over and mine.id in known
-        # One that is to be etcd's, too, names the host's address.
+        # A certificate that etcd also uses must name the host's address.
         if mine is not None and is_valid and address in (None, *mine.addresses):
             return None
         security = await session.setting("security", SecurityRecord())
         if mine is not None and is_valid and mine.role is bearer.role:
-            # This host stays who it is: with a new id, the former one would be left behind.
+            # Keep this host's id: a new one would leave the old identity behind.
             TCP.use_identity(IDENTITY)
             own = public_pem(read_key(IDENTITY))
             new = await ask_for_certificate(session, own, known_at=addresses(address))
@@ -112,7 +112,7 @@ async def _certificate(
         certificate = await ask_for_certificate(
             session, public_pem(key), host_name(), addresses(address), security.trusted
         )
-    # Another authority may have come since the token was made.
+    # The authority may have been rotated since the token was made.
     authorities = "".join(security.authorities.values()) or token.files[AUTHORITY]
     return partial(_replace, private_pem(key), certificate, authorities.encode())
 

@@ -2,8 +2,8 @@
 
 Always holds:
 - Nothing is changed before it is known that the others can do without this host.
-- Its data is elsewhere before its storage daemon stops, and its certificate ends last: until then
-  the same command goes on after a failure.
+- Its data is moved before its storage daemon stops. Its certificate is revoked last, so the command
+  can resume after a failure.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ async def leave(arguments: Namespace) -> int:
             f"this host cannot leave yet: programs have disks open here, {programs}. Move these"
             " virtual machines to another host, or stop them"
         )
-    # With data there is a cluster, which may be in use though its last step is missing.
+    # If there is data, the cluster may be in use even though init did not finish.
     if is_init_begun() and not left_data():
         say("`sheepctl cluster init` did not end here: what it made is taken back")
         return await _carry_out(arguments, _here_alone())
@@ -66,7 +66,7 @@ async def leave(arguments: Namespace) -> int:
 
 
 async def _is_revoked(arguments: Namespace) -> bool:
-    """Return whether an earlier attempt came that far, or somebody revoked this host elsewhere."""
+    """Return whether this host is revoked, by an earlier attempt or from another host."""
     try:
         async with open_session(arguments):
             return False
@@ -75,7 +75,7 @@ async def _is_revoked(arguments: Namespace) -> bool:
 
 
 def _here_alone() -> list[Step]:
-    """Return what there is to do if no other host has a part in it."""
+    """Return the steps that involve no other host."""
     end_etcd = Step("etcd on this host ends", EtcdMember.end, lambda: not EtcdMember.is_ours())
     return [end_mounts(), end_services(), end_etcd, forget_cluster()]
 
@@ -96,7 +96,7 @@ async def _carry_out(arguments: Namespace, steps: Sequence[Step]) -> int:
 
 
 async def _steps(session: Session) -> Iterable[Step]:
-    """Return what there is to do. Raises TerminalError: others need this host."""
+    """Return the steps for leaving. Raises TerminalError: others need this host."""
     hosts = await all_hosts(session)
     found = await session.cluster_map()
     members = await session.store.members()
@@ -132,7 +132,7 @@ def _in_order(
     """Yield the steps.
 
     Args:
-        others: where etcd goes on.
+        others: the hosts where etcd keeps running.
     """
 
     def ask(what: Callable[..., Awaitable[object]], *arguments: object) -> Callable[[], object]:

@@ -1,8 +1,8 @@
 """The commands of `sheepctl metadata`: the etcd part of a cluster as a file.
 
 Always holds, for `accept`:
-- Nothing is changed while a storage daemon runs, as far as etcd and the nodes' addresses tell.
-- The operator sees first what will be lost; all numbers go on in one transaction, or none.
+- Nothing is changed while a storage daemon is registered in etcd or answers at its address.
+- The operator first sees what will be lost. Ids, tokens and epochs advance in one transaction.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ async def read_export(path: str) -> Export:
     """Read and check an export, from a file or from standard input (`-`).
 
     Raises:
-        SheepError: it cannot be read, or it is no whole export.
+        SheepError: it cannot be read, or it is not a complete export.
     """
     with file_errors(path), open_input(path) as fd:
         parts = [data async for data in read_stream(fd)]
@@ -115,7 +115,7 @@ async def metadata_import(arguments: Namespace) -> int:
 
 
 async def metadata_accept(arguments: Namespace) -> int:
-    """Show what it means; with the operator's word, let the cluster go on with what etcd holds."""
+    """Show the consequences and, once confirmed, continue with what etcd holds."""
     if arguments.json and not arguments.yes:
         raise UsageError("nothing was accepted: with --json, add --yes")
     async with open_session(arguments) as session:
@@ -147,7 +147,7 @@ async def metadata_accept(arguments: Namespace) -> int:
 
 
 async def _refuse_running(session: Session) -> None:
-    """A daemon that saw etcd go back does not announce itself there, and serves all the same."""
+    """Ask the daemons directly: one that saw etcd roll back keeps serving without registering."""
     cluster_map = await session.cluster_map()
     answers = await session.statuses(cluster_map)
     running = [node for node, found in sorted(answers.items()) if not isinstance(found, str)]

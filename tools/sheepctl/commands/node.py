@@ -1,7 +1,7 @@
 """The commands of `sheepctl node`.
 
-Always holds: what is wanted of a node is one record in etcd (`wishes/<node>`), changed by
-compare-and-swap; a removal also on condition that the map is as it was judged.
+Always holds: a node's desired state is one record in etcd (`wishes/<node>`), changed by
+compare-and-swap. A removal also requires that the map is unchanged since it was checked.
 """
 
 from __future__ import annotations
@@ -57,11 +57,11 @@ _SHOWN = (
     *("corrupt_blocks", "repaired_blocks", "restored_objects", "pulled_objects", "pulled_bytes"),
     *("recovery", "connections", "version", "disk_hangs_s"),
 )
-"""What a row has of a node's STATUS."""
+"""The fields of a node's STATUS that a row includes."""
 
 
 def rows_of(cluster_map: ClusterMap, statuses: Answers) -> list[dict[str, Any]]:
-    """Return what is shown of each node."""
+    """Return a row for each node."""
     rows = []
     for node in sorted(cluster_map.nodes.values(), key=lambda node: node.id):
         status = statuses[node.id]
@@ -202,13 +202,13 @@ def say_without(after: Stopping) -> str:
 
 
 async def look_without(session: Session, nodes: Sequence[int]) -> Stopping:
-    """Return what becomes of placement groups if these nodes stop now."""
+    """Return what happens to placement groups if these nodes stop now."""
     found = await session.cluster_map()
     return without_now(found, await session.statuses(found), nodes)
 
 
 def without_now(found: ClusterMap, statuses: Answers, nodes: Sequence[int]) -> Stopping:
-    """Return the same from what all nodes have said."""
+    """Like `look_without`, from statuses that were already fetched."""
     silent = {
         node
         for node, status in statuses.items()
@@ -259,9 +259,9 @@ async def node_remove(arguments: Namespace) -> int:
 
 
 async def empty(session: Session, found: ClusterMap, nodes: Sequence[int]) -> None:
-    """Move all data of nodes that are up to others, and wait until it is there.
+    """Drain those of the nodes that are up, and wait until they are empty.
 
-    Raises TerminalError: it has nowhere to go.
+    Raises TerminalError: the data has nowhere to go.
     """
     up = [n for n in nodes if found.nodes[n].state is not NodeState.DOWN]
     for node in up:
@@ -344,7 +344,7 @@ def _weight(text: str) -> float:
 
 
 async def _known(session: Session, texts: Sequence[str]) -> tuple[list[int], ClusterMap]:
-    """Read the ids of nodes; returns them and the map. Raises UsageError: one is not in it."""
+    """Parse node ids; return them and the map. Raises UsageError: one is not in the map."""
     for text in texts:
         if not (text.isascii() and text.isdigit() and len(text) < 10):
             raise UsageError(f"node {text!r}: give its number, see sheepctl node list")
@@ -366,7 +366,7 @@ async def _read_wish(session: Session, node: int) -> NodeWish:
 
 
 async def wish(session: Session, node: int, **changes: Any) -> None:
-    """Change what is wanted of a node."""
+    """Change a node's desired state."""
     key = session.keys.wish(node)
 
     async def decide(draft: Draft) -> None:
@@ -384,8 +384,8 @@ async def remove(session: Session, node: int) -> None:
     """Take a node out of the cluster for good.
 
     Raises:
-        TerminalError: others lack what it has.
-        UnreachableError: no leader acts upon it; again is fine.
+        TerminalError: it has data that others lack.
+        UnreachableError: no leader acted in time; safe to retry.
     """
 
     async def decide(draft: Draft) -> None:
@@ -408,7 +408,7 @@ async def remove(session: Session, node: int) -> None:
 
 
 async def _wait_empty(session: Session, nodes: Sequence[int]) -> str:
-    """Wait until no group names the nodes; returns what is in the way for good, if anything."""
+    """Wait until no group names the nodes; return what makes that impossible, if anything."""
     total = 0
     with steps("groups drained") as on_progress:
         while True:

@@ -1,4 +1,4 @@
-"""The commands of `sheepctl object`: which object holds a byte, and who has it."""
+"""The commands of `sheepctl object`: which object holds a byte, and which nodes have it."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ async def object_locate(arguments: Namespace) -> int:
 
 
 def _locate(cluster_map: ClusterMap, offset: int, layer: int) -> dict[str, Any]:
-    """Return where a byte is that `layer` owns; 0: it is in a hole.
+    """Return the location of a byte that `layer` owns; layer 0 means a hole.
 
     Raises:
         UsageError: the cluster map has no such pool.
@@ -74,7 +74,7 @@ def _locate(cluster_map: ClusterMap, offset: int, layer: int) -> dict[str, Any]:
 async def _ask_members(
     cluster_map: ClusterMap, offset: int, layer: int, vdi: int
 ) -> list[dict[str, Any]]:
-    """Ask each member which version it has; what none gives is said in `problem`."""
+    """Ask each member which version it has; errors are returned in `problem`."""
     oid = data_object(layer, offset // OBJECT_SIZE)
     group = cluster_map.group(oid)
     where = {**cluster_map.address(oid), "vdi": vdi}

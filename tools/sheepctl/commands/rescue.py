@@ -23,7 +23,7 @@ from storaged.offline.salvage import Salvage
 from storaged.offline.storedmap import StoredMap, map_layers, read_map
 
 _SHOWN = 20
-"""Damaged copies listed for people; JSON has all."""
+"""Damaged copies listed as text; JSON has all."""
 
 
 async def rescue(arguments: Namespace) -> int:
@@ -46,7 +46,7 @@ async def rescue(arguments: Namespace) -> int:
 
 
 def _what_and_where(arguments: Namespace) -> tuple[str, list[str]]:
-    """Return the name and the directories, also of `--data DIR... NAME`."""
+    """Return the name and the directories; also accepts `--data DIR... NAME`."""
     what, data = arguments.what, list(arguments.data)
     if what is None and not arguments.list and len(data) > 1 and not Path(data[-1]).is_dir():
         what = data.pop()
@@ -147,7 +147,7 @@ def _row(one: Range) -> tuple[object, ...]:
     return one.start, one.end, format_size(one.end - one.start), one.why
 
 
-# -- what there is --------------------------------------------------------------------------
+# -- listing --------------------------------------------------------------------------------
 
 
 def _list(

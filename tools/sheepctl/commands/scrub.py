@@ -88,7 +88,7 @@ def _days(option: str, text: str) -> float:
 
 
 async def _change(arguments: Namespace, **changes: Any) -> int:
-    """Change what is set, if it changes, and show it."""
+    """Apply any changes to the settings, and show them."""
     async with open_session(arguments) as session:
         new = await session.change_setting("scrub", ScrubRecord(), **changes)
     if arguments.json:
@@ -123,7 +123,7 @@ async def _nodes(session: Session, only: int | None) -> Sequence[Node]:
 
 
 def _damaged(answers: Answers) -> list[dict[str, Any]]:
-    """Put together what nodes say of the same object."""
+    """Group the problems that nodes report by object."""
     damaged: dict[int, dict[str, Any]] = {}
     for node, found in sorted(answers.items()):
         for problem in [] if isinstance(found, str) else found["problems"]:
@@ -134,7 +134,7 @@ def _damaged(answers: Answers) -> list[dict[str, Any]]:
 
 
 async def _find_users(arguments: Namespace, damaged: list[dict[str, Any]]) -> None:
-    """Add who uses each object, where that can be found out."""
+    """Add the VDIs and snapshots that use each object, where they can be found."""
     users: dict[int, list[User]] = {}
     if damaged:
         with trio.move_on_after(USERS_TIMEOUT_S):

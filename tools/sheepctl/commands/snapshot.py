@@ -38,7 +38,7 @@ def _facts(snapshot: Snapshot, living: set[int] | None = None) -> dict[str, Any]
 
 
 def _protection(protected: bool, until: float) -> str:
-    """Say for how long a snapshot is not to be deleted; empty: it may be."""
+    """Describe how long a snapshot is protected; empty if it is not."""
     if protected:
         return "yes"
     return f"until {moment(until)}" if until > time.time() else ""

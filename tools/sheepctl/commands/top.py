@@ -1,4 +1,4 @@
-"""The command `sheepctl top`: who does how much, and how fast it goes."""
+"""The command `sheepctl top`: load and latency of nodes and VDIs."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _COLUMNS = (
 
 
 class Top:
-    """Rates between the last two looks."""
+    """Rates between the last two samples."""
 
     def __init__(self, session: Session) -> None:
         self._session = session
@@ -30,7 +30,7 @@ class Top:
         self._problems: dict[int, str] = {}
 
     async def begin(self) -> None:
-        """Take the first sample. Raises UnreachableError: no daemon tells its figures."""
+        """Take the first sample. Raises UnreachableError: no daemon reports its figures."""
         self._before = await self._sample()
         if not self._before.nodes:
             why = "; ".join(f"node {n}: {text}" for n, text in sorted(self._problems.items()))
@@ -40,7 +40,7 @@ class Top:
             )
 
     async def look(self) -> dict[str, Any]:
-        """Return the rates since the last look."""
+        """Take a sample; return the rates since the previous one."""
         after = await self._sample()
         before, self._before = self._before, after
         return {
@@ -63,7 +63,7 @@ _IDLE = {kind: Rate()._asdict() for kind in KINDS}
 
 
 def _encode(row: Row, **who: Any) -> dict[str, Any]:
-    # Most disks of thousands do nothing: they share what says so.
+    # Of thousands of disks most are idle: they share one dict.
     rates = {kind: row.rate(kind)._asdict() for kind in KINDS} if row.total_per_s else _IDLE
     return {**who, **rates}
 

@@ -14,7 +14,7 @@ from sheepfs.metadata.catalog import Catalog
 
 
 async def _find(catalog: Catalog, text: str) -> tuple[TrashRecord, bool]:
-    """Find what is deleted by its id, or by its name if only one has it; see `trash_items`."""
+    """Find a deleted item by id, or by name if that is unique; see `trash_items`."""
     items = await trash_items(catalog)
     found = [each for each in items if str(each[0].id) == text]
     found = found or [each for each in items if trashed_file(each[0]) in (text, mount_name(text))]

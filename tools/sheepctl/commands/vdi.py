@@ -1,6 +1,6 @@
 """The commands of `sheepctl vdi`; those that move data are in vdi_transfer.py.
 
-What only some of them need is imported late: `vdi list` completes names, and must be fast.
+Rarely needed modules are imported late: shell completion runs `vdi list`, so it must be fast.
 """
 
 from __future__ import annotations
@@ -138,7 +138,7 @@ async def vdi_info(arguments: Namespace) -> int:
 
 
 async def _space(arguments: Namespace, record: VdiRecord) -> Space | None:
-    """Count what a VDI takes; None when the nodes cannot tell."""
+    """Measure the space that a VDI uses; None if the nodes cannot report it."""
     from sheepfs.cluster.space_used import space_of
 
     try:
@@ -174,7 +174,7 @@ async def vdi_resize(arguments: Namespace) -> int:
     if not arguments.shrink:
         check_grows(name, record, size, "add --shrink if you mean that")
     async with open_cluster(arguments) as cluster:
-        # Somebody else may have let it grow further since.
+        # Another program may have grown it further meanwhile.
         await (cluster.resize if arguments.shrink else cluster.grow)(record.id, size)
     return answer(arguments, {"name": name, "size": size}, f"{name} has {format_size(size)} now")
 
@@ -238,7 +238,7 @@ async def vdi_delete(arguments: Namespace) -> int:
 
 
 def deletion(name: str, number: int, keep_s: float) -> str:
-    """Say that a VDI or a snapshot is deleted, and how it comes back."""
+    """Return the message for a deleted VDI or snapshot, with how to restore it."""
     if keep_s:
         return f"Deleted {name}: sheepctl trash restore {number} brings it back"
     return f"Deleted {name}; its space is being freed"
@@ -341,7 +341,7 @@ async def vdi_snapshot(arguments: Namespace) -> int:
         {"vdi": name, "tag": tag, "name": one.name, "id": one.id}
         for name, one in zip(vdis.values(), made, strict=True)
     ]
-    # One is answered as it always was.
+    # A single snapshot keeps its original JSON format.
     facts = snapshots[0] if len(made) == 1 else {"snapshots": snapshots}
     lines = [
         f"{one['name']} is {one['vdi']} as of now ({1000 * took_s:.0f} ms)" for one in snapshots

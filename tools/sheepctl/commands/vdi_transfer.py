@@ -54,7 +54,7 @@ async def vdi_diff(arguments: Namespace) -> int:
 
 
 async def _run(arguments: Namespace, work: Callable[..., Awaitable[Outcome]], *names: str) -> int:
-    """Do `work` with the cluster, the names of VDIs and files, and print what came of it."""
+    """Call `work` with the cluster and the VDI and file names; print the outcome."""
     async with open_cluster(arguments) as cluster:
         outcome = await work(Access(cluster), *names)
     return report(outcome, arguments.json)

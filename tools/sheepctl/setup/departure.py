@@ -1,7 +1,7 @@
-"""What a host takes back of what `sheepctl join` made of it.
+"""Steps that undo `sheepctl join` on this host.
 
 Always holds:
-- The disk with its data stays as it is, and so does what an operator set for himself.
+- The data disk and the operator's own settings are left untouched.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ ENABLED = Path("/etc/systemd/system")
 
 
 def programs_with_disks() -> str:
-    """Return who has disks open on this host, as a sentence; empty: nobody."""
+    """Describe the programs that have disks open on this host; empty if there are none."""
     return "; ".join(filter(None, map(openers.describe, connections())))
 
 
@@ -37,12 +37,12 @@ def end_mounts() -> Step:
 
 
 def end_services() -> Step:
-    """Return the step that stops what other hosts needed of this one."""
+    """Return the step that stops the services that other hosts needed."""
     return Step("its services stop", lambda: _stop(*KEEPERS), lambda: not services(*KEEPERS))
 
 
 def forget_cluster() -> Step:
-    """Return the step after which no program here finds the cluster."""
+    """Return the step that removes this host's certificate and cluster settings."""
     return Step(f"{IDENTITY} and settings in {SETTINGS_FILE} are removed", _forget)
 
 
@@ -52,7 +52,7 @@ def left_data() -> list[Path]:
 
 
 def services(*patterns: str) -> list[str]:
-    """Return services that run here, or would after the next start."""
+    """Return the services that are running or enabled."""
     enabled = [link.name for pattern in patterns for link in ENABLED.glob(f"*.wants/{pattern}")]
     states = "--state=active,activating,deactivating"
     running = run("systemctl", "list-units", "--plain", "--no-legend", states, *patterns)
@@ -76,6 +76,6 @@ def _forget() -> None:
     if path.exists():
         ours = ("SHEEPFS_ETCD", "SHEEPFS_CLUSTER", "SHEEPFS_IDENTITY")
         write(path, without_settings(path.read_text(), ours))
-    # Last: they tell that there is something to leave.
+    # Last, because these directories show that `sheepctl leave` still has work to do.
     for directory in filter(Path.exists, (NEW, IDENTITY)):
         shutil.rmtree(directory)

@@ -1,4 +1,4 @@
-"""This host's identity: how it gets one when it makes a cluster or joins one."""
+"""Obtaining, renewing and revoking this host's certificate."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def refuse_second_cluster(authorities: str = "") -> None:
     """Raise UsageError if this host is in a cluster already.
 
     Args:
-        authorities: certificates of those of the one that it joins; empty: it makes one.
+        authorities: CA certificates of the cluster to join; empty when creating a cluster.
     """
     mine = IDENTITY / AUTHORITY
     if authorities and is_init_begun():
@@ -63,22 +63,22 @@ def refuse_second_cluster(authorities: str = "") -> None:
 
 
 def is_init_begun() -> bool:
-    """Return whether `sheepctl cluster init` began here, and did not end."""
+    """Return whether `sheepctl cluster init` was started here and did not finish."""
     return NEW.exists()
 
 
 def host_name() -> str:
-    """Return what this host's certificate calls it."""
+    """Return the name for this host's certificate."""
     return socket.gethostname()[:64]
 
 
 def addresses(address: str | None) -> Sequence[str]:
-    """Return at which addresses this host's etcd is reached, if it has one."""
+    """Return the addresses of this host's etcd, if it has one."""
     return (address, "127.0.0.1") if address else ()
 
 
 async def keep_authority(store: Etcd, cluster: str) -> None:
-    """Put a new cluster's authority into etcd, and remove it here; let in nobody else from now on.
+    """Move a new cluster's authority into etcd, and require certificates from now on.
 
     Raises TerminalError: etcd has another cluster of this name.
     """
@@ -103,15 +103,15 @@ async def keep_authority(store: Etcd, cluster: str) -> None:
 async def ask_for_certificate(
     session: Session, key: str, name: str = "", known_at: Sequence[str] = (), trusts: str = ""
 ) -> bytes:
-    """Have the cluster certify a key; any storage daemon does it.
+    """Have any storage daemon issue a certificate for a key.
 
     Args:
-        key: as `public_pem` gives it.
-        name: of this host, if it comes with a token.
-        trusts: ids of the authorities by which this host recognizes others from now on.
+        key: as returned by `public_pem`.
+        name: this host's name, if it authenticates with a token.
+        trusts: ids of the authorities that this host trusts from now on.
 
     Raises:
-        TerminalError: none did it.
+        TerminalError: no daemon issued one.
     """
     wanted = {"key": key, "name": name, "addresses": list(known_at), "trusts": trusts}
     reason = "the cluster has no storage daemon"
@@ -127,14 +127,14 @@ async def ask_for_certificate(
 
 
 async def give_up_certificate(session: Session) -> None:
-    """Have the cluster let this host in no more; any storage daemon does it.
+    """Have any storage daemon revoke this host's certificate.
 
-    Raises TerminalError: none did it.
+    Raises TerminalError: no daemon revoked it.
     """
     reason = "the cluster has no storage daemon"
     for node in (await session.cluster_map()).nodes.values():
         (answer,) = (await session.ask([node], Op.CERTIFY, {"revoke": True})).values()
-        # Who is shut out may be so before he hears of it; then the next one tells.
+        # Revocation may cut the connection before the reply; the next node then reports REVOKED.
         if not isinstance(answer, str) or REVOKED in answer:
             return
         reason = f"node {node.id}: {answer}"
@@ -142,22 +142,22 @@ async def give_up_certificate(session: Session) -> None:
 
 
 def is_to_renew(directory: Path) -> bool:
-    """Return whether a third of its time, or less, is left of a certificate. Raises UsageError."""
+    """Return whether a certificate has less than a third of a year left. Raises UsageError."""
     return describe(directory).until - time.time() < DAYS * DAY_S / 3
 
 
 async def renew(session: Session, directory: Path, *, now: bool = False) -> bool:
-    """Get a newer certificate for the same key, if it is time to; returns whether it was.
+    """Renew a certificate for the same key if that is due; return whether it was renewed.
 
-    It is, too, when another authority takes over. Then this host trusts that one from here on, or
-    the former one no more; so does its etcd, which is restarted for it.
+    Renewal is also due during an authority rotation. This host then starts trusting the new
+    authority, or stops trusting the old one. Its etcd is restarted to do the same.
 
     Args:
-        now: in any case.
+        now: renew even if it is not due.
 
     Raises:
         UsageError: the files cannot be read, or written.
-        TerminalError: the cluster gives none, or etcd cannot be restarted now.
+        TerminalError: the cluster issues none, or etcd cannot be restarted now.
     """
     key, me = public_pem(read_key(directory)), describe(directory)
     security = await session.setting("security", SecurityRecord())
@@ -176,15 +176,15 @@ async def renew(session: Session, directory: Path, *, now: bool = False) -> bool
         )
     replace(directory / CERTIFICATE, new)
     if given.authority != me.authority:
-        # The cluster goes by it when it has seen it in use.
+        # The cluster counts the new certificate only once it has seen it in use.
         await renew(session, directory, now=True)
     return True
 
 
 async def keep_renewed(session: Session, identity: Identity, *, now: bool = False) -> bool:
-    """Renew this host's certificate as `renew` does, and lead on to what comes then.
+    """Renew this host's certificate as `renew` does, and advance any authority rotation.
 
-    Where another authority takes over, the last host to do a step begins the next one.
+    The last host to finish a step of the rotation begins the next one.
     """
     me = identity.me
     rotation = AuthorityRotation(session.store, session.keys, me)
@@ -204,7 +204,7 @@ def read_key(directory: Path) -> PrivateKey:
 
 
 def trusted_in(authorities: str) -> set[str]:
-    """Return the certificates of authorities that a file has, each in PEM. Raises UsageError."""
+    """Split a bundle of CA certificates into single ones, in PEM. Raises UsageError."""
     try:
         found = x509.load_pem_x509_certificates(authorities.encode())
     except ValueError as error:

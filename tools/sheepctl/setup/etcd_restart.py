@@ -1,6 +1,6 @@
-"""Restarting this host's etcd: it reads whom it trusts only when it starts.
+"""Restarting this host's etcd, which reads its trusted authorities only at startup.
 
-Always holds: the members of one etcd restart one after the other, so that it goes on.
+Always holds: members restart one at a time, so that etcd keeps its quorum.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class EtcdRestart:
 
     @staticmethod
     def is_needed(identity: Path) -> bool:
-        """Return whether etcd on this host trusts whom an identity's directory names."""
+        """Return whether this host's etcd uses the authorities in an identity's directory."""
         return SETTINGS.exists() and str(identity / AUTHORITY) in SETTINGS.read_text()
 
     async def do(self) -> None:
@@ -52,7 +52,7 @@ class EtcdRestart:
 
     @asynccontextmanager
     async def _turn(self) -> AsyncIterator[None]:
-        """Keep other hosts from restarting theirs in the block."""
+        """Hold the cluster-wide lock for restarting etcd."""
         store, key = self._session.store, self._session.keys.etcd_restart
         async with leased(store, round(READY_S)) as lease:
 
@@ -64,7 +64,7 @@ class EtcdRestart:
                 await _until("etcd on another host to have restarted", take)
                 yield
             finally:
-                # If that fails, the lease ends by itself.
+                # If that fails, the lease expires by itself.
                 with trio.CancelScope(shield=True), suppress(SheepError):
                     await store.revoke(lease)
 
@@ -72,7 +72,7 @@ class EtcdRestart:
         members = await self._session.store.members()
         others = [member for member in members if not self._is_mine(member)]
         away = [member.name for member in others if not member.answers]
-        # Of one or two members none can be spared: etcd stands still for a moment in any case.
+        # With one or two members none can be spared: a short outage is unavoidable.
         if len(members) > 2 and len(others) - len(away) <= len(members) // 2:
             raise TerminalError(
                 f"etcd on this host has to be restarted, and {', '.join(away)} does not answer:"
@@ -88,7 +88,7 @@ class EtcdRestart:
 
 
 async def _until(what: str, attempt: Callable[[], Awaitable[bool]]) -> None:
-    """Try something until it is so. Raises TerminalError: it takes too long."""
+    """Poll until `attempt` returns True. Raises TerminalError on timeout."""
     reason = "it takes too long"
     with trio.move_on_after(2 * READY_S):
         while True:

@@ -1,11 +1,11 @@
-"""This host's etcd: one member of the cluster's, with certificates.
+"""This host's member of the cluster's etcd, secured with certificates.
 
 Always holds:
-- Debian starts etcd at installation as a cluster of one. Its data is removed only if it holds
-  nothing, and its settings are nobody's.
-- A new member learns before it votes: one that does not get up never stops the others.
-- A dead member that is replaced goes first: etcd counts it, dead or not, and takes no other there.
-  One that lives stays until its own host leaves.
+- Debian starts etcd at installation as a cluster of one. Its data is removed only if it has no keys
+  and nobody has configured it.
+- A new member joins as a learner, so one that fails to start never costs the quorum.
+- A dead member is removed before its replacement joins: etcd still counts it, and accepts no other
+  in its place. A live one stays until its own host leaves.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class EtcdMember:
 
     @classmethod
     def here(cls, identity: Path) -> EtcdMember | None:
-        """Return the member of this host's settings, whether it runs or not; None: it has none."""
+        """Return the member configured on this host, running or not; None if there is none."""
         for line in SETTINGS.read_text().splitlines() if cls.is_ours() else ():
             name, _, value = line.partition("=")
             if name == "ETCD_ADVERTISE_CLIENT_URLS":
@@ -87,11 +87,10 @@ class EtcdMember:
         self._wait_for_answer()
 
     def join(self, others: Sequence[str], replaced: str = "") -> None:
-        """Start it as a further member of the etcd that other hosts have.
+        """Start it as a new member of the etcd on other hosts.
 
         Args:
-            replaced: address of a host that is gone for good, and its member with it; or that
-                leaves later.
+            replaced: address of a member's host that is gone for good, or will leave later.
         """
         if not self.is_ours():
             self._remove(others, {self._address, replaced})
@@ -101,7 +100,7 @@ class EtcdMember:
                     f"another host is called {_name()}, too, and etcd tells hosts apart by their"
                     " names: rename this one (hostnamectl set-hostname NAME), and join again"
                 )
-        # For some seconds after another one has joined, etcd takes none.
+        # etcd refuses new members for a few seconds after one has joined.
         self._wait("etcd to take this host's", lambda: self._announce(others))
         there = {
             member["name"]: member["peerURLs"][0]
@@ -109,12 +108,12 @@ class EtcdMember:
             if member.get("name") and self._peer not in member["peerURLs"]
         }
         self._start(there, "existing")
-        # Until it votes it answers nobody.
+        # A learner serves no clients until it is promoted.
         self._wait("etcd on this host to have what the others have", lambda: self._promote(others))
         self._wait_for_answer()
 
     def leave(self, others: Sequence[str]) -> None:
-        """Have the others forget this member, and end it. Raises TerminalError: they need it."""
+        """Remove this member from etcd and stop it. Raises TerminalError: the others need it."""
         for member in self.list(others):
             if self._peer in member["peerURLs"]:
                 self._etcdctl(others, "member", "remove", f"{member['ID']:x}")
@@ -122,13 +121,13 @@ class EtcdMember:
 
     @staticmethod
     def end() -> None:
-        """Stop it for good, and remove what it knows: no etcd takes it back with that."""
+        """Stop it for good and delete its data, with which it could never rejoin."""
         run("systemctl", "disable", "--now", "etcd")
         shutil.rmtree(DATA, ignore_errors=True)
         SETTINGS.unlink(missing_ok=True)
 
     def list(self, hosts: Sequence[str]) -> list[dict[str, Any]]:
-        """Return the members that etcd on these hosts knows, as `etcdctl -w json` tells them."""
+        """Return the members that etcd on these hosts knows, as `etcdctl -w json` prints them."""
         found: list[dict[str, Any]] = json.loads(
             self._etcdctl(hosts, "member", "list", "--write-out=json")
         )["members"]
@@ -161,13 +160,13 @@ class EtcdMember:
         run("systemctl", "start", "etcd")
 
     def _remove(self, others: Sequence[str], addresses: Collection[str]) -> None:
-        """Have the others forget members that were at these addresses.
+        """Remove the members that were at these addresses.
 
-        Raises TerminalError: one of them is still there.
+        Raises TerminalError: one of them is still running on this host.
         """
         for member in self.list(others):
             hosts = {urlsplit(url).hostname or "" for url in member["peerURLs"]} & set(addresses)
-            # One without a name never started. At this host's address it is from an earlier try.
+            # A nameless member never started. At our address it is from an earlier attempt.
             if hosts and (member.get("name") or self._address not in hosts):
                 if not self._answers(host := hosts.pop()):
                     self._etcdctl(others, "member", "remove", f"{member['ID']:x}")
@@ -184,21 +183,21 @@ class EtcdMember:
             return False
 
     def _announce(self, others: Sequence[str]) -> None:
-        """Have the others know this member. Raises TerminalError: they do not want one now."""
+        """Add this member as a learner. Raises TerminalError: etcd accepts none right now."""
         if not any(self._peer in member["peerURLs"] for member in self.list(others)):
             as_what = ("--learner", f"--peer-urls={self._peer}")
             self._etcdctl(others, "member", "add", _name(), *as_what)
 
     def _promote(self, others: Sequence[str]) -> None:
-        """Let this member vote. Raises TerminalError: it has not yet what the others have."""
+        """Promote this member to a voter. Raises TerminalError: it is not in sync yet."""
         for member in self.list(others):
             if self._peer in member["peerURLs"] and member.get("isLearner"):
                 self._ask_each(others, "member", "promote", f"{member['ID']:x}")
 
     def _ask_each(self, hosts: Sequence[str], *arguments: str) -> None:
-        """Ask one host after the other, until one does it. Raises TerminalError: none does.
+        """Try each host in turn until one succeeds. Raises TerminalError: none does.
 
-        Some things only etcd's leader does: what others pass on to it comes without a user.
+        Some requests must go straight to etcd's leader: forwarding loses the user.
         """
         for number, host in enumerate(hosts, 1):
             try:

@@ -1,4 +1,4 @@
-"""This host as a member of a cluster: what has to be there, step by step."""
+"""The steps that make this host a member of a cluster."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ UPKEEP = "sheepfs-upkeep.timer"
 UNITS = (Path("/etc/systemd/system"), Path("/usr/lib/systemd/system"), Path("/lib/systemd/system"))
 FSTAB = Path("/etc/fstab")
 LABEL = "sheepfs"
-"""Of a file system that this made: it is not made anew, whatever went wrong behind it."""
+"""Marks a file system created here, so that a retry after a failure never reformats it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """What a host is to be.
+    """The desired setup of a host.
 
     Attributes:
         hosts: addresses of the hosts that keep the cluster's metadata.
@@ -55,7 +55,7 @@ class Plan:
 
 
 def endpoints(hosts: Iterable[str]) -> str:
-    """Return etcd on these hosts, as SHEEPFS_ETCD."""
+    """Return the value of SHEEPFS_ETCD for these hosts."""
     return ",".join(
         f"https://[{host}]:{CLIENTS}" if ":" in host else f"https://{host}:{CLIENTS}"
         for host in hosts
@@ -63,7 +63,7 @@ def endpoints(hosts: Iterable[str]) -> str:
 
 
 def check_host(*, keeps_data: bool = True) -> None:
-    """Raise UsageError if this host lacks something that no step makes."""
+    """Raise UsageError if this host lacks something that no step provides."""
     if os.geteuid() != 0:
         raise UsageError("this changes the host: run it as root")
     programs = ("etcd", "etcdctl", "sheepfs-storaged") if keeps_data else ()
@@ -83,7 +83,7 @@ def own_address(hosts: Sequence[str]) -> str | None:
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         with socket.socket(family, socket.SOCK_DGRAM) as sock:
             try:
-                # Sends nothing. To itself, a host talks from the address that it talks to.
+                # Sends nothing. For a local destination, the source address is the same.
                 sock.connect((host, CLIENTS))
             except OSError:
                 continue
@@ -104,7 +104,7 @@ def address_towards(host: str) -> str:
 
 
 def check_address(text: str) -> str:
-    """Return an address of a host. Raises UsageError: it is none."""
+    """Validate and normalize a host's IP address. Raises UsageError."""
     try:
         address = ipaddress.ip_address(text)
     except ValueError as error:
@@ -120,12 +120,12 @@ def steps(
     get_identity: Callable[[], None] | None,
     others: Sequence[str],
 ) -> Iterator[Step]:
-    """Yield what makes this host what it is to be.
+    """Yield the steps that carry out a plan.
 
     Args:
         address: of this host, if it keeps metadata.
         get_identity: writes the host's certificate; None: it has a good one.
-        others: hosts that are in the cluster already; none: this one makes it.
+        others: hosts that are in the cluster already; empty: this one creates it.
     """
     yield Step(f"user {USER}", _add_user, _has_user)
     yield Step("this host's certificate", get_identity or share_identity, lambda: not get_identity)
@@ -206,7 +206,7 @@ def _is_used(disk: Path) -> bool:
 
 
 def use_disk(disk: Path) -> None:
-    """Make a disk, or an empty directory, the place of this host's data.
+    """Use a disk, or an empty directory, for this host's data.
 
     Raises:
         UsageError: something is on it, or this host has data elsewhere.
@@ -231,7 +231,7 @@ def use_disk(disk: Path) -> None:
         raise UsageError(
             f"{DISK} has data: this host joined without --disk, and has its place in the cluster"
         )
-    # Every signature that there is: a disk with two of them has data of one, and blkid tells none.
+    # wipefs lists every signature. blkid reports none for a disk with two, though it has data.
     found = run("wipefs", "--noheadings", "--output", "TYPE,LABEL", disk).split("\n")
     signatures = [" ".join(line.split()) for line in found if line.strip()]
     is_ours = signatures == [f"ext4 {LABEL}"]

@@ -1,4 +1,4 @@
-"""Steps that change this host: told before they are done, and left out where they are."""
+"""Steps that change this host: each is announced first, and skipped if already done."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ class Step(NamedTuple):
     """One step.
 
     Attributes:
-        what: what it does, for people.
+        what: its description.
         do: does it; raises SheepError.
-        is_done: tells whether it was done before, by an earlier attempt or by hand.
+        is_done: returns whether it was done before, by an earlier attempt or by hand.
     """
 
     what: str
@@ -27,7 +27,7 @@ class Step(NamedTuple):
 
 
 def carry_out(steps: Sequence[Step], *, dry_run: bool) -> None:
-    """Do what is not done yet, in order. Raises SheepError: a step failed; try again goes on."""
+    """Run the pending steps in order. Raises SheepError: a step failed; a retry resumes there."""
     for number, (what, do, is_done) in enumerate(steps, 1):
         done = is_done()
         state = "is done" if done else "to do" if dry_run else "..."
@@ -53,7 +53,7 @@ def run(*command: str | Path, **environment: str) -> str:
 
 
 def write(path: Path, text: str, mode: int = 0o644) -> None:
-    """Replace a file in one piece. Raises TerminalError."""
+    """Replace a file atomically. Raises TerminalError."""
     new = path.with_name(f".{path.name}.new")
     try:
         path.parent.mkdir(parents=True, exist_ok=True)

@@ -1,4 +1,4 @@
-"""The line by which another host joins: where the cluster is, and a certificate for a day."""
+"""The join token: where the cluster is, and a certificate that is valid for a day."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from sheepfs.identity.files import AUTHORITY, CERTIFICATE, KEY
 
 _START = "sheepfs-"
 _MOST = 64 << 10
-"""Bytes that a token may unfold to."""
+"""Maximum size of a decompressed token, in bytes."""
 
 
 class Token(NamedTuple):
@@ -23,7 +23,7 @@ class Token(NamedTuple):
     Attributes:
         cluster: its name in etcd.
         etcd: as SHEEPFS_ETCD.
-        files: name -> content, of an identity that is valid for a short time.
+        files: name -> content, for a short-lived identity.
     """
 
     cluster: str
@@ -43,7 +43,7 @@ class Token(NamedTuple):
 
     @classmethod
     def decode(cls, text: str) -> Token:
-        """Parse a word. Raises UsageError: it is no token, or cut short."""
+        """Parse a token. Raises UsageError: it is invalid or truncated."""
         word = text.strip().removeprefix(_START)
         try:
             packed = base64.urlsafe_b64decode(word + "=" * (-len(word) % 4))

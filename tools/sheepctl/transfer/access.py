@@ -1,4 +1,4 @@
-"""What import, export, backup and restore ask of a cluster, and how they move data."""
+"""Cluster access and data movement for import, export, backup and restore."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ from sheepfs.volume.volume import Volume
 IN_FLIGHT = 8
 """Chunks read ahead, and chunks being written."""
 _MIN_HOLE = 64 << 10
-"""Shorter runs of zeros between data are written: one request less."""
+"""Shorter runs of zeros between data are written, to save a request."""
 _ZEROS = bytes(CHUNK)
 
 
@@ -66,7 +66,7 @@ class Found:
 
 
 class Access:
-    """A cluster, for one command: all that import, export, backup and restore know of it."""
+    """The cluster operations that import, export, backup and restore need, for one command."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -91,7 +91,7 @@ class Access:
     async def image(self, found: Found) -> Image:
         """Open a snapshot, or a VDI's map as it was last flushed.
 
-        Of a VDI whose last holder did not detach the replicas are made equal first (I2).
+        If the VDI's last holder did not detach, its replicas are resynced first (I2).
         """
         router = self._cluster.router
         if found.tag:
@@ -126,23 +126,23 @@ class Access:
         self._cluster.names_changed()
 
     async def snapshot(self, name: str, tag: str, attributes: Mapping[str, str]) -> None:
-        """Make a snapshot, also of a VDI that this access has open and attached."""
+        """Make a snapshot, even of a VDI that this access has open and attached."""
         found = await self.find(name)
         self._cluster.names_changed()
         wanted = {**user_attributes(found.attributes), **attributes}
         await self._cluster.snapshot(found.vdi, tag, Birth(attributes=wanted))
 
     async def rollback(self, name: str, tag: str) -> None:
-        """Make a VDI, which nobody has open, what its snapshot is."""
+        """Roll a VDI that is not open back to a snapshot."""
         found = await self.find(name)
         record = (await self._catalog.snapshots.get(found.name, tag)).record
         await self._cluster.rollback(found.vdi, record)
 
     @asynccontextmanager
     async def open(self, name: str) -> AsyncIterator[OpenVolume]:
-        """Open a VDI; the block's end closes it (and so flushes and detaches), also when cancelled.
+        """Open a VDI; on exit close it (flush and detach), even when cancelled.
 
-        So the end is shielded: what comes behind it deletes the VDI, or rolls it back.
+        The close is shielded because the caller may go on to delete the VDI or roll it back.
         """
         found = await self.find(name)
         self._cluster.names_changed()
@@ -165,7 +165,7 @@ async def check_new(access: Access, name: str) -> str:
 
     Raises:
         VdiExistsError: there is one already.
-        UsageError: no VDI can have the name.
+        UsageError: the name is invalid.
     """
     name = full_name(name)
     check_vdi_name(name)
@@ -176,7 +176,7 @@ async def check_new(access: Access, name: str) -> str:
 
 
 def incoming_name(name: str) -> str:
-    """Return the name of a VDI until it is complete; it says what a crash left behind."""
+    """Return a temporary name for an incomplete VDI, recognizable if a crash leaves it behind."""
     token = secrets.token_hex(4)
     folder, slash, last = name.rpartition("/")
     marked = f"incoming-{token}-{last}"
@@ -223,7 +223,7 @@ def _data_runs(data: memoryview) -> Iterator[tuple[int, int]]:
 
 
 class VolumeWriter:
-    """Writes to a volume, several chunks in flight; an error comes with a later call."""
+    """Writes to a volume, several chunks in flight; errors are raised by a later call."""
 
     def __init__(self, volume: OpenVolume, name: str) -> None:
         self._volume = volume
@@ -261,7 +261,7 @@ class VolumeWriter:
 
 
 class OpenImage:
-    """An attached volume as what can be exported: nobody changes it meanwhile."""
+    """An attached volume as an export source: nobody else can change it meanwhile."""
 
     def __init__(self, volume: OpenVolume) -> None:
         self._volume = volume
@@ -274,7 +274,7 @@ class OpenImage:
     async def extents(self) -> AsyncGenerator[tuple[int, int]]:
         """Yield the ranges [start, end) that may hold data, in order."""
         end = 0
-        # A volume that names data at or past its end would be asked for ever.
+        # Check the size too: a volume that reports data at or past its end would loop forever.
         while end < self.size and (start := await self._volume.seek_data(end)) is not None:
             end = await self._volume.seek_hole(start)
             yield start, end

@@ -1,9 +1,9 @@
-"""Backup and restore: what stands behind `sheepctl vdi backup|restore`.
+"""The implementation of `sheepctl vdi backup|restore`.
 
 Always holds:
-- No VDI is touched before the whole stream is proven good.
-- An increment goes only on what its base was, to the bit: a VDI on whose snapshot of that identity
-  nothing was written. A restore that fails leaves the VDI as that snapshot.
+- No VDI is touched before the whole stream is verified.
+- An increment is applied only to its exact base: a VDI that is unchanged since the snapshot with
+  the base's identity. A failed restore rolls the VDI back to that snapshot.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ from sheepfs.volume.stored_image import Change, Image
 
 _BATCH = 1 << 20
 ORIGIN = "sheepfs.origin"
-"""Attribute of a restored snapshot: which snapshot, of which cluster, it is equal to."""
+"""Attribute of a restored snapshot: identifies the original snapshot and its cluster."""
 
 
 # -- backup ---------------------------------------------------------------------------------
@@ -123,7 +123,7 @@ async def backup(
             async with _records(image, older, writer, compress) as records:
                 async for done, record in records:
                     batch += record
-                    # Many small changes make many small records: not a write for each.
+                    # Many small changes make many small records: batch their writes.
                     if len(batch) >= _BATCH:
                         await write_all(fd, batch)
                         length += len(batch)
@@ -174,7 +174,7 @@ async def _records(
         if not change.is_data:
             return change, b"", b""
         data = await read_exactly(image, change.start, change.end)
-        # Several at the same time: zlib uses as many cores as there are.
+        # In threads, so that zlib runs on all cores.
         packed = await trio.to_thread.run_sync(pack, data) if compress else b""
         return change, data, packed
 
@@ -220,17 +220,17 @@ class Restored:
 
 
 async def restore(access: Access, file: str, name: str, *, copies: int | None = None) -> Restored:
-    """Make a VDI of a full backup, or bring one from an increment's base to its snapshot.
+    """Create a VDI from a full backup, or apply an increment to an existing one.
 
-    The result has a snapshot with the backup's tag, on which the next increment can go.
+    The result has a snapshot with the backup's tag: the base for the next increment.
 
     Args:
         file: path, or `-` for standard input.
         copies: of a new VDI; None: as many as the original had.
 
     Raises:
-        BackupError: the stream is not whole; nothing was touched.
-        UsageError, SheepError: it does not fit; the VDI is as it was.
+        BackupError: the stream is damaged or incomplete; nothing was touched.
+        UsageError, SheepError: the backup cannot be applied; the VDI is unchanged.
     """
     with open_input(file) as fd:
         seekable = is_seekable(fd)
@@ -250,7 +250,7 @@ async def restore(access: Access, file: str, name: str, *, copies: int | None = 
 
 @dataclass(frozen=True, slots=True)
 class _Verified:
-    """A stream that was read once from end to end, in a file."""
+    """A stream in a file, verified from start to end."""
 
     fd: int
     file: str
@@ -282,7 +282,7 @@ async def _reading(fd: int, file: str, title: str) -> AsyncIterator[AsyncIterato
             with file_errors(file):
                 while data := await read_at(fd, offset, CHUNK):
                     offset += len(data)
-                    # One by one: what a few bytes unpack to is not held all at once.
+                    # One part at a time: a few bytes may decompress to a lot of memory.
                     for part in reader.feed(data):
                         yield part
                     moved(len(data))
@@ -315,7 +315,7 @@ async def _verify(fd: int, file: str) -> tuple[BackupHeader, Totals]:
 async def _spool_and_verify(
     fd: int, target: int, folder: str, file: str
 ) -> tuple[BackupHeader, Totals]:
-    """Keep a pipe in a file, and stop at the first byte that is wrong."""
+    """Spool a pipe to a file; stop at the first error in the stream."""
     reader = Reader()
     async with aclosing(read_stream(fd)) as stream:
         with _naming(file):
@@ -394,7 +394,7 @@ async def _find_base(access: Access, found: Found, header: BackupHeader) -> Foun
     """Find the snapshot that an increment builds on, by its identity, not its name.
 
     Raises:
-        UsageError: there is none, or one of the backup's own name exists.
+        UsageError: there is none, or a snapshot with the backup's tag exists.
     """
     snapshots = await access.snapshots(found)
     if any(snapshot.tag == header.tag for snapshot in snapshots):

@@ -1,11 +1,11 @@
 """The format of a backup: one stream with a snapshot's data, or what changed since another one.
 
 Always holds:
-- Each part's checksum is seeded with that of the part before, so what was altered, left out, put
-  in from elsewhere or put in another order is refused at the place where it is.
+- Each part's checksum is seeded with the previous one, so an altered, missing, inserted or
+  reordered part is detected where it occurs.
 - A length is checked, by a checksum and against its limit, before anything is allocated for it.
-- The stream ends with a trailer; one without it was cut off, and one that goes on is refused.
-- The checksums (xxh3) are against accidents, not against somebody who forges a backup.
+- The stream ends with a trailer. Without one it is truncated; data after it is refused.
+- The checksums (xxh3) protect against accidents, not against forgery.
 - Golden bytes in tests/tools/test_backup_stream.py pin the layout; changing it needs a new
   `FORMAT`. What `_PREFIX` holds stays in every format.
 
@@ -40,7 +40,7 @@ FORMAT = 1
 MAGIC = b"SHEEPBAK"
 MAX_HEADER = 64 << 10
 MAX_DATA = OBJECT_SIZE
-"""Most bytes of one data record, before and after compression."""
+"""Maximum bytes in one data record, before and after compression."""
 
 _PREFIX = struct.Struct("<8sII")
 _RECORD = struct.Struct("<BBHIQQ")
@@ -74,10 +74,10 @@ class NewerFormatError(BackupError):
 
 @dataclass(frozen=True, slots=True)
 class BackupHeader:
-    """What a backup is of. A base (a snapshot's tag and id) makes it an increment."""
+    """The source of a backup. A base (a snapshot's tag and id) makes it an increment."""
 
     cluster: str
-    """Id of the cluster that it was made of."""
+    """Id of the source cluster."""
     name: str
     """The VDI's name, `vm1.raw`."""
     vdi: int
@@ -93,7 +93,7 @@ class BackupHeader:
 
     @property
     def identity(self) -> str:
-        """Names the snapshot's contents among all clusters."""
+        """Identifies the snapshot's contents across clusters."""
         return f"{self.cluster}/{self.vdi}/{self.snapshot}"
 
     @property
@@ -131,7 +131,7 @@ Part: TypeAlias = BackupHeader | Data | Zeros | Totals
 
 
 def pack(data: Buffer) -> bytes:
-    """Compress data; empty when that does not save. Takes long: callers do it in threads."""
+    """Compress data; empty if that saves nothing. Slow: callers run it in threads."""
     if len(data) > _SAMPLE and len(zlib.compress(data[:_SAMPLE], 1)) > _SAMPLE * 0.95:
         # Encrypted or compressed already: looking at the start saves 100 ms for each 4 MiB.
         return b""
@@ -140,7 +140,7 @@ def pack(data: Buffer) -> bytes:
 
 
 class Writer:
-    """Gives the bytes of a stream: `header`, then `data` and `zeros` in order, then `end`."""
+    """Encodes a stream: call `header`, then `data` and `zeros` in order, then `end`."""
 
     def __init__(self, header: BackupHeader) -> None:
         self._header = header
@@ -164,7 +164,7 @@ class Writer:
         """Return the record for 1 byte to 4 MiB of data.
 
         Args:
-            packed: what `pack` gave for the data; empty: it is stored as it is.
+            packed: the result of `pack`; if empty, the data is stored uncompressed.
         """
         if len(data) > MAX_DATA:
             raise ValueError(f"a record of {len(data)} bytes")
@@ -212,8 +212,8 @@ class Writer:
 class Reader:
     """Parses and checks a stream that comes in pieces of any size.
 
-    `feed` gives what is complete and good; `finish` tells whether the stream was all there. What
-    was fed may only be believed as a whole when `finish` has returned.
+    `feed` yields complete, verified parts; `finish` checks that nothing is missing. The stream as a
+    whole can be trusted only once `finish` has returned.
     """
 
     def __init__(self) -> None:
@@ -228,10 +228,10 @@ class Reader:
         self._records = self._data = self._zeros = 0
 
     def feed(self, data: Buffer) -> Iterator[Part]:
-        """Take bytes; give the parts that are complete. The iterator must be used up.
+        """Take bytes; yield the parts that are complete. The iterator must be exhausted.
 
         Raises:
-            BackupError: the stream is no backup, newer, or not as it was written.
+            BackupError: the stream is not a backup, has a newer format, or was altered.
         """
         self._buffer += data
         while True:
@@ -245,7 +245,7 @@ class Reader:
             yield part
 
     def finish(self) -> Totals:
-        """Tell that nothing comes any more. Raises TruncatedError without a trailer."""
+        """Signal the end of input. Raises TruncatedError without a trailer."""
         if self._totals is None:
             if not self._position and not MAGIC.startswith(self._buffer[: len(MAGIC)]):
                 raise BackupError("this is no backup made by sheepctl vdi backup")
@@ -299,7 +299,7 @@ class Reader:
         start = _RECORD.size + _SUM.size
         if len(buffer) < start:
             return None
-        # Checked again for each piece of the record that comes: 24 bytes.
+        # Rechecked whenever more of the record arrives; it is only 24 bytes.
         chain = self._sum(0, _RECORD.size, self._chain, "a record")
         kind, flags, reserved, stored, offset, length = _RECORD.unpack_from(buffer)
         self._check_record(kind, flags, reserved, stored, offset, length)
@@ -357,7 +357,7 @@ class Reader:
         unpacker = zlib.decompressobj()
         try:
             data = unpacker.decompress(stored, length)
-            # The stream's own end may need one more call, which gives nothing.
+            # Reaching the end of the zlib stream may take one more call, which returns nothing.
             data += unpacker.decompress(unpacker.unconsumed_tail, 1)
         except zlib.error as error:
             raise self._altered(f"cannot be decompressed: {error}") from error
@@ -367,7 +367,7 @@ class Reader:
 
 
 def _parse_header(content: bytes) -> BackupHeader:
-    """Parse what the checksums vouch for; fields that are not known are refused."""
+    """Parse a header whose checksum is verified; unknown fields are refused."""
     kinds: dict[str, type | tuple[type, ...]] = {"int": int, "str": str, "float": (int, float)}
     try:
         raw: dict[str, Any] = json.loads(content)

@@ -1,12 +1,12 @@
-"""The data of one file to another: shared where that is possible, else copied without its holes.
+"""Copying a file's data: shared where possible, otherwise copied with holes preserved.
 
 Sharing is asked for in two ways:
 - ioctl FICLONE, where the file system has it (XFS, Btrfs); FUSE has none.
-- copy_file_range(2) within one sheepfs mount. The mount shares what can be shared and copies what
-  cannot, and does not tell which. Whole objects are shared between files of one family, and an
-  empty file joins the family of what is copied to it first; the mount shows families as extended
-  attribute `sheepfs.family` (not listed). So after the first object the attribute tells whether
-  the rest will be shared too, and `always` costs at most the copy of one object to find out.
+- copy_file_range(2) within one sheepfs mount. The mount shares what it can and silently copies the
+  rest. Whole objects are shared between files of one family, and an empty file joins the family of
+  its first source. The unlisted extended attribute `sheepfs.family` shows the family. So after the
+  first object it shows whether the rest will be shared too, and `always` copies at most one object
+  to find out.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _MOST = 1 << 62
 _NOT_OFFERED = frozenset(
     {errno.EOPNOTSUPP, errno.ENOSYS, errno.EXDEV, errno.EINVAL, errno.ENOTTY, errno.EPERM}
 )
-"""What the kernel says where it has no way to share or copy between the two files."""
+"""Errors that mean the kernel cannot share or copy between the two files."""
 
 
 class CloneError(OSError):
@@ -62,7 +62,7 @@ def data_ranges(fd: int, size_bytes: int) -> Iterator[tuple[int, int]]:
 
 
 def pwrite_all(fd: int, data: Buffer, offset: int) -> None:
-    """Write all of `data` at a place of a file (OSError)."""
+    """Write all of `data` at an offset (OSError)."""
     view = memoryview(data)
     while view:
         written = os.pwrite(fd, view, offset)
@@ -70,7 +70,7 @@ def pwrite_all(fd: int, data: Buffer, offset: int) -> None:
 
 
 def is_zero(data: bytes) -> bool:
-    """Return whether a buffer holds zeros alone."""
+    """Return whether a buffer holds only zeros."""
     return not data or (data[0] == 0 and data == bytes(len(data)))
 
 
@@ -111,12 +111,12 @@ def is_on_sheepfs(fd: int) -> bool:
 
 
 def _clone_by_ioctl(source: int, target: int, size: int) -> int:
-    """Share all of a file with FICLONE; give the errno if that is not offered."""
+    """Share all of a file with FICLONE; return the errno if that is unsupported."""
     try:
         try:
             fcntl.ioctl(target, _FICLONE, source)
         except OSError as error:
-            # A file system that has clones gives this if the target is longer.
+            # A file system that has clones returns this if the target is longer.
             if error.errno != errno.EINVAL or os.fstat(target).st_size <= size:
                 raise
             os.ftruncate(target, size)
@@ -147,7 +147,7 @@ def _copy_within(source: int, target: int, start: int, end: int, moved: Moved) -
 def copy_within_mount(
     source: int, target: int, size: int, *, must_share: bool, moved: Moved
 ) -> None:
-    """Copy within one sheepfs mount to an empty file; the target's size is the caller's business.
+    """Copy within one sheepfs mount to an empty file; the caller sets the target's size.
 
     Raises:
         CloneError: data would be copied, and `must_share`.
@@ -173,7 +173,7 @@ def copy_within_mount(
 def fill(source: int, target: int, size: int, reflink: str, title: str) -> None:
     """Make `target` equal to the first `size` bytes of `source`.
 
-    A failure leaves it as it was, if it was not touched yet, or empty.
+    A failure leaves the target either untouched or empty.
 
     Args:
         source: descriptor of a file or block device.
@@ -196,7 +196,7 @@ def fill(source: int, target: int, size: int, reflink: str, title: str) -> None:
         if reflink == "always" and not within:
             raise CloneError(refused, os.strerror(refused))
     try:
-        # Empty it first: only then are holes of the copy holes, and can it join a family.
+        # Empty it first, so that holes stay holes and it can join a family.
         os.ftruncate(target, 0)
         if not (within and _try_within(source, target, size, reflink, title)):
             os.ftruncate(target, size)
@@ -211,7 +211,7 @@ def fill(source: int, target: int, size: int, reflink: str, title: str) -> None:
 
 
 def _try_within(source: int, target: int, size: int, reflink: str, title: str) -> bool:
-    """Copy within the mount; False if the kernel has no way to and the caller may copy bytes."""
+    """Copy within the mount; False if the kernel cannot, and the caller may copy bytes."""
     must_share = reflink == "always"
     try:
         with progress(title, size) as moved:

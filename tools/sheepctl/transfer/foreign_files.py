@@ -1,6 +1,6 @@
-"""Files of import, export and backup: written whole or not at all; other formats by qemu-img.
+"""Files for import, export and backup: written atomically; other formats through qemu-img.
 
-Blocking calls run in threads. A read that may wait for ever (a pipe) is left behind when cancelled.
+Blocking calls run in threads. A read that may wait forever (a pipe) is abandoned when cancelled.
 """
 
 from __future__ import annotations
@@ -41,13 +41,13 @@ def spool_directory() -> str:
 
 
 def absolute(path: str) -> str:
-    """Return a path that qemu-img takes for a path: `a:b` alone would name a protocol."""
+    """Return a path that qemu-img treats as a file: `a:b` alone would name a protocol."""
     return os.path.abspath(path)
 
 
 @contextmanager
 def file_errors(path: str) -> Iterator[None]:
-    """Say in one sentence what is wrong with a file."""
+    """Turn an OSError into a one-line SheepError that names the file."""
     try:
         yield
     except BrokenPipeError:
@@ -71,7 +71,7 @@ async def write_all(fd: int, data: Buffer) -> None:
 
 
 async def write_at(fd: int, offset: int, data: Buffer) -> None:
-    """Write to a place of a file in a thread."""
+    """Write at an offset, in a thread."""
 
     await trio.to_thread.run_sync(pwrite_all, fd, data, offset)
 
@@ -87,7 +87,7 @@ def check_target(path: str, force: bool) -> None:
 
 @asynccontextmanager
 async def new_file(path: str) -> AsyncIterator[tuple[int, str]]:
-    """Make a file that appears under its name when the block ends well, durable; else not at all.
+    """Create a file atomically: it appears, durably, only if the block succeeds.
 
     Yields:
         A descriptor open for reading and writing, and the temporary name.
@@ -98,8 +98,8 @@ async def new_file(path: str) -> AsyncIterator[tuple[int, str]]:
         try:
             yield fd, temporary
             await trio.to_thread.run_sync(os.fsync, fd)
-            # A disk has secrets: a new file is for its owner, and one that is replaced for whom the
-            # old one was.
+            # Disks hold secrets: a new file is private, and a replacement keeps the old file's
+            # owner and mode.
             with suppress(FileNotFoundError):
                 old = os.stat(path)
                 os.chown(fd, old.st_uid, old.st_gid)
@@ -167,7 +167,7 @@ def is_seekable(fd: int) -> bool:
 
 
 async def read_at(fd: int, offset: int, length: int) -> bytes:
-    """Read from a place of a file in a thread; shorter only at its end."""
+    """Read at an offset, in a thread; short only at the end of the file."""
 
     def run() -> bytes:
         parts = []
@@ -197,7 +197,7 @@ async def read_stream(fd: int) -> AsyncGenerator[bytes]:
 
 @contextmanager
 def spool_file() -> Iterator[tuple[int, str]]:
-    """Open a temporary file without a name (gone whatever happens); give it and where it is."""
+    """Open an anonymous temporary file, which cannot leak; yield its descriptor and directory."""
     folder = spool_directory()
     with file_errors(folder), tempfile.TemporaryFile(dir=folder) as file:
         yield file.fileno(), folder
@@ -222,7 +222,7 @@ async def spool(fd: int, folder: str, data: bytes) -> None:
 def guess_format(path: str, fd: int) -> str:
     """Return the format of a disk image by its name; refuse a raw one that looks like another.
 
-    The contents alone never decide: a guest chooses what stands at the start of its raw disk.
+    The contents alone never decide: a guest controls the start of its raw disk.
     """
     suffix = os.path.splitext(path)[1].lstrip(".").lower()
     if suffix in FORMATS:
@@ -238,12 +238,12 @@ def guess_format(path: str, fd: int) -> str:
 
 
 def format_of(start: bytes) -> str:
-    """Return what an image looks like by its first bytes; empty: like a raw one."""
+    """Return the format that an image's first bytes suggest; empty for raw."""
     return next((name for magic, name in _MAGIC.items() if start.startswith(magic)), "")
 
 
 async def qemu_img(*arguments: str) -> bytes:
-    """Run qemu-img; give its output. Raises SheepError with its last line."""
+    """Run qemu-img; return its output. Raises SheepError with its last line."""
     try:
         done: CompletedProcess[bytes] = await trio.run_process(
             ["qemu-img", *arguments], capture_stdout=True, capture_stderr=True, check=False
@@ -259,7 +259,7 @@ async def qemu_img(*arguments: str) -> bytes:
 
 
 async def check_foreign(path: str, image_format: str) -> None:
-    """Refuse an image that names other files: it could make any file of this host a disk."""
+    """Refuse an image that refers to other files: it could expose any file on this host."""
     output = await qemu_img("info", "--output=json", "-U", "-f", image_format, absolute(path))
     info: dict[str, Any] = json.loads(output)
     own = info.get("format-specific", {}).get("data", {})

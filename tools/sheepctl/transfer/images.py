@@ -1,4 +1,4 @@
-"""Import, export and comparison of VDIs: what stands behind `sheepctl vdi import|export|diff`."""
+"""The implementation of `sheepctl vdi import|export|diff`."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ class Imported:
     name: str
     size: int
     data: int
-    """Stored: zeros are not."""
+    """Bytes stored; zeros are skipped."""
 
     def __str__(self) -> str:
         return f"Imported {self.name}: {format_size(self.size)}, {format_size(self.data)} of data"
@@ -117,10 +117,10 @@ class Differences:
 
 @asynccontextmanager
 async def incoming(access: Access, name: str, size: int, copies: int) -> AsyncIterator[str]:
-    """Make a VDI that gets its name when the block ends well; otherwise nothing is left of it.
+    """Create a VDI that gets its name if the block succeeds, and is deleted otherwise.
 
     Yields:
-        Its name until then.
+        Its temporary name.
     """
     check_copies(copies)
     check_vdi_size(size)
@@ -143,7 +143,7 @@ async def incoming(access: Access, name: str, size: int, copies: int) -> AsyncIt
 async def import_image(
     access: Access, file: str, name: str, *, image_format: str | None = None, copies: int = 3
 ) -> Imported:
-    """Make a VDI of a disk image.
+    """Create a VDI from a disk image.
 
     Args:
         file: path, or `-` for standard input (raw only).
@@ -190,10 +190,10 @@ async def _import_raw(access: Access, fd: int, file: str, name: str, copies: int
 async def import_pieces(
     access: Access, pieces: AsyncIterator[Piece], name: str, size: int, copies: int, moved: Moved
 ) -> Imported:
-    """Make a VDI of data that comes in order; holes may be left out.
+    """Create a VDI from pieces that arrive in order; holes may be left out.
 
     Args:
-        size: of the VDI, in bytes; it grows if more comes.
+        size: of the VDI, in bytes; it grows if more data arrives.
 
     Raises:
         VdiExistsError, UsageError, SheepError: nothing was made.
@@ -262,7 +262,7 @@ async def export_image(
 ) -> Exported:
     """Write a snapshot, or a VDI that nobody uses, to a file or to standard output (`-`, raw).
 
-    The file appears under its name when it is whole and durable.
+    The file appears under its name when it is complete and durable.
 
     Raises:
         HeldElsewhereError: the VDI is in use; a snapshot of it can be exported.
@@ -292,10 +292,10 @@ async def export_image(
 
 @asynccontextmanager
 async def held(access: Access, found: Found) -> AsyncIterator[OpenImage]:
-    """Hold a VDI, so that what is read of it is of one moment.
+    """Attach a VDI, so that it cannot change while it is read.
 
     Raises:
-        HeldElsewhereError: somebody else does.
+        HeldElsewhereError: it is attached elsewhere.
     """
     async with access.open(found.name) as volume:
         try:
@@ -323,7 +323,7 @@ async def _export(image: Readable, found: Found, file: str, image_format: str) -
 
 @asynccontextmanager
 async def image_pieces(image: Readable) -> AsyncIterator[AsyncIterator[Piece]]:
-    """Read all data of an image ahead, in order."""
+    """Read all data of an image in order, with read-ahead."""
 
     async def places() -> AsyncGenerator[tuple[int, int]]:
         async with aclosing(image.extents()) as ranges:
@@ -339,7 +339,7 @@ async def image_pieces(image: Readable) -> AsyncIterator[AsyncIterator[Piece]]:
 
 
 async def read_exactly(image: Readable, start: int, end: int) -> bytes:
-    """Read the range [start, end). Raises SheepError also when less comes."""
+    """Read the range [start, end). Raises SheepError, also on a short read."""
     data = await image.read(start, end - start)
     if len(data) != end - start:
         raise SheepError(f"{len(data)} bytes instead of {end - start} at {start}")

@@ -1,7 +1,7 @@
-"""A VDI rebuilt from data directories: its bytes into a sparse file, and what is missing of them.
+"""Rebuild a VDI from data directories into a sparse file, and report what is missing.
 
-Always holds: what is written was checked against a checksum, or is told apart; what is not known
-is a hole that the report names.
+Always holds: written data is either verified by checksum or reported as doubtful. Unknown data
+becomes a hole and is reported as missing.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from storaged.offline.storedmap import StoredMap
 
 @dataclass(frozen=True, slots=True)
 class Range:
-    """Bytes [start, end) of the image, and what is the matter with them."""
+    """Bytes [start, end) of the image, and what is wrong with them."""
 
     start: int
     end: int
@@ -29,13 +29,13 @@ class Range:
 
 @dataclass(slots=True)
 class Rescued:
-    """Outcome; bytes.
+    """Outcome of a rescue; bytes.
 
     Attributes:
         data: written.
-        missing: holes in the file that are none in the VDI, as far as is known.
+        missing: holes in the file where the VDI is not known to have one.
         doubtful: written, and perhaps not what was flushed last.
-        problems: damaged copies, one line for each; others made up for what is not in `missing`.
+        problems: one line per damaged copy; other copies covered whatever is not in `missing`.
     """
 
     name: str
@@ -49,14 +49,14 @@ class Rescued:
 
     @property
     def whole(self) -> bool:
-        """Whether every byte is there and proven."""
+        """Whether every byte is present and verified."""
         return not self.missing and not self.doubtful
 
 
 def write_image(
     salvage: Salvage, vdi_map: StoredMap, fd: int, result: Rescued, moved: Moved
 ) -> None:
-    """Write all that can be had of a map's objects to an empty file (OSError)."""
+    """Write all recoverable data of a map's objects to an empty file (OSError)."""
     os.ftruncate(fd, result.size)
     result.problems += vdi_map.problems
     for start, end in vdi_map.lost:
@@ -102,7 +102,7 @@ def _note(where: list[Range], size: int, start: int, end: int, unit: int, why: s
 
 
 def merged(found: Sequence[Range]) -> list[Range]:
-    """Sort ranges, and join neighbours of the same reason."""
+    """Sort ranges, and merge adjacent ones with the same reason."""
     result: list[Range] = []
     for one in sorted(found, key=lambda r: (r.start, r.end)):
         if result and result[-1].end >= one.start and result[-1].why == one.why:
