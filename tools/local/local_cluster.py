@@ -402,34 +402,27 @@ class LocalCluster:
 
     def serve_ebs(self, mount: Path) -> None:
         """Start the Amazon EBS API for a mount, unless it is running."""
-        if self.ebs.pid is None:
-            if "ebs" not in self.ports:
-                self.ports["ebs"] = self._free_port(EBS_PORT)
-                self._save()
-            self.ebs.argv = [
-                *self.enter(self.ebs.name),
-                *(sys.executable, "-m", "ebs", str(mount), *self.options),
-                *("--listen", self.address("ebs"), "--qmp-sockets", str(self.monitors)),
-            ]
-            self.monitors.mkdir(exist_ok=True)
-            self.ebs.env = self.env
-            self.ebs.start()
-        self.ebs.wait_ready(lambda: self.is_listening("ebs"), 30)
+        self.monitors.mkdir(parents=True, exist_ok=True)
+        self._serve(self.ebs, EBS_PORT, str(mount), "--qmp-sockets", str(self.monitors))
 
     def serve_console(self) -> None:
         """Start the web console, unless it is running."""
-        if self.console.pid is None:
-            if "console" not in self.ports:
-                self.ports["console"] = self._free_port(CONSOLE_PORT)
+        self._serve(self.console, CONSOLE_PORT)
+
+    def _serve(self, service: ManagedProcess, preferred_port: int, *arguments: str) -> None:
+        name = service.name
+        if service.pid is None:
+            if name not in self.ports:
+                self.ports[name] = self._free_port(preferred_port)
                 self._save()
-            self.console.argv = [
-                *self.enter(self.console.name),
-                *(sys.executable, "-m", "console", *self.options),
-                *("--listen", self.address("console")),
+            service.argv = [
+                *self.enter(name),
+                *(sys.executable, "-m", name, *arguments, *self.options),
+                *("--listen", self.address(name)),
             ]
-            self.console.env = self.env
-            self.console.start()
-        self.console.wait_ready(lambda: self.is_listening("console"), 30)
+            service.env = self.env
+            service.start()
+        service.wait_ready(lambda: self.is_listening(name), 30)
 
     # Stop ------------------------------------------------------------------------------------
 

@@ -119,11 +119,11 @@ def nowhere_to_go(cluster_map: ClusterMap, leaving: Collection[int]) -> str:
         node.id not in leaving and node.weight > 0 and node.state is not NodeState.DOWN
         for node in cluster_map.nodes.values()
     )
+    nodes = set(leaving)
     stuck = [
-        f"{sum(not leaving_from.isdisjoint(group.sync) for group in groups)} groups of {copies}"
+        f"{count} groups of {copies}"
         for copies, groups in sorted(cluster_map.pools.items())
-        if (leaving_from := set(leaving)) and places < copies
-        if any(not leaving_from.isdisjoint(group.sync) for group in groups)
+        if places < copies and (count := sum(not nodes.isdisjoint(g.sync) for g in groups))
     ]
     if not stuck:
         return ""

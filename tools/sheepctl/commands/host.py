@@ -6,15 +6,14 @@ from argparse import Namespace
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 
-import trio
-
 from sheepctl.analysis.hosts import Host, etcd_without, hosts_of, metadata_hosts
 from sheepctl.analysis.node_groups import Stopping
 from sheepctl.cluster_session import Answers, Session, open_session
-from sheepctl.commands.node import POLL_S, look_without, say_without, wish
-from sheepctl.output import answer, print_json, print_table, say
+from sheepctl.commands.node import check_stop, say_without, wish
+from sheepctl.output import answer, print_json, print_table
 from sheepctl.setup.enrollment import keep_renewed
-from sheepctl.setup.host_plan import change_settings, endpoints
+from sheepctl.setup.host_etcd import endpoints
+from sheepctl.setup.host_plan import change_settings
 from sheepctl.units import format_duration, parse_duration
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import UsageError
@@ -96,17 +95,8 @@ async def known_host(session: Session, name: str) -> Host:
 
 
 async def _judge(session: Session, host: Host, *, wait: bool) -> tuple[Stopping, list[str]]:
-    """Return what happens to groups if a host stops now, and why it must not.
-
-    Args:
-        wait: first wait for resyncs that could change the answer.
-    """
-    after = await look_without(session, host.nodes)
-    if after.may_change and wait:
-        say("waiting until other nodes have the data, too")
-        while after.may_change:
-            await trio.sleep(POLL_S)
-            after = await look_without(session, host.nodes)
+    """Return what happens to groups if a host stops now, and why it must not."""
+    after = await check_stop(session, host.nodes, wait=wait)
     return after, what_needs(host, after, await session.store.members())
 
 

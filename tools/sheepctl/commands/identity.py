@@ -185,15 +185,11 @@ async def identity_revoke(arguments: Namespace) -> int:
         if len(found) > 1:
             known = ", ".join(f"{who.id} (until {moment(who.until)})" for who in found)
             raise UsageError(f"several are called {arguments.who!r}: name one of {known}")
-        if TCP.identity is not None and TCP.identity.me.id in {who.id for who in found}:
+        (who,) = found
+        if TCP.identity is not None and TCP.identity.me.id == who.id:
             raise UsageError("this command comes with that certificate: use another host")
-        for who in found:
-            await identities.revoke(who)
-    return answer(
-        arguments,
-        [who.id for who in found],
-        *(f"the {who.role} {who.name} ({who.id}) is let in no more" for who in found),
-    )
+        await identities.revoke(who)
+    return answer(arguments, [who.id], f"the {who.role} {who.name} ({who.id}) is let in no more")
 
 
 async def identity_show(arguments: Namespace) -> int:

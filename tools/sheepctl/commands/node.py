@@ -177,12 +177,7 @@ async def node_info(arguments: Namespace) -> int:
 async def node_ok_to_stop(arguments: Namespace) -> int:
     async with open_session(arguments) as session:
         nodes, _ = await _known(session, arguments.node)
-        after = await look_without(session, nodes)
-        if after.may_change and arguments.wait:
-            say("waiting until other nodes have the data, too")
-            while after.may_change:
-                await trio.sleep(POLL_S)
-                after = await look_without(session, nodes)
+        after = await check_stop(session, nodes, wait=arguments.wait)
     names = f"node{'s' * (len(nodes) > 1)} {', '.join(map(str, nodes))}"
     if after.stopped:
         line = f"no: without {names}, {say_without(after)}"
@@ -193,6 +188,17 @@ async def node_ok_to_stop(arguments: Namespace) -> int:
     content = {"nodes": nodes, "ok": not after.stopped, "stopped": after.stopped}
     answer(arguments, {**content, "single": after.single}, line)
     return 1 if after.stopped else 0
+
+
+async def check_stop(session: Session, nodes: Sequence[int], *, wait: bool) -> Stopping:
+    """Like `look_without`; with `wait`, only after resyncs that could change the answer."""
+    after = await look_without(session, nodes)
+    if after.may_change and wait:
+        say("waiting until other nodes have the data, too")
+        while after.may_change:
+            await trio.sleep(POLL_S)
+            after = await look_without(session, nodes)
+    return after
 
 
 def say_without(after: Stopping) -> str:

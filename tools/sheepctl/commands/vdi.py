@@ -204,14 +204,12 @@ async def vdi_rename(arguments: Namespace) -> int:
         catalog = session.catalog
         if is_folder:
             old = arguments.name.strip("/")
-        else:
-            old, _ = await find_vdi(catalog, arguments.name)
-            new += old.rpartition("/")[2] if new.endswith("/") else ""
-        if is_folder:
             check_vdi_name(new)
             await catalog.entries.make_way(new, os.getuid(), os.getgid())
             await catalog.entries.rename(old, new)
         else:
+            old, _ = await find_vdi(catalog, arguments.name)
+            new += old.rpartition("/")[2] if new.endswith("/") else ""
             await rename_vdi(catalog, old, new)
     return answer(arguments, {"name": new, "old_name": old}, f"{old} is {new} now")
 

@@ -138,7 +138,7 @@ class EtcdMember:
         if not self.is_ours():
             shutil.rmtree(DATA, ignore_errors=True)
         members = {**others, _name(): self._peer}
-        clients = f"https://{_bracketed(self._address)}:{CLIENTS}"
+        clients = endpoints([self._address])
         files = {"TRUSTED_CA_FILE": AUTHORITY, "CERT_FILE": CERTIFICATE, "KEY_FILE": KEY}
         settings = {
             "NAME": _name(),
@@ -223,13 +223,17 @@ class EtcdMember:
                 time.sleep(0.5)
 
     def _etcdctl(self, hosts: Sequence[str], *arguments: str) -> str:
-        endpoints = ",".join(f"https://{_bracketed(host)}:{CLIENTS}" for host in hosts)
         return run(
-            *("etcdctl", f"--endpoints={endpoints}", "--command-timeout=5s"),
+            *("etcdctl", f"--endpoints={endpoints(hosts)}", "--command-timeout=5s"),
             *(f"--cacert={self._identity / AUTHORITY}", f"--cert={self._identity / CERTIFICATE}"),
             *(f"--key={self._identity / KEY}", *arguments),
             ETCDCTL_API="3",
         )
+
+
+def endpoints(hosts: Sequence[str]) -> str:
+    """Return the client URLs of etcd on these hosts, as in SHEEPFS_ETCD."""
+    return ",".join(f"https://{_bracketed(host)}:{CLIENTS}" for host in hosts)
 
 
 def _has_keys() -> bool:

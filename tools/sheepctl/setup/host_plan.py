@@ -9,11 +9,12 @@ import shutil
 import socket
 import stat
 import subprocess
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from sheepctl.setup.host_etcd import CLIENTS, EtcdMember
+from sheepctl.setup.host_etcd import CLIENTS, EtcdMember, endpoints
 from sheepctl.setup.steps import Step, missing_programs, run, with_settings, write
 from sheepfs.core.errors import TerminalError, UsageError
 from sheepfs.identity.files import KEY
@@ -54,14 +55,6 @@ class Plan:
         return endpoints(self.hosts)
 
 
-def endpoints(hosts: Iterable[str]) -> str:
-    """Return the value of SHEEPFS_ETCD for these hosts."""
-    return ",".join(
-        f"https://[{host}]:{CLIENTS}" if ":" in host else f"https://{host}:{CLIENTS}"
-        for host in hosts
-    )
-
-
 def check_host(*, keeps_data: bool = True) -> None:
     """Raise UsageError if this host lacks something that no step provides."""
     if os.geteuid() != 0:
@@ -80,14 +73,9 @@ def check_host(*, keeps_data: bool = True) -> None:
 def own_address(hosts: Sequence[str]) -> str | None:
     """Return which of these addresses is this host's."""
     for host in hosts:
-        family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        with socket.socket(family, socket.SOCK_DGRAM) as sock:
-            try:
-                # Sends nothing. For a local destination, the source address is the same.
-                sock.connect((host, CLIENTS))
-            except OSError:
-                continue
-            if sock.getsockname()[0] == host:
+        # For a local destination, the source address is the same.
+        with suppress(TerminalError):
+            if address_towards(host) == host:
                 return host
     return None
 

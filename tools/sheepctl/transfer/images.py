@@ -7,6 +7,7 @@ import tempfile
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import aclosing, asynccontextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 
 import trio
 
@@ -308,7 +309,7 @@ async def held(access: Access, found: Found) -> AsyncIterator[OpenImage]:
 async def _export(image: Readable, found: Found, file: str, image_format: str) -> Exported:
     with progress(str(found), found.allocated or None) as moved:
         if file == STREAM:
-            data = await _export_stream(image, check_stdout(), moved)
+            data = await send_image(image, partial(write_all, check_stdout()), moved)
         else:
             async with new_file(file) as (fd, temporary):
                 if image_format == "raw":
@@ -356,10 +357,6 @@ async def _export_raw(image: Readable, fd: int, moved: Moved) -> int:
                 stored += len(part)
             moved(len(data))
     return stored
-
-
-async def _export_stream(image: Readable, fd: int, moved: Moved) -> int:
-    return await send_image(image, lambda data: write_all(fd, data), moved)
 
 
 async def send_image(
