@@ -8,7 +8,7 @@ import trio
 from e2e.family_oracle import Families, seed_of
 from e2e.mounted_cluster import Mounted
 from e2e.soak import always_or_at_full_length, in_turn
-from sheepctl.analysis.cluster_check import ClusterCheck, Findings
+from sheepctl.analysis.cluster_check import CheckFindings, ClusterCheck
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.cluster.connecting import connect
 
@@ -17,7 +17,7 @@ pytestmark = in_turn(2)
 RECLAIM_S = 60.0
 
 
-async def check_clean(cluster: Cluster) -> Findings:
+async def check_clean(cluster: Cluster) -> CheckFindings:
     """Wait until reclaim has done what it was asked to, then compare all maps and objects."""
     with trio.fail_after(RECLAIM_S):
         while await cluster.catalog.reclaim.all():

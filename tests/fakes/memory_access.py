@@ -14,7 +14,7 @@ import trio
 
 from fakes.memory_backend import MemoryNamespace, MemoryVdi, MemoryVolume
 from fakes.memory_objects import MemoryObjects
-from sheepctl.transfer.access import Access, Found
+from sheepctl.transfer.access import Access, ImageInfo
 from sheepfs.core.errors import HeldElsewhereError, VdiExistsError, VdiNotFoundError
 from sheepfs.core.geometry import BLOCKS_PER_OBJECT, data_object, make_layer
 from sheepfs.core.names import check_tag, full_name
@@ -26,7 +26,7 @@ _ZERO_BLOCK = bytes(BLOCK)
 
 @dataclass
 class _Snapshot:
-    found: Found
+    found: ImageInfo
     blocks: dict[int, bytes] = field(repr=False)
 
 
@@ -57,23 +57,23 @@ class MemoryAccess(Access):
 
     # -- Access -----------------------------------------------------------------------------
 
-    async def find(self, name: str, tag: str = "") -> Found:
+    async def find(self, name: str, tag: str = "") -> ImageInfo:
         attributes = await self.namespace.lookup(full_name(name))
         if tag:
             snapshot = self._snapshots.get(attributes.id, {}).get(tag)
             if snapshot is None:
                 raise VdiNotFoundError(f"{attributes.name} has no snapshot {tag!r}")
             return replace(snapshot.found, name=attributes.name)
-        return Found(
+        return ImageInfo(
             attributes.name, "", attributes.id, 0, attributes.size,
             self._copies.get(attributes.id, 3), attributes.allocated, 1.0,
         )  # fmt: skip
 
-    async def snapshots(self, found: Found) -> Sequence[Found]:
+    async def snapshots(self, found: ImageInfo) -> Sequence[ImageInfo]:
         taken = self._snapshots.get(found.vdi, {}).values()
         return [replace(snapshot.found, name=found.name) for snapshot in taken]
 
-    async def image(self, found: Found) -> Image:
+    async def image(self, found: ImageInfo) -> Image:
         if found.tag:
             blocks = self._snapshots[found.vdi][found.tag].blocks
         else:
@@ -117,7 +117,7 @@ class MemoryAccess(Access):
         identity = self.namespace.cluster.next_id
         self.namespace.cluster.next_id += 1
         taken[tag] = _Snapshot(
-            Found(
+            ImageInfo(
                 found.name, tag, found.vdi, identity, found.size, found.copies, found.allocated,
                 2.0, dict(attributes),
             ),

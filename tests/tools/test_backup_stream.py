@@ -17,13 +17,13 @@ from sheepctl.transfer.backup_stream import (
     AlteredError,
     BackupError,
     BackupHeader,
+    BackupReader,
+    BackupWriter,
     Data,
     NewerFormatError,
     Part,
-    Reader,
     Totals,
     TruncatedError,
-    Writer,
     Zeros,
     pack,
 )
@@ -34,7 +34,7 @@ HEADER = BackupHeader("c0ffee", "vm1.raw", 2, "daily", 7, 1 << 40, 3, 1e9, "old"
 def write(
     parts: list[Data | Zeros], *, compress: bool = False, header: BackupHeader = HEADER
 ) -> list[bytes]:
-    writer = Writer(header)
+    writer = BackupWriter(header)
     chunks = [writer.header()]
     for part in parts:
         if isinstance(part, Data):
@@ -47,7 +47,7 @@ def write(
 
 
 def read(stream: bytes, piece: int = 1 << 20) -> list[Part]:
-    reader = Reader()
+    reader = BackupReader()
     parts: list[Part] = []
     for start in range(0, len(stream), piece):
         parts += reader.feed(stream[start : start + piece])
@@ -156,8 +156,8 @@ def test_a_newer_format_says_so() -> None:
 def test_a_length_that_cannot_be_is_refused_before_its_bytes_are_awaited() -> None:
     prefix = struct.pack("<8sII", b"SHEEPBAK", 1, 1 << 31)
     with pytest.raises(AlteredError):
-        list(Reader().feed(prefix + struct.pack("<Q", xxh3_64_intdigest(prefix))))
-    reader = Reader()
+        list(BackupReader().feed(prefix + struct.pack("<Q", xxh3_64_intdigest(prefix))))
+    reader = BackupReader()
     start = write([])[0]
     list(reader.feed(start))
     record = struct.pack("<BBHIQQ", 1, 0, 0, MAX_DATA + 1, 0, MAX_DATA + 1)
@@ -177,7 +177,7 @@ def test_a_record_that_unpacks_to_more_than_it_says_is_refused() -> None:
     last = xxh3_64_intdigest(packed, first)
     record = head + struct.pack("<Q", first) + packed + struct.pack("<Q", last)
     with pytest.raises(AlteredError, match="decompress"):
-        list(Reader().feed(start + record))
+        list(BackupReader().feed(start + record))
 
 
 def test_compression_is_used_only_where_it_saves() -> None:
@@ -195,7 +195,7 @@ def test_what_does_not_compress_at_its_start_is_not_tried() -> None:
 
 
 def test_records_out_of_order_or_beyond_the_end_are_not_written() -> None:
-    writer = Writer(HEADER)
+    writer = BackupWriter(HEADER)
     writer.header()
     writer.data(4096, b"x" * 4096)
     for offset, length in ((0, 1), (8191, 1), (1 << 40, 1), ((1 << 40) - 1, 2), (9000, 0)):

@@ -191,5 +191,5 @@ def test_a_second_host_of_the_same_name_is_told_so(
     monkeypatch.setattr(host_etcd, "run", run)
     monkeypatch.setattr(host_etcd, "SETTINGS", tmp_path / "etcd")
     with pytest.raises(UsageError, match="hostnamectl set-hostname"):
-        host_etcd.EtcdMember("10.0.0.2", tmp_path).join(["10.0.0.1"])
+        host_etcd.HostEtcd("10.0.0.2", tmp_path).join(["10.0.0.1"])
     assert all("list" in words for words in done)

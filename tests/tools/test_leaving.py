@@ -15,7 +15,7 @@ from sheepctl.analysis.leaving import objections
 from sheepctl.cluster_session import Answers, Session
 from sheepctl.commands import leave
 from sheepctl.setup import host_etcd
-from sheepctl.setup.host_etcd import MARK, EtcdMember
+from sheepctl.setup.host_etcd import MARK, HostEtcd
 from sheepctl.setup.steps import Step
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
 from sheepfs.core.errors import TerminalError
@@ -130,10 +130,10 @@ def etcd(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Etcdctl:
 def test_a_member_that_leaves_is_forgotten_by_the_others_before_it_ends(
     etcd: Etcdctl, tmp_path: Path
 ) -> None:
-    assert EtcdMember.here(tmp_path) is None
+    assert HostEtcd.here(tmp_path) is None
     (tmp_path / "etcd").write_text(f"{MARK}ETCD_ADVERTISE_CLIENT_URLS=https://10.0.0.1:2379\n")
     (tmp_path / "data/member").mkdir(parents=True)
-    member = EtcdMember.here(tmp_path)
+    member = HostEtcd.here(tmp_path)
     assert member is not None
     member.leave(["10.0.0.2", "10.0.0.3"])
     assert etcd.ran == ["etcdctl member remove 1", "systemctl disable etcd"]
@@ -143,7 +143,7 @@ def test_a_member_that_leaves_is_forgotten_by_the_others_before_it_ends(
 
 
 def test_an_heir_sends_away_only_who_is_dead(etcd: Etcdctl, tmp_path: Path) -> None:
-    heir = EtcdMember("10.0.0.4", tmp_path)
+    heir = HostEtcd("10.0.0.4", tmp_path)
     heir._remove(["10.0.0.2", "10.0.0.3"], {"10.0.0.4", "10.0.0.1"})
     assert list(etcd.members) == [1, 2, 3]
     etcd.dead = ("10.0.0.1",)
@@ -181,7 +181,7 @@ def done(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, sheepctl: Bench) -> li
     monkeypatch.setattr(Session, "statuses", answers)
     monkeypatch.setattr(leave, "is_init_begun", lambda: False)
     sheepctl.server.members = members()
-    monkeypatch.setattr(EtcdMember, "is_ours", staticmethod(lambda: False))
+    monkeypatch.setattr(HostEtcd, "is_ours", staticmethod(lambda: False))
     sheepctl.put(KEYS.map, map_of(4).encoded)
     return done
 

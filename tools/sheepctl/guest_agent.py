@@ -166,14 +166,14 @@ async def frozen(path: str) -> AsyncIterator[Frozen]:
         yield state
     except BaseException as error:
         if sent:
-            await _thaw_whatever_comes(path, error)
+            await _thaw_shielded(path, error)
         raise
     else:
-        thawed = await _thaw_whatever_comes(path, None)
+        thawed = await _thaw_shielded(path, None)
         state.thawed_early = bool(state.file_systems) and not thawed
 
 
-async def _thaw_whatever_comes(path: str, because: BaseException | None) -> int:
+async def _thaw_shielded(path: str, because: BaseException | None) -> int:
     """Thaw in a shielded task: Ctrl-C is then raised only in the main task, afterwards."""
     results: list[int | GuestAgentError] = []
     with plain_errors():

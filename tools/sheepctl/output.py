@@ -38,7 +38,7 @@ def say(text: str) -> None:
 
 
 @contextmanager
-def told_what_is_done(lines: Sequence[str]) -> Iterator[None]:
+def report_done_on_error(lines: Sequence[str]) -> Iterator[None]:
     """If the block fails, print what was already done: the final answer will not be printed."""
     try:
         yield

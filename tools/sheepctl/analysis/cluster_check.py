@@ -38,7 +38,7 @@ CALL_TIMEOUT_S = 30.0
 
 
 @dataclass
-class Findings:
+class CheckFindings:
     """Problems by object id, each with the nodes or maps involved."""
 
     objects: int = 0
@@ -63,7 +63,7 @@ class Findings:
             self.dangling or self.missing or self.orphans or self.misplaced or self.unanswered
         )
 
-    def both(self, other: Findings) -> Findings:
+    def both(self, other: CheckFindings) -> CheckFindings:
         """Return the problems that both this scan and an earlier one found."""
         both: dict[str, Any] = {}
         for kind in ("dangling", "missing", "orphans", "misplaced", "unanswered"):
@@ -79,22 +79,22 @@ class ClusterCheck:
         self._cluster = cluster
         self._reader = ObjectReader(cluster.router, 0)
 
-    async def run(self) -> Findings:
+    async def run(self) -> CheckFindings:
         """Scan, and scan again to confirm any problems.
 
         Raises:
             SheepError: etcd does not answer, or a map cannot be read from any node.
         """
-        findings = await self._look()
+        findings = await self._scan()
         for _ in range(3):
             if findings.clean:
                 break
             await trio.sleep(PAUSE_S)
-            findings = (await self._look()).both(findings)
+            findings = (await self._scan()).both(findings)
         return findings
 
-    async def _look(self) -> Findings:
-        findings = Findings()
+    async def _scan(self) -> CheckFindings:
+        findings = CheckFindings()
         router = self._cluster.router
         found = await take_inventory(router)
         findings.unanswered = found.unanswered
@@ -136,7 +136,7 @@ class ClusterCheck:
                     log.info("map of %s: %s", root.what, error)
         return dict(named)
 
-    async def repair(self, findings: Findings) -> None:
+    async def repair(self, findings: CheckFindings) -> None:
         """Restore missing replicas and remove orphans; return when done.
 
         Only a holder knows which objects of the open layer are orphans. So holders are asked, and a

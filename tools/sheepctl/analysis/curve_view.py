@@ -68,7 +68,7 @@ FIGURES = (
 )
 
 
-class Pace(NamedTuple):
+class FillForecast(NamedTuple):
     """Time until the disks are full, at the fill rate of the last `over_s` seconds."""
 
     left_s: float
@@ -79,7 +79,7 @@ class Pace(NamedTuple):
         return f"full in about {_about(self.left_s)}, at the pace of the last {_about(self.over_s)}"
 
 
-def pace(curves: Curves) -> Pace | None:
+def pace(curves: Curves) -> FillForecast | None:
     """Return when the disks will be full; None: not soon, or too little data."""
     for span in (MONTH, DAY):
         points = curves[span.name]
@@ -92,7 +92,7 @@ def pace(curves: Curves) -> Pace | None:
         spread = sum((one.at - mean_at) ** 2 for one in points)
         per_s = sum((one.at - mean_at) * one.used for one in points) / spread
         left = points[-1].total - points[-1].used
-        return Pace(left / per_s, over_s) if per_s * LONGEST_S > left else None
+        return FillForecast(left / per_s, over_s) if per_s * LONGEST_S > left else None
     return None
 
 

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 import trio
 
-from sheepctl.analysis.cluster_check import ClusterCheck, Findings
+from sheepctl.analysis.cluster_check import CheckFindings, ClusterCheck
 from sheepctl.analysis.health import Health, assess
 from sheepctl.analysis.recovery_view import node_recoveries, sentence, whole_recovery
 from sheepctl.cluster_session import Answers, Session, open_cluster, open_session
@@ -196,7 +196,7 @@ async def cluster_check(arguments: Namespace) -> int:
     return 0 if findings.clean else 1
 
 
-def _print_findings(findings: Findings) -> None:
+def _print_findings(findings: CheckFindings) -> None:
     rows = [
         *_rows("named, and no node has it", findings.dangling),
         *_rows("missing on nodes", findings.missing),
@@ -224,7 +224,7 @@ def _rows(what: str, found: Mapping[int, Sequence[object]]) -> list[tuple[str, s
     return rows
 
 
-def _as_json(findings: Findings) -> dict[str, object]:
+def _as_json(findings: CheckFindings) -> dict[str, object]:
     def objects(found: Mapping[int, Sequence[object]]) -> dict[str, Sequence[object]]:
         return {describe_oid(oid): where for oid, where in sorted(found.items())}
 

@@ -59,7 +59,7 @@ async def cluster_recover(arguments: Namespace) -> int:
             "no group waits for nodes that are down: nothing is to be given up",
         )
     async with open_cluster(arguments) as cluster:
-        losses = await _look(cluster, cluster_map)
+        losses = await _scan(cluster, cluster_map)
     if not arguments.json:
         _print(cluster_map, losses)
     if not arguments.accept_loss:
@@ -110,7 +110,7 @@ async def _accept(
         )
 
 
-async def _look(cluster: Cluster, cluster_map: ClusterMap) -> Assessment:
+async def _scan(cluster: Cluster, cluster_map: ClusterMap) -> Assessment:
     """Find out what is lost. Raises SheepError: a node or etcd does not answer."""
     await _linked(cluster.router)
     found = await take_inventory(cluster.router)

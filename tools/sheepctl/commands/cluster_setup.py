@@ -10,7 +10,14 @@ from pathlib import Path
 from sheepctl.cluster_session import open_session
 from sheepctl.output import answer
 from sheepctl.setup.enrollment import keep_authority, make_authority, refuse_second_cluster
-from sheepctl.setup.host_plan import IDENTITY, Plan, check_address, check_host, own_address, steps
+from sheepctl.setup.host_plan import (
+    IDENTITY,
+    HostPlan,
+    check_address,
+    check_host,
+    own_address,
+    steps,
+)
 from sheepctl.setup.steps import carry_out
 from sheepctl.setup.token import Token
 from sheepfs.core.errors import UsageError
@@ -34,7 +41,7 @@ async def cluster_init(arguments: Namespace) -> int:
     address = own_address(hosts)
     if address is None:
         raise UsageError(f"none of {', '.join(hosts)} is an address of this host")
-    plan = Plan(arguments.name, hosts, arguments.disk, arguments.mount)
+    plan = HostPlan(arguments.name, hosts, arguments.disk, arguments.mount)
     has_identity = (IDENTITY / KEY).exists()
     get_identity = None if has_identity else partial(make_authority, arguments.name, address)
     carry_out(list(steps(plan, address, get_identity, [])), dry_run=arguments.dry_run)

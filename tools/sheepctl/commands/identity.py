@@ -9,7 +9,7 @@ from pathlib import Path
 
 from sheepctl.cluster_session import Answers, Session, open_session
 from sheepctl.output import answer, moment, print_facts, print_json, print_table
-from sheepctl.setup.enrollment import is_to_renew, read_key, renew
+from sheepctl.setup.enrollment import is_renewal_due, read_key, renew
 from sheepfs.core.errors import TerminalError, UsageError
 from sheepfs.core.records import IdentityRecord, Rotation
 from sheepfs.identity.authority import Authority, new_id
@@ -92,7 +92,7 @@ async def identity_issue(arguments: Namespace) -> int:
 async def identity_renew(arguments: Namespace) -> int:
     directory = _directory(arguments)
     if arguments.authority:
-        is_renewed = arguments.force or is_to_renew(directory)
+        is_renewed = arguments.force or is_renewal_due(directory)
     if arguments.authority and is_renewed:
         me, key = describe(directory), read_key(directory).public_key()
         authority = Authority.load(Path(arguments.authority))

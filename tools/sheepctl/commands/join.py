@@ -20,7 +20,7 @@ from sheepctl.setup.enrollment import (
 )
 from sheepctl.setup.host_plan import (
     IDENTITY,
-    Plan,
+    HostPlan,
     address_towards,
     check_host,
     own_address,
@@ -62,7 +62,7 @@ async def join(arguments: Namespace) -> int:
             get_identity = await _certificate(token, bearer, address)
         elif not (IDENTITY / KEY).exists():
             get_identity = share_identity
-    plan = Plan(
+    plan = HostPlan(
         token.cluster, hosts, arguments.disk, arguments.mount, keeps_data, arguments.replaces
     )
     others = [host for host in hosts if host != address]

@@ -32,7 +32,7 @@ from sheepctl.setup.departure import (
     programs_with_disks,
 )
 from sheepctl.setup.enrollment import give_up_certificate, host_name, is_init_begun
-from sheepctl.setup.host_etcd import EtcdMember
+from sheepctl.setup.host_etcd import HostEtcd
 from sheepctl.setup.host_plan import IDENTITY, own_address
 from sheepctl.setup.steps import Step, carry_out
 from sheepfs.core.clustermap import ClusterMap
@@ -57,10 +57,10 @@ async def leave(arguments: Namespace) -> int:
     # If there is data, the cluster may be in use even though init did not finish.
     if is_init_begun() and not left_data():
         say("`sheepctl cluster init` did not end here: what it made is taken back")
-        return await _carry_out(arguments, _here_alone())
+        return await _carry_out(arguments, _local_steps())
     if await _is_revoked(arguments):
         say("the cluster lets this host in no more: what is left to do is on this host alone")
-        return await _carry_out(arguments, _here_alone())
+        return await _carry_out(arguments, _local_steps())
     async with open_session(arguments) as session:
         return await _carry_out(arguments, list(await _steps(session)))
 
@@ -74,9 +74,9 @@ async def _is_revoked(arguments: Namespace) -> bool:
         return True
 
 
-def _here_alone() -> list[Step]:
+def _local_steps() -> list[Step]:
     """Return the steps that involve no other host."""
-    end_etcd = Step("etcd on this host ends", EtcdMember.end, lambda: not EtcdMember.is_ours())
+    end_etcd = Step("etcd on this host ends", HostEtcd.end, lambda: not HostEtcd.is_ours())
     return [end_mounts(), end_services(), end_etcd, forget_cluster()]
 
 
@@ -103,7 +103,7 @@ async def _steps(session: Session) -> Iterable[Step]:
     me = _this_one(hosts)
     if hosts == [me] and await _is_empty(session):
         say("the cluster has no other host, and no disk: it ends with this one")
-        return _here_alone()
+        return _local_steps()
     reasons = objections(me, hosts, found, await session.statuses(found), members)
     if reasons:
         raise TerminalError(f"this host cannot leave yet: {'; '.join(reasons)}")
@@ -144,7 +144,7 @@ def _in_order(
     yield end_services()
     for node in me.nodes:
         yield Step(f"node {node} is removed", ask(remove, node))
-    if etcd := EtcdMember.here(IDENTITY):
+    if etcd := HostEtcd.here(IDENTITY):
         yield Step("etcd goes on without this host", partial(etcd.leave, others))
     yield Step("this host's certificate is revoked", ask(give_up_certificate))
     yield forget_cluster()

@@ -16,7 +16,7 @@ from sheepctl.output import (
     print_json,
     print_list,
     printable,
-    told_what_is_done,
+    report_done_on_error,
 )
 from sheepctl.typed_names import check_snapshot_names, find_id, find_snapshot
 from sheepctl.units import format_size, parse_duration
@@ -126,7 +126,7 @@ async def snapshot_delete(arguments: Namespace) -> int:
     async with open_session(arguments) as session:
         found = [await find_snapshot(session.catalog, name) for name in arguments.name]
         for snapshot in found:
-            with told_what_is_done(lines):
+            with report_done_on_error(lines):
                 record = await session.catalog.snapshots.delete(
                     snapshot.vdi_name, snapshot.tag, keep_s
                 )

@@ -35,8 +35,8 @@ from sheepctl.output import (
     print_json,
     print_list,
     printable,
+    report_done_on_error,
     say,
-    told_what_is_done,
 )
 from sheepctl.progress_bar import steps
 from sheepctl.typed_names import find_either, find_vdi, vdi_only
@@ -223,7 +223,7 @@ async def vdi_delete(arguments: Namespace) -> int:
         catalog = session.catalog
         found = [await find_vdi(catalog, wanted) for wanted in arguments.name]
         for name, record in found:
-            with told_what_is_done(lines):
+            with report_done_on_error(lines):
                 kept = await delete(catalog, name, record, keep_s)
             deleted.append({"name": name, "id": record.id, "snapshots": [s.file for s in kept]})
             lines.append(deletion(name, record.id, keep_s))

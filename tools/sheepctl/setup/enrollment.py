@@ -141,7 +141,7 @@ async def give_up_certificate(session: Session) -> None:
     raise TerminalError(f"this host's certificate is not revoked: {reason}")
 
 
-def is_to_renew(directory: Path) -> bool:
+def is_renewal_due(directory: Path) -> bool:
     """Return whether a certificate has less than a third of a year left. Raises UsageError."""
     return describe(directory).until - time.time() < DAYS * DAY_S / 3
 
@@ -163,7 +163,7 @@ async def renew(session: Session, directory: Path, *, now: bool = False) -> bool
     security = await session.setting("security", SecurityRecord())
     known = await session.catalog.records.get(session.keys.identity(me.id), IdentityRecord)
     is_behind = bool(security.rotation) and not (known and known.follows(security))
-    if not (now or is_behind or is_to_renew(directory)):
+    if not (now or is_behind or is_renewal_due(directory)):
         return False
     if security.authorities and (known is None or known.trusts != security.trusted):
         replace(directory / AUTHORITY, "".join(security.authorities.values()).encode())

@@ -31,7 +31,7 @@ MARK = "# Written by sheepctl: this host's member of the etcd of a sheepfs clust
 READY_S = 60.0
 
 
-class EtcdMember:
+class HostEtcd:
     """The member on this host.
 
     Args:
@@ -57,7 +57,7 @@ class EtcdMember:
         return SETTINGS.exists() and MARK in SETTINGS.read_text()
 
     @classmethod
-    def here(cls, identity: Path) -> EtcdMember | None:
+    def here(cls, identity: Path) -> HostEtcd | None:
         """Return the member configured on this host, running or not; None if there is none."""
         for line in SETTINGS.read_text().splitlines() if cls.is_ours() else ():
             name, _, value = line.partition("=")

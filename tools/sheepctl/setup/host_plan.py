@@ -14,7 +14,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from sheepctl.setup.host_etcd import CLIENTS, EtcdMember, endpoints
+from sheepctl.setup.host_etcd import CLIENTS, HostEtcd, endpoints
 from sheepctl.setup.steps import Step, missing_programs, run, with_settings, write
 from sheepfs.core.errors import TerminalError, UsageError
 from sheepfs.identity.files import KEY
@@ -31,7 +31,7 @@ LABEL = "sheepfs"
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class HostPlan:
     """The desired setup of a host.
 
     Attributes:
@@ -103,7 +103,7 @@ def check_address(text: str) -> str:
 
 
 def steps(
-    plan: Plan,
+    plan: HostPlan,
     address: str | None,
     get_identity: Callable[[], None] | None,
     others: Sequence[str],
@@ -118,7 +118,7 @@ def steps(
     yield Step(f"user {USER}", _add_user, _has_user)
     yield Step("this host's certificate", get_identity or share_identity, lambda: not get_identity)
     if address is not None:
-        etcd = EtcdMember(address, IDENTITY)
+        etcd = HostEtcd(address, IDENTITY)
         start = (lambda: etcd.join(others, plan.replaced)) if others else etcd.begin
         yield Step(f"etcd on {address}", lambda: _start_etcd(etcd, start), etcd.is_running)
     yield Step(f"settings in {SETTINGS_FILE}", lambda: _set(plan), lambda: _is_set(plan))
@@ -156,13 +156,13 @@ def _add_user() -> None:
     run("useradd", "--system", "--home-dir", DISK.parent, "--shell", "/usr/sbin/nologin", USER)
 
 
-def _start_etcd(etcd: EtcdMember, start: Callable[[], None]) -> None:
+def _start_etcd(etcd: HostEtcd, start: Callable[[], None]) -> None:
     etcd.refuse_others()
     run("usermod", "--append", "--groups", USER, "etcd")
     start()
 
 
-def _settings(plan: Plan) -> dict[str, str]:
+def _settings(plan: HostPlan) -> dict[str, str]:
     return {
         "SHEEPFS_ETCD": plan.etcd,
         "SHEEPFS_CLUSTER": plan.cluster,
@@ -170,13 +170,13 @@ def _settings(plan: Plan) -> dict[str, str]:
     }
 
 
-def _is_set(plan: Plan) -> bool:
+def _is_set(plan: HostPlan) -> bool:
     path = Path(SETTINGS_FILE)
     lines = path.read_text().splitlines() if path.exists() else []
     return all(f"{name}={value}" in lines for name, value in _settings(plan).items())
 
 
-def _set(plan: Plan) -> None:
+def _set(plan: HostPlan) -> None:
     change_settings(_settings(plan))
 
 

@@ -47,7 +47,7 @@ _ZEROS = bytes(CHUNK)
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
+class ImageInfo:
     """A VDI (`tag` empty, `snapshot` 0) or one of its snapshots. Sizes in bytes."""
 
     name: str
@@ -74,21 +74,21 @@ class Access:
         self.cluster = cluster.router.map.cluster
         """Its unique id."""
 
-    async def find(self, name: str, tag: str = "") -> Found:
+    async def find(self, name: str, tag: str = "") -> ImageInfo:
         """Find by the name as given (`vm1` or `vm1.raw`). Raises VdiNotFoundError."""
         if tag:
             return _found(await find_snapshot(self._catalog, f"{name}@{tag}"))
         name, record = await find_vdi(self._catalog, name)
-        return Found(
+        return ImageInfo(
             name, "", record.id, 0, record.size, record.copies, record.allocated, record.created,
             record.attributes,
         )  # fmt: skip
 
-    async def snapshots(self, found: Found) -> Sequence[Found]:
+    async def snapshots(self, found: ImageInfo) -> Sequence[ImageInfo]:
         """All snapshots of a VDI."""
         return [_found(snapshot) for snapshot in await self._catalog.snapshots.of(found.vdi)]
 
-    async def image(self, found: Found) -> Image:
+    async def image(self, found: ImageInfo) -> Image:
         """Open a snapshot, or a VDI's map as it was last flushed.
 
         If the VDI's last holder did not detach, its replicas are resynced first (I2).
@@ -152,9 +152,9 @@ class Access:
             yield volume
 
 
-def _found(snapshot: Snapshot) -> Found:
+def _found(snapshot: Snapshot) -> ImageInfo:
     record = snapshot.record
-    return Found(
+    return ImageInfo(
         snapshot.vdi_name, snapshot.tag, record.vdi, record.id, record.size, record.copies,
         record.allocated, record.created, record.attributes,
     )  # fmt: skip

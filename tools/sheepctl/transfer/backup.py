@@ -17,15 +17,15 @@ import trio
 
 from sheepctl.output import say
 from sheepctl.progress_bar import Moved, progress
-from sheepctl.transfer.access import IN_FLIGHT, Access, Found, VolumeWriter, check_new, chunks
+from sheepctl.transfer.access import IN_FLIGHT, Access, ImageInfo, VolumeWriter, check_new, chunks
 from sheepctl.transfer.backup_stream import (
     BackupError,
     BackupHeader,
+    BackupReader,
+    BackupWriter,
     Data,
     Part,
-    Reader,
     Totals,
-    Writer,
     Zeros,
     pack,
 )
@@ -114,7 +114,7 @@ async def backup(
     image = await access.image(found)
     older = await access.image(base) if base else None
     total = found.allocated if older is None else None
-    writer = Writer(header)
+    writer = BackupWriter(header)
     with progress(str(found), total or None) as moved:
 
         async def send(fd: int) -> int:
@@ -143,7 +143,7 @@ async def backup(
     return BackedUp(str(found), base_name, file, totals.data, totals.zeros, length)
 
 
-async def _find_snapshot(access: Access, text: str) -> Found:
+async def _find_snapshot(access: Access, text: str) -> ImageInfo:
     name, tag = split_name(text)
     if not tag:
         raise UsageError(f"{text} names no snapshot: give NAME@TAG")
@@ -152,7 +152,7 @@ async def _find_snapshot(access: Access, text: str) -> Found:
 
 @asynccontextmanager
 async def _records(
-    image: Image, older: Image | None, writer: Writer, compress: bool
+    image: Image, older: Image | None, writer: BackupWriter, compress: bool
 ) -> AsyncIterator[AsyncIterator[tuple[int, bytes]]]:
     """Yield (bytes of the image, record of the stream), read ahead."""
 
@@ -276,7 +276,7 @@ async def _reading(fd: int, file: str, title: str) -> AsyncIterator[AsyncIterato
     """Parse a file from its start to its end. Iterating raises BackupError."""
 
     async def parts(moved: Moved) -> AsyncGenerator[Part]:
-        reader = Reader()
+        reader = BackupReader()
         offset = 0
         with _naming(file):
             with file_errors(file):
@@ -316,7 +316,7 @@ async def _spool_and_verify(
     fd: int, target: int, folder: str, file: str
 ) -> tuple[BackupHeader, Totals]:
     """Spool a pipe to a file; stop at the first error in the stream."""
-    reader = Reader()
+    reader = BackupReader()
     async with aclosing(read_stream(fd)) as stream:
         with _naming(file):
             async for data in stream:
@@ -375,11 +375,11 @@ async def _restore_increment(access: Access, stream: _Verified, name: str) -> Re
     return _outcome(stream, found.name, base.tag)
 
 
-def _rollback(base: Found) -> str:
+def _rollback(base: ImageInfo) -> str:
     return f"sheepctl vdi rollback {base.name} {base.tag}"
 
 
-async def _take_back(access: Access, base: Found, error: BaseException) -> None:
+async def _take_back(access: Access, base: ImageInfo, error: BaseException) -> None:
     try:
         await access.rollback(base.name, base.tag)
     except SheepError as problem:
@@ -390,7 +390,7 @@ async def _take_back(access: Access, base: Found, error: BaseException) -> None:
         error.add_note(str(problem))
 
 
-async def _find_base(access: Access, found: Found, header: BackupHeader) -> Found:
+async def _find_base(access: Access, found: ImageInfo, header: BackupHeader) -> ImageInfo:
     """Find the snapshot that an increment builds on, by its identity, not its name.
 
     Raises:

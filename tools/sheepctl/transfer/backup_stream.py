@@ -139,7 +139,7 @@ def pack(data: Buffer) -> bytes:
     return packed if len(packed) < len(data) else b""
 
 
-class Writer:
+class BackupWriter:
     """Encodes a stream: call `header`, then `data` and `zeros` in order, then `end`."""
 
     def __init__(self, header: BackupHeader) -> None:
@@ -209,7 +209,7 @@ class Writer:
         return part
 
 
-class Reader:
+class BackupReader:
     """Parses and checks a stream that comes in pieces of any size.
 
     `feed` yields complete, verified parts; `finish` checks that nothing is missing. The stream as a
@@ -328,7 +328,7 @@ class Reader:
     def _check_record(
         self, kind: int, flags: int, reserved: int, stored: int, offset: int, length: int
     ) -> None:
-        """Refuse a record that `Writer` never makes, though its checksum is right."""
+        """Refuse a record that `BackupWriter` never makes, though its checksum is right."""
         if kind == _Kind.END:
             good = flags == 0 and stored == _END.size
         else:

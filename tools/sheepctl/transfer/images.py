@@ -15,7 +15,7 @@ from sheepctl.progress_bar import Moved, progress
 from sheepctl.transfer.access import (
     IN_FLIGHT,
     Access,
-    Found,
+    ImageInfo,
     OpenImage,
     Readable,
     VolumeWriter,
@@ -292,7 +292,7 @@ async def export_image(
 
 
 @asynccontextmanager
-async def held(access: Access, found: Found) -> AsyncIterator[OpenImage]:
+async def held(access: Access, found: ImageInfo) -> AsyncIterator[OpenImage]:
     """Attach a VDI, so that it cannot change while it is read.
 
     Raises:
@@ -306,7 +306,7 @@ async def held(access: Access, found: Found) -> AsyncIterator[OpenImage]:
         yield OpenImage(volume)
 
 
-async def _export(image: Readable, found: Found, file: str, image_format: str) -> Exported:
+async def _export(image: Readable, found: ImageInfo, file: str, image_format: str) -> Exported:
     with progress(str(found), found.allocated or None) as moved:
         if file == STREAM:
             data = await send_image(image, partial(write_all, check_stdout()), moved)
