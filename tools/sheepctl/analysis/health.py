@@ -170,7 +170,7 @@ def _pool_reasons(pool: PoolHealth, nodes: int) -> list[str]:
     if pool.degraded:
         reasons.append(f"{pool.degraded} {of_all} have fewer good copies than they should")
     if pool.joining:
-        reasons.append(f"{pool.joining} {of_all} are catching up")
+        reasons.append(f"{pool.joining} {of_all} are resyncing")
     if nodes and pool.copies > nodes:
         reasons.append(
             f"{pool.copies} copies are asked for, but there are {nodes} nodes: add nodes"

@@ -55,7 +55,7 @@ async def cluster_security(arguments: Namespace) -> int:
         },
         "certificates are required"
         if setting.required
-        else "who has no certificate may do everything: this network must be private",
+        else "programs without a certificate may do everything: this network must be private",
         "etcd lets each certificate do what its role needs"
         if setting.etcd_users
         else "whoever reaches etcd, with a certificate if it wants one, may do everything there",
@@ -163,7 +163,7 @@ def _print_status(cluster: str, found: _Status) -> None:
     print()
     if health.pools:
         print_table(
-            ("POOL", ">GROUPS", ">WHOLE", ">DEGRADED", ">STOPPED", ">CATCHING UP", ">TAKES YET"),
+            ("POOL", ">GROUPS", ">WHOLE", ">DEGRADED", ">STOPPED", ">RESYNCING", ">WRITABLE"),
             (
                 (
                     *(f"{p.copies} copies", p.groups, p.whole, p.degraded, p.stopped, p.joining),

@@ -187,9 +187,9 @@ async def identity_revoke(arguments: Namespace) -> int:
             raise UsageError(f"several are called {arguments.who!r}: name one of {known}")
         (who,) = found
         if TCP.identity is not None and TCP.identity.me.id == who.id:
-            raise UsageError("this command comes with that certificate: use another host")
+            raise UsageError("this command is using that certificate: use another host")
         await identities.revoke(who)
-    return answer(arguments, [who.id], f"the {who.role} {who.name} ({who.id}) is let in no more")
+    return answer(arguments, [who.id], f"the {who.role} {who.name} ({who.id}) is revoked")
 
 
 async def identity_show(arguments: Namespace) -> int:

@@ -93,7 +93,7 @@ async def _certificate(
         mine = describe(IDENTITY)
     if bearer.is_over:
         if mine is None or mine.is_over:
-            raise UsageError("this token is over: `sheepctl cluster token` makes another")
+            raise UsageError("this token has expired: `sheepctl cluster token` makes another")
         return None
     key = make_key()
     async with open_session(Namespace(etcd=token.etcd, cluster=token.cluster)) as session:

@@ -59,7 +59,7 @@ async def leave(arguments: Namespace) -> int:
         say("`sheepctl cluster init` did not end here: what it made is taken back")
         return await _carry_out(arguments, _local_steps())
     if await _is_revoked(arguments):
-        say("the cluster lets this host in no more: what is left to do is on this host alone")
+        say("this host's certificate is revoked: what is left to do is on this host alone")
         return await _carry_out(arguments, _local_steps())
     async with open_session(arguments) as session:
         return await _carry_out(arguments, list(await _steps(session)))

@@ -151,7 +151,7 @@ async def node_info(arguments: Namespace) -> int:
         ("address", f"{node.address}, incarnation {node.incarnation}"),
         ("zone", node.zone),
         ("weight", f"{node.weight:g}" + (" (set)" if wanted.has_weight else "")),
-        ("groups", f"{held.sync} whole, {held.joining} catching up, {held.away} expected back"),
+        ("groups", f"{held.sync} whole, {held.joining} resyncing, {held.away} expected back"),
         ("objects", known.get("objects", "-")),
         ("space", f"{size_or_dash(known.get('free'))} free of {size_or_dash(known.get('total'))}"),
     ]

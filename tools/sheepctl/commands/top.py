@@ -35,7 +35,7 @@ class Top:
         if not self._before.nodes:
             why = "; ".join(f"node {n}: {text}" for n, text in sorted(self._problems.items()))
             raise UnreachableError(
-                f"no storage daemon tells its figures ({why or 'there is none'}):"
+                f"no storage daemon reports its figures ({why or 'there is none'}):"
                 " sheepctl cluster status tells more"
             )
 
@@ -86,7 +86,7 @@ def _cells(row: dict[str, Any]) -> tuple[str, ...]:
 def _print(found: dict[str, Any]) -> None:
     print_table(("NODE", *_COLUMNS), ((row["node"], *_cells(row)) for row in found["nodes"]))
     for node, problem in found["problems"].items():
-        print(f"node {node} tells nothing: {problem}")
+        print(f"node {node} did not report: {problem}")
     print()
     busy = [row for row in found["vdis"] if any(_is_busy(row[kind]) for kind in KINDS)]
     print_table(

@@ -301,7 +301,7 @@ async def vdi_check(arguments: Namespace) -> int:
     for node, problem in report.unanswered.items():
         lines.append(f"node {node} did not answer: {problem}")
     if report.joining_groups:
-        lines.append(f"{report.joining_groups} groups have members that catch up: not compared")
+        lines.append(f"{report.joining_groups} groups have members that resync: not compared")
     verdict = "all agree" if report.agree else "NOT PROVEN EQUAL"
     lines.append(
         f"{name}: {report.objects} objects, {report.replicas} replicas compared: {verdict}"
