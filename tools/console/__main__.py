@@ -34,15 +34,15 @@ log = logging.getLogger(__name__)
 
 DEFAULT_LISTEN = "127.0.0.1:8780"
 _EPILOG = f"""\
-The pages show how the cluster is, its disks and hosts, and do what is done daily. Who may see them
-has a password:
+The console shows the cluster's health, disks and hosts, and handles everyday tasks. Users log in
+with a password:
 
   sheepctl console user create alice
   sheepfs-console                          then open http://{DEFAULT_LISTEN}
 
 From elsewhere, without HTTPS:  ssh -L 8780:{DEFAULT_LISTEN} HOST
 
-It keeps nothing itself: run one on each host, or on one. docs/console.md tells what there is.
+The service is stateless: run it on one host or on all. See docs/console.md for what it offers.
 """
 
 

@@ -1,8 +1,8 @@
 """What users may do in the console: the same as sheepctl does.
 
 Always holds:
-- Each change is one row of a table below; what a form asks for beside them is refused.
-- Forms name disks by their ids: one that was renamed meanwhile is still the one that was meant.
+- Each change is one row of a table below; a form that asks for anything else is refused.
+- Forms name disks by id, so a concurrent rename cannot redirect a change to another disk.
 """
 
 from __future__ import annotations
@@ -64,11 +64,11 @@ class Done(NamedTuple):
 
 
 class Later(NamedTuple):
-    """What takes longer than a browser waits.
+    """A change that runs in the background, because it takes longer than a browser waits.
 
     Attributes:
         what: half a sentence: `copying vm1.raw`.
-        do: does it, and tells how far it is; its errors are as those of a change.
+        do: runs it and reports progress; raises the same errors as any other change.
         vdi: id of the disk to be shown; 0: none.
     """
 
@@ -78,10 +78,10 @@ class Later(NamedTuple):
 
 
 class Desk(NamedTuple):
-    """What changes are made with.
+    """The cluster connections that changes use.
 
     Attributes:
-        connect: connects as a mount does, for what its holder must do.
+        connect: connects as a mount does, for operations that need a disk's holder.
         access: the same, for moving the data of disks.
     """
 
@@ -91,12 +91,12 @@ class Desk(NamedTuple):
 
 
 def tell(user: str, done: Done) -> None:
-    """Keep a change among the events."""
+    """Record a change in the event log."""
     log.info("%s %s", user, done.text, extra=fields(event="console", user=user))
 
 
 def explain(raised: Exception) -> str:
-    """Return what a user is told of an error: a sentence without its end."""
+    """Return an error message for the user, without a final period."""
     error = first_error(raised)
     if isinstance(error, trio.TooSlowError):
         return "there was no answer in time. Look whether it was done"
@@ -114,7 +114,7 @@ class Disk(NamedTuple):
 
 
 def number_in(form: Form, field: str) -> int:
-    """Return a number that a form has (UsageError)."""
+    """Parse a numeric form field (UsageError)."""
     text = form.get(field, "")
     if not (text.isascii() and text.isdigit() and len(text) < 20):
         raise UsageError(f"{field} {text[:50]!r} is no number")
@@ -130,7 +130,7 @@ async def find_disk(session: Session, vdi: int) -> Disk:
 
 
 def name_in(form: Form) -> str:
-    """Return the whole name of a disk that a form has (UsageError)."""
+    """Return the full disk name given in a form (UsageError)."""
     text = form.get("name", "").strip()
     if not text:
         raise UsageError("give the disk a name")
@@ -182,7 +182,7 @@ async def snapshot(desk: Desk, disk: Disk, form: Form) -> Done:
 
 
 async def copy(desk: Desk, disk: Disk, form: Form) -> Done:
-    """Make a new disk of one, or of a snapshot of it."""
+    """Clone a disk or one of its snapshots."""
     new, source = name_in(form), number_in(form, "source")
     of_it = await desk.session.catalog.snapshots.of(disk.record.id)
     names = {disk.record.id: disk.name, **{one.record.id: one.file for one in of_it}}
@@ -194,7 +194,7 @@ async def copy(desk: Desk, disk: Disk, form: Form) -> Done:
 
 
 async def roll_back(desk: Desk, disk: Disk, form: Form) -> Done:
-    """Make a disk as a snapshot of it is."""
+    """Roll a disk back to one of its snapshots."""
     wanted = number_in(form, "source")
     for one in await desk.session.catalog.snapshots.of(disk.record.id):
         if one.record.id == wanted:
@@ -205,7 +205,7 @@ async def roll_back(desk: Desk, disk: Disk, form: Form) -> Done:
 
 
 async def change_copies(desk: Desk, disk: Disk, form: Form) -> Later:
-    """Keep another number of copies."""
+    """Change a disk's number of copies."""
     copies = number_in(form, "copies")
     check_copies(copies)
 
@@ -218,7 +218,7 @@ async def change_copies(desk: Desk, disk: Disk, form: Form) -> Later:
 
 
 async def limit(desk: Desk, disk: Disk, form: Form) -> Done:
-    """Limit how much a disk may be used; what is left empty is not limited."""
+    """Set a disk's I/O limits; an empty field means unlimited."""
     iops = read_iops(form.get("iops", "").strip() or "unlimited")
     bandwidth = read_bandwidth(form.get("bandwidth", "").strip() or "unlimited")
     async with desk.connect() as cluster:
@@ -245,19 +245,19 @@ async def drain(desk: Desk, node: int) -> Done:
 
 
 async def keep(desk: Desk, node: int) -> Done:
-    """Let a node have data again."""
+    """Stop draining a node."""
     await wish(desk.session, node, draining=False)
     return Done(f"let node {node} keep its data")
 
 
 async def expect(desk: Desk, host: str) -> Done:
-    """Say that a host will be switched off, and comes back."""
+    """Put a host into maintenance: it will be switched off, and is expected back."""
     await maintain(desk.session, await known_host(desk.session, host), MAINTENANCE_S)
     return Done(f"said that {host} comes back")
 
 
 async def end_maintenance(desk: Desk, host: str) -> Done:
-    """Say that a host is not to be switched off after all, or stays away."""
+    """End a host's maintenance."""
     await maintain(desk.session, await known_host(desk.session, host), 0.0)
     return Done(f"ended the maintenance of {host}")
 

@@ -1,4 +1,4 @@
-"""From the points of the curves to pictures: pure."""
+"""Turns the cluster's history into SVG charts. Pure."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from sheepfs.core.curves import MONTH, CurvePoint, Curves, Span
 
 HEIGHT = 100
 HEADROOM = 4
-"""Above the highest point, so that its line is seen whole."""
+"""Margin above the highest point, so that the line is not clipped."""
 STRIPES = 32
-"""Parts of a picture that tell their figures when a mouse is over them."""
+"""Number of tooltip areas in a chart."""
 
 
 class Drawn(NamedTuple):
-    """A curve: its line, and what is under it, as paths of SVG."""
+    """A curve's line and filled area, as SVG paths."""
 
     name: str
     last: str
@@ -26,7 +26,7 @@ class Drawn(NamedTuple):
 
 
 class Stripe(NamedTuple):
-    """A part of the picture, and what it says to a mouse."""
+    """A vertical slice of a chart, and its tooltip."""
 
     x: int
     width: int
@@ -34,11 +34,11 @@ class Stripe(NamedTuple):
 
 
 class Chart(NamedTuple):
-    """A picture.
+    """A chart, ready for the template.
 
     Attributes:
-        summary: what it shows, for who does not see it.
-        top: what the highest values are; empty: there is nothing above 0.
+        summary: a description for screen readers.
+        top: the label of the maximum; empty if all values are 0.
     """
 
     name: str
@@ -51,7 +51,7 @@ class Chart(NamedTuple):
 
 
 def draw(curves: Curves, span: Span) -> list[Chart]:
-    """Return the pictures of a span; empty: nothing is known of it."""
+    """Return the charts of a span; empty if it has no data."""
     points = curves[span.name]
     return [_chart(figure, points, span) for figure in FIGURES] if points else []
 
@@ -86,7 +86,7 @@ def _chart(figure: Figure, points: Sequence[CurvePoint], span: Span) -> Chart:
 
 
 def _last(figure: Figure, values: Sequence[float | None]) -> str:
-    """Return the value of now."""
+    """Format the latest value."""
     return "none" if values[-1] is None else figure.say(values[-1])
 
 
@@ -113,7 +113,7 @@ def _tell(
     now: float,
     span: Span,
 ) -> str:
-    """Say what a stripe shows: the highest values in it."""
+    """Return a stripe's tooltip: the highest values in it."""
     parts = [
         f"{name} {figure.say(max(known))}"
         for name, values in found
@@ -124,5 +124,5 @@ def _tell(
 
 
 def _moment(at: float, span: Span) -> str:
-    """Return the time of day, or of the month."""
+    """Format a time of day or, for the month chart, a date."""
     return time.strftime("%d %b" if span == MONTH else "%H:%M", time.localtime(at))

@@ -1,4 +1,4 @@
-"""What browsers send: read in time, bounded, and only from the console's own pages."""
+"""Reads forms, with a timeout and a size limit, and only from the console's own pages."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ FORM_S = 10.0
 
 
 def is_own(token: str, login: Login) -> bool:
-    """Return whether something came from a page that this login was given."""
+    """Return whether a CSRF token belongs to this login."""
     return hmac.compare_digest(token.encode(), login.token.encode())
 
 
 def demand_right(token: str, login: Login) -> None:
-    """Refuse what did not come from a page of somebody who may change things (UsageError)."""
+    """Require a valid CSRF token and a user who may write (UsageError)."""
     if not is_own(token, login):
         raise UsageError("this page was too old, and nothing was changed: try again")
     if not login.may_write:
@@ -32,7 +32,7 @@ def demand_right(token: str, login: Login) -> None:
 
 
 def demand_own_site(request: Request) -> None:
-    """Refuse what another site's page sends (UsageError)."""
+    """Refuse cross-origin requests (UsageError)."""
     origin = request.headers.get("origin")
     if origin is not None and urlsplit(origin).netloc != request.headers.get("host"):
         raise UsageError("this came from another site's page, and nothing was done")

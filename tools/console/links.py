@@ -1,9 +1,9 @@
-"""Connections to storage daemons that stay open while pages are looked at.
+"""Connections to storage daemons, kept open while someone views a page.
 
 Always holds:
-- A connection over which an answer did not come is closed: the next question takes a new one.
-- Each daemon sends new cluster maps unasked, and a connection ends with its daemon. So one learns
-  at once what happens, and need not ask often.
+- A connection is closed when a request on it goes unanswered; the next request reconnects.
+- Daemons push new cluster maps, and a connection ends with its daemon. So changes are noticed at
+  once, without frequent polling.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from sheepfs.tasks import plain_errors
 log = logging.getLogger(__name__)
 
 UNUSED_S = 40.0
-"""Then nobody looks any more."""
+"""Idle timeout: by then nobody is viewing a page."""
 
 
 class OpenLinks:

@@ -1,9 +1,9 @@
-"""Who is logged in, and who guesses passwords.
+"""Logins, and rate limiting of password guesses.
 
 Always holds:
-- What a browser has is a random number that means something only here: a restart ends all logins.
-- A user who was deleted, or made anew, is logged in no more.
-- A wrong password makes its sender wait, longer each time; strangers elsewhere keep nobody out.
+- The cookie is a random number known only to this process: a restart ends all logins.
+- Deleting or recreating a user ends that user's logins.
+- Wrong passwords cause a growing delay per sender, so attackers elsewhere lock nobody out.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ LONGEST_PAUSE_S = 300.0
 MOST_GUESSERS = 10_000
 CHECKED_AT_ONCE = 1
 MOST_CHECKS = 20
-"""So many passwords may wait to be checked: each takes memory and a core."""
+"""Limit on queued password checks: each takes memory and a core."""
 
 
 class RefusedError(Exception):
-    """Somebody is not let in; `str(error)` is a sentence for people."""
+    """A login is refused; `str(error)` is the message for the user."""
 
 
 @dataclass(slots=True)
@@ -38,7 +38,7 @@ class Login:
 
     Attributes:
         token: proves that a form came from a page of the console.
-        notices: what the next page says once.
+        notices: messages to show once, on the next page.
     """
 
     name: str
@@ -54,25 +54,25 @@ class Login:
 
 
 class Logins:
-    """All that are logged in at this console."""
+    """The active logins of this console."""
 
     def __init__(self, users: UserBook, clock: Callable[[], float] = trio.current_time) -> None:
         self._users = users
         self._clock = clock
         self._logins: OrderedDict[str, Login] = OrderedDict()
         self._guesses: OrderedDict[str, tuple[int, float]] = OrderedDict()
-        """Sender -> wrong passwords in a row, and until when no other one is looked at."""
+        """Sender -> consecutive wrong passwords, and when the next attempt is allowed."""
         self._checks = trio.CapacityLimiter(CHECKED_AT_ONCE)
 
     async def log_in(self, name: str, password: str, sender: str) -> str:
-        """Check a password; returns what the browser shows from now on. Raises RefusedError."""
+        """Check a password and return the value for the login cookie. Raises RefusedError."""
         sender = _neighbourhood(sender)
         wrong, until = self._guesses.get(sender, (0, 0.0))
         if (left_s := until - self._clock()) > 0:
             raise RefusedError(f"Too many wrong passwords. Try again in {left_s + 1:.0f} s.")
         if self._checks.statistics().tasks_waiting >= MOST_CHECKS:
             raise RefusedError("Too many people log in just now. Try again in a few seconds.")
-        # Counted before it is known: guesses that come together are not free.
+        # Count the attempt before checking it, so that concurrent guesses are not free.
         self._remember(sender, wrong + 1)
         user = self._users.find(name)
         if not await trio.to_thread.run_sync(is_password_of, user, password, limiter=self._checks):
@@ -93,7 +93,7 @@ class Logins:
             self._guesses.popitem(last=False)
 
     def find(self, ident: str) -> Login | None:
-        """Return a login that still holds."""
+        """Return a login if it is still valid."""
         login = self._logins.get(ident)
         if login is None:
             return None
@@ -108,7 +108,7 @@ class Logins:
 
 
 def _neighbourhood(address: str) -> str:
-    """Return what one sender can hardly change: of IPv6 addresses anybody has 2**64."""
+    """Return the rate-limiting key of an address: for IPv6 its /64, which one sender may own."""
     try:
         found = ip_address(address)
     except ValueError:

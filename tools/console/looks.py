@@ -1,9 +1,9 @@
-"""What the console has seen of the cluster.
+"""Cached views of the cluster, refreshed by polling.
 
 Always holds:
-- Nobody waits for a node or etcd that is silent: pages show what was seen last, and say how old.
-- What nobody looks at is not asked for: one open page, or a hundred, cost the cluster the same.
-- What is calm is asked for less often: who hears that something happened says `hurry`.
+- Pages do not hang on a silent node or etcd: they show the last result, and its age.
+- Only views in use are polled; one open page costs the cluster as much as a hundred.
+- A calm view is polled less often; `hurry` triggers a poll when something happens.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ from sheepfs.tasks import first_error
 log = logging.getLogger(__name__)
 
 WANTED_S = 15.0
-"""So long after somebody looked, it is kept up to date."""
+"""How long a view is still polled after its last use."""
 OLD_S = 8.0
-"""More than that beyond the usual pause, and the page says so."""
+"""Pages mark a result as stale once it is this much older than the poll interval."""
 WAIT_S = 0.4
-"""A page waits so long for news where there are old ones. It may need three looks, and browsers
-that wait for 1.5 s say that the host is silent."""
+"""How long a page waits for a stale view to refresh. It may need three views, and after 1.5 s the
+browser reports the host as silent."""
 FIRST_S = 8.0
-"""And so long if there is nothing yet."""
+"""How long a page waits for a view's first result."""
 PATIENCE_S = 20.0
 CALM_S = 10.0
 
@@ -39,12 +39,12 @@ class Look(Generic[Seen]):
     """One view of the cluster.
 
     Args:
-        fetch: looks.
-        every_s: pause between two looks.
-        is_calm: whether, after what was seen, `CALM_S` will do.
+        fetch: polls once.
+        every_s: the poll interval.
+        is_calm: whether a result allows the longer interval `CALM_S`.
 
     Attributes:
-        problem: why the last look failed; empty: it did not.
+        problem: why the last poll failed; empty if it succeeded.
     """
 
     def __init__(
@@ -65,7 +65,7 @@ class Look(Generic[Seen]):
         self.problem = ""
 
     async def run(self) -> None:
-        """Look again and again while somebody wants it, until cancelled."""
+        """Poll while the view is in use, until cancelled."""
         while True:
             if trio.current_time() - self._wanted_at > WANTED_S:
                 await self._hurry.wait()
@@ -101,17 +101,17 @@ class Look(Generic[Seen]):
         self._every_s = self._usual_s
 
     def changed(self) -> None:
-        """Something was changed here: who looks from now on sees it."""
+        """Invalidate the view after a change made in this console, so that readers see it."""
         self._needed_at = trio.current_time()
         self._hurry.set()
 
     def hurry(self) -> None:
-        """Something happened: look now, if anybody does."""
+        """Poll now, if the view is in use."""
         if trio.current_time() - self._wanted_at <= WANTED_S:
             self._hurry.set()
 
     async def get(self) -> Seen | None:
-        """Return what was seen last; None: nothing yet."""
+        """Return the latest result; None if there is none yet."""
         now = trio.current_time()
         oldest = max(now - self._every_s - OLD_S, self._needed_at)
         self._wanted_at = now
@@ -125,7 +125,7 @@ class Look(Generic[Seen]):
         return self._seen
 
     def peek(self) -> Seen | None:
-        """Return what is new, without waiting: None if it has yet to be looked at."""
+        """Return the latest result without waiting; None if it is stale or missing."""
         self._wanted_at = now = trio.current_time()
         if self._seen_at >= now - self._every_s - OLD_S:
             return self._seen
@@ -134,12 +134,12 @@ class Look(Generic[Seen]):
 
     @property
     def mark(self) -> Hashable:
-        """Another one: pages may show something else."""
+        """A value that changes whenever pages may need redrawing."""
         return self._news_count, self.problem, self.old_since is None
 
     @property
     def old_since(self) -> float | None:
-        """When it was seen, in seconds since 1970, if that is too long ago to pass for now."""
+        """The time of a stale result, in seconds since 1970; otherwise None."""
         age_s = trio.current_time() - self._seen_at
         if self._seen is None or age_s <= self._every_s + OLD_S:
             return None

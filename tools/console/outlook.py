@@ -1,4 +1,4 @@
-"""What the pages show, as sheepctl finds it out."""
+"""The data behind the pages, gathered with sheepctl's code."""
 
 from __future__ import annotations
 
@@ -31,20 +31,20 @@ from sheepfs.metadata.snapshot_records import Snapshot
 
 SAMPLE_S = 1.0
 ALL_THE_SAME_S = 300.0
-"""Disks are listed so often even if nothing has told of a change."""
+"""Disks are relisted at this interval even if no watch reported a change."""
 MEMBERS_S = 30.0
-"""Each member of etcd is asked so often whether it is there, or at once if a node came or went."""
+"""Poll interval for etcd's members; they are also polled when a node comes or goes."""
 GATHER_S = 2.0
-"""Changes within this time are looked at together."""
+"""Changes within this time are batched."""
 REST = 200.0
-"""After disks were listed, so many times as long is not spent on that: where thousands change all
-the time, a page that is open takes half a percent of a core for them."""
+"""After listing disks, pause for this multiple of the CPU time it took. So an open page costs half
+a percent of a core even if thousands of disks keep changing."""
 LONG_AGO_S = 2 * CALM_S
-"""Rates since then are not those of now."""
+"""A sample older than this is useless for current rates."""
 
 
 class State(NamedTuple):
-    """How the cluster is."""
+    """The cluster's nodes and health."""
 
     nodes: Sequence[Mapping[str, Any]]
     health: Health
@@ -59,7 +59,7 @@ class Disks(NamedTuple):
 
 
 class Scrubbing(NamedTuple):
-    """What a node's scrubbing does, in a few words, and what came of it."""
+    """A node's scrub state, in a few words, and its results."""
 
     state: str
     checked_bytes: int
@@ -113,15 +113,15 @@ class Outlook:
         self._measured_at = self._heard_at = float("-inf")
         self._listed = Disks((), (), ())
         self._is_changed = True
-        """Whether disks, snapshots or the trash may be others than those that are listed."""
+        """Whether the listing of disks, snapshots and trash may be out of date."""
         self._is_hurried = False
-        """Whether that was done here, and who did it wants to see it."""
+        """Whether this console made the change, so that a user is waiting to see it."""
         self._list_again_at = float("-inf")
         self._last_event = b""
         self._events: Sequence[Event] = ()
 
     async def run(self) -> None:
-        """Keep what somebody looks at up to date, until cancelled."""
+        """Keep the views in use up to date, until cancelled."""
         async with trio.open_nursery() as nursery:
             await nursery.start(self._links.run)
             for look in (
@@ -137,7 +137,7 @@ class Outlook:
             nursery.start_soon(self._watch_disks)
 
     def changed(self) -> None:
-        """Something was changed here."""
+        """Invalidate the views after a change made in this console."""
         self._is_hurried = True
         for look in (self._members, self.state, self.disks, self.events, self.hosts):
             look.changed()
@@ -149,7 +149,7 @@ class Outlook:
             look.hurry()
 
     def _has_settled(self) -> bool:
-        """Return whether no more events are to be expected of what was heard."""
+        """Return whether the last node change is too long ago to cause more events."""
         return trio.current_time() - self._heard_at > 2 * CALM_S
 
     async def _look_at_nodes(self) -> State:
@@ -180,7 +180,7 @@ class Outlook:
         catalog, began_at, began_s = self.session.catalog, trio.current_time(), time.thread_time()
         is_news = self._is_changed and began_at >= self._list_again_at
         if not is_news and not self._is_hurried:
-            # Whether etcd answers is to be seen all the same.
+            # Still check that etcd answers.
             await catalog.store.get(catalog.keys.config)
             return self._listed
         self._is_changed = self._is_hurried = False

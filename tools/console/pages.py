@@ -1,4 +1,4 @@
-"""From what was seen to what pages say: pure."""
+"""Turns views of the cluster into page content. Pure."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ PAGE = 100
 
 
 class Load(NamedTuple):
-    """What is done per second; `latency_s` is the mean of all requests."""
+    """Rates per second; `latency_s` is the mean of all requests."""
 
     reads: float = 0.0
     writes: float = 0.0
@@ -76,12 +76,12 @@ def whole_load(each: Sequence[Load]) -> Load:
 
 
 def recovery_of(state: State) -> Recovery | None:
-    """Return how far recovery is; None: nothing is to be recovered."""
+    """Return the progress of recovery; None if there is nothing to recover."""
     return whole_recovery(node_recoveries({row["node"]: row for row in state.nodes}))
 
 
 def host_of(holder: str | None) -> str:
-    """Return the host of who holds a disk, which calls itself `host:pid:mountpoint`."""
+    """Return the host in a holder's name, `host:pid:mountpoint`."""
     return (holder or "").partition(":")[0]
 
 
@@ -98,7 +98,7 @@ class Folder(NamedTuple):
 
 
 class Listing(NamedTuple):
-    """Some of the disks.
+    """One page of the list of disks.
 
     Attributes:
         found: how many there are in all; `disks` has those of this page.
@@ -114,7 +114,7 @@ class Listing(NamedTuple):
 
 
 def listing(disks: Disks, folder: str, search: str, page: int) -> Listing:
-    """Return what is in a folder; of a search, what is below it and has all its words."""
+    """Return a folder's content or, for a search, the disks below it that match all words."""
     prefix = f"{folder}/" if folder else ""
     below = [vdi for vdi in disks.vdis if vdi["name"].startswith(prefix)]
     words = search.casefold().split()
@@ -160,14 +160,14 @@ def snapshot_counts(disks: Disks) -> Counter[int]:
 
 
 class Relative(NamedTuple):
-    """One of a family: a disk or a snapshot, and how many branches it is away from the trunk."""
+    """A disk or snapshot in a family tree, and its number of branches from the trunk."""
 
     branch: Branch
     depth: int
 
 
 def family(disks: Disks, vdi: int) -> list[Relative]:
-    """Return what shares its origin with a disk: along a line of snapshots, clones to the side."""
+    """Return a disk's family tree: snapshots in a line, with clones branching off."""
     fields = VdiRecord.__dataclass_fields__
     origin = next((one["family"] for one in disks.vdis if one["id"] == vdi), 0)
     records = [
@@ -183,7 +183,7 @@ def family(disks: Disks, vdi: int) -> list[Relative]:
 
 
 def _line(branch: Branch | None, depth: int) -> Iterator[Relative]:
-    """Follow one disk through its snapshots; what was made of these stands beside them."""
+    """Follow one disk through its snapshots; their clones go one level deeper."""
     while branch is not None:
         yield Relative(branch, depth)
         own = [child for child in branch.children if child.vdi == branch.vdi]
@@ -216,14 +216,14 @@ def zones(state: State, hosts: Hosts) -> dict[str, list[HostRow]]:
         nodes = [rows[node] for node in host.nodes if node in rows]
         zone = nodes[0]["zone"] if nodes else ""
         found.setdefault(zone, []).append(HostRow(host, nodes))
-    # Where each host is a zone of its own, zones say nothing.
+    # Grouping by zone is pointless if each host is its own zone.
     if all(len(rows) == 1 for zone, rows in found.items() if zone):
         found = {"": [row for _, rows in sorted(found.items(), key=_last) for row in rows]}
     return dict(sorted(found.items(), key=_last))
 
 
 class NodeCare(NamedTuple):
-    """How far it is to take a node out.
+    """How close a node is to being removable.
 
     Attributes:
         groups: that are on it.
@@ -242,7 +242,7 @@ class HostCare(NamedTuple):
     """What is safe to do with a host now.
 
     Attributes:
-        problems: what does not go on without it.
+        problems: what would stop working without it.
         single: groups that would have one copy until it is back.
     """
 
@@ -255,7 +255,7 @@ class HostCare(NamedTuple):
 def host_care(
     state: State, hosts: Hosts, cluster_map: ClusterMap, statuses: Answers, address: str
 ) -> HostCare | None:
-    """Return how things are with a host, by its address or name; None: it is not there."""
+    """Return a host's status, by address or name; None if it is unknown."""
     host = next((host for host in hosts.hosts if address in (host.address, host.name)), None)
     if host is None:
         return None

@@ -1,4 +1,4 @@
-"""Templates and files of the pages."""
+"""The pages' templates and static files."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ MEDIA_TYPES = {"css": "text/css", "js": "text/javascript", "svg": "image/svg+xml
 
 
 class File(NamedTuple):
-    """What browsers load beside a page."""
+    """A static file."""
 
     content: bytes
     media_type: str
 
 
 class Pictures:
-    """Draws pages; all that it needs is in memory."""
+    """Renders pages, entirely from memory."""
 
     def __init__(self) -> None:
         self._files = {
@@ -56,7 +56,7 @@ class Pictures:
         return self._files.get(name)
 
     def _url(self, name: str) -> str:
-        """Return where a file is; another content has another address, so it may be kept."""
+        """Return a static file's URL. It includes a content hash, so browsers may cache it."""
         digest = hashlib.sha256(self._files[name].content).hexdigest()[:12]
         return f"/static/{name}?{digest}"
 

@@ -1,4 +1,4 @@
-"""Disks that go in and out by the browser, over HTTP."""
+"""HTTP handlers for uploading and downloading disks."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ log = logging.getLogger(__name__)
 
 
 class Transfers:
-    """Answers browsers that send or fetch whole disks; only who may change things may do that."""
+    """Handles uploads and downloads of whole disks; both need a user who may write."""
 
     def __init__(self, desk: Desk, works: Works, uploads: Uploads) -> None:
         self._desk = desk
@@ -37,7 +37,7 @@ class Transfers:
         self._uploads = uploads
 
     async def begin(self, request: Request, login: Login) -> Response:
-        """Expect an image; says by which number it is sent."""
+        """Start an upload, and respond with its number."""
         try:
             form = await read_form(request)
             demand_right(form.get("token", ""), login)
@@ -47,7 +47,7 @@ class Transfers:
         return JSONResponse({"upload": number, "at": 0})
 
     async def feed(self, request: Request, login: Login) -> Response:
-        """Take a piece of an image; says how much has come, also if this was another one."""
+        """Accept a piece of an image; respond with the offset reached, even to a wrong piece."""
         try:
             demand_own_site(request)
             demand_right(request.headers.get("x-token", ""), login)
@@ -85,7 +85,7 @@ class Download(Response):
         self._file = snapshot_file(name, tag) if tag else name
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Send until all is there, or the browser wants no more."""
+        """Send the image until it ends or the browser disconnects."""
         async with trio.open_nursery() as nursery:
 
             async def watch() -> None:
@@ -104,7 +104,7 @@ class Download(Response):
             except SheepError as error:
                 log.warning("%s is not sent to %s: %s", self._file, self._user, error)
                 if has_begun:
-                    # The browser sees that it is not whole.
+                    # Abort, so that the browser sees an incomplete download.
                     raise
                 text = f"{self._file} cannot be downloaded: {error}.\n"
                 await Response(text, 409)(scope, receive, send)

@@ -1,9 +1,9 @@
-"""Disk images that browsers send.
+"""Resumable uploads of disk images.
 
 Always holds:
-- An image comes in pieces, each at its place. Whoever lost the connection, or the page, asks how
-  much has come, and goes on from there.
-- There is no disk before all of the image is there, and nothing is left of one that is given up.
+- An image arrives in pieces, each with its offset. After a lost connection or a reload, the browser
+  asks how much has arrived and resumes there.
+- The disk appears only when the image is complete; an aborted upload leaves nothing behind.
 """
 
 from __future__ import annotations
@@ -27,16 +27,16 @@ from sheepfs.core.errors import SheepError, UsageError
 from sheepfs.core.names import check_copies, check_vdi_size
 
 SILENT_S = 600.0
-"""An upload that gets nothing for so long is given up."""
+"""An upload is aborted after this long without data."""
 WAITS_S = 5.0
-"""So long after its last byte it is said to wait."""
+"""An upload is shown as waiting after this long without data."""
 
 
 class Upload:
-    """An image on its way.
+    """An upload in progress.
 
     Attributes:
-        at: so many bytes have come.
+        at: bytes received so far.
         file: its name on the user's side.
     """
 
@@ -63,7 +63,7 @@ class Upload:
         return not self._is_fed and trio.current_time() - self._heard_at > WAITS_S
 
     async def feed(self, at: int, chunks: AsyncIterator[bytes]) -> None:
-        """Take what comes next; `self.at` says how far that led.
+        """Accept the next piece, and advance `self.at`.
 
         Raises:
             UsageError: it does not begin where the last piece ended, or the image is given up.
@@ -87,7 +87,7 @@ class Upload:
             self._is_fed = False
 
     async def _come(self) -> AsyncGenerator[Piece]:
-        """Yield what comes, in pieces of 4 MiB."""
+        """Yield the received data in pieces of 4 MiB."""
         offset, waiting = 0, bytearray()
         while True:
             with trio.move_on_after(SILENT_S) as patience:
@@ -107,7 +107,7 @@ class Upload:
             yield offset, bytes(waiting)
 
     async def store(self, access: Access, on_progress: OnProgress) -> Done:
-        """Make a disk of it as it comes. Raises SheepError: there is none."""
+        """Import the image as it arrives. Raises SheepError: no disk was created."""
 
         def moved(_: int) -> None:
             on_progress(self.at, self.size)
@@ -134,7 +134,7 @@ class Upload:
 
 
 class Uploads:
-    """All images on their way, by number."""
+    """All uploads in progress, by number."""
 
     def __init__(self, connect: Callable[[], AbstractAsyncContextManager[Access]]) -> None:
         self._connect = connect
@@ -142,10 +142,10 @@ class Uploads:
         self._uploads: dict[int, Upload] = {}
 
     def begin(self, user: str, form: Form, start: Callable[[str, Later], object]) -> int:
-        """Expect an image; returns its number. Raises UsageError.
+        """Start an upload and return its number. Raises UsageError.
 
         Args:
-            start: has what is to be done meanwhile done (`Works.start`).
+            start: runs the import in the background (`Works.start`).
         """
         upload, number = Upload(user, form), next(self._numbers)
 

@@ -36,14 +36,14 @@ class UserRecord(Record):
 
 
 def hash_password(password: str, salt: bytes) -> bytes:
-    """Return what is kept of a password; it takes a while, and memory."""
+    """Hash a password; deliberately slow and memory-hungry."""
     return hashlib.scrypt(
         password.encode(errors="replace"), salt=salt, n=_COST, r=_BLOCK, p=1, maxmem=1 << 26
     )
 
 
 def is_password_of(user: UserRecord | None, password: str) -> bool:
-    """Check a password; it takes as long for a user that there is not."""
+    """Check a password, taking just as long for an unknown user."""
     try:
         salt = b64decode(user.salt) if user else b"nobody"
         wanted = b64decode(user.hash) if user else b""
@@ -56,7 +56,7 @@ def is_password_of(user: UserRecord | None, password: str) -> bool:
 async def create_user(
     catalog: Catalog, name: str, *, is_read_only: bool, password: str = ""
 ) -> tuple[str, UserRecord]:
-    """Let somebody in. Returns the password, which is made up if none is given, and the record.
+    """Create a user. Returns the password (generated if none is given) and the record.
 
     Raises:
         UsageError: a bad name or password.
@@ -96,7 +96,7 @@ async def all_users(catalog: Catalog) -> dict[str, UserRecord]:
 
 
 async def delete_user(catalog: Catalog, name: str) -> None:
-    """Let a user in no more. Raises VdiNotFoundError: there is none of that name."""
+    """Delete a user. Raises VdiNotFoundError: there is none of that name."""
 
     async def decide(draft: Draft) -> None:
         key = catalog.keys.console_users + name
@@ -108,9 +108,9 @@ async def delete_user(catalog: Catalog, name: str) -> None:
 
 
 class UserBook:
-    """The users as the console knows them: read again at each change, and every 5 s.
+    """The console's cache of the users, reloaded on every change and every 5 s.
 
-    While etcd does not answer, they stay as they were: who is in sees that, and changes nothing.
+    It is kept while etcd is unreachable, so users can see the outage; they cannot change anything.
     """
 
     def __init__(self, catalog: Catalog) -> None:

@@ -1,11 +1,11 @@
 """The console's pages over HTTP.
 
 Always holds:
-- Without a login there is a form for it, and nothing else of the cluster.
-- A change needs a login that may write, and the token of a page that was given to it.
-- What strangers send costs little: it is small, comes soon, and is read by nobody before that.
-- Who has a page already gets another one only if something has changed.
-- Pages run no script but the console's own, and are in no other page's frame.
+- Without a login, only the login form is shown, and nothing about the cluster.
+- A change needs a login that may write, and that login's CSRF token.
+- Unauthenticated requests are cheap: limited in size and time, and parsed only once complete.
+- A browser that already has a page gets it again only if something has changed.
+- Pages run only the console's own script, and cannot be framed.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ from sheepfs.core.errors import SheepError, UsageError
 log = logging.getLogger(__name__)
 
 MOST_REQUESTS = 100
-"""Of users, that are worked on at the same time."""
+"""Requests of logged-in users processed at a time."""
 CHANGE_S = 50.0
 SHOWN_EVENTS = 12
 HEADERS = {
@@ -133,7 +133,7 @@ class Web:
         return self._guarded(Starlette(routes=routes, exception_handlers=missing))
 
     def _guarded(self, app: ASGIApp) -> ASGIApp:
-        """Give each answer the headers that keep others out."""
+        """Add the security headers to every response."""
 
         async def guarded(scope: Scope, receive: Receive, send: Send) -> None:
             if scope["type"] != "http":
@@ -157,13 +157,13 @@ class Web:
     # -- who asks -----------------------------------------------------------------------------
 
     def _for_users(self, answer: Answer) -> Callable[[Request], Awaitable[Response]]:
-        """Let in who is logged in; all others get the form for it."""
+        """Require a login; redirect everyone else to the login form."""
 
         async def endpoint(request: Request) -> Response:
             login = self._logins.find(request.cookies.get(self._cookie, ""))
             if login is None:
                 return RedirectResponse("/login", 303)
-            # Strangers never have a slot: who sends slowly must not keep others out.
+            # Only users take slots, so that slow strangers cannot lock them out.
             try:
                 self._slots.acquire_on_behalf_of_nowait(request)
             except trio.WouldBlock:
@@ -176,10 +176,10 @@ class Web:
         return endpoint
 
     def _if_news(self, answer: Answer, *looks: Look[Any]) -> Answer:
-        """Draw a page for who has it already only if another one would come of it.
+        """Add an ETag to a page, and respond with 304 if it would not change.
 
         Args:
-            looks: what it shows, beside whether all is well.
+            looks: the views that it shows, besides the cluster's health.
         """
 
         async def answer_if_news(request: Request, login: Login) -> Response:
@@ -251,7 +251,7 @@ class Web:
         looks = (self._outlook.state, *seen.pop("looks", ()))
         notices: list[str] = []
         if "x-refresh" not in request.headers:
-            # A page in another tab only looks whether there is news.
+            # A background refresh, perhaps of another tab, must not consume the notices.
             notices, login.notices = login.notices, []
         page = self._pictures.draw(
             template,
@@ -407,10 +407,10 @@ class Web:
         again: Callable[..., Awaitable[Response]],
         then: str = "",
     ) -> Response:
-        """Do what a form asks for; if that cannot be, show the form `again`, and why.
+        """Apply a form's change; on failure, show the form `again` with the error.
 
         Args:
-            then: where it leads if it shows no disk; empty: to where it was asked for.
+            then: where to redirect if there is no disk to show; empty: the request's path.
         """
         form: Form = {}
         try:
@@ -434,6 +434,6 @@ class Web:
 
 
 def _span(request: Request) -> Span:
-    """Return which curves are to be seen."""
+    """Return the time span requested for the charts."""
     wanted = request.query_params.get("last")
     return next((span for span in SPANS if span.name == wanted), HOUR)

@@ -1,7 +1,7 @@
-"""What takes longer than a browser waits: it goes on while nobody looks, and all pages show it.
+"""Background jobs: they outlive the request that started them, and show on all pages.
 
 Always holds:
-- What is under way ends with the console; then nothing half done is left that looks done.
+- Jobs end with the console; an interrupted one leaves nothing half done that looks complete.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from console.changes import Done, Later, explain, tell
 from sheepfs.core.errors import UsageError
 
 MOST = 20
-"""At the same time."""
+"""Jobs running at a time."""
 SHOWN_S = 60.0
-"""So long after its end."""
+"""How long a finished job is still shown."""
 
 
 @dataclass(slots=True, eq=False)
 class Work:
-    """Something under way.
+    """A background job.
 
     Attributes:
         what: half a sentence: `copying vm1.raw`.
@@ -43,16 +43,16 @@ class Work:
 
     @property
     def percent(self) -> int:
-        """How far it is."""
+        """Its progress."""
         return 100 * self.done // self.total if self.total else 0
 
     def progress(self, done: int, total: int) -> None:
-        """Take how far it is."""
+        """Record progress."""
         self.done, self.total = done, total
 
 
 class Works:
-    """All that users have begun here.
+    """The jobs that users have started in this console.
 
     Args:
         on_end: called when one has ended.
@@ -65,13 +65,13 @@ class Works:
         self._nursery: trio.Nursery | None = None
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Let works go on until cancelled."""
+        """Run jobs until cancelled."""
         async with trio.open_nursery() as self._nursery:
             task_status.started()
             await trio.sleep_forever()
 
     def start(self, user: str, later: Later) -> Work:
-        """Begin something. Raises UsageError: there is too much under way."""
+        """Start a job. Raises UsageError if too many are running."""
         assert self._nursery is not None
         if sum(not one.outcome for one in self._works.values()) >= MOST:
             raise UsageError("too much is under way: try again when something is done")
@@ -81,7 +81,7 @@ class Works:
         return work
 
     def stop(self, number: int) -> Done:
-        """Give something up (UsageError: it is not under way)."""
+        """Cancel a job. Raises UsageError if it is not running."""
         work = self._works.get(number)
         if work is None or work.outcome:
             raise UsageError("that is not under way any more")
@@ -106,7 +106,7 @@ class Works:
         self._on_end()
 
     def shown(self) -> list[Work]:
-        """Return what is under way, or has just ended; the newest first."""
+        """Return running and recently finished jobs, newest first."""
         now = trio.current_time()
         self._works = {
             number: one
@@ -117,5 +117,5 @@ class Works:
 
     @property
     def mark(self) -> Hashable:
-        """Another one: pages show something else."""
+        """A value that changes whenever pages need redrawing."""
         return tuple((one.number, one.percent, one.outcome) for one in self.shown())

@@ -35,13 +35,13 @@ log = logging.getLogger(__name__)
 DEFAULT_LISTEN = "127.0.0.1:8773"
 QMP_SOCKETS = Path("/run/sheepfs/qmp")
 _EPILOG = """\
-Volumes are the VDIs of the cluster, and files in MOUNTPOINT. Who may use the API has a key:
+Volumes are the VDIs of the cluster, and files in MOUNTPOINT. Clients need an access key:
 
   sheepfs-ebs /mnt/vdis
   eval "$(sheepctl ebs key create ci --env)"
   aws ec2 create-volume --availability-zone us-east-1a --size 8
 
-It keeps nothing itself: run one on each host, or on one. docs/ebs.md tells what there is.
+The service is stateless: run it on one host or on all. See docs/ebs.md for what it supports.
 """
 
 
@@ -65,24 +65,24 @@ def build_parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--region",
         metavar="NAME",
-        help="of the whole cluster; the first service decides (default us-east-1)",
+        help="the cluster's region, set by the first service to start (default us-east-1)",
     )
     parser.add_argument(
         "--zones",
         metavar="NAME[,…]",
-        help="availability zones, which are labels; likewise (default: the region's name and a)",
+        help="availability zones (labels only), set like --region (default: the region + 'a')",
     )
     parser.add_argument(
         "--encrypted-disks",
         action="store_true",
-        help="say that the disks of all storage nodes are encrypted, and so all volumes; likewise",
+        help="report volumes as encrypted, because all nodes' disks are; set like --region",
     )
     parser.add_argument(
         "--qmp-sockets",
         metavar="DIR",
         type=Path,
         default=QMP_SOCKETS,
-        help="where the monitors of this host's virtual machines are: QEMU's"
+        help="directory of this host's monitor sockets, as in QEMU's"
         f" -qmp unix:DIR/NAME.sock,server=on,wait=off (default {QMP_SOCKETS})",
     )
     parser.add_argument(
@@ -98,7 +98,7 @@ def build_parser() -> argparse.ArgumentParser:
 
 
 def _check(args: argparse.Namespace) -> None:
-    """Refuse what cannot be served, or only by mistake (UsageError)."""
+    """Check the endpoint, the region and zone names, and the mount. Raises UsageError."""
     from ebs.shared_settings import check_name
     from sheepfs.mount.mountpoint import connection_at, resolve
 

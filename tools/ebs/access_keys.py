@@ -16,13 +16,13 @@ from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.transactions import Draft
 
 KNOWN_FOR_S = 60.0
-"""So long keys are known after etcd was last heard."""
+"""How long cached keys stay valid after the last successful read from etcd."""
 
 
 async def create_key(
     catalog: Catalog, name: str, *, is_read_only: bool, existing: tuple[str, str] | None = None
 ) -> tuple[str, KeyRecord]:
-    """Make a key, or take over an existing pair of id and secret. Returns its id and record.
+    """Create a key, or import an existing id and secret. Returns its id and record.
 
     Raises:
         UsageError: a bad name, id or secret.
@@ -82,7 +82,7 @@ async def delete_key(catalog: Catalog, which: str) -> tuple[str, KeyRecord]:
 
 
 class KeyRing:
-    """The keys as a service knows them: read again at each change, and every 5 s."""
+    """A service's cache of the keys, reloaded on every change and every 5 s."""
 
     def __init__(self, catalog: Catalog) -> None:
         self._catalog = catalog
@@ -103,7 +103,7 @@ class KeyRing:
                 self._read_at = asked_at
 
     def find(self, ident: str) -> KeyRecord | None:
-        """Return a key. Raises ApiError: etcd was not heard for a minute."""
+        """Return a key. Raises ApiError if etcd has been unreachable for a minute."""
         if trio.current_time() - self._read_at > KNOWN_FOR_S:
             raise ApiError("Unavailable", "etcd does not answer, so nobody knows who may do this")
         return self._keys.get(ident)

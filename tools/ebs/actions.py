@@ -1,4 +1,4 @@
-"""The table of all actions: what does it, whether it changes something, and what may be said."""
+"""The table of all actions: handler, supported parameters, and whether the action writes."""
 
 from __future__ import annotations
 
@@ -30,9 +30,9 @@ class Action(NamedTuple):
     """A row of the table.
 
     Attributes:
-        parameters: those that hold; another one that Amazon has is refused.
-        writes: a key for reading may not do it.
-        is_logged: if it writes. Of what comes thousands of times the log has nothing.
+        parameters: the supported ones; Amazon's other parameters are refused.
+        writes: read-only keys may not call it.
+        is_logged: log each call, if it writes. False for actions called thousands of times.
     """
 
     handler: Handler
@@ -51,9 +51,9 @@ def _writes(handler: Handler, parameters: str) -> Action:
 
 _PAGES = "MaxResults NextToken"
 _LIST = f"Filters {_PAGES}"
-# What holds anyway: IncludeManagedResources (there are none), VolumeInitializationRate and
-# CompletionDurationMinutes (all is there at once), AllRegions, AllAvailabilityZones. Clients add
-# DestinationRegion and PresignedUrl to each CopySnapshot.
+# Accepted without effect: IncludeManagedResources (there are none), VolumeInitializationRate and
+# CompletionDurationMinutes (data is available at once), AllRegions, AllAvailabilityZones. Clients
+# add DestinationRegion and PresignedUrl to each CopySnapshot.
 _VOLUME = (
     "ClientToken Encrypted Iops KmsKeyId MultiAttachEnabled Size TagSpecifications Throughput"
     " VolumeType"
@@ -140,7 +140,7 @@ EC2: Mapping[str, Action] = {
         instances.describe_instance_types, f"InstanceTypes IncludeUnsupportedInRegion {_LIST}"
     ),
 }
-# All parameters hold, or are refused by the action.
+# These handlers refuse unsupported parameters themselves.
 DIRECT: Mapping[str, Action] = {
     "ListSnapshotBlocks": _reads(direct.list_snapshot_blocks),
     "ListChangedBlocks": _reads(direct.list_changed_blocks),
@@ -156,7 +156,7 @@ def prepare(table: Mapping[str, Action], model: Model, fields: Mapping[str, str]
     """Return the parameters of the action that a form asks for.
 
     Raises:
-        ApiError: there is no such action or parameter, or not here.
+        ApiError: the action or a parameter is unknown or unsupported.
     """
     name = fields.get("Action", "")
     if name not in table:

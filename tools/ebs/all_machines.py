@@ -1,10 +1,10 @@
-"""The virtual machines of all hosts: each service tells of its own in etcd, and changes those.
+"""The virtual machines of all hosts: each service manages its own and publishes them in etcd.
 
 Always holds:
-- A record hangs on the lease of the service that knows the machine: it goes when that one dies.
-  Only a machine that is switched off has its disks also then, as no mount holds them for it: its
-  record stays until its host says otherwise.
-- A machine that several hosts have is told of by one: by that where it runs.
+- A machine's record is tied to its service's lease, and expires when that service dies. The
+  exception is a machine that is switched off: no mount holds its disks, so its record stays until
+  its host changes it.
+- A machine defined on several hosts is published only by the one it runs on.
 """
 
 from __future__ import annotations
@@ -39,21 +39,21 @@ log = logging.getLogger(__name__)
 
 TELL_S = 2.0
 PATIENCE_S = 30.0
-"""For a disk to be plugged in or out on another host. What takes longer is given up there, too."""
+"""Timeout for plugging or unplugging a disk on another host, which then gives up too."""
 MOST_CHANGES = 100
-"""In one transaction: etcd takes 128."""
+"""Per transaction; etcd allows 128."""
 
 _Operation = Callable[[str, int, Mapping[str, str]], Awaitable[None]]
 """On an instance's VDI."""
 
 _Told: TypeAlias = Mapping[str, tuple[InstanceRecord, int]]
-"""Id of a machine -> what etcd has of it, and the lease of who told it."""
+"""Machine id -> its record in etcd, and the publisher's lease."""
 
 
 def _counts(ours: InstanceRecord, told: InstanceRecord) -> bool:
-    """Return whether this host speaks for a machine that was told of.
+    """Return whether this host's record of a machine overrides the published one.
 
-    libvirt may keep one on several hosts: it is that of the host where it runs, or ran last.
+    libvirt may define a machine on several hosts: it belongs to the one where it runs, or last ran.
     """
     return ours.host == told.host or (ours.state == "running" and told.state != "running")
 
@@ -80,7 +80,7 @@ class Hosts:
         }
 
     async def run(self) -> None:
-        """Follow the machines of this host, and do what other services ask for."""
+        """Publish this host's machines, and serve requests from other services."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.here.run)
             requests = self._keys.instance_requests
@@ -108,7 +108,7 @@ class Hosts:
         return dict(await self._cluster.catalog.records.read_all(self._keys.instances, parse))
 
     def _ours(self, told: _Told) -> dict[str, InstanceRecord]:
-        """Return the machines of this host, without those that only another one runs."""
+        """Return this host's machines, except those that belong to another host."""
         return {
             ident: record
             for ident, record in self.here.instances().items()
@@ -116,7 +116,7 @@ class Hosts:
         }
 
     async def _tell(self) -> None:
-        """Have in etcd what is here, and nothing of ours that is not. Raises SheepError."""
+        """Publish this host's machines in etcd, and delete its stale records. Raises SheepError."""
         async with self._telling:
             has_looked = self.here.has_looked.is_set()
             if not self._has_told and not has_looked and not self.here.instances():
@@ -143,14 +143,14 @@ class Hosts:
             self._has_told = bool(ours)
 
     async def is_off(self, instance: str) -> bool:
-        """Return whether a machine is switched off, as its host told last."""
+        """Return whether a machine is switched off, as its host last reported."""
         found = await self._store.get(self._keys.instance(instance))
         return found is not None and not found.lease
 
     async def forget(self, instance: str, vdi: int) -> None:
-        """Tell no more that a machine has a disk, as its host does not answer.
+        """Remove a disk from the record of a machine whose host does not answer.
 
-        What the host tells when it is back counts again.
+        If the host comes back, it overwrites the record again.
         """
         key = self._keys.instance(instance)
 
@@ -175,7 +175,7 @@ class Hosts:
 
         Raises:
             ApiError: it cannot be done.
-            RetryableError: its host does not answer, or has ended: nobody knows whether it is done.
+            RetryableError: its host does not answer or is gone; the outcome is unknown.
         """
         request = RequestRecord(what, {"vdi": str(vdi), **arguments})
         if instance in self._ours(await self._read()):
@@ -199,7 +199,7 @@ class Hosts:
             raise ApiError(code, text) from error
 
     async def _serve(self, of: str, request: RequestRecord, on_progress: OnProgress) -> bool:
-        """Do what another service asks for; its client gets code and text of an error."""
+        """Serve another service's request; an error's code and text are passed on to its client."""
         if of not in self.here.instances() or of not in self._ours(await self._read()):
             return False
         try:
@@ -220,5 +220,5 @@ class Hosts:
         try:
             await operation(instance, int(request.arguments["vdi"]), request.arguments)
         finally:
-            with suppress(SheepError):  # Then others hear of it a little later.
+            with suppress(SheepError):  # The next round publishes it.
                 await self._tell()

@@ -1,8 +1,8 @@
-"""From a request to its answer, whatever carries them.
+"""Authenticates and dispatches API requests, independent of the transport.
 
 Always holds:
-- Every answer has a body in the protocol of the service that was asked: clients try again without
-  one, and then show a parser's error.
+- Every response has a body in the protocol of the addressed service. Without one, clients retry and
+  then show a parser error.
 - A bug ends one request, not the service.
 """
 
@@ -43,7 +43,7 @@ def _models() -> Mapping[str, Model]:
 
 
 def _service_at(request: Request) -> str:
-    """Return whose errors a request gets that does not say by its signature which one it means."""
+    """Guess the service from the path, to format errors when there is no signature to name it."""
     return "ebs" if request.path.startswith("/snapshots") else "ec2"
 
 
@@ -52,7 +52,7 @@ class _Asked(NamedTuple):
 
     Attributes:
         parameters: reads them. Raises ApiError.
-        reply: gives the answer that has a result.
+        reply: builds the response from a result.
     """
 
     action: str
@@ -91,7 +91,7 @@ class Api:
     """Answers requests.
 
     Args:
-        clock: gives the time in seconds since 1970.
+        clock: returns the time in seconds since 1970.
     """
 
     def __init__(
@@ -105,7 +105,7 @@ class Api:
         self._seconds: defaultdict[tuple[str, str], float] = defaultdict(float)
 
     async def answer(self, request: Request) -> Reply:
-        """Do what a request asks for, if who signed it may."""
+        """Authenticate a request, run its action and return the response."""
         request_id, started = str(uuid.uuid4()), trio.current_time()
         service, action, code = _service_at(request), "", "ok"
         try:
@@ -128,11 +128,11 @@ class Api:
             self._seconds[known, code] += trio.current_time() - started
 
     def check_sender(self, request: Request) -> None:
-        """Refuse a block of somebody who has no key, before it is read (ApiError)."""
+        """Authenticate a block upload before its body is read. Raises ApiError."""
         verify(request, claim_of(request), self._secret_of, self._clock())
 
     def refuse(self, error: ApiError, request: Request) -> Reply:
-        """Return what a request gets that is not even read."""
+        """Return the response to a request that is refused unread."""
         self._requests["other", error.code] += 1
         return refusal(error, _service_at(request), str(uuid.uuid4()))
 
@@ -157,7 +157,7 @@ class Api:
         return result
 
     def _understood(self, raised: Exception, request_id: str) -> ApiError:
-        """Return what a client is told of an error; what nobody expected is in the log."""
+        """Convert an exception to the error that the client sees; log unexpected ones."""
         error = first_error(raised)
         if isinstance(error, ApiError):
             return error
@@ -180,7 +180,7 @@ class Api:
 def _log_change(call: Call, name: str, result: Mapping[str, Any], request_id: str) -> None:
     found = [part.get(key) for part in (result, call.parameters) for key in _RESOURCES]
     resource = next((each for each in found if each), "")
-    # In one piece: of lines that are alike only some would be logged.
+    # Preformatted, because the log rate-limits lines that share a format string.
     log.info(
         f"{call.action} of {resource or 'nothing named'} by {name}",
         extra=fields(event="ebs", action=call.action, key=name, request=request_id),

@@ -1,4 +1,4 @@
-"""What the API refuses, by the codes that clients of Amazon know, and how each protocol says it."""
+"""API errors: Amazon's error codes, and their encoding in each protocol."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ class ApiError(Exception):
 
 
 class Reply(NamedTuple):
-    """An answer as HTTP carries it."""
+    """An HTTP response."""
 
     status: int
     body: bytes
@@ -81,17 +81,17 @@ def missing(parameter: str) -> ApiError:
 
 
 def invalid(message: str) -> ApiError:
-    """Return the error for a value that cannot be."""
+    """Return the error for an invalid value."""
     return ApiError("InvalidParameterValue", message)
 
 
 def unsupported(what: str) -> ApiError:
-    """Return the error for what Amazon has and sheepfs has not."""
+    """Return the error for an Amazon feature that sheepfs lacks."""
     return ApiError("UnsupportedOperation", f"{what} is not supported by sheepfs")
 
 
 def from_sheepfs(error: SheepError) -> ApiError:
-    """Return what clients are told of an error of the cluster's."""
+    """Convert a cluster error to an API error."""
     text = str(error)
     if isinstance(error, HeldElsewhereError):
         return ApiError("VolumeInUse", text)

@@ -1,4 +1,4 @@
-"""What the API keeps in etcd, beside and inside the records of VDIs and snapshots."""
+"""The API's records in etcd, both standalone and inside those of VDIs and snapshots."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _Facts = TypeVar("_Facts", bound=Record)
 
 @dataclass(frozen=True, slots=True)
 class KeyRecord(Record):
-    """`ebs-keys/<access key id>`: who may use the API. Who reads it can be that one."""
+    """`ebs-keys/<access key id>`: an API user. Anyone who reads it can impersonate that user."""
 
     name: str
     """For people."""
@@ -33,7 +33,7 @@ class KeyRecord(Record):
 
 @dataclass(frozen=True, slots=True)
 class RegionRecord(Record):
-    """`ebs-regions/<name>`: where snapshots are copied from. Who reads it can read all there."""
+    """`ebs-regions/<name>`: a source of snapshot copies. Its key can read everything there."""
 
     key: str
     """Access key id."""
@@ -41,7 +41,7 @@ class RegionRecord(Record):
     url: str = ""
     """Of another cluster's API; empty: it is Amazon's region of that name."""
     ca: str = ""
-    """Certificates (PEM) that vouch for the one at `url`; empty: those that the host knows."""
+    """CA certificates (PEM) to verify `url` with; empty: the host's trust store."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,18 +51,18 @@ class TokenRecord(Record):
     item: int
     """The id that was reserved for it."""
     parameters: str
-    """A hash: the same token with others is a mistake."""
+    """Their hash, to detect reuse of the token with different parameters."""
 
 
 @dataclass(frozen=True, slots=True)
 class EbsSettings(Record):
-    """`settings/ebs`: what all services of a cluster must tell alike."""
+    """`settings/ebs`: settings that all services of a cluster share."""
 
     region: str = "us-east-1"
     zones: str = "us-east-1a"
-    """Names with commas between."""
+    """Comma-separated names."""
     encrypted_disks: bool = False
-    """The operator's word that all data directories are on encrypted disks."""
+    """The operator declares that all data directories are on encrypted disks."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,40 +72,40 @@ class InstanceRecord(Record):
     host: str
     uuid: str
     name: str
-    """What QEMU was told (`-name`); may be empty."""
+    """QEMU's `-name`; may be empty."""
     state: str
     """As Amazon calls it: `pending`, `running`, `stopped`."""
     is_silent: bool = False
-    """QEMU does not answer; the rest is as it was before."""
+    """QEMU does not answer; the other fields are the last known values."""
     disks: dict[str, str] = field(default_factory=dict)
-    """Number of a VDI -> the device that it is, as people call it."""
+    """VDI number -> device name, such as `/dev/sdf`."""
     since: dict[str, str] = field(default_factory=dict)
     """Number of a VDI -> when it was first seen there, in seconds since 1970."""
 
 
 @dataclass(frozen=True, slots=True)
 class VolumeFacts(Record):
-    """What EBS knows of a volume and sheepfs does not."""
+    """The EBS-specific properties of a volume."""
 
     type: str = "gp2"
     iops: int = 0
-    """0: that of the type."""
+    """0: the type's default."""
     throughput: int = 0
-    """MiB/s; 0: that of the type."""
+    """MiB/s; 0: the type's default."""
     zone: str = ""
     snapshot: str = ""
-    """Id of the snapshot that it was made of."""
+    """Id of the snapshot it was created from."""
     source: str = ""
     """Id of the volume that it is a copy of."""
     modification: dict[str, str] = field(default_factory=dict)
     """The last one, as DescribeVolumesModifications shows it."""
     is_made_here: bool = False
-    """By the API, and not by another program."""
+    """Created through the API, not by another program."""
 
 
 @dataclass(frozen=True, slots=True)
 class SnapshotFacts(Record):
-    """What EBS knows of a snapshot and sheepfs does not."""
+    """The EBS-specific properties of a snapshot."""
 
     description: str = ""
     fast_restores: dict[str, str] = field(default_factory=dict)
@@ -116,31 +116,31 @@ class SnapshotFacts(Record):
 
 @dataclass(frozen=True, slots=True)
 class PendingFacts(Record):
-    """What a VDI is to become: a snapshot that comes block by block."""
+    """The state of a VDI that receives a snapshot block by block."""
 
     snapshot: int
     """The id that is reserved for it."""
     size: int
-    """Bytes. Behind them is a table with the SHA-256 of each block that came."""
+    """In bytes. A table with the SHA-256 of each received block follows the data."""
     timeout_s: int
-    """So long after the last block it is removed."""
+    """It is removed when no block has arrived for this long."""
     parent: str = ""
     """Id of the snapshot that it builds on."""
     state: str = "open"
-    """`open`: clients may bring blocks; `copying`: a service gets them from another region;
-    `sealed`: all are there; `failed`: they will never be; `removed`: nobody wants it any more."""
+    """`open`: clients may upload blocks; `copying`: a service fetches them from another region;
+    `sealed`: all have arrived; `failed`: they never will; `removed`: it awaits deletion."""
     base: str = ""
-    """Of a copy: the snapshot there that `parent` is a copy of; only what differs comes."""
+    """For a copy: the remote snapshot that `parent` was copied from; only changes are fetched."""
     copied: int = 0
-    """Of a copy: all blocks before this one are there."""
+    """For a copy: all blocks before this one have arrived."""
     since: float = 0.0
-    """Of a copy: when it last got on, in seconds since 1970."""
+    """For a copy: when it last made progress, in seconds since 1970."""
     message: str = ""
-    """Of a copy: what keeps it from getting on."""
+    """For a copy: why it makes no progress."""
 
 
 def facts_of(attributes: Mapping[str, str], kind: type[_Facts], name: str = FACTS) -> _Facts | None:
-    """Return the facts in attributes; None: it was not made by the API, or by a newer one."""
+    """Decode the facts in attributes; None if there are none, or a newer version wrote them."""
     try:
         return kind.decode(attributes[name].encode()) if name in attributes else None
     except ProtocolError:

@@ -1,4 +1,4 @@
-"""The action CopySnapshot: of a snapshot of this cluster, or of another region."""
+"""The CopySnapshot action, within this cluster or from another region."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ async def copy_snapshot(service: Service, call: Call) -> dict[str, Any]:
 
 
 async def _copy_from_elsewhere(service: Service, call: Call) -> dict[str, Any]:
-    """Begin a copy of a snapshot of another region; a service makes it (`ebs.pulls`)."""
+    """Start copying a snapshot from another region; `ebs.pulls` fetches the blocks."""
     name, ident = call.get("SourceRegion"), call.get("SourceSnapshotId")
     region = await find_region(service.catalog, name)
     if region is None:
@@ -68,13 +68,13 @@ async def _copy_from_elsewhere(service: Service, call: Call) -> dict[str, Any]:
 
 
 def _source(copy: Snapshot) -> dict[str, str]:
-    """Return of what a snapshot is a copy; empty: of none of another region."""
+    """Return a snapshot's origin; empty unless it was copied from another region."""
     facts = facts_of(copy.record.attributes, SnapshotFacts)
     return facts.source if facts else {}
 
 
 def _last_copy(snapshots: list[Snapshot], region: str, wanted: Source) -> Snapshot | None:
-    """Return the last copy of the same volume, if what it is a copy of is still there."""
+    """Return the latest copy of the same volume whose remote original still exists."""
 
     def is_good(each: Snapshot) -> bool:
         source = _source(each)

@@ -1,7 +1,7 @@
 """The EBS direct APIs: snapshots are read, compared and written block by block.
 
 Always holds:
-- What no storage node can give is an error, never zeros.
+- Data that no storage node can supply is an error, never zeros.
 - No data is read to list blocks, and a page of them takes a few seconds at most.
 """
 
@@ -30,9 +30,9 @@ from sheepfs.volume.stored_image import Image
 
 PAGE_S = 5.0
 ANSWER_S = 30.0
-"""Storage nodes that do not answer for so long are waited for by the next try."""
+"""Timeout for storage nodes; after it the client has to retry."""
 TOKENS_S = 7 * 86400
-"""Tokens are good for as long as their snapshot; clients are told a time."""
+"""The expiry reported to clients. In fact a token is valid as long as its snapshot exists."""
 MOST_RESULTS = 10_000
 MOST_GIB = MAX_VDI_SIZE // GIB - 64
 """The rest is for the table of blocks."""
@@ -46,7 +46,7 @@ _PIECES = BLOCK // BLOCK_SIZE
 
 
 class Tokens:
-    """Tokens for the blocks, or the pages, of something: every service gives the same ones."""
+    """Block or page tokens. They are deterministic, so every service issues the same ones."""
 
     def __init__(self, *of: str) -> None:
         self._key = hashlib.sha256("\0".join(of).encode()).digest()
@@ -57,7 +57,7 @@ class Tokens:
         return f"{index:08x}{mark}"
 
     def index(self, token: str) -> int | None:
-        """Return what a token is for; None: it was not given out for this."""
+        """Return the index in a token; None if the token was not issued for this subject."""
         try:
             index = int(token[:8], 16)
         except ValueError:
@@ -85,7 +85,7 @@ async def _image(service: Service, ident: str) -> Image:
 
 @contextmanager
 def _answered_soon() -> Iterator[None]:
-    """Have the client try again if storage nodes do not answer. Raises RetryableError."""
+    """Time out if storage nodes do not answer, so the client retries. Raises RetryableError."""
     try:
         with trio.fail_after(ANSWER_S):
             yield
@@ -190,7 +190,7 @@ async def list_changed_blocks(service: Service, call: Call) -> dict[str, Any]:
 
     def shown() -> Iterator[dict[str, Any]]:
         for block in found:
-            # What has no token in a snapshot is zeros there.
+            # A block without a token in a snapshot is zeros there.
             tokens = {
                 "FirstBlockToken": of_first.make(block.number) if block.is_in_first else None,
                 "SecondBlockToken": of_second.make(block.number) if block.is_in_second else None,
@@ -205,7 +205,7 @@ async def list_changed_blocks(service: Service, call: Call) -> dict[str, Any]:
 
 
 async def get_snapshot_block(service: Service, call: Call) -> dict[str, Any]:
-    """Read a block; what is behind the end of the disk is zeros."""
+    """Read a block, padded with zeros past the end of the disk."""
     ident, index = call.get("SnapshotId"), call.get("BlockIndex")
     image = await _image(service, ident)
     if Tokens(ident).index(call.get("BlockToken")) != index:
@@ -228,7 +228,7 @@ def _checksum(digest: bytes) -> dict[str, str]:
 
 
 async def start_snapshot(service: Service, call: Call) -> dict[str, Any]:
-    """Begin a snapshot whose blocks come one by one."""
+    """Start a snapshot that is uploaded block by block."""
     size, parent = call.get("VolumeSize"), call.get("ParentSnapshotId", "")
     if call.get("KmsKeyArn"):
         raise unsupported("A key for each snapshot (KmsKeyArn)")
@@ -258,7 +258,7 @@ async def start_snapshot(service: Service, call: Call) -> dict[str, Any]:
 
 
 async def put_snapshot_block(service: Service, call: Call) -> dict[str, Any]:
-    """Write a block of a pending snapshot; it is durable when that is answered."""
+    """Write a block of a pending snapshot; it is durable before the response is sent."""
     ident, index, data = call.get("SnapshotId"), call.get("BlockIndex"), call.get("BlockData")
     if not len(data) == call.get("DataLength") == BLOCK:
         raise ApiError("InvalidBlock", f"A block has {BLOCK} bytes, and x-amz-Data-Length says so")
@@ -287,13 +287,13 @@ async def complete_snapshot(service: Service, call: Call) -> dict[str, Any]:
             pending = None  # It is complete by now, or removed.
     if pending is not None:
         await service.pending.finish(pending)
-    # Without a pending one this may be the second try: the first one's answer got lost.
+    # If nothing was pending, this may be a retry after a lost response.
     await service.changed((await service.snapshot(ident)).file)
     return {"Status": "completed"}
 
 
 async def _sealed(service: Service, call: Call, item: int) -> Pending:
-    """Compare what came with what the client has sent, and let no more come. Raises ApiError."""
+    """Verify the client's block count and checksum, then seal the snapshot. Raises ApiError."""
     async with service.turns.take(item) as turn:
         await turn.alone()
         count, digest = await turn.count()

@@ -1,8 +1,8 @@
-"""Filters and pages of Describe actions.
+"""Filtering and pagination for Describe actions.
 
 Always holds:
-- A filter looks at what is answered, by the path of its name there: both agree.
-- Pages go by id, so none repeats or skips what existed throughout.
+- A filter reads its value from the response itself, so the two always agree.
+- Pages are ordered by id, so a resource that exists throughout is never repeated or skipped.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ LEAST_RESULTS, MOST_RESULTS = 5, 1000
 
 
 def _pattern(text: str) -> re.Pattern[str]:
-    r"""Return what matches a filter's value: `*`, `?`, and `\` in front of what is meant itself.
+    r"""Compile a filter value: `*` and `?` are wildcards, `\` escapes.
 
-    What is behind a `*` is looked for once, so the time does not explode with their number.
+    Atomic groups prevent backtracking, so many `*` do not take exponential time.
     """
     pieces = [""]
     for part in re.findall(r"\\.|.", text, re.DOTALL):
@@ -37,7 +37,7 @@ def _pattern(text: str) -> re.Pattern[str]:
 
 
 def _values(value: Any, path: Sequence[str]) -> Iterator[str]:
-    """Yield, as text, what a path leads to, in lists for each item. Floats are times."""
+    """Yield the values at a path as text, descending into every list item. Floats are times."""
     if isinstance(value, list):
         for each in value:
             yield from _values(each, path)
@@ -50,7 +50,7 @@ def _values(value: Any, path: Sequence[str]) -> Iterator[str]:
 
 
 def _reader(name: str, paths: Mapping[str, str]) -> Callable[[Resource], Iterator[str]]:
-    """Return what gives the texts that a filter compares. Raises ApiError: there is none such."""
+    """Return a getter for the values that a filter compares. Raises ApiError: unknown filter."""
     kind, colon, key = name.partition(":")
     if kind + colon not in paths:
         raise invalid(f"The filter '{name[:200]}' is invalid")
@@ -65,7 +65,7 @@ def _reader(name: str, paths: Mapping[str, str]) -> Callable[[Resource], Iterato
 def select(
     resources: Iterable[Resource], filters: Iterable[Mapping[str, Any]], paths: Mapping[str, str]
 ) -> list[Resource]:
-    """Return what all filters match; of each, one of the values is enough.
+    """Return the resources that match every filter, each by any one of its values.
 
     Args:
         paths: name of a filter -> where in a resource its value is, for example `Tags.Key`.
@@ -95,7 +95,7 @@ def page(
 
     Args:
         keys: the fields that together are a resource's id.
-        most: so many of them; None: all.
+        most: page size; None: unlimited.
 
     Raises:
         ApiError: a bad number or token.

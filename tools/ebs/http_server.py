@@ -1,9 +1,9 @@
 """HTTP for the API.
 
 Always holds:
-- What strangers send costs little: it is small, comes within a minute, and is nobody's until its
-  signature was checked. Of a block that is done before it is read.
-- Memory is bounded however many blocks come and go: only a few are here at the same time.
+- Unauthenticated requests are cheap: they are small, must arrive within a minute, and are not
+  trusted until their signature is checked. For a block, that happens before the body is read.
+- Memory is bounded: only a few blocks are in flight at a time.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ from ebs.pending import BLOCK
 from ebs.signature import Request, is_block
 
 MOST_BYTES = 64 << 10
-"""Of a request's body, if that is no block."""
+"""Largest request body, except for blocks."""
 MOST_BLOCKS = 16
-"""That are read, worked on or sent at the same time; who brings or wants another one waits."""
+"""Blocks being received, processed or sent at a time; further requests wait."""
 MOST_IGNORED_BYTES = 1 << 20
-"""So much of one that is too large is read: who still sends might not see the answer."""
+"""How much of an oversized body is drained: a client still sending might miss the response."""
 MOST_REQUESTS = 100
-"""That are worked on at the same time."""
+"""Requests processed at a time."""
 REQUEST_S = 60
 
 
@@ -81,7 +81,7 @@ class _Application:
         request = _head(http)
         with suppress(ClientDisconnect):
             try:
-                # Before it has a slot: strangers who send slowly must not keep others out.
+                # Read before taking a slot, so that slow strangers cannot lock others out.
                 request = await self._let_in(http, request)
                 async with self._slot(request):
                     if is_block(request):
@@ -91,7 +91,7 @@ class _Application:
                 await _send(self._api.refuse(error, request), scope, receive, send)
 
     async def _let_in(self, http: HttpRequest, request: Request) -> Request:
-        """Read a request; of one that brings a block, only who sends it. Raises ApiError."""
+        """Read the body or, for a block upload, only authenticate the sender. Raises ApiError."""
         if not is_block(request):
             return request._replace(body=await _body(http, MOST_BYTES))
         try:
@@ -104,7 +104,7 @@ class _Application:
 
     @asynccontextmanager
     async def _slot(self, request: Request) -> AsyncIterator[None]:
-        """Have a place among the requests under way. Raises ApiError: there is none."""
+        """Hold a request slot. Raises ApiError if none is free."""
         if request.path != "/":
             async with self._blocks:
                 yield
@@ -120,7 +120,7 @@ class _Application:
 
 
 async def _send(reply: Reply, scope: Scope, receive: Receive, send: Send) -> None:
-    """Send an answer, unless it is not taken for too long."""
+    """Send a response; give up if the client reads too slowly."""
     with trio.move_on_after(REQUEST_S):
         await Response(reply.body, reply.status, dict(reply.headers))(scope, receive, send)
 

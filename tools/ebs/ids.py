@@ -1,4 +1,4 @@
-"""Ids as Amazon has them, made of sheepfs' own: every VDI and snapshot has one, whoever made it."""
+"""Amazon-style ids. They are derived from sheepfs ids, so every VDI and snapshot has one."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class Ids:
         return f"snap-0{self._cluster}{snapshot:08x}"
 
     def parse(self, text: str, kind: str) -> int:
-        """Return the number in an id of a kind; 0, which nothing has: it cannot be of here."""
+        """Return the number in an id; 0 (never used) if it is not of this kind and cluster."""
         match = _FORM.fullmatch(text)
         if match is None or match[1] != kind or match[2] != self._cluster:
             return 0
@@ -45,6 +45,6 @@ def is_id(text: str, kind: str) -> bool:
 
 
 def kind_of(text: str) -> str:
-    """Return `vol` or `snap` as an id begins; empty: something else."""
+    """Return an id's prefix, `vol` or `snap`; empty for anything else."""
     match = re.match(r"(vol|snap)-", text)
     return match[1] if match else ""

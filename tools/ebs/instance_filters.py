@@ -1,13 +1,13 @@
 """The filters that Amazon documents for instances, and where in an answer their values are.
 
-Most ask for what virtual machines here do not have, as network interfaces: nothing has that value.
+Most refer to things that are not reported here, such as network interfaces, and match nothing.
 """
 
 from __future__ import annotations
 
 
 def _paths(names: str, others: dict[str, str]) -> dict[str, str]:
-    """Return name of a filter -> path: `instance-type` is `InstanceType`, unless others tell."""
+    """Map filter names to paths: `instance-type` to `InstanceType`, unless `others` overrides."""
     paths = {}
     for name in names.split():
         words = name.replace("-", " ").replace(".", " . ").split()

@@ -33,7 +33,7 @@ async def attach_volume(service: Service, call: Call) -> dict[str, Any]:
         raise no_instance(where)
     check_device(device)
     if instance.disks.get(str(volume.record.id)) == device:
-        # Who asks again, as the answer got lost, is not to take it for another volume's.
+        # A client that retries after a lost response must not think another volume has the device.
         raise in_use(ident, where)
     if device in instance.disks.values():
         raise invalid(
@@ -49,9 +49,9 @@ async def attach_volume(service: Service, call: Call) -> dict[str, Any]:
 
 
 async def detach_volume(service: Service, call: Call) -> dict[str, Any]:
-    """Unplug a volume, and come back when another virtual machine can have it.
+    """Unplug a volume, and wait until another virtual machine can attach it.
 
-    With `Force` it is taken from a host that does not answer: what that still writes is refused.
+    `Force` takes it from a host that does not answer, and fences that host's writes.
     """
     vdi = service.ids.parse(call.get("VolumeId"), VOLUME)
     lock = await _lock(service, vdi)
@@ -64,7 +64,7 @@ async def detach_volume(service: Service, call: Call) -> dict[str, Any]:
         if not call.get("Force"):
             raise
         log.warning("%s is taken from %s: %s", call.get("VolumeId"), found.instance, error)
-        # Who has a disk of a machine that is switched off is somebody else.
+        # If the machine is switched off, any holder of its disk is someone else.
         if not await service.hosts.is_off(found.instance):
             await _take(service, vdi, lock)
         await service.hosts.forget(found.instance, vdi)
@@ -81,13 +81,13 @@ async def _take(service: Service, vdi: int, lock: int) -> None:
     try:
         await attachments.take_from_holder(vdi, seen=lock)
     except HeldElsewhereError:
-        # A mount that makes its replicas equal, as what a dead host leaves needs, lets it go soon.
+        # A mount that only holds it to resync after a dead host will release it soon.
         if await attachments.is_kept_in_order(vdi):
             raise
 
 
 async def _lock(service: Service, vdi: int) -> int:
-    """Return a number that each holder of a VDI has for itself; 0: nobody has it."""
+    """Return the revision that identifies a VDI's current lock; 0 if it is not locked."""
     found = await service.catalog.store.get(service.catalog.keys.lock(vdi))
     return found.create_revision if found else 0
 
@@ -123,7 +123,7 @@ def _wanted(call: Call, volume: Volume) -> Attachment:
 
 
 def _placement(service: Service) -> dict[str, str]:
-    """Return where an instance is said to be: zones are labels, and volumes go everywhere."""
+    """Return the zone reported for instances: zones are labels, and volumes work in all."""
     zone, ident = next(iter(service.zones.items()))
     return {"AvailabilityZone": zone, "AvailabilityZoneId": ident}
 
@@ -133,7 +133,7 @@ def _state(instance: InstanceRecord) -> dict[str, Any]:
 
 
 def _described(service: Service, ident: str, instance: InstanceRecord) -> dict[str, Any]:
-    """Return an instance as it is answered."""
+    """Return an instance in response form."""
     disks = [
         {
             "DeviceName": device,
@@ -215,7 +215,7 @@ async def describe_instance_status(service: Service, call: Call) -> dict[str, An
 
 
 async def describe_instance_types(service: Service, call: Call) -> dict[str, Any]:
-    """Describe the one type that there is; what a machine has is QEMU's business."""
+    """Describe the only instance type; a machine's hardware is QEMU's business."""
     kind = {
         "InstanceType": TYPE,
         "CurrentGeneration": True,

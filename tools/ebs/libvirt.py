@@ -1,7 +1,7 @@
-"""Virtual machines of libvirt, by its `virsh` as a child process.
+"""libvirt's virtual machines, controlled by running `virsh`.
 
 Always holds:
-- libvirt makes every change itself, and keeps it for the next start of a machine that it keeps.
+- Every change goes through libvirt, which also saves it in a persistent machine's definition.
 - The alias of a disk has the volume's id and the device's name, so libvirt remembers both.
 """
 
@@ -24,7 +24,7 @@ from ebs.qmp import MonitorError, QemuError, SilentError
 ANSWER_S = 20.0
 ADD_CONTROLLER = "<controller type='scsi' model='virtio-scsi'/>"
 _ALIAS = "ua-"
-"""So begin the aliases that users may give."""
+"""The prefix that libvirt requires of user-defined aliases."""
 _END = "</domain>"
 _PATH = "/usr/local/bin:/usr/bin:/bin"
 
@@ -33,7 +33,7 @@ async def virsh(uri: str, *words: str, given: str = "") -> str:
     """Run a command of virsh, and return what it prints.
 
     Args:
-        given: what it finds at /dev/stdin.
+        given: its standard input.
 
     Raises:
         QemuError: it could not be done.
@@ -79,7 +79,7 @@ def disk_xml(volume: str, device: str, file: Path, taken: set[str]) -> str:
     """Return the XML of a volume's disk.
 
     Args:
-        taken: names like `sda` that others have. libvirt makes the place at the controller of it.
+        taken: target names in use, like `sda`. libvirt derives the SCSI address from the name.
     """
     letters = ("", *ascii_lowercase)
     target = next(
@@ -96,7 +96,7 @@ def disk_xml(volume: str, device: str, file: Path, taken: set[str]) -> str:
 
 
 class Domain:
-    """A virtual machine of libvirt's. To its users it is as a `Machine`."""
+    """A libvirt virtual machine, with the same interface as `Machine`."""
 
     def __init__(self, uri: str, uuid: str, find: Callable[[str], Awaitable[int]]) -> None:
         self._uri = uri
@@ -108,10 +108,10 @@ class Domain:
         self.name = ""
         self.state = ""
         self.is_kept = False
-        """It is still there when it does not run."""
+        """Whether it is persistent: it stays defined while it does not run."""
         self.is_silent = False
         self.changes = 0
-        """What was asked before one of them is old."""
+        """Counts refreshes, so that a poll that started before one is discarded as stale."""
         self.disks: Mapping[int, Disk] = {}
 
     async def _look(self) -> None:
@@ -119,7 +119,7 @@ class Domain:
         await self.take(await virsh(self._uri, asking(self.uuid)))
 
     async def take(self, said: str) -> None:
-        """Take over what libvirt tells of it, by the commands of `asking`. Raises MonitorError."""
+        """Update from the output of the commands in `asking`. Raises MonitorError."""
         state, _, xml = said.partition("<")
         run = self._xml.get("id")
         self._xml = self._parsed("<" + xml)
@@ -146,7 +146,7 @@ class Domain:
         return self._parsed(await virsh(self._uri, "dumpxml", "--inactive", self.uuid))
 
     def _where(self, *, is_stored: bool) -> list[str]:
-        """Return what is to change: the machine that runs, that of the next start, or both."""
+        """Return virsh's options to change the running machine, its saved definition, or both."""
         live = ["--live"] if self._xml.get("id") else []
         return [*live, "--config"] if is_stored else live
 
@@ -178,7 +178,7 @@ class Domain:
             await self._look()
 
     async def detach(self, vdi: int) -> None:
-        """Unplug a disk; the guest may take a while to give it up.
+        """Unplug a disk; the guest may take a while to release it.
 
         Raises: ApiError, MonitorError.
         """
@@ -194,7 +194,7 @@ class Domain:
                 await self._look()
 
     async def grow(self, vdi: int, size: int) -> None:
-        """Have the guest see that a disk has grown to `size` bytes. Raises SheepError."""
+        """Notify the guest that a disk has grown to `size` bytes. Raises SheepError."""
         async with self._lock:
             if vdi in self.disks and self._xml.get("id"):
                 target = self.disks[vdi].drive.qdev
@@ -221,14 +221,14 @@ class Domain:
 
 
 def asking(uuid: str) -> str:
-    """Return the commands that tell of a machine: its state, then its XML."""
+    """Return the virsh commands that print a machine's state, then its XML."""
     return f"domstate --reason {uuid}; dumpxml {uuid}"
 
 
 async def look(
     uri: str, known: Mapping[str, Domain], find: Callable[[str], Awaitable[int]]
 ) -> dict[str, Domain]:
-    """Return libvirt's machines by their UUIDs; those that were known are the same objects.
+    """Return libvirt's machines by UUID, reusing the objects in `known`.
 
     Raises:
         MonitorError, QemuError: libvirt does not answer.
@@ -238,7 +238,7 @@ async def look(
     found = {uuid: known.get(uuid) or Domain(uri, uuid, find) for uuid in listed.split()}
     found.pop("/")
     changes = {uuid: domain.changes for uuid, domain in found.items()}
-    # One process for all: it takes longer to start than to tell. `echo`, as one may have ended.
+    # One process for all, as virsh is slow to start. `echo` succeeds even if a machine is gone.
     said = await virsh(uri, "; ".join([*map(asking, found), "echo"]))
     there = {}
     for text in said.split(_END)[:-1]:

@@ -1,8 +1,8 @@
 """The virtual machines of this host: libvirt's, and each QEMU whose monitor is in a directory.
 
 Always holds:
-- One QEMU that hangs, ends or is none keeps nobody from the others.
-- What is known of them is a few seconds old, or comes from QEMU just now; nothing is kept.
+- A monitor that hangs, closes or is not QEMU's does not affect the other machines.
+- State is polled every few seconds or queried on demand; nothing is persisted.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ FIRST_LOOK_S = 10.0
 
 
 class Host:
-    """Finds them, and changes their disks.
+    """Finds this host's virtual machines, and changes their disks.
 
     Args:
         name: of this host, for people.
@@ -42,7 +42,7 @@ class Host:
         libvirt: its URI; empty: it is left alone.
 
     Attributes:
-        has_looked: set when libvirt has told of its machines for the first time.
+        has_looked: set after the first successful poll of libvirt.
     """
 
     def __init__(
@@ -64,7 +64,7 @@ class Host:
         self._domains: dict[str, Domain] = {}
         self._said: dict[Path, str] = {}
         self.has_looked = trio.Event()
-        # A mount that hangs holds up one thread, and not more each time.
+        # A hung mount blocks one thread, not another one with each poll.
         self._one_look = trio.CapacityLimiter(1)
 
     def instances(self) -> dict[str, InstanceRecord]:
@@ -84,7 +84,7 @@ class Host:
         }
 
     def switched_off(self) -> set[str]:
-        """Return the ids of machines that do not run, and that libvirt keeps with their disks."""
+        """Return the ids of libvirt's persistent machines that are stopped and have disks."""
         return {
             domain.ident
             for domain in self._domains.values()
@@ -92,13 +92,13 @@ class Host:
         }
 
     async def ready(self) -> None:
-        """Wait until libvirt has told of its machines, but not for long."""
+        """Wait for the first poll of libvirt, with a timeout."""
         if self._libvirt:
             with trio.move_on_after(FIRST_LOOK_S):
                 await self.has_looked.wait()
 
     async def run(self) -> None:
-        """Follow every QEMU that comes, until cancelled."""
+        """Discover and poll virtual machines until cancelled."""
         followed: set[Path] = set()
 
         async def follow(path: Path) -> None:
@@ -128,7 +128,7 @@ class Host:
             return set()
 
     async def _follow(self, path: Path) -> None:
-        """Know a QEMU for as long as it answers."""
+        """Poll a QEMU for as long as it answers."""
         try:
             async with connected(path) as monitor:
                 machine = Machine(monitor, self._vdi_of)
@@ -166,13 +166,13 @@ class Host:
             await sleep_about(LIBVIRT_S)
 
     def _say(self, path: Path, text: str) -> None:
-        """Log what is new."""
+        """Log a message unless it repeats the last one for this socket."""
         if self._said.get(path) != text:
             self._said[path] = text
             log.info("%s", text)
 
     async def _vdi_of(self, file: str) -> int:
-        """Return the VDI that a file is; 0: it is none, or the mount does not tell."""
+        """Return a file's VDI number; 0 if it is not a VDI or the mount does not answer."""
 
         def look() -> int:
             found = os.stat(file)
@@ -210,15 +210,14 @@ class Host:
         await self._limit_new(machine)
 
     async def detach(self, instance: str, vdi: int) -> None:
-        """Unplug a VDI; the guest may take a while to give it up. Raises ApiError, SheepError."""
+        """Unplug a VDI; the guest may take a while to release it. Raises ApiError, SheepError."""
         await self._machine(instance).detach(vdi)
 
     async def change(self, instance: str, vdi: int, size: int) -> None:
-        """Let an instance see that a VDI has grown, and give it the volume's limits.
+        """Notify an instance that a VDI has grown, and apply the volume's limits.
 
         Args:
-            size: in bytes. If two have it grow at the same time, both sizes come, and the larger
-                one stays.
+            size: in bytes. Of two concurrent resizes, the larger wins.
 
         Raises: ApiError, SheepError.
         """
@@ -230,14 +229,14 @@ class Host:
             raise ApiError("IncorrectState", f"QEMU cannot change the disk: {error}") from error
 
     async def _limit_new(self, machine: Machine | Domain) -> None:
-        """Give disks that are new the limits of their volumes. Raises MonitorError."""
+        """Apply their volumes' limits to newly found disks. Raises MonitorError."""
         for vdi, disk in machine.disks.items():
             if disk.limits is None:
                 try:
                     await self._limit(machine, vdi)
                 except MonitorError:
                     raise
-                except SheepError as error:  # It is tried again with the next look.
+                except SheepError as error:  # The next poll retries.
                     log.warning("%s has VDI %d without its limits: %s", machine.ident, vdi, error)
 
     async def _limit(self, machine: Machine | Domain, vdi: int) -> None:

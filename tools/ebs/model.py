@@ -1,8 +1,8 @@
-"""What requests and answers look like, from the models that Amazon publishes with botocore.
+"""Request and response shapes, from the models that Amazon publishes with botocore.
 
 Always holds:
-- This is the only module that knows botocore, and only when it is asked for shapes: what is kept
-  of 35 MiB are the shapes of the actions that are here, and the names of the others.
+- botocore's models are read only here, and on demand. Of their 35 MiB, only the shapes of supported
+  actions and the names of the others are kept.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 _OUR_VALUES = ("InstanceType",)
-"""Shapes whose values are others here than the hundreds that Amazon has."""
+"""Shapes whose enum is ignored, because our values differ from Amazon's."""
 
 
 class Member(NamedTuple):
@@ -42,7 +42,7 @@ class Shape(NamedTuple):
         members: of a structure.
         item: of a list.
         enum: the values that a string may have; empty: any.
-        least, most: of a number, or of a text's length; the EC2 side goes by its own.
+        least, most: bounds of a number or of a string's length; EC2 actions check their own.
     """
 
     kind: str
@@ -59,8 +59,8 @@ class Operation(NamedTuple):
     """An action: what it takes, and what it answers.
 
     Attributes:
-        method, path: by which the EBS direct APIs are asked for it, `/snapshots/{snapshotId}`.
-        status: of a good answer.
+        method, path: its route in the EBS direct APIs, such as `/snapshots/{snapshotId}`.
+        status: the HTTP status on success.
     """
 
     input: Shape
@@ -86,7 +86,7 @@ class Model(NamedTuple):
 
 def load(service: str, actions: Collection[str]) -> Model:
     """Read the model of `ec2`, `sts` or `ebs`. Takes half a second."""
-    # Imported late: whoever only asks for --help needs none of it.
+    # Imported late, to keep --help fast.
     from botocore.loaders import Loader
     from botocore.model import ServiceModel
 

@@ -1,9 +1,9 @@
-"""Making something once, however often it is asked for.
+"""Idempotent creation: a retried request creates its resource only once.
 
 Always holds:
-- The id is reserved, and kept with the client's token, in one transaction. It is used up by the
-  transaction that makes the thing. So whatever fails in between, and wherever the client tries
-  again, there is one of that id or none.
+- One transaction reserves the id and stores it with the client's token. The transaction that
+  creates the resource consumes the reservation. So at most one resource gets that id, whatever
+  fails in between and whichever service gets the retry.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from sheepfs.metadata.transactions import Draft
 
 TOKEN_S = 24 * 3600
 RESERVED_S = 600
-"""Without a token nobody comes back for an id."""
+"""Lifetime of a reservation without a client token, which no retry can refer to."""
 
 _T = TypeVar("_T")
 
@@ -32,27 +32,27 @@ async def make_once(
     find: Callable[[int], Awaitable[_T | None]],
     make: Callable[[int], Awaitable[object]],
 ) -> _T:
-    """Make what a request asks for, or find it if the request was here before.
+    """Create the requested resource, or find it if the request is a retry.
 
     Args:
-        find: gives the thing of an id; None: it is not there (any more).
+        find: returns the resource with an id, or None.
         make: makes it under a reserved id.
 
     Raises:
-        ApiError: the token was used for something else, or for what is deleted.
+        ApiError: the token was used with other parameters, or its resource is deleted.
         SheepError: it could not be made.
     """
     item, is_new = await _reserve(service, call)
     made = None if is_new else await find(item)
     if made is not None:
         return made
-    # What it is made of may be so new that it is not in the list of a second ago.
+    # The source may be too new for the cached listing.
     service.cluster.names_changed()
     failed: SheepError | None = None
     try:
         await make(item)
     except SheepError as error:
-        # The same request may be under way beside this one, and be done first.
+        # A concurrent duplicate of this request may have finished first.
         failed = error
     made = await find(item)
     if made is not None:

@@ -1,7 +1,7 @@
-"""The snapshots that blocks are read of, open from one request to the next.
+"""A cache of snapshots that stay open between block reads.
 
 Always holds:
-- What was open is read on while etcd is away.
+- An open snapshot stays readable while etcd is unreachable.
 - Memory is bounded: a few are open, each with a part of its map.
 """
 
@@ -21,7 +21,7 @@ from sheepfs.replication.object_reader import ObjectReader
 from sheepfs.volume.stored_image import Image
 
 KNOWN_S = 30.0
-"""So long it is not asked again whether a snapshot is still there."""
+"""Interval between checks that a snapshot still exists."""
 MOST = 16
 
 
@@ -31,10 +31,10 @@ class _Open(NamedTuple):
 
 
 class Images:
-    """Gives them by their numbers.
+    """Open snapshots by number; the least recently used one is evicted.
 
     Args:
-        find: gives a snapshot; None: there is none.
+        find: returns a snapshot; None: there is none.
     """
 
     def __init__(self, router: Router, find: Callable[[int], Awaitable[Snapshot | None]]) -> None:
@@ -43,7 +43,7 @@ class Images:
         self._open: OrderedDict[int, _Open] = OrderedDict()
 
     async def get(self, snapshot: int) -> Image | None:
-        """Return what a snapshot has; None: there is none. Raises SheepError."""
+        """Return a snapshot's image; None if there is no such snapshot. Raises SheepError."""
         known = self._open.get(snapshot)
         if known is None or trio.current_time() - known.found_at > KNOWN_S:
             try:
@@ -65,9 +65,9 @@ class Images:
         return known.image
 
     def image(self, record: SnapshotRecord) -> Image:
-        """Return what the map of a record names."""
+        """Return the image of a snapshot record."""
         return Image(ObjectReader(self._router, record.vdi), record.size, record.map, record.maps)
 
     def nothing(self) -> Image:
-        """Return an image without a byte, to compare others with."""
+        """Return an empty image to compare others with."""
         return Image(ObjectReader(self._router, 0), 0, 0, 0)

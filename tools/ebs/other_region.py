@@ -1,8 +1,8 @@
-"""Another region, as a client sees it: another cluster's `sheepfs-ebs`, or Amazon.
+"""A client for another region: another cluster's `sheepfs-ebs`, or Amazon.
 
 Always holds:
-- A block is taken only if it has the checksum that was sent with it.
-- What another try may repair is a RetryableError; what none will is an ApiError.
+- A block is accepted only if it matches the checksum sent with it.
+- Transient failures raise RetryableError, permanent ones ApiError.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ Ask: TypeAlias = Callable[[str, str, dict[str, Any]], Awaitable[Mapping[str, Any
 RetryableError: there was no answer."""
 
 PAGE_BLOCKS = 100
-"""In one answer; Amazon gives no fewer."""
+"""Blocks per page; this is Amazon's minimum."""
 COPIED = "vol-ffffffff"
 """What Amazon shows as the volume of each snapshot that is a copy."""
 _MISSING = ("InvalidSnapshot.NotFound", "InvalidSnapshotID.Malformed", "ResourceNotFoundException")
@@ -140,7 +140,7 @@ class OtherRegion:
 
 
 def reach(name: str, region: RegionRecord) -> OtherRegion:
-    """Return a region, as botocore asks it."""
+    """Return a botocore-backed client for a region."""
     clients = _Clients(name, region)
 
     async def ask(service: str, action: str, parameters: dict[str, Any]) -> Mapping[str, Any]:
@@ -182,7 +182,7 @@ class _Clients:
 
         verify = None
         if self._region.ca:
-            # botocore wants them in a file, which has to be there as long as the client is.
+            # botocore needs the certificates in a file that lives as long as the client.
             self._directory = self._directory or tempfile.TemporaryDirectory(prefix="sheepfs-ebs-")
             verify = str(Path(self._directory.name, "ca.pem"))
             Path(verify).write_text(self._region.ca)

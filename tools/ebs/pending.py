@@ -1,10 +1,10 @@
-"""Snapshots that come block by block: what there is of them until they are complete.
+"""Pending snapshots: those that are still being uploaded or copied block by block.
 
 Always holds:
-- All of it is in the cluster: a VDI, `snap-….raw`, with the blocks, and in its attributes what it
-  is to become. So every service goes on with what another one began.
-- Once sealed, it takes no blocks, and each step to the snapshot may be done again, by anybody.
-- One that is removed goes in two steps: nobody finds it any more, then it is deleted.
+- All state is in the cluster: a VDI `snap-….raw` holds the blocks, and its attributes describe the
+  future snapshot. So any service can resume another's work.
+- Once sealed, it accepts no blocks. The remaining steps are idempotent; any service may run them.
+- Removal takes two steps: it is hidden first, then deleted.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ def _pending(name: str, record: VdiRecord) -> Pending | None:
 
 
 class PendingSnapshots:
-    """Those of the cluster."""
+    """The cluster's pending snapshots."""
 
     def __init__(self, cluster: Cluster, ids: Ids) -> None:
         self._cluster = cluster
@@ -92,7 +92,7 @@ class PendingSnapshots:
     async def start(
         self, facts: PendingFacts, attributes: Mapping[str, str], parent: SnapshotRecord | None
     ) -> None:
-        """Begin one.
+        """Create a pending snapshot.
 
         Args:
             attributes: what the snapshot will have.
@@ -115,7 +115,7 @@ class PendingSnapshots:
         self._cluster.names_changed()
 
     async def keep(self, pending: Pending) -> None:
-        """Let its id be reserved until it is complete, and have room for its table of blocks."""
+        """Keep its id reserved until it is complete, and make room for its table of blocks."""
         key, size = self._catalog.keys.reserved_id(pending.facts.snapshot), pending.facts.size
         if pending.record.size < whole_size(size):
             await self._cluster.grow(pending.record.id, whole_size(size))
@@ -128,14 +128,14 @@ class PendingSnapshots:
         await self._catalog.records.commit(decide)
 
     async def seal(self, pending: Pending) -> Pending:
-        """Let no more blocks come. Whoever does it holds the VDI, and has counted the blocks."""
+        """Refuse further blocks. The caller holds the VDI and has counted the blocks."""
         record = await self._mark(pending, "sealed", lambda _: True)
         return pending._replace(record=record, facts=replace(pending.facts, state="sealed"))
 
     async def note(self, pending: Pending, **changes: Any) -> Pending | None:
-        """Change the facts of one that is copied, as `PendingFacts` has them.
+        """Update fields of the `PendingFacts` of a copy in progress.
 
-        Returns: it as it is now; None: it was removed meanwhile, or is complete.
+        Returns: the updated snapshot; None if it was removed or completed meanwhile.
         """
 
         def is_copied(record: VdiRecord) -> bool:
@@ -168,7 +168,7 @@ class PendingSnapshots:
         return await self._catalog.vdis.update(pending.record.id, edit)
 
     async def finish(self, pending: Pending) -> None:
-        """Make the snapshot of one that is sealed; what is done already is not done again.
+        """Turn a sealed pending snapshot into a real one. Idempotent.
 
         Raises: SheepError.
         """
@@ -188,7 +188,7 @@ class PendingSnapshots:
     async def remove(
         self, pending: Pending, is_wanted: Callable[[VdiRecord], bool] = lambda _: True
     ) -> bool:
-        """Give one up, if that is wanted of its record as it is now."""
+        """Remove a pending snapshot if `is_wanted` holds for its current record."""
         record = await self._mark(pending, "removed", is_wanted)
         if _pending(pending.name, record) is not None:
             return False
@@ -196,7 +196,7 @@ class PendingSnapshots:
         return True
 
     async def _clear(self, pending: Pending) -> None:
-        """Delete one that is removed; its id is never given to another."""
+        """Delete a pending snapshot that is marked as removed; its id is never reused."""
 
         async def decide(draft: Draft) -> None:
             draft.delete(self._catalog.keys.reserved_id(pending.facts.snapshot))
@@ -214,7 +214,7 @@ class PendingSnapshots:
         self._cluster.names_changed()
 
     async def run(self) -> None:
-        """Remove what gets no blocks any more, and end what was left half done, until cancelled."""
+        """Expire abandoned uploads and finish interrupted work, until cancelled."""
         while True:
             await sleep_about(LOOK_S)
             try:
@@ -233,7 +233,7 @@ class PendingSnapshots:
         now, limit_s = time.time(), pending.facts.timeout_s
 
         def is_overdue(record: VdiRecord) -> bool:
-            # While a service holds it, blocks come.
+            # While a service holds it, blocks are still arriving.
             return record.clean and now - record.modified > limit_s
 
         if pending.facts.state == "removed":

@@ -1,4 +1,4 @@
-"""Volume types, and what may be said of their IOPS and throughput."""
+"""Volume types, and the IOPS and throughput settings that each allows."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def check(kind: str, iops: int | None, throughput: int | None) -> None:
 
 
 def shown(facts: VolumeFacts, size_gib: int) -> Performance:
-    """Return what a volume was given, or else what Amazon has for its type."""
+    """Return a volume's own limits, or else Amazon's defaults for its type."""
     by_type = {
         "gp2": Performance(min(max(100, 3 * size_gib), 16_000), None),
         "gp3": Performance(3_000, 125),

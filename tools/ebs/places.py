@@ -1,4 +1,4 @@
-"""Where things are, and who asks: regions, zones, the caller."""
+"""The actions that describe regions, zones and the caller."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ async def describe_availability_zones(service: Service, call: Call) -> dict[str,
 
 
 async def get_caller_identity(service: Service, call: Call) -> dict[str, Any]:
-    """Tell whose key it is."""
+    """Return the identity behind the access key."""
     account = service.ids.account
     return {
         "UserId": call.key,

@@ -1,9 +1,9 @@
-"""Copies of snapshots of other regions: their blocks are read there and written here.
+"""Copies snapshots from other regions, block by block.
 
 Always holds:
-- Who holds the VDI of a pending copy brings its blocks, and nobody else.
-- What is said to be copied is durable. So whoever holds the VDI next goes on there, and no block
-  is missing however the one before ended.
+- Only the holder of a pending copy's VDI fetches its blocks.
+- Progress is recorded only once the blocks are durable. So the next holder resumes there and misses
+  no block, however the previous one ended.
 """
 
 from __future__ import annotations
@@ -31,18 +31,18 @@ from sheepfs.volume.volume import Volume
 log = logging.getLogger(__name__)
 
 MOST_COPIES = 4
-"""That a service makes at the same time; others make the rest, or it does later."""
+"""Concurrent copies per service; the rest wait, or go to other services."""
 PARALLEL_BLOCKS = 8
 """Of one copy."""
 PATIENCE_S = 86400
-"""So long a copy may not get on, until it has failed."""
+"""A copy fails after this long without progress."""
 
 
 class Pulls:
     """The copies that this service makes.
 
     Attributes:
-        reach: gives another region by its name and record.
+        reach: returns another region by its name and record.
     """
 
     def __init__(self, cluster: Cluster, pending: PendingSnapshots) -> None:
@@ -54,7 +54,7 @@ class Pulls:
         self._news = trio.Event()
 
     def look(self) -> None:
-        """There is a new one: begin at once."""
+        """Check for new copies now."""
         self._news.set()
 
     async def run(self) -> None:
@@ -76,17 +76,17 @@ class Pulls:
                     await self._news.wait()
 
     async def _copy(self, pending: Pending) -> None:
-        """Bring all blocks of a copy, unless another service does; what fails is told in it."""
+        """Run a copy, unless another service does; record a failure in its facts."""
         try:
             async with self._limit:
-                # Who began it may have been killed before it did this.
+                # The service that started it may have been killed before this step.
                 await self._pending.keep(pending)
                 complete = await self._pull(pending)
             if complete is not None:
                 await self._pending.finish(complete)
                 log.info("%s is copied", pending.name)
         except Exception as raised:
-            # Also a bug ends one copy, and not the service.
+            # Even a bug ends only this copy, not the service.
             error = first_error(raised)
             if isinstance(error, HeldElsewhereError):
                 log.debug("%s is copied by another service: %s", pending.name, error)
@@ -98,7 +98,7 @@ class Pulls:
             self._under_way.discard(pending.record.id)
 
     async def _tell(self, pending: Pending, error: Exception) -> None:
-        """Note why a copy does not get on: for now, or, if trying again is no use, for good."""
+        """Record why a copy is stuck, and mark it as failed if retrying is pointless."""
         try:
             now = await self._pending.find(pending.facts.snapshot)
             if now is None or now.facts.state != "copying":
@@ -113,18 +113,18 @@ class Pulls:
             log.info("%s is looked after later: %s", pending.name, problem)
 
     async def _pull(self, pending: Pending) -> Pending | None:
-        """Bring the blocks that are not there yet.
+        """Fetch the missing blocks.
 
-        Returns: the snapshot, sealed; None: nobody wants it any more.
+        Returns: the sealed snapshot; None if it was removed.
 
         Raises:
             HeldElsewhereError: another service does it.
-            RetryableError, ApiError: as `OtherRegion` has them.
+            RetryableError, ApiError: from `OtherRegion`.
         """
         async with self._cluster.opened(pending.record.id) as volume:
             assert isinstance(volume, Volume)
             await self._hold(volume)
-            # Only now nobody else gets on with it.
+            # Read the progress only now that no other service can advance it.
             attributes = volume.record.attributes
             facts = facts_of(attributes, PendingFacts, PENDING)
             about = facts_of(attributes, SnapshotFacts)
@@ -153,7 +153,7 @@ class Pulls:
         return now
 
     async def _hold(self, volume: Volume) -> None:
-        """Become the one that copies. Raises HeldElsewhereError."""
+        """Attach the copy's VDI. Raises HeldElsewhereError."""
         try:
             await volume.attach()
         except HeldElsewhereError as error:

@@ -1,10 +1,10 @@
-"""One running QEMU, by its monitor: which disks it has, and how they come, change and go.
+"""One running QEMU: lists, attaches, changes and detaches its disks through its monitor.
 
 Always holds:
-- QEMU itself remembers what is attached: a volume's id is the name of its block node, and with the
-  device's name (`/` as `_`) that of its device. So a service that starts anew knows it all.
-- A block node of ours without a device is what an interrupted attach or detach left. It keeps the
-  volume in use, so each look removes it.
+- QEMU itself remembers what is attached, so a restarted service loses nothing. A block node is
+  named after the volume's id, and its device after that id plus the device name (`/` as `_`).
+- A block node of ours without a device is left over from an interrupted attach or detach. It keeps
+  the volume in use, so each poll removes it.
 """
 
 from __future__ import annotations
@@ -26,17 +26,17 @@ from sheepfs.core.errors import UsageError
 _CONTROLLER = "child<virtio-scsi-"
 ADD_CONTROLLER = "-device virtio-scsi-pci,id=sheepfs"
 _PART = "/virtio-backend"
-"""Of a virtio-blk disk QEMU names this part, which takes limits; what is unplugged is the whole."""
+"""QEMU reports this child of a virtio-blk device. Limits go to the child, unplugs to the parent."""
 MIB = 1 << 20
 
 
 class Drive(NamedTuple):
-    """A disk as QEMU tells of it.
+    """A disk as QEMU reports it.
 
     Attributes:
         qdev: name or path of the device in QEMU.
         node: name of its block node.
-        device: what people call it: `/dev/sdf`, as it was attached; else QEMU's name of it.
+        device: the name it was attached under, such as `/dev/sdf`; otherwise QEMU's name for it.
         size: in bytes, as the guest sees it.
     """
 
@@ -52,8 +52,7 @@ class Disk(NamedTuple):
 
     Attributes:
         since: when it was first seen, in seconds since 1970.
-        limits: requests and MiB a second that it was given here, 0: no limit; None: nobody has
-            looked for them yet.
+        limits: IOPS and MiB/s set by this service, 0 for unlimited; None: not looked up yet.
     """
 
     drive: Drive
@@ -67,7 +66,7 @@ def name_with(volume: str, device: str) -> str:
 
 
 def device_in(name: str) -> str:
-    """Return the device in a name of `name_with`; empty: it is none."""
+    """Return the device in a name built by `name_with`; empty for other names."""
     volume, device = name[:VOLUME_LENGTH], name[VOLUME_LENGTH:]
     return device.replace("_", "/") if is_id(volume, VOLUME) else ""
 
@@ -94,11 +93,11 @@ async def disks_of(
     """Return the drives that are VDIs, by their numbers.
 
     Args:
-        known: those of the look before. Found once a drive stays that VDI, though its file may get
-            another name, or be deleted.
-        find: gives the VDI that a file is; 0: it is none.
-        is_same_run: the machine has run since that look. If not, it opens the file anew, which may
-            be another VDI by now.
+        known: the previous poll's result. A drive keeps its VDI even if the file is renamed or
+            deleted.
+        find: returns a file's VDI number, or 0.
+        is_same_run: the machine has kept running since that poll. Otherwise it reopens the file,
+            which may be another VDI by now.
     """
     before = {(disk.drive.qdev, disk.drive.file): vdi for vdi, disk in known.items()}
     disks = {}
@@ -118,7 +117,7 @@ async def check_file(file: Path, vdi: int, find: Callable[[str], Awaitable[int]]
 
 
 def ident_of(uuid: str) -> str:
-    """Return the id that clients know of a virtual machine."""
+    """Return a virtual machine's instance id."""
     return f"i-{uuid.replace('-', '')[:17]}"
 
 
@@ -141,10 +140,10 @@ class Machine:
     """A virtual machine.
 
     Args:
-        find: gives the VDI that a file is; 0: it is none.
+        find: returns a file's VDI number, or 0.
 
     Attributes:
-        state: as Amazon calls it; empty: it runs on another host, from or to which it moves.
+        state: as Amazon calls it; empty: it runs on the other host of a migration.
         disks: those that are VDIs, by their numbers.
         is_silent: it does not answer any more; the rest is as it was last seen.
     """
@@ -165,7 +164,7 @@ class Machine:
         return ident_of(self.uuid)
 
     async def start(self, path: Path) -> None:
-        """Learn who it is, and what it has. Raises MonitorError, UsageError: it has no UUID."""
+        """Query its identity and disks. Raises MonitorError, or UsageError if it has no UUID."""
         self.uuid = (await self._monitor.execute("query-uuid"))["UUID"]
         if not self.uuid.strip("0-"):
             raise UsageError(f"the QEMU of {path} has no id: start it with -uuid $(uuidgen)")
@@ -173,7 +172,7 @@ class Machine:
         await self.look()
 
     async def look(self) -> None:
-        """See what it has now. Raises MonitorError."""
+        """Refresh its state and disks. Raises MonitorError."""
         async with self._lock:
             await self._look()
 
@@ -185,7 +184,7 @@ class Machine:
         for node in await self._monitor.execute("query-named-block-nodes", {"flat": True}):
             name = node.get("node-name", "")
             if is_id(name, VOLUME) and name not in nodes:
-                with suppress(QemuError):  # A job of somebody's may still use it.
+                with suppress(QemuError):  # A block job may still use it.
                     await self._monitor.execute("blockdev-del", {"node-name": name})
 
     async def attach(self, vdi: int, volume: str, device: str, file: Path) -> None:
@@ -193,7 +192,7 @@ class Machine:
 
         Raises:
             ApiError: it is in use, or there is no place for it.
-            MonitorError: nobody knows whether it is attached.
+            MonitorError: the outcome is unknown.
         """
         async with self._lock:
             await check_file(file, vdi, self._find)
@@ -234,11 +233,11 @@ class Machine:
         )
 
     async def detach(self, vdi: int) -> None:
-        """Unplug a disk; the guest may take a while to give it up.
+        """Unplug a disk; the guest may take a while to release it.
 
         Raises:
             ApiError: the disk cannot be unplugged.
-            MonitorError: nobody knows whether it is attached.
+            MonitorError: the outcome is unknown.
         """
         async with self._lock:
             if vdi not in self.disks:
@@ -252,19 +251,19 @@ class Machine:
             await self._look()
 
     async def grow(self, vdi: int, size: int) -> None:
-        """Have the guest see that a disk has grown to `size` bytes. Raises SheepError."""
+        """Notify the guest that a disk has grown to `size` bytes. Raises SheepError."""
         async with self._lock:
             disk = self.disks.get(vdi)
-            # Never less: to QEMU that would mean to cut it.
+            # Never pass a smaller size: QEMU would truncate the disk.
             if disk and disk.drive.size < size:
                 where = {"node-name": disk.drive.node, "size": size}
                 await self._monitor.execute("block_resize", where)
                 await self._look()
 
     async def limit(self, vdi: int, iops: int, throughput: int) -> None:
-        """Limit a disk to so many requests and MiB a second; 0: not. Raises SheepError.
+        """Limit a disk's IOPS and MiB/s; 0 means unlimited. Raises SheepError.
 
-        A disk that never had a limit from here keeps what its user has set.
+        A disk that this service never limited keeps the limits that its user set.
         """
         async with self._lock:
             disk = self.disks.get(vdi)

@@ -1,7 +1,7 @@
 """QEMU's monitor protocol (QMP): one connection, one command at a time.
 
 Always holds:
-- Each command has a number, and so has its answer: what an interrupted one left is passed over.
+- Replies are matched to commands by id, so the reply to an interrupted command is skipped.
 Source: QEMU, docs/interop/qmp-spec.rst.
 """
 
@@ -21,7 +21,7 @@ from sheepfs.core.errors import RetryableError, SheepError
 ANSWER_S = 5.0
 EVENT_S = 5.0
 MOST_BYTES = 16 << 20
-"""Of one message: a monitor that never ends one is none."""
+"""Largest message; a peer that sends more is not a monitor."""
 KEPT_EVENTS = 100
 
 
@@ -48,7 +48,7 @@ class Monitor:
         self._events: deque[Mapping[str, Any]] = deque(maxlen=KEPT_EVENTS)
 
     async def start(self) -> None:
-        """Take the greeting, and begin. Raises MonitorError."""
+        """Read the greeting and negotiate capabilities. Raises MonitorError."""
         with self._within(ANSWER_S):
             greeting = await self._receive()
         if "QMP" not in greeting:
@@ -56,12 +56,11 @@ class Monitor:
         await self.execute("qmp_capabilities")
 
     async def execute(self, command: str, arguments: Mapping[str, Any] | None = None) -> Any:
-        """Run a command, and return what it gives.
+        """Run a command and return its result.
 
         Raises:
             QemuError: QEMU refuses it.
-            MonitorError: it does not answer within `ANSWER_S`, or has ended; nobody knows whether
-                it was done.
+            MonitorError: QEMU has exited or is silent for `ANSWER_S`; the outcome is unknown.
         """
         self._number += 1
         self._events.clear()
@@ -93,7 +92,7 @@ class Monitor:
 
     @contextmanager
     def _within(self, seconds: float) -> Iterator[None]:
-        """Say what becomes of a connection that breaks, or is silent for so long. (MonitorError)"""
+        """Turn a timeout or a broken connection into MonitorError."""
         try:
             with trio.fail_after(seconds):
                 yield
@@ -127,7 +126,7 @@ async def connected(path: Path) -> AsyncIterator[Monitor]:
     """Connect to the monitor at a unix socket. Raises MonitorError."""
     try:
         stream = await trio.open_unix_socket(path)
-    except BlockingIOError as error:  # Too many wait already, we among them.
+    except BlockingIOError as error:  # The backlog is full, partly of our earlier attempts.
         raise _silent(path) from error
     except OSError as error:
         raise MonitorError(f"no QEMU listens at {path}: {error.strerror or error}") from error

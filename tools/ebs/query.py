@@ -1,8 +1,8 @@
-"""The protocol of EC2 and STS: a form with dots in its names comes, XML goes.
+"""The query protocol of EC2 and STS: forms with dotted names in, XML out.
 
 Always holds:
-- What cannot be read exactly is refused: fields that come twice, gaps in lists, unknown names.
-- An answer is XML that every parser takes, whatever names and tags people have given.
+- Ambiguous input is refused: duplicate fields, gaps in lists, unknown names.
+- A response is well-formed XML, whatever names and tags contain.
 Source: the shapes of `ebs.model`; https://smithy.io/2.0/aws/protocols/aws-ec2-query-protocol.html
 """
 
@@ -26,7 +26,7 @@ Tree: TypeAlias = "dict[str, Tree | str]"
 
 
 def parse_form(text: str) -> dict[str, str]:
-    """Return the fields of a form. Raises ApiError: it is none, or a field comes twice."""
+    """Return the fields of a form. Raises ApiError if it is malformed or repeats a field."""
     if not text.isascii():
         raise ApiError("MalformedQueryString", "The request is no form: it is not all ASCII")
     try:
@@ -40,10 +40,10 @@ def parse_form(text: str) -> dict[str, str]:
 
 
 def parse(fields: Mapping[str, str], shape: Shape) -> dict[str, Any]:
-    """Return the parameters of an action by the names that botocore has for them.
+    """Return the parameters of an action keyed by botocore's names.
 
     Raises:
-        ApiError: a parameter is unknown, missing or no such value.
+        ApiError: a parameter is unknown, missing or invalid.
     """
     tree: Tree = {}
     for name, value in fields.items():
@@ -118,10 +118,10 @@ def _malformed(name: str) -> ApiError:
 def serialize(
     action: str, value: Mapping[str, Any], shape: Shape, namespace: str, request_id: str
 ) -> bytes:
-    """Return the answer of an action of EC2.
+    """Return the response to an EC2 action.
 
     Args:
-        value: by the names that botocore has; what is None is left out. Times are in seconds
+        value: keyed by botocore's names; what is None is left out. Times are in seconds
             since 1970.
     """
     content = "".join(_fields(value, shape)) if shape.members else "<return>true</return>"
@@ -134,7 +134,7 @@ def serialize(
 def serialize_sts(
     action: str, value: Mapping[str, Any], shape: Shape, namespace: str, request_id: str
 ) -> bytes:
-    """Return the answer of an action of STS."""
+    """Return the response to an STS action."""
     return (
         f'<?xml version="1.0" encoding="UTF-8"?>\n<{action}Response xmlns="{namespace}">'
         f"<{action}Result>{''.join(_fields(value, shape))}</{action}Result>"

@@ -24,7 +24,7 @@ class _Deleted(NamedTuple):
 
 
 async def _deleted(service: Service, kind: type[VdiRecord | SnapshotRecord]) -> list[_Deleted]:
-    """Return the VDIs, or the snapshots, in the trash; without what a newer version put there."""
+    """Return the VDIs or the snapshots in the trash, skipping records of a newer version."""
     found = []
     for item, _ in await service.catalog.trash.all():
         if bool(item.tag) == (kind is SnapshotRecord):
@@ -82,7 +82,7 @@ async def list_snapshots(service: Service, call: Call) -> dict[str, Any]:
 
 
 async def restore_volume(service: Service, call: Call) -> dict[str, Any]:
-    """Bring a volume back; if its file's name is taken meanwhile, under that of its id."""
+    """Restore a volume; if its file name is taken by now, name the file after its id."""
     ident = call.get("VolumeId")
     item = service.ids.parse(ident, VOLUME)
     trashed = await service.catalog.trash.find(item)

@@ -12,10 +12,10 @@ from sheepfs.metadata.transactions import Draft
 
 
 async def add_region(catalog: Catalog, name: str, region: RegionRecord) -> None:
-    """Add a region, or give one another address or key.
+    """Add a region, or change its address or key.
 
     Raises:
-        UsageError: it cannot be called so, or has no address that can be asked.
+        UsageError: the name, address or key is invalid.
     """
     try:
         check_name(name)

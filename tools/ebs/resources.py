@@ -1,4 +1,4 @@
-"""The cluster as the actions see it: its VDIs and snapshots by the ids that clients have."""
+"""The cluster as the actions see it: VDIs and snapshots by their Amazon-style ids."""
 
 from __future__ import annotations
 
@@ -30,11 +30,11 @@ GIB = 1 << 30
 SHOWN_S = 3.0
 SHOWN_PAUSES_S = (0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0)
 FREE_S = 5.0
-"""So long a mount may take to let a disk go."""
+"""How long to wait for a mount to release a disk."""
 
 
 class Call(NamedTuple):
-    """One request that was let in."""
+    """An authenticated request."""
 
     action: str
     key: str
@@ -46,7 +46,7 @@ class Call(NamedTuple):
         return self.parameters.get(name, default)
 
     def checked(self) -> None:
-        """Say that nothing speaks against it, before anything is changed; ends a dry run."""
+        """Mark the end of validation, before anything is changed. A dry run stops here."""
         if self.get("DryRun"):
             raise ApiError(
                 "DryRunOperation", "Request would have succeeded, but DryRun flag is set."
@@ -58,7 +58,7 @@ class Attachment(NamedTuple):
 
     Attributes:
         instance: its id.
-        device: what people call the disk there.
+        device: the device name, such as `/dev/sdf`.
         since: when it was first seen there, in seconds since 1970.
     """
 
@@ -87,12 +87,12 @@ class Service:
     """What all actions need.
 
     Args:
-        mountpoint: where programs look for the files of what is made; None: there is no mount.
+        mountpoint: where the files of new volumes and snapshots appear; None: there is no mount.
         sockets: the directory with the monitors of this host's QEMUs.
         libvirt: URI of this host's libvirt; empty: it is left alone.
 
     Attributes:
-        zones: name -> id of all of them.
+        zones: zone name -> zone id.
     """
 
     def __init__(
@@ -120,7 +120,7 @@ class Service:
         self.pulls = Pulls(cluster, self.pending)
 
     def zone(self, name: str | None, ident: str | None) -> str | None:
-        """Return the zone that is called so, or has that id. Raises ApiError: there is none."""
+        """Return the zone with this name or id. Raises ApiError: there is none."""
         for zone, zone_id in self.zones.items():
             if zone == name or (not name and zone_id == ident):
                 return zone
@@ -131,7 +131,7 @@ class Service:
     # -- VDIs ---------------------------------------------------------------------------------
 
     async def volumes(self) -> list[Volume]:
-        """Return all VDIs, but for those that are to be snapshots."""
+        """Return all VDIs except those of pending snapshots."""
         locks, attached = await self.catalog.vdis.locks(), await self._attached()
         return [
             _volume(name, record, locks, attached)
@@ -157,7 +157,7 @@ class Service:
         return found
 
     async def is_let_go(self, vdi: int) -> bool:
-        """Wait until no mount has a VDI; False: that takes long."""
+        """Wait until no mount holds a VDI; return False on timeout."""
         async with self.catalog.store.watch(self.catalog.keys.lock(vdi)) as hints:
             with trio.move_on_after(FREE_S):
                 while await self.cluster.attachments.is_held(vdi):
@@ -166,7 +166,7 @@ class Service:
         return False
 
     async def _attached(self) -> Mapping[int, Sequence[Attachment]]:
-        """Return who has which VDI."""
+        """Return the attachments of each VDI."""
         found: defaultdict[int, list[Attachment]] = defaultdict(list)
         for ident, instance in (await self.hosts.instances()).items():
             for vdi, device in instance.disks.items():
@@ -189,9 +189,9 @@ class Service:
         return found
 
     async def changed(self, name: str) -> None:
-        """Something is new in the mount: come back when programs find it there.
+        """Wait until a new file is visible in this host's mount.
 
-        It is there even if the mount on this host is slow to tell.
+        A timeout is not an error: the file exists even if the mount is slow to show it.
         """
         self.cluster.names_changed()
         if self._mountpoint is None:
@@ -212,7 +212,7 @@ def _volume(
 ) -> Volume:
     facts = facts_of(record.attributes, VolumeFacts) or VolumeFacts()
     lock = locks.get(record.id)
-    # Held for a moment only, for a snapshot or another size, it is not in use.
+    # A brief lock for a snapshot or a resize does not count as in use.
     holder = lock.owner if lock and lock.purpose == Purpose.USE else ""
     return Volume(name, record, facts, holder, attached.get(record.id, ()))
 
@@ -236,7 +236,7 @@ def tags_of(attributes: Mapping[str, str], default_name: str = "") -> list[dict[
     """Return the tags that attributes stand for.
 
     Args:
-        default_name: the tag `Name` of what has none.
+        default_name: the default for the `Name` tag.
     """
     tags = user_attributes(attributes)
     if default_name:
@@ -245,7 +245,7 @@ def tags_of(attributes: Mapping[str, str], default_name: str = "") -> list[dict[
 
 
 def description(snapshot: Snapshot) -> str:
-    """Return what a snapshot is said to be; of one not made by the API, its file's name."""
+    """Return a snapshot's description, or its file name if the API did not create it."""
     facts = facts_of(snapshot.record.attributes, SnapshotFacts)
     return snapshot.file if facts is None else facts.description
 
@@ -253,7 +253,7 @@ def description(snapshot: Snapshot) -> str:
 def choose(
     resources: Collection[Mapping[str, Any]], key: str, wanted: Collection[str] | None
 ) -> tuple[list[Mapping[str, Any]], str | None]:
-    """Return those of the wanted ids, or all; and the first id that none has."""
+    """Return the resources with the wanted ids (default: all), and the first id not found."""
     if not wanted:
         return list(resources), None
     there = {resource[key]: resource for resource in resources}
@@ -262,6 +262,6 @@ def choose(
 
 
 def volume_tags(volume: Volume) -> list[dict[str, str]]:
-    """Return the tags of a VDI; one that was not made by the API is called as its file."""
+    """Return a VDI's tags; `Name` defaults to its file name if the API did not create it."""
     default = "" if volume.facts.is_made_here else volume.name.removesuffix(".raw")
     return tags_of(volume.record.attributes, default)

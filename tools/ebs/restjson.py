@@ -1,7 +1,7 @@
 """The protocol of the EBS direct APIs: paths, headers and JSON, or a block's bytes.
 
 Always holds:
-- What cannot be read exactly is refused, as in `query`.
+- Ambiguous input is refused, as in `query`.
 Source: the shapes of `ebs.model`; https://smithy.io/2.0/aws/protocols/aws-restjson1-protocol.html
 """
 
@@ -32,7 +32,7 @@ def _pattern(path: str) -> re.Pattern[str]:
 
 
 def find(model: Model, request: Request) -> tuple[str, Mapping[str, str]]:
-    """Return the action that a request asks for, and what its path says.
+    """Return a request's action and its path parameters.
 
     Raises:
         ApiError: there is none at that path.
@@ -48,10 +48,10 @@ def parse(operation: Operation, labels: Mapping[str, str], request: Request) -> 
     """Return the parameters of an action.
 
     Args:
-        labels: what the path says.
+        labels: the path parameters.
 
     Raises:
-        ApiError: a parameter is unknown, missing or no such value.
+        ApiError: a parameter is unknown, missing or invalid.
     """
     query, shape = parse_form(request.query), operation.input
     places: dict[str, Callable[[str], str | None]] = {
@@ -86,7 +86,7 @@ def _read_text(text: str, shape: Shape, name: str) -> Any:
 
 
 def _read_body(body: bytes, shape: Shape) -> dict[str, Any]:
-    """Return what the JSON of a request says; none is as good as an empty one."""
+    """Parse a JSON body; a missing body counts as an empty object."""
     try:
         found = json.loads(body or b"{}", object_pairs_hook=_without_repeats)
     except MALFORMED as error:
@@ -104,7 +104,7 @@ def _without_repeats(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 
 
 def _checked(value: Any, shape: Shape, name: str) -> Any:
-    """Return a value of JSON if it is of a shape. Raises ApiError."""
+    """Validate a JSON value against a shape, and return it. Raises ApiError."""
     if shape.kind == "structure" and isinstance(value, dict):
         for key in value:
             if key not in shape.members:
@@ -129,7 +129,7 @@ def _checked(value: Any, shape: Shape, name: str) -> Any:
 
 
 def _within(value: Any, size: int, shape: Shape, name: str) -> Any:
-    """Return a value whose size, or that of its text, is as the shape wants. Raises ApiError."""
+    """Return a value if its size is within the shape's bounds. Raises ApiError."""
     least, most = shape.least or 0, shape.most
     if size < least or (most is not None and size > most):
         what = "value" if value == size else "length"
@@ -142,7 +142,7 @@ def serialize(value: Mapping[str, Any], operation: Operation) -> Reply:
     """Return the answer of an action.
 
     Args:
-        value: by the names that botocore has; what is None is left out. Times are in seconds
+        value: keyed by botocore's names; what is None is left out. Times are in seconds
             since 1970.
     """
     headers, body, content = dict(_JSON), None, {}

@@ -1,4 +1,4 @@
-"""What all services of a cluster must tell alike, as the first of them was told."""
+"""Settings that all services of a cluster share; the first service to start sets them."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ def check_name(text: str) -> str:
 async def agree(
     catalog: Catalog, region: str | None, zones: str | None, encrypted_disks: bool
 ) -> EbsSettings:
-    """Return the cluster's settings, which are these if there are none yet.
+    """Return the cluster's settings, storing the given ones if there are none yet.
 
     Args:
-        region, zones: None: as the cluster has them.
+        region, zones: None accepts the cluster's value.
 
     Raises:
-        UsageError: the cluster has others.
+        UsageError: they conflict with the stored settings.
     """
     key = catalog.keys.setting(SETTINGS)
     wanted: dict[str, Any] = {"region": region, "zones": zones}

@@ -1,8 +1,8 @@
 """Checks AWS Signature Version 4, in the header or, for a GET, in the query.
 
 Always holds:
-- What is compared was computed from the bytes as they were received, never from what was parsed.
-- An unknown key costs as long as a wrong signature.
+- The signature is computed from the bytes as received, never from parsed values.
+- An unknown key takes as long to refuse as a wrong signature.
 Source: https://docs.aws.amazon.com/IAM/latest/UserGuide/reference_sigv-create-signed-request.html
 """
 
@@ -21,10 +21,10 @@ from ebs.api_errors import ApiError
 
 ALGORITHM = "AWS4-HMAC-SHA256"
 CLOCK_S = 300
-"""A request may be so much older or younger than this host's clock says."""
+"""Allowed clock skew between a client and this host."""
 LONGEST_EXPIRES_S = 7 * 86400
 MOST_HEADERS = 100
-"""That are signed: each is looked for among all."""
+"""Limit on signed headers, since each costs a scan of all headers."""
 SERVICES = ("ec2", "sts", "ebs")
 _STAMP = "%Y%m%dT%H%M%SZ"
 _CREDENTIAL = (
@@ -55,7 +55,7 @@ class Request(NamedTuple):
 
 
 class Claim(NamedTuple):
-    """Who a request says that it is from, and by which signature."""
+    """A request's claimed sender and signature, not yet verified."""
 
     key: str
     date: str
@@ -66,14 +66,14 @@ class Claim(NamedTuple):
     stamp: str
     expires_s: int
     query: str
-    """What of the query is signed."""
+    """The signed part of the query."""
 
 
 def claim_of(request: Request) -> Claim:
-    """Read what a request says of its signature.
+    """Parse a request's signature.
 
     Raises:
-        ApiError: it has none, or one that is malformed or of a kind that is not taken.
+        ApiError: it is missing, malformed or of an unsupported kind.
     """
     authorization = request.header("authorization")
     if authorization is None:
@@ -134,16 +134,16 @@ def _checked(
 
 
 def is_block(request: Request) -> bool:
-    """Return whether a request brings a block of a snapshot: nothing else is a PUT.
+    """Return whether a request uploads a snapshot block; no other request is a PUT.
 
-    What is signed of it are its headers, which have the block's checksum. So it is known who sends
-    it before it is read.
+    Its signed headers include the block's checksum, so the sender can be authenticated before the
+    body is read.
     """
     return request.method == "PUT"
 
 
 def _digests(request: Request, claim: Claim) -> list[str]:
-    """Return what may stand for the body in what was signed. Raises ApiError."""
+    """Return the payload hashes that the client may have signed. Raises ApiError."""
     given = request.header("x-amz-content-sha256")
     if not is_block(request):
         digest = hashlib.sha256(request.body).hexdigest()
@@ -156,21 +156,21 @@ def _digests(request: Request, claim: Claim) -> list[str]:
         checksum = b""
     if len(checksum) != 32 or "x-amz-checksum" not in claim.headers:
         raise _malformed("x-amz-Checksum must be signed, and be a block's SHA-256 in Base64")
-    # botocore signs the hash itself over plain HTTP. Others say in no header what they do.
+    # Over plain HTTP botocore signs the hash. Other clients send no header to say what they sign.
     return [word for word in (checksum.hex(), UNSIGNED) if given in (None, word)]
 
 
 def verify(
     request: Request, claim: Claim, secret_of: Callable[[str], str | None], now: float
 ) -> None:
-    """Make sure that who has a key's secret has signed just this request.
+    """Verify that exactly this request was signed with the key's secret.
 
     Args:
-        secret_of: gives the secret of an access key id, or None.
+        secret_of: returns the secret of an access key id, or None.
         now: seconds since 1970.
 
     Raises:
-        ApiError: somebody else did, or too long ago.
+        ApiError: the key is unknown, or the signature is wrong or expired.
     """
     secret = secret_of(claim.key)
     digests = _digests(request, claim)

@@ -60,11 +60,11 @@ _OF_SEVERAL = (
     ),
     *("VolumeId", "VolumeSize"),
 )
-"""What is answered of snapshots that were taken together."""
+"""The fields that CreateSnapshots returns for each snapshot."""
 
 
 def describe(service: Service, snapshot: Snapshot) -> dict[str, Any]:
-    """Return a snapshot as it is answered; it is complete from the beginning."""
+    """Return a snapshot in response form; it is complete from the beginning."""
     record = snapshot.record
     return {
         "SnapshotId": service.ids.snapshot(record.id),
@@ -103,7 +103,7 @@ def describe_pending(service: Service, pending: Pending) -> dict[str, Any]:
 
 
 async def create_snapshot(service: Service, call: Call) -> dict[str, Any]:
-    """Keep a volume as it is now, also while it is written to."""
+    """Snapshot a volume, even while it is being written to."""
     volume = await service.volume(call.get("VolumeId"))
     attributes = with_facts(specified(call, "snapshot"), SnapshotFacts(call.get("Description", "")))
     call.checked()
@@ -118,7 +118,7 @@ async def create_snapshot(service: Service, call: Call) -> dict[str, Any]:
 
 
 async def create_snapshots(service: Service, call: Call) -> dict[str, Any]:
-    """Keep all volumes of an instance, as they are at one moment."""
+    """Snapshot all volumes of an instance at the same moment."""
     which: dict[str, Any] = call.get("InstanceSpecification")
     instance = (await service.hosts.instances()).get(which["InstanceId"])
     if instance is None:
@@ -154,7 +154,7 @@ async def create_snapshots(service: Service, call: Call) -> dict[str, Any]:
 async def begin_once(
     service: Service, call: Call, make: Callable[[int], Awaitable[None]]
 ) -> Mapping[str, Any]:
-    """Begin a snapshot that comes block by block, or find it; gives it as it is answered.
+    """Start a pending snapshot, or find it on a retry; return it in response form.
 
     Args:
         make: begins it under a reserved id.
@@ -174,13 +174,13 @@ async def begin_once(
 
 
 async def describe_snapshots(service: Service, call: Call) -> dict[str, Any]:
-    """List snapshots. All are one owner's."""
+    """List snapshots. All have the same owner."""
     us = {"self", service.ids.account}
     others_only = any(
         wanted and not us & set(wanted)
         for wanted in (call.get("OwnerIds"), call.get("RestorableByUserIds"))
     )
-    # First those that are pending: one that is completed meanwhile is there twice, and not missing.
+    # List pending ones first: one that completes meanwhile is then seen twice rather than missed.
     found_now = [describe_pending(service, each) for each in await service.pending.all()]
     found_now += [describe(service, snapshot) for snapshot in await service.snapshots()]
     resources = list({each["SnapshotId"]: each for each in found_now}.values())
@@ -193,7 +193,7 @@ async def describe_snapshots(service: Service, call: Call) -> dict[str, Any]:
 
 
 async def delete_snapshot(service: Service, call: Call) -> dict[str, Any]:
-    """Put a snapshot into the trash; one whose blocks are still to come is gone for good."""
+    """Move a snapshot to the trash; a pending one is deleted for good."""
     pending = await service.pending.find(service.ids.parse(call.get("SnapshotId"), SNAPSHOT))
     if pending is not None and pending.facts.state != "sealed":
         call.checked()
@@ -216,7 +216,7 @@ async def delete_snapshot(service: Service, call: Call) -> dict[str, Any]:
 
 
 def _protected(ident: str) -> ApiError:
-    # Scripts that clean up pass over this code.
+    # Cleanup scripts ignore this error code.
     return ApiError("InvalidSnapshot.InUse", f"The snapshot {ident} is protected or locked")
 
 
@@ -258,7 +258,7 @@ async def describe_fast_snapshot_restores(service: Service, call: Call) -> dict[
 
 
 async def enable_fast_snapshot_restores(service: Service, call: Call) -> dict[str, Any]:
-    """Enable them: from now on they are shown so."""
+    """Enable fast restores; this only changes what is reported."""
     now = repr(time.time())
     return await _change_fast(
         service, call, lambda old, zones: {**dict.fromkeys(zones, now), **old}
@@ -266,7 +266,7 @@ async def enable_fast_snapshot_restores(service: Service, call: Call) -> dict[st
 
 
 async def disable_fast_snapshot_restores(service: Service, call: Call) -> dict[str, Any]:
-    """Disable them."""
+    """Disable fast restores."""
     return await _change_fast(
         service, call, lambda old, zones: {k: v for k, v in old.items() if k not in zones}
     )

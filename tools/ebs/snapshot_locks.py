@@ -24,7 +24,7 @@ def _state(lock: SnapshotLock, now: float) -> str:
 
 
 def _described(ident: str, lock: SnapshotLock) -> dict[str, Any]:
-    """Return a lock as it is answered."""
+    """Return a lock in response form."""
     found: dict[str, Any] = {
         "SnapshotId": ident,
         "LockState": _state(lock, time.time()),
@@ -69,7 +69,7 @@ async def lock_snapshot(service: Service, call: Call) -> dict[str, Any]:
 
 
 async def unlock_snapshot(service: Service, call: Call) -> dict[str, Any]:
-    """Allow again to delete a snapshot."""
+    """Allow a snapshot to be deleted again."""
     await _change(service, call, UNLOCKED)
     return {"SnapshotId": call.get("SnapshotId")}
 

@@ -1,4 +1,4 @@
-"""The status of volumes: whether they take writes, and whether their I/O moves."""
+"""The status of volumes: whether they accept writes, and whether their I/O is stalled."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from sheepfs.tasks import gather
 
 NODE_TIMEOUT_S = 3.0
 OBJECTS = 4096
-"""So many objects of a volume are looked at: more lie in the same groups."""
+"""Objects checked per volume; further ones fall into the same groups."""
 FILTERS = {
     "action.code": "Actions.Code",
     "action.description": "Actions.Description",
@@ -48,7 +48,7 @@ def stopped_groups(cluster_map: ClusterMap) -> set[tuple[int, int]]:
 
 
 def takes_writes(cluster_map: ClusterMap, stopped: set[tuple[int, int]], volume: Volume) -> bool:
-    """Return whether a volume's groups do."""
+    """Return whether all of a volume's placement groups accept writes."""
     layer, size = volume.record.layer, volume.record.size
     if all(pool != copies_of(layer) for pool, _ in stopped):
         return True
@@ -57,7 +57,7 @@ def takes_writes(cluster_map: ClusterMap, stopped: set[tuple[int, int]], volume:
 
 
 async def _stalled(service: Service) -> set[str]:
-    """Return the names of VDIs whose I/O does not move, as storage daemons have heard."""
+    """Return the names of the VDIs that storage daemons report as stalled."""
 
     async def ask(link: Link) -> list[str]:
         try:

@@ -16,7 +16,7 @@ MOST_TAGS = 50
 MOST_RESOURCES = 100
 """In one request: they change in one transaction."""
 COPIES = "sheepfs:copies"
-"""In the TagSpecifications of a new volume: how many replicas it has. It is no tag."""
+"""A pseudo-tag in a new volume's TagSpecifications that sets its number of replicas."""
 RESERVED = ("aws:", "sheepfs:", INTERNAL)
 FILTERS = {
     "key": "Key",
@@ -31,10 +31,10 @@ def check_tags(pairs: Iterable[Mapping[str, str]], also: Collection[str] = ()) -
     """Return tags by key.
 
     Args:
-        also: keys that are taken though they are reserved.
+        also: reserved keys to accept anyway.
 
     Raises:
-        ApiError: a tag cannot be.
+        ApiError: a tag is invalid.
     """
     tags: dict[str, str] = {}
     for pair in pairs:
@@ -65,7 +65,7 @@ def specified(call: Call, kind: str) -> dict[str, str]:
 
 
 def limited(tags: dict[str, str]) -> dict[str, str]:
-    """Return tags if a resource can have so many. Raises ApiError."""
+    """Return the tags. Raises ApiError if there are too many."""
     if len(tags) > MOST_TAGS:
         raise ApiError("TagLimitExceeded", f"A resource has at most {MOST_TAGS} tags")
     return tags
@@ -93,7 +93,7 @@ async def _resources(service: Service, call: Call) -> Collection[int]:
 
 
 async def create_tags(service: Service, call: Call) -> dict[str, Any]:
-    """Set tags of volumes and snapshots, of all or of none."""
+    """Set tags on volumes and snapshots, atomically."""
     if not call.get("Tags"):
         raise missing("tagSet")
     tags, items = check_tags(call.get("Tags")), await _resources(service, call)
@@ -108,7 +108,7 @@ async def create_tags(service: Service, call: Call) -> dict[str, Any]:
 
 
 async def delete_tags(service: Service, call: Call) -> dict[str, Any]:
-    """Remove tags: those named, with a value only if they have it; or, if none is named, all."""
+    """Remove the named tags (default: all). If a value is given, it must match."""
     items, pairs = await _resources(service, call), call.get("Tags")
 
     def edit(old: dict[str, str]) -> dict[str, str]:

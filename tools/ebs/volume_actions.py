@@ -56,7 +56,7 @@ FILTERS = {
 
 
 def describe(service: Service, volume: Volume) -> dict[str, Any]:
-    """Return a volume as it is answered."""
+    """Return a volume in response form."""
     record, facts, size = volume.record, volume.facts, gib(volume.record.size)
     zone = facts.zone if facts.zone in service.zones else next(iter(service.zones))
     limits = performance.shown(facts, size)
@@ -84,7 +84,7 @@ def describe(service: Service, volume: Volume) -> dict[str, Any]:
 def attachment(
     service: Service, volume: Volume, found: Attachment, state: str = "attached"
 ) -> dict[str, Any]:
-    """Return an attachment as it is answered."""
+    """Return an attachment in response form."""
     return {
         "VolumeId": service.ids.volume(volume.record.id),
         "InstanceId": found.instance,
@@ -111,7 +111,7 @@ def wanted_size(call: Call, least_bytes: int) -> int:
 
 
 def check_encryption(service: Service, call: Call) -> None:
-    """Refuse a promise that the disks do not keep (ApiError)."""
+    """Refuse a request for encryption that the cluster does not provide (ApiError)."""
     if call.get("KmsKeyId"):
         if not call.get("Encrypted"):
             raise ApiError(
@@ -140,7 +140,7 @@ def wanted_facts(call: Call, old: VolumeFacts) -> VolumeFacts:
 
 
 def _copies(text: str | None) -> int:
-    """Return how many replicas a volume is to have; 0: nothing was said. Raises ApiError."""
+    """Parse the requested number of replicas; 0 if none was given. Raises ApiError."""
     if text is None:
         return 0
     if text not in [str(number + 1) for number in range(MAX_COPIES)]:
@@ -157,7 +157,7 @@ async def _make(
     source: int,
     copies: int = 0,
 ) -> Volume:
-    """Make a volume: as the VDI or snapshot `source` is, or, if that is 0, an empty one."""
+    """Create a volume: a clone of the VDI or snapshot `source`, or an empty one if that is 0."""
 
     async def make(item: int) -> None:
         name = f"{service.ids.volume(item)}.raw"
@@ -177,7 +177,7 @@ async def _make(
 
 
 async def create_volume(service: Service, call: Call) -> dict[str, Any]:
-    """Make an empty volume, or one that begins as a snapshot is."""
+    """Create a volume, empty or from a snapshot."""
     zone = service.zone(call.get("AvailabilityZone"), call.get("AvailabilityZoneId"))
     if zone is None:
         raise missing("AvailabilityZone")
@@ -199,7 +199,7 @@ async def create_volume(service: Service, call: Call) -> dict[str, Any]:
 
 
 async def copy_volumes(service: Service, call: Call) -> dict[str, Any]:
-    """Make a volume that begins as another one is now, also while that is written to."""
+    """Clone a volume, even while it is being written to."""
     check_encryption(service, call)
     source = await service.volume(call.get("SourceVolumeId"))
     facts = wanted_facts(
@@ -250,14 +250,14 @@ async def delete_volume(service: Service, call: Call) -> dict[str, Any]:
 
 
 def in_use(ident: str, holder: str) -> ApiError:
-    """Return the error for a volume that somebody has."""
+    """Return the error for a volume that is in use."""
     return ApiError("VolumeInUse", f"Volume {ident} is currently attached to {holder}")
 
 
 async def check_free(service: Service, ident: str, volume: Volume) -> None:
-    """Refuse a volume that somebody has (ApiError).
+    """Refuse a volume that is in use (ApiError).
 
-    A mount has a file for a moment after a program has closed it: that is waited for.
+    A mount holds a file for a moment after a program closes it, so wait for that first.
     """
     if volume.attachments or (volume.holder and not await service.is_let_go(volume.record.id)):
         instances = ", ".join(each.instance for each in volume.attachments)

@@ -1,10 +1,9 @@
-"""Which service writes to a pending snapshot: one after the other.
+"""Services take turns writing to a pending snapshot.
 
 Always holds:
-- A VDI has one writer. Who gets blocks for it holds it for a few seconds at most, so that other
-  services get theirs in, and etcd knows when the last one came.
-- A block that was acknowledged is durable: whoever holds the VDI next finds it, however the turn
-  before ended.
+- A VDI has one writer. A service that receives blocks holds it for a few seconds at most, so that
+  other services can write theirs, and etcd records when the last block arrived.
+- An acknowledged block is durable: the next holder finds it, however the previous turn ended.
 """
 
 from __future__ import annotations
@@ -36,14 +35,14 @@ TURN_S = 5.0
 IDLE_S = 0.5
 """Without blocks a turn ends sooner."""
 PAUSE_S = 0.1
-"""After a turn that had to end: other services look more often than that."""
+"""Pause after a turn that ran out of time; waiting services poll more often than this."""
 POLL_S = 0.02
 WAIT_S = 20.0
-"""For a service that has it; the lock of one that died with its host ends after 10 s."""
+"""How long to wait for another holder; a dead host's lock expires after 10 s."""
 TABLE_PIECE = 256 << 10
 PROGRAM = "sheepfs-ebs"
 NOT_FOR_CLIENTS = ("copying", "failed", "removed")
-"""States of pending snapshots to which nobody brings blocks."""
+"""States in which clients may not upload blocks."""
 COMPLETING = "Another request completes the snapshot just now"
 
 
@@ -53,7 +52,7 @@ class Turn:
     Attributes:
         pending: what is known of it.
         volume: its VDI, which is attached.
-        is_over: who comes now waits for the next one.
+        is_over: new requests must wait for the next turn.
     """
 
     pending: Pending
@@ -75,19 +74,19 @@ class Turn:
         self._left.unpark_all()
 
     async def until_left(self, users: int) -> None:
-        """Wait until there are no more than so many."""
+        """Wait until at most `users` users remain."""
         while self.users > users:
             await self._left.park()
 
     async def put(self, index: int, data: bytes, digest: bytes) -> None:
-        """Keep a block. Raises SheepError.
+        """Store a block. Raises SheepError.
 
         Durability: it is durable, and counted, on return.
         """
         place = self.pending.facts.size + index * DIGEST
         try:
             await completion(partial(self.volume.write, index * BLOCK, data))
-            # Not at the same time: whoever dies in between has not counted what is half written.
+            # Digest after data, so that a crash never leaves a half-written block counted.
             await completion(partial(self.volume.write, place, digest))
             await completion(self.volume.flush)
         except OperationError as error:
@@ -97,7 +96,7 @@ class Turn:
             raise RetryableError(f"The block could not be written now: {error}") from error
 
     async def alone(self) -> None:
-        """Wait until all others have ended, and let nobody else in. Raises RetryableError."""
+        """Admit no more users, and wait for the others to leave. Raises RetryableError."""
         if self._is_claimed:
             raise RetryableError(COMPLETING)
         self._is_claimed = self.is_over = True
@@ -117,7 +116,7 @@ class Turn:
 
 
 def _without_gaps(table: bytes) -> bytes:
-    """Return the digests in a piece of a table, without the places of blocks that did not come."""
+    """Return the digests in a piece of the table, skipping the slots of unwritten blocks."""
     digests = (table[place : place + DIGEST] for place in range(0, len(table), DIGEST))
     return b"".join(digest for digest in digests if any(digest))
 
@@ -125,7 +124,7 @@ def _without_gaps(table: bytes) -> bytes:
 def _has_died(owner: str) -> bool:
     """Return whether a holder is a service that was killed on this host.
 
-    If not, nothing is lost by taking its VDI: it acknowledged only what is durable.
+    A false positive loses nothing: the holder acknowledged only durable blocks.
     """
     host, _, rest = owner.partition(":")
     pid, _, program = rest.partition(":")
@@ -138,7 +137,7 @@ def _has_died(owner: str) -> bool:
 
 
 async def take_from_dead(cluster: Cluster, vdi: int, owner: str) -> None:
-    """Take a VDI from a service that was killed, and not from one that was faster.
+    """Take a VDI from a killed service, unless another service took it first.
 
     Args:
         owner: who had it a moment ago.
@@ -170,11 +169,11 @@ class Turns:
 
     @asynccontextmanager
     async def take(self, snapshot: int) -> AsyncIterator[Turn]:
-        """Hold a pending snapshot, with others, as long as the block runs.
+        """Join or start this service's turn on a pending snapshot, for the `with` block.
 
         Raises:
             ApiError: there is none of that number.
-            HeldElsewhereError: another service did not let it go for long.
+            HeldElsewhereError: another service did not release it in time.
             SheepError: it cannot be held.
         """
         while (turn := self._turns.get(snapshot)) is not None and turn.is_over:
@@ -200,7 +199,7 @@ class Turns:
             async with self._cluster.opened(found.record.id) as volume:
                 assert isinstance(volume, Volume)
                 await self._attach(volume)
-                # Only now nobody else can seal or remove it.
+                # Check again, now that nobody else can seal or remove it.
                 facts = facts_of(volume.record.attributes, PendingFacts, PENDING)
                 if facts is None or facts.state in NOT_FOR_CLIENTS:
                     raise _not_pending()
@@ -212,7 +211,7 @@ class Turns:
             if others_may_wait:
                 await trio.sleep(PAUSE_S)
         except Exception as raised:
-            # Also a bug ends the requests that wait for the turn, and not the service.
+            # Even a bug fails only the requests that wait for this turn, not the service.
             turn.failed = first_error(raised)
             if isinstance(turn.failed, VdiNotFoundError):
                 turn.failed = _not_pending()  # Another service completed it while this one waited.
@@ -239,7 +238,7 @@ class Turns:
 
 
 async def _until_over(turn: Turn) -> bool:
-    """Wait until a turn and all who are in it have ended; True: because it has lasted too long."""
+    """Wait until a turn is over and its users have left; return whether it ran out of time."""
     give_up = trio.current_time() + TURN_S
     while not turn.is_over:
         await trio.sleep(POLL_S)
