@@ -5,15 +5,22 @@ from __future__ import annotations
 import argparse
 import ipaddress
 import logging
+import signal
 import socket
-from collections.abc import Awaitable, Callable
+import sys
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager
 from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 import trio
 
-from sheepfs.core.errors import UsageError
+from sheepfs.core.errors import SheepError, UsageError
+from sheepfs.core.names import check_cluster_name
+from sheepfs.monitoring.logs import log_to_stderr
+from sheepfs.net.transport import TCP
+from sheepfs.service import find_cluster, find_identity, notify
 from sheepfs.tasks import plain_errors
 
 if TYPE_CHECKING:
@@ -128,3 +135,46 @@ async def serve(
             )
     except OSError as error:
         raise UsageError(f"cannot serve at {endpoint.address}: {error}") from error
+
+
+@contextmanager
+def stop_signals(log: logging.Logger) -> Iterator[Callable[[], Awaitable[None]]]:
+    """Catch SIGTERM and SIGINT, and yield a function that waits for one."""
+    with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
+
+        async def stopped() -> None:
+            number = await anext(signals)
+            log.info("got %s", signal.Signals(number).name)
+            notify("STOPPING=1")
+
+        yield stopped
+
+
+def run_service(
+    parser: argparse.ArgumentParser,
+    main: Callable[[argparse.Namespace], Awaitable[None]],
+    *,
+    check: Callable[[argparse.Namespace], object],
+    extra: str,
+    modules: Sequence[str],
+) -> int:
+    """Parse and `check` the command line, run `main`, and return the exit code.
+
+    Args:
+        extra: the package's extra that installs the HTTP server and the other required `modules`.
+    """
+    args = parser.parse_args()
+    log_to_stderr(args.log_format, args.log_level)
+    try:
+        demand(extra, "hypercorn", "starlette", *modules)
+        args.etcd, args.cluster = find_cluster(args.etcd, args.cluster)
+        check_cluster_name(args.cluster)
+        TCP.use_identity(find_identity(args.identity))
+        check(args)
+        trio.run(main, args)
+    except (SheepError, OSError) as error:
+        print(f"{parser.prog}: {error}", file=sys.stderr)
+        return 2 if isinstance(error, UsageError) else 1
+    except KeyboardInterrupt:
+        return 130
+    return 0

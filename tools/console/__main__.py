@@ -5,9 +5,7 @@ from __future__ import annotations
 import argparse
 import logging
 import os
-import signal
 import socket
-import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import NoReturn
@@ -15,16 +13,17 @@ from typing import NoReturn
 import trio
 
 from sheepfs import __version__
-from sheepfs.core.errors import SheepError, UsageError
-from sheepfs.core.names import check_cluster_name
-from sheepfs.http_service import add_endpoint_options, demand, find_endpoint, serve
-from sheepfs.monitoring.logs import add_log_options, fields, log_to_stderr
-from sheepfs.net.transport import TCP
+from sheepfs.http_service import (
+    add_endpoint_options,
+    find_endpoint,
+    run_service,
+    serve,
+    stop_signals,
+)
+from sheepfs.monitoring.logs import add_log_options, fields
 from sheepfs.service import (
     add_cluster_options,
     add_version,
-    find_cluster,
-    find_identity,
     notify,
     run_program,
 )
@@ -74,12 +73,7 @@ async def _main(args: argparse.Namespace) -> None:
     from sheepfs.metadata.event_log import events_kept
 
     endpoint = find_endpoint(args)
-    with plain_errors(), trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
-
-        async def stopped() -> None:
-            number = await anext(signals)
-            log.info("got %s", signal.Signals(number).name)
-            notify("STOPPING=1")
+    with plain_errors(), stop_signals(log) as stopped:
 
         @asynccontextmanager
         async def access() -> AsyncIterator[Access]:
@@ -115,21 +109,9 @@ async def _main(args: argparse.Namespace) -> None:
 
 def main() -> int:
     """Run the service until a signal. Exit codes: 0 stopped, 1 failed, 2 wrong usage."""
-    args = build_parser().parse_args()
-    log_to_stderr(args.log_format, args.log_level)
-    try:
-        demand("console", "hypercorn", "starlette", "jinja2")
-        args.etcd, args.cluster = find_cluster(args.etcd, args.cluster)
-        check_cluster_name(args.cluster)
-        TCP.use_identity(find_identity(args.identity))
-        find_endpoint(args)
-        trio.run(_main, args)
-    except (SheepError, OSError) as error:
-        print(f"sheepfs-console: {error}", file=sys.stderr)
-        return 2 if isinstance(error, UsageError) else 1
-    except KeyboardInterrupt:
-        return 130
-    return 0
+    return run_service(
+        build_parser(), _main, check=find_endpoint, extra="console", modules=["jinja2"]
+    )
 
 
 def run() -> NoReturn:

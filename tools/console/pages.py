@@ -15,7 +15,6 @@ from sheepctl.cluster_session import Answers
 from sheepctl.commands.host import what_needs
 from sheepctl.commands.node import without_now
 from sheepfs.core.clustermap import ClusterMap, endpoint
-from sheepfs.core.names import folder_of
 from sheepfs.core.records import VdiRecord
 from sheepfs.metadata.snapshot_records import Snapshot
 
@@ -191,11 +190,6 @@ def _line(branch: Branch | None, depth: int) -> Iterator[Relative]:
             if not own or child is not own[-1]:
                 yield from _line(child, depth + 1)
         branch = own[-1] if own else None
-
-
-def folder_path(name: str) -> str:
-    """Return the folder of a disk."""
-    return folder_of(name)
 
 
 # -- hosts ------------------------------------------------------------------------------------

@@ -8,10 +8,11 @@ from typing import Any, NamedTuple
 
 from jinja2 import Environment, PackageLoader, StrictUndefined
 
-from console.pages import address_of, folder_path, host_of
+from console.pages import address_of, host_of
 from sheepctl.analysis.curve_view import format_count
 from sheepctl.output import moment, printable, time_of_day
 from sheepctl.units import format_duration, format_size
+from sheepfs.core.names import folder_of
 
 MEDIA_TYPES = {"css": "text/css", "js": "text/javascript", "svg": "image/svg+xml"}
 
@@ -46,7 +47,7 @@ class Pictures:
             name=printable,
             count=format_count,
             host=host_of,
-            folder=folder_path,
+            folder=folder_of,
             address=address_of,
         )
         self._templates.globals["static"] = self._url

@@ -5,26 +5,27 @@ from __future__ import annotations
 import argparse
 import logging
 import os
-import signal
 import socket
-import sys
 from pathlib import Path
 from typing import NoReturn
 
 import trio
 
 from sheepfs import __version__
-from sheepfs.core.errors import SheepError, UsageError
-from sheepfs.core.names import check_cluster_name
-from sheepfs.http_service import add_endpoint_options, demand, find_endpoint, serve
-from sheepfs.monitoring.logs import add_log_options, fields, log_to_stderr
+from sheepfs.core.errors import UsageError
+from sheepfs.http_service import (
+    add_endpoint_options,
+    find_endpoint,
+    run_service,
+    serve,
+    stop_signals,
+)
+from sheepfs.monitoring.logs import add_log_options, fields
 from sheepfs.net.transport import TCP
 from sheepfs.service import (
     add_cluster_options,
     add_metrics_option,
     add_version,
-    find_cluster,
-    find_identity,
     notify,
     run_program,
 )
@@ -112,7 +113,7 @@ def _check(args: argparse.Namespace) -> None:
         raise UsageError(f"{args.mountpoint} is no mount of sheepfs: sheepfs {args.mountpoint}")
 
 
-async def _main(args: argparse.Namespace, etcd: str, cluster: str) -> None:
+async def _main(args: argparse.Namespace) -> None:
     from ebs.access_keys import KeyRing
     from ebs.api import Api
     from ebs.http_server import application
@@ -122,14 +123,8 @@ async def _main(args: argparse.Namespace, etcd: str, cluster: str) -> None:
     from sheepfs.monitoring.exporter import Exporter
 
     owner = f"{socket.gethostname()}:{os.getpid()}:sheepfs-ebs"
-    with plain_errors(), trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
-
-        async def stopped() -> None:
-            number = await anext(signals)
-            log.info("got %s", signal.Signals(number).name)
-            notify("STOPPING=1")
-
-        async with connect(etcd, cluster, owner) as me, trio.open_nursery() as nursery:
+    with plain_errors(), stop_signals(log) as stopped:
+        async with connect(args.etcd, args.cluster, owner) as me, trio.open_nursery() as nursery:
             settings = await agree(me.catalog, args.region, args.zones, args.encrypted_disks)
             keys = KeyRing(me.catalog)
             await nursery.start(keys.run)
@@ -150,28 +145,14 @@ async def _main(args: argparse.Namespace, etcd: str, cluster: str) -> None:
                 nursery.cancel_scope.cancel()
 
             urls = await nursery.start(serve_until_stopped)
-            line = f"volumes of cluster {cluster} are served at {' '.join(urls)}"
+            line = f"volumes of cluster {args.cluster} are served at {' '.join(urls)}"
             log.info("%s", line, extra=fields(event="started", version=__version__))
             notify(f"READY=1\nSTATUS={line}")
 
 
 def main() -> int:
     """Run the service until a signal. Exit codes: 0 stopped, 1 failed, 2 wrong usage."""
-    args = build_parser().parse_args()
-    log_to_stderr(args.log_format, args.log_level)
-    try:
-        demand("ebs", "hypercorn", "starlette", "botocore")
-        etcd, cluster = find_cluster(args.etcd, args.cluster)
-        check_cluster_name(cluster)
-        TCP.use_identity(find_identity(args.identity))
-        _check(args)
-        trio.run(_main, args, etcd, cluster)
-    except (SheepError, OSError) as error:
-        print(f"sheepfs-ebs: {error}", file=sys.stderr)
-        return 2 if isinstance(error, UsageError) else 1
-    except KeyboardInterrupt:
-        return 130
-    return 0
+    return run_service(build_parser(), _main, check=_check, extra="ebs", modules=["botocore"])
 
 
 def run() -> NoReturn:

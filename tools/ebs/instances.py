@@ -8,7 +8,6 @@ from typing import Any
 
 from ebs.api_errors import ApiError, invalid
 from ebs.api_records import InstanceRecord
-from ebs.filters import page, select
 from ebs.ids import VOLUME
 from ebs.instance_filters import INSTANCES, STATUSES, TYPES
 from ebs.local_machines import no_instance
@@ -175,8 +174,7 @@ async def describe_instances(service: Service, call: Call) -> dict[str, Any]:
         }
         for ident, instance in (await _chosen(service, call)).items()
     ]
-    chosen = select(found, call.get("Filters", ()), INSTANCES)
-    shown, token = page(chosen, ("InstanceId",), call.get("MaxResults"), call.get("NextToken"))
+    shown, token = call.filtered_page(found, INSTANCES, "InstanceId")
     of_reservation = ("ReservationId", "OwnerId")
     reservations = [
         {
@@ -209,8 +207,7 @@ async def describe_instance_status(service: Service, call: Call) -> dict[str, An
                 "Events": [],
             }
         )
-    chosen = select(found, call.get("Filters", ()), STATUSES)
-    shown, token = page(chosen, ("InstanceId",), call.get("MaxResults"), call.get("NextToken"))
+    shown, token = call.filtered_page(found, STATUSES, "InstanceId")
     return {"InstanceStatuses": shown, "NextToken": token}
 
 
@@ -230,6 +227,5 @@ async def describe_instance_types(service: Service, call: Call) -> dict[str, Any
             "InvalidInstanceType",
             f"The following supplied instance types do not exist: [{lacking[:200]}]",
         )
-    chosen = select(found, call.get("Filters", ()), TYPES)
-    shown, token = page(chosen, ("InstanceType",), call.get("MaxResults"), call.get("NextToken"))
+    shown, token = call.filtered_page(found, TYPES, "InstanceType")
     return {"InstanceTypes": shown, "NextToken": token}

@@ -102,5 +102,5 @@ async def describe_volumes_modifications(service: Service, call: Call) -> dict[s
                 "InvalidVolumeModification.NotFound",
                 f"Modification for volume '{ident}' does not exist.",
             )
-    shown, token = listed(call, found, "VolumeIds", "VolumeId", FILTERS)
+    shown, token = listed(call, found, FILTERS)
     return {"VolumesModifications": shown, "NextToken": token}

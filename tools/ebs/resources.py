@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import socket
 from collections import defaultdict
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -14,6 +14,7 @@ import trio
 from ebs.all_machines import Hosts
 from ebs.api_errors import ApiError, invalid
 from ebs.api_records import PENDING, EbsSettings, SnapshotFacts, VolumeFacts, facts_of
+from ebs.filters import Resource, page, select
 from ebs.ids import SNAPSHOT, VOLUME, Ids
 from ebs.local_machines import Host
 from ebs.open_snapshots import Images
@@ -44,6 +45,13 @@ class Call(NamedTuple):
     def get(self, name: str, default: Any = None) -> Any:
         """Return a parameter."""
         return self.parameters.get(name, default)
+
+    def filtered_page(
+        self, resources: Iterable[Resource], paths: Mapping[str, str], *keys: str
+    ) -> tuple[list[Resource], str | None]:
+        """Apply the request's filters (`select`), then its pagination (`page`). Raises ApiError."""
+        chosen = select(resources, self.get("Filters", ()), paths)
+        return page(chosen, keys, self.get("MaxResults"), self.get("NextToken"))
 
     def checked(self) -> None:
         """Mark the end of validation, before anything is changed. A dry run stops here."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from dataclasses import replace
 from typing import Any
 
 from ebs.api_records import SETTINGS, EbsSettings
@@ -49,6 +48,6 @@ async def agree(
                     " first sheepfs-ebs was told. To begin anew, stop all of them and remove the"
                     f" key {key} from etcd"
                 )
-        return replace(there)
+        return there
 
     return await catalog.records.commit(decide)

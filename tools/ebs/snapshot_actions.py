@@ -9,7 +9,7 @@ from typing import Any
 
 from ebs.api_errors import ApiError, invalid, missing, unsupported
 from ebs.api_records import SnapshotFacts, facts_of, with_facts
-from ebs.filters import Resource, page, select
+from ebs.filters import Resource
 from ebs.ids import SNAPSHOT
 from ebs.local_machines import no_instance
 from ebs.once import make_once, reserve_id
@@ -48,17 +48,8 @@ FAST_FILTERS = {
 
 
 _OF_SEVERAL = (
-    *(
-        "Description",
-        "Encrypted",
-        "OwnerId",
-        "Progress",
-        "SnapshotId",
-        "StartTime",
-        "State",
-        "Tags",
-    ),
-    *("VolumeId", "VolumeSize"),
+    *("Description", "Encrypted", "OwnerId", "Progress", "SnapshotId", "StartTime"),
+    *("State", "Tags", "VolumeId", "VolumeSize"),
 )
 """The fields that CreateSnapshots returns for each snapshot."""
 
@@ -187,8 +178,7 @@ async def describe_snapshots(service: Service, call: Call) -> dict[str, Any]:
     found, lacking = choose(resources, "SnapshotId", call.get("SnapshotIds"))
     if lacking is not None:
         raise no_snapshot(lacking)
-    chosen = select([] if others_only else found, call.get("Filters", ()), FILTERS)
-    shown, token = page(chosen, ("SnapshotId",), call.get("MaxResults"), call.get("NextToken"))
+    shown, token = call.filtered_page([] if others_only else found, FILTERS, "SnapshotId")
     return {"Snapshots": shown, "NextToken": token}
 
 
@@ -251,9 +241,7 @@ async def describe_fast_snapshot_restores(service: Service, call: Call) -> dict[
     found: list[Resource] = []
     for snapshot in await service.snapshots():
         found += _fast(service, snapshot)
-    chosen = select(found, call.get("Filters", ()), FAST_FILTERS)
-    keys = ("SnapshotId", "AvailabilityZone")
-    shown, token = page(chosen, keys, call.get("MaxResults"), call.get("NextToken"))
+    shown, token = call.filtered_page(found, FAST_FILTERS, "SnapshotId", "AvailabilityZone")
     return {"FastSnapshotRestores": shown, "NextToken": token}
 
 

@@ -6,7 +6,6 @@ import time
 from typing import Any
 
 from ebs.api_errors import ApiError, invalid, missing
-from ebs.filters import page, select
 from ebs.resources import Call, Service, choose, no_snapshot
 from sheepfs.core.errors import SnapshotProtectedError
 from sheepfs.core.snapshot_lock import UNLOCKED, SnapshotLock
@@ -96,6 +95,5 @@ async def describe_locked_snapshots(service: Service, call: Call) -> dict[str, A
     found, lacking = choose(resources, "SnapshotId", call.get("SnapshotIds"))
     if lacking is not None:
         raise no_snapshot(lacking)
-    chosen = select(found, call.get("Filters", ()), FILTERS)
-    shown, token = page(chosen, ("SnapshotId",), call.get("MaxResults"), call.get("NextToken"))
+    shown, token = call.filtered_page(found, FILTERS, "SnapshotId")
     return {"Snapshots": shown, "NextToken": token}

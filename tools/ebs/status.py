@@ -99,5 +99,5 @@ async def describe_volume_status(service: Service, call: Call) -> dict[str, Any]
                 ],
             }
         )
-    statuses, token = listed(call, found, "VolumeIds", "VolumeId", FILTERS)
+    statuses, token = listed(call, found, FILTERS)
     return {"VolumeStatuses": statuses, "NextToken": token}

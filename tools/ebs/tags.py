@@ -6,7 +6,6 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
 from ebs.api_errors import ApiError, invalid, missing
-from ebs.filters import page, select
 from ebs.ids import VOLUME, kind_of
 from ebs.resources import Call, Service, no_snapshot, no_volume, tags_of, volume_tags
 from sheepfs.core.errors import VdiNotFoundError
@@ -146,9 +145,6 @@ async def describe_tags(service: Service, call: Call) -> dict[str, Any]:
         for ident, kind, tags in found
         for tag in tags
     ]
-    chosen = select(rows, call.get("Filters", ()), FILTERS)
-    shown, token = page(
-        chosen, ("ResourceId", "Key"), call.get("MaxResults"), call.get("NextToken")
-    )
+    shown, token = call.filtered_page(rows, FILTERS, "ResourceId", "Key")
     fields = ("Key", "ResourceId", "ResourceType", "Value")
     return {"Tags": [{field: row[field] for field in fields} for row in shown], "NextToken": token}

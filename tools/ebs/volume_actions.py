@@ -10,7 +10,7 @@ from typing import Any
 from ebs import performance
 from ebs.api_errors import ApiError, invalid, missing, unsupported
 from ebs.api_records import VolumeFacts, with_facts
-from ebs.filters import Resource, page, select
+from ebs.filters import Resource
 from ebs.once import make_once
 from ebs.resources import (
     GIB,
@@ -218,19 +218,18 @@ async def copy_volumes(service: Service, call: Call) -> dict[str, Any]:
 async def describe_volumes(service: Service, call: Call) -> dict[str, Any]:
     """List volumes: every VDI is one."""
     resources = [describe(service, volume) for volume in await service.volumes()]
-    shown, token = listed(call, resources, "VolumeIds", "VolumeId", FILTERS)
+    shown, token = listed(call, resources, FILTERS)
     return {"Volumes": shown, "NextToken": token}
 
 
 def listed(
-    call: Call, resources: list[dict[str, Any]], wanted: str, key: str, paths: Mapping[str, str]
+    call: Call, resources: list[dict[str, Any]], paths: Mapping[str, str]
 ) -> tuple[list[Resource], str | None]:
     """Return the page of volumes that a request wants. Raises ApiError: one is not there."""
-    found, lacking = choose(resources, key, call.get(wanted))
+    found, lacking = choose(resources, "VolumeId", call.get("VolumeIds"))
     if lacking is not None:
         raise no_volume(lacking)
-    chosen = select(found, call.get("Filters", ()), paths)
-    return page(chosen, (key,), call.get("MaxResults"), call.get("NextToken"))
+    return call.filtered_page(found, paths, "VolumeId")
 
 
 async def delete_volume(service: Service, call: Call) -> dict[str, Any]:
