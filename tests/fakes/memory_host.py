@@ -9,14 +9,14 @@ import trio
 
 from ebs.api_records import InstanceRecord
 from ebs.ids import Ids
-from ebs.local_machines import Host
+from ebs.local_machines import LocalMachines
 from sheepfs.metadata.catalog import Catalog
 
 VM1 = "i-00000000000040008"
 """It runs, and has no disk yet."""
 
 
-class MemoryHost(Host):
+class MemoryHost(LocalMachines):
     """Stands in for the host of a service."""
 
     def __init__(self, catalog: Catalog) -> None:

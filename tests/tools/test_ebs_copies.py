@@ -14,7 +14,7 @@ from botocore.exceptions import ClientError
 
 from ebs import pulls
 from ebs.api_records import RegionRecord
-from ebs.other_region import OtherRegion, RefusedError
+from ebs.other_region import OtherRegion, RegionRefusedError
 from ebs.pending import BLOCK, LOOK_S
 from ebs.regions import add_region
 from fakes.aws_client import KEY, SECRET
@@ -50,7 +50,7 @@ class Office:
             answer: dict[str, Any] = await self._shop(action, service, **parameters)
         except ClientError as error:
             told, status = error.response["Error"], 400
-            raise RefusedError(told["Code"], told["Message"], status) from error
+            raise RegionRefusedError(told["Code"], told["Message"], status) from error
         if "BlockData" in answer:
             self.read.append(parameters["BlockIndex"])
             answer["BlockData"] = answer["BlockData"].read()
@@ -175,7 +175,7 @@ def test_what_no_other_try_mends_fails_and_says_what_to_do() -> None:
 
         def gone(action: str) -> None:
             if action == "ListSnapshotBlocks":
-                raise RefusedError("ResourceNotFoundException", "no such snapshot", 404)
+                raise RegionRefusedError("ResourceNotFoundException", "no such snapshot", 404)
 
         office.trouble = gone
         made = await copy(shop, source)
@@ -200,7 +200,7 @@ def test_a_key_that_is_refused_is_waited_for_and_then_no_more(
 
         def revoked(action: str) -> None:
             if action == "ListSnapshotBlocks":
-                raise RefusedError("UnrecognizedClientException", "no such key", 403)
+                raise RegionRefusedError("UnrecognizedClientException", "no such key", 403)
 
         office.trouble = revoked
         made = await copy(shop, source)

@@ -23,7 +23,7 @@ from ebs.direct import Tokens
 from ebs.open_snapshots import KNOWN_S
 from ebs.pending import BLOCK, LOOK_S
 from ebs.resources import GIB, Service
-from ebs.writer_turns import Turns
+from ebs.writer_turns import WriterTurns
 from fakes.aws_client import AwsClient, read, signed_by_path
 from sheepfs.callbacks import read_bytes
 from sheepfs.core.errors import ObjectNotFoundError, OutcomeUnknownError
@@ -357,16 +357,16 @@ def test_who_waited_while_another_service_completed_a_snapshot_succeeds(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def story(shop: Shop) -> None:
-        here, attach = Direct(shop), Turns._attach
+        here, attach = Direct(shop), WriterTurns._attach
         async with second_service(shop) as there:
             snapshot = await here.start()
 
-            async def too_late(turns: Turns, volume: Volume) -> None:
-                monkeypatch.setattr(Turns, "_attach", attach)
+            async def too_late(turns: WriterTurns, volume: Volume) -> None:
+                monkeypatch.setattr(WriterTurns, "_attach", attach)
                 await there.complete(snapshot, {})
                 await attach(turns, volume)
 
-            monkeypatch.setattr(Turns, "_attach", too_late)
+            monkeypatch.setattr(WriterTurns, "_attach", too_late)
             await here.complete(snapshot, {})
 
     in_shop(story)

@@ -13,8 +13,8 @@ from ebs import local_machines, qmp
 from ebs.api_errors import ApiError
 from ebs.ids import Ids
 from ebs.libvirt import Domain
-from ebs.local_machines import Host
-from ebs.qemu_machine import Drive, Machine, check_device, drives, state_of
+from ebs.local_machines import LocalMachines
+from ebs.qemu_machine import Drive, QemuMachine, check_device, drives, state_of
 from fakes.fake_qemu import UUID, serve
 from fakes.memory_etcd import FakeServer
 from sheepfs.core.keys import Keys
@@ -58,7 +58,7 @@ async def test_what_is_no_qemu_keeps_nobody_from_the_others(
     monkeypatch.setattr(qmp, "ANSWER_S", 0.2)
     caplog.set_level("INFO")
     catalog = Catalog(FakeServer().client(), Keys("test"))
-    host = Host("host1", catalog, Ids("0" * 32), tmp_path, tmp_path)
+    host = LocalMachines("host1", catalog, Ids("0" * 32), tmp_path, tmp_path)
     strange = {
         "text": {"greeting": b"220 mail\n"},
         "other": {"greeting": b'["QMP"]\n'},
@@ -85,14 +85,14 @@ async def test_what_is_no_qemu_keeps_nobody_from_the_others(
         assert expected in caplog.text
 
 
-@pytest.mark.parametrize("kind", [Machine, Domain])
+@pytest.mark.parametrize("kind", [QemuMachine, Domain])
 async def test_a_file_that_is_another_volume_by_now_is_not_attached(
     kind: type[Any], tmp_path: Path
 ) -> None:
     async def find(_: str) -> int:
         return 8
 
-    machine = kind(*["no QEMU"] * (1 if kind is Machine else 2), find)
+    machine = kind(*["no QEMU"] * (1 if kind is QemuMachine else 2), find)
     with pytest.raises(ApiError, match="try again") as caught:
         await machine.attach(7, VOLUME, "/dev/sdf", tmp_path / "v1.raw")
     assert caught.value.code == "Unavailable"
@@ -104,7 +104,7 @@ async def test_machines_with_one_id_are_left_alone_and_what_hung_and_ended_is_fo
     monkeypatch.setattr(qmp, "ANSWER_S", 0.2)
     monkeypatch.setattr(local_machines, "LOOK_S", 0.05)
     catalog = Catalog(FakeServer().client(), Keys("test"))
-    host, hangs = Host("host1", catalog, Ids("0" * 32), tmp_path, tmp_path), trio.Event()
+    host, hangs = LocalMachines("host1", catalog, Ids("0" * 32), tmp_path, tmp_path), trio.Event()
 
     async def answer() -> str:
         """Return the code of the error that a detach gives; empty: none."""

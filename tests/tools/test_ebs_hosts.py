@@ -8,9 +8,9 @@ from dataclasses import replace
 import pytest
 import trio
 
-from ebs.all_machines import Hosts
+from ebs.all_machines import AllMachines
 from ebs.api_errors import ApiError
-from ebs.local_machines import Host
+from ebs.local_machines import LocalMachines
 from fakes.memory_host import VM1, MemoryHost
 from sheepfs.core.errors import RetryableError
 from sim.test_holders import Two, tell_two
@@ -26,8 +26,8 @@ class Pair:
         self.there = MemoryHost(two.one.catalog)
         self.here = MemoryHost(two.other.catalog)
         self.here.known = {}
-        self.asking = Hosts(two.other, self.here)
-        self.asked = Hosts(two.one, self.there)
+        self.asking = AllMachines(two.other, self.here)
+        self.asked = AllMachines(two.one, self.there)
 
 
 def in_pair(story: Callable[[Pair], Awaitable[None]]) -> None:
@@ -115,7 +115,7 @@ def test_a_machine_that_is_switched_off_keeps_its_disks_while_its_host_is_away()
 
 def test_what_another_host_refuses_is_told_as_if_it_were_here() -> None:
     async def story(pair: Pair) -> None:
-        pair.there.attach = Host.attach.__get__(pair.there)  # type: ignore[method-assign]
+        pair.there.attach = LocalMachines.attach.__get__(pair.there)  # type: ignore[method-assign]
         with pytest.raises(ApiError, match="does not exist") as caught:
             await pair.asking.do("attach", VM1, 7, device="/dev/sdf")
         assert caught.value.code == "InvalidInstanceID.NotFound"

@@ -106,7 +106,7 @@ def explain(raised: Exception) -> str:
     return "this is a bug: the console's log tells more"
 
 
-class Disk(NamedTuple):
+class NamedDisk(NamedTuple):
     """The disk that a form is about."""
 
     name: str
@@ -121,12 +121,12 @@ def number_in(form: Form, field: str) -> int:
     return int(text)
 
 
-async def find_disk(session: Session, vdi: int) -> Disk:
+async def find_disk(session: Session, vdi: int) -> NamedDisk:
     """Return a disk (VdiNotFoundError)."""
     name, record, _ = await session.catalog.vdis.find(vdi)
     if name.startswith(DELETED):
         raise VdiNotFoundError("this disk is deleted, and in the trash")
-    return Disk(name, record)
+    return NamedDisk(name, record)
 
 
 def name_in(form: Form) -> str:
@@ -156,7 +156,7 @@ async def bring_back(desk: Desk, form: Form) -> Done:
     raise VdiNotFoundError("it is not in the trash any more")
 
 
-async def grow(desk: Desk, disk: Disk, form: Form) -> Done:
+async def grow(desk: Desk, disk: NamedDisk, form: Form) -> Done:
     """Make a disk larger."""
     size = vdi_size(form.get("size", ""))
     check_grows(disk.name, disk.record, size, "the console only lets disks grow")
@@ -165,14 +165,14 @@ async def grow(desk: Desk, disk: Disk, form: Form) -> Done:
     return Done(f"resized {disk.name} to {format_size(size)}", disk.record.id)
 
 
-async def rename(desk: Desk, disk: Disk, form: Form) -> Done:
+async def rename(desk: Desk, disk: NamedDisk, form: Form) -> Done:
     """Give a disk another name, or put it into another folder."""
     new = name_in(form)
     await rename_vdi(desk.session.catalog, disk.name, new)
     return Done(f"renamed {disk.name} to {new}", disk.record.id)
 
 
-async def snapshot(desk: Desk, disk: Disk, form: Form) -> Done:
+async def snapshot(desk: Desk, disk: NamedDisk, form: Form) -> Done:
     """Take a snapshot."""
     tag = form.get("tag", "").strip() or time.strftime("%Y-%m-%d-%H%M%S")
     check_tag(tag)
@@ -181,7 +181,7 @@ async def snapshot(desk: Desk, disk: Disk, form: Form) -> Done:
     return Done(f"took the snapshot {made.name}", disk.record.id)
 
 
-async def copy(desk: Desk, disk: Disk, form: Form) -> Done:
+async def copy(desk: Desk, disk: NamedDisk, form: Form) -> Done:
     """Clone a disk or one of its snapshots."""
     new, source = name_in(form), number_in(form, "source")
     of_it = await desk.session.catalog.snapshots.of(disk.record.id)
@@ -193,7 +193,7 @@ async def copy(desk: Desk, disk: Disk, form: Form) -> Done:
     return Done(f"cloned {names[source]} as {new}", made.id)
 
 
-async def roll_back(desk: Desk, disk: Disk, form: Form) -> Done:
+async def roll_back(desk: Desk, disk: NamedDisk, form: Form) -> Done:
     """Roll a disk back to one of its snapshots."""
     wanted = number_in(form, "source")
     for one in await desk.session.catalog.snapshots.of(disk.record.id):
@@ -204,7 +204,7 @@ async def roll_back(desk: Desk, disk: Disk, form: Form) -> Done:
     raise VdiNotFoundError("that snapshot is not there any more")
 
 
-async def change_copies(desk: Desk, disk: Disk, form: Form) -> Later:
+async def change_copies(desk: Desk, disk: NamedDisk, form: Form) -> Later:
     """Change a disk's number of copies."""
     copies = number_in(form, "copies")
     check_copies(copies)
@@ -217,7 +217,7 @@ async def change_copies(desk: Desk, disk: Disk, form: Form) -> Later:
     return Later(f"giving {disk.name} {copies} copies", do, disk.record.id)
 
 
-async def limit(desk: Desk, disk: Disk, form: Form) -> Done:
+async def limit(desk: Desk, disk: NamedDisk, form: Form) -> Done:
     """Set a disk's I/O limits; an empty field means unlimited."""
     iops = read_iops(form.get("iops", "").strip() or "unlimited")
     bandwidth = read_bandwidth(form.get("bandwidth", "").strip() or "unlimited")
@@ -227,7 +227,7 @@ async def limit(desk: Desk, disk: Disk, form: Form) -> Done:
     return Done(f"let {disk.name} have {limits or 'no limits'}", disk.record.id)
 
 
-async def remove(desk: Desk, disk: Disk, form: Form) -> Done:
+async def remove(desk: Desk, disk: NamedDisk, form: Form) -> Done:
     """Put a disk into the trash."""
     await delete(desk.session.catalog, disk.name, disk.record)
     return Done(f"deleted {disk.name}: it is in the trash")
@@ -281,7 +281,7 @@ OF_ALL: Mapping[str, Callable[[Desk, Form], Awaitable[Done]]] = {
     "create": create,
     "restore": bring_back,
 }
-OF_DISKS: Mapping[str, Callable[[Desk, Disk, Form], Awaitable[Done | Later]]] = {
+OF_DISKS: Mapping[str, Callable[[Desk, NamedDisk, Form], Awaitable[Done | Later]]] = {
     "copies": change_copies,
     "limit": limit,
     "rollback": roll_back,

@@ -74,7 +74,7 @@ def _chart(figure: Figure, points: Sequence[CurvePoint], span: Span) -> Chart:
     stripes = [
         Stripe(first, each, text)
         for first in range(0, span.steps, each)
-        if (text := _tell(figure, found, first, first + each, end, span))
+        if (text := _tooltip(figure, found, first, first + each, end, span))
     ]
     summary = ", ".join(f"{line.name} {line.last} now" for line in lines)
     if top:
@@ -105,7 +105,7 @@ def _paths(values: Sequence[float | None], highest: float) -> tuple[str, str]:
     return line, area
 
 
-def _tell(
+def _tooltip(
     figure: Figure,
     found: Sequence[tuple[str, Sequence[float | None]]],
     first: int,

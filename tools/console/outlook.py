@@ -43,7 +43,7 @@ LONG_AGO_S = 2 * CALM_S
 """A sample older than this is useless for current rates."""
 
 
-class State(NamedTuple):
+class ClusterState(NamedTuple):
     """The cluster's nodes and health."""
 
     nodes: Sequence[Mapping[str, Any]]
@@ -152,11 +152,11 @@ class Outlook:
         """Return whether the last node change is too long ago to cause more events."""
         return trio.current_time() - self._heard_at > 2 * CALM_S
 
-    async def _look_at_nodes(self) -> State:
+    async def _look_at_nodes(self) -> ClusterState:
         cluster_map = await self.session.cluster_map()
         self.told = cluster_map, await self.session.statuses(cluster_map)
         members = await self._members.get()
-        return State(rows_of(*self.told), assess(*self.told, members or ()))
+        return ClusterState(rows_of(*self.told), assess(*self.told, members or ()))
 
     async def _measure(self) -> Mapping[str, Any]:
         if trio.current_time() - self._measured_at > LONG_AGO_S:

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from console.outlook import Disks, Hosts, State
+from console.outlook import ClusterState, Disks, Hosts
 from sheepctl.analysis.hosts import Host
 from sheepctl.analysis.node_groups import holding, nowhere_to_go, removal_problem
 from sheepctl.analysis.recovery_view import Recovery, node_recoveries, whole_recovery
@@ -74,7 +74,7 @@ def whole_load(each: Sequence[Load]) -> Load:
     )
 
 
-def recovery_of(state: State) -> Recovery | None:
+def recovery_of(state: ClusterState) -> Recovery | None:
     """Return the progress of recovery; None if there is nothing to recover."""
     return whole_recovery(node_recoveries({row["node"]: row for row in state.nodes}))
 
@@ -96,7 +96,7 @@ class Folder(NamedTuple):
     allocated: int
 
 
-class Listing(NamedTuple):
+class DiskListing(NamedTuple):
     """One page of the list of disks.
 
     Attributes:
@@ -112,7 +112,7 @@ class Listing(NamedTuple):
     parents: Sequence[tuple[str, str]]
 
 
-def listing(disks: Disks, folder: str, search: str, page: int) -> Listing:
+def listing(disks: Disks, folder: str, search: str, page: int) -> DiskListing:
     """Return a folder's content or, for a search, the disks below it that match all words."""
     prefix = f"{folder}/" if folder else ""
     below = [vdi for vdi in disks.vdis if vdi["name"].startswith(prefix)]
@@ -127,7 +127,9 @@ def listing(disks: Disks, folder: str, search: str, page: int) -> Listing:
     page = min(max(page, 1), pages)
     parts = folder.split("/") if folder else []
     parents = [(name, "/".join(parts[: depth + 1])) for depth, name in enumerate(parts)]
-    return Listing(folders, here[(page - 1) * PAGE : page * PAGE], len(here), page, pages, parents)
+    return DiskListing(
+        folders, here[(page - 1) * PAGE : page * PAGE], len(here), page, pages, parents
+    )
 
 
 def _has(vdi: Mapping[str, Any], words: Sequence[str]) -> bool:
@@ -202,7 +204,7 @@ class HostRow(NamedTuple):
     nodes: Sequence[Mapping[str, Any]]
 
 
-def zones(state: State, hosts: Hosts) -> dict[str, list[HostRow]]:
+def zones(state: ClusterState, hosts: Hosts) -> dict[str, list[HostRow]]:
     """Return the hosts by zone; those without a node have none, and come last."""
     rows = {row["node"]: row for row in state.nodes}
     found: dict[str, list[HostRow]] = {}
@@ -247,7 +249,7 @@ class HostCare(NamedTuple):
 
 
 def host_care(
-    state: State, hosts: Hosts, cluster_map: ClusterMap, statuses: Answers, address: str
+    state: ClusterState, hosts: Hosts, cluster_map: ClusterMap, statuses: Answers, address: str
 ) -> HostCare | None:
     """Return a host's status, by address or name; None if it is unknown."""
     host = next((host for host in hosts.hosts if address in (host.address, host.name)), None)

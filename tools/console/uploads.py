@@ -86,7 +86,7 @@ class Upload:
         finally:
             self._is_fed = False
 
-    async def _come(self) -> AsyncGenerator[Piece]:
+    async def _received(self) -> AsyncGenerator[Piece]:
         """Yield the received data in pieces of 4 MiB."""
         offset, waiting = 0, bytearray()
         while True:
@@ -114,7 +114,7 @@ class Upload:
 
         try:
             name = await check_new(access, self.name)
-            async with aclosing(self._come()) as pieces:
+            async with aclosing(self._received()) as pieces:
                 if self.format == "raw":
                     done = await import_pieces(access, pieces, name, self.size, self.copies, moved)
                 else:

@@ -22,7 +22,7 @@ SHOWN_S = 60.0
 
 
 @dataclass(slots=True, eq=False)
-class Work:
+class BackgroundWork:
     """A background job.
 
     Attributes:
@@ -61,7 +61,7 @@ class Works:
     def __init__(self, on_end: Callable[[], None]) -> None:
         self._on_end = on_end
         self._numbers = count(1)
-        self._works: dict[int, Work] = {}
+        self._works: dict[int, BackgroundWork] = {}
         self._nursery: trio.Nursery | None = None
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -70,12 +70,12 @@ class Works:
             task_status.started()
             await trio.sleep_forever()
 
-    def start(self, user: str, later: Later) -> Work:
+    def start(self, user: str, later: Later) -> BackgroundWork:
         """Start a job. Raises UsageError if too many are running."""
         assert self._nursery is not None
         if sum(not one.outcome for one in self._works.values()) >= MOST:
             raise UsageError("too much is under way: try again when something is done")
-        work = Work(next(self._numbers), user, later.what)
+        work = BackgroundWork(next(self._numbers), user, later.what)
         self._works[work.number] = work
         self._nursery.start_soon(self._do, work, later)
         return work
@@ -88,7 +88,7 @@ class Works:
         work.scope.cancel()
         return Done(f"gave up {work.what}")
 
-    async def _do(self, work: Work, later: Later) -> None:
+    async def _do(self, work: BackgroundWork, later: Later) -> None:
         done = Done("")
         try:
             with work.scope:
@@ -105,7 +105,7 @@ class Works:
         work.ended_at = trio.current_time()
         self._on_end()
 
-    def shown(self) -> list[Work]:
+    def shown(self) -> list[BackgroundWork]:
         """Return running and recently finished jobs, newest first."""
         now = trio.current_time()
         self._works = {

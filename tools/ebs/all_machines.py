@@ -19,7 +19,7 @@ import trio
 
 from ebs.api_errors import ApiError, from_sheepfs, unsupported
 from ebs.api_records import InstanceRecord
-from ebs.local_machines import Host
+from ebs.local_machines import LocalMachines
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.cluster.holder_requests import (
     OnProgress,
@@ -37,7 +37,7 @@ from sheepfs.tasks import sleep_about
 
 log = logging.getLogger(__name__)
 
-TELL_S = 2.0
+PUBLISH_S = 2.0
 PATIENCE_S = 30.0
 """Timeout for plugging or unplugging a disk on another host, which then gives up too."""
 MOST_CHANGES = 100
@@ -46,11 +46,11 @@ MOST_CHANGES = 100
 _Operation = Callable[[str, int, Mapping[str, str]], Awaitable[None]]
 """On an instance's VDI."""
 
-_Told: TypeAlias = Mapping[str, tuple[InstanceRecord, int]]
+_Published: TypeAlias = Mapping[str, tuple[InstanceRecord, int]]
 """Machine id -> its record in etcd, and the publisher's lease."""
 
 
-def _counts(ours: InstanceRecord, told: InstanceRecord) -> bool:
+def _overrides(ours: InstanceRecord, told: InstanceRecord) -> bool:
     """Return whether this host's record of a machine overrides the published one.
 
     libvirt may define a machine on several hosts: it belongs to the one where it runs, or last ran.
@@ -58,19 +58,19 @@ def _counts(ours: InstanceRecord, told: InstanceRecord) -> bool:
     return ours.host == told.host or (ours.state == "running" and told.state != "running")
 
 
-class Hosts:
+class AllMachines:
     """Finds virtual machines, and changes their disks, wherever they run.
 
     Args:
         here: this host.
     """
 
-    def __init__(self, cluster: Cluster, here: Host) -> None:
+    def __init__(self, cluster: Cluster, here: LocalMachines) -> None:
         self.here = here
         self._cluster = cluster
         self._store, self._keys = cluster.catalog.store, cluster.catalog.keys
-        self._telling = trio.Lock()
-        self._has_told = False
+        self._publishing = trio.Lock()
+        self._has_published = False
         self._operations: dict[str, _Operation] = {
             "attach": lambda instance, vdi, words: self.here.attach(instance, vdi, words["device"]),
             "detach": lambda instance, vdi, _: self.here.detach(instance, vdi),
@@ -88,38 +88,38 @@ class Hosts:
             complaint = Complaint()
             while True:
                 try:
-                    await self._tell()
+                    await self._publish()
                     complaint.end()
                 except SheepError as error:
                     if complaint.due():
                         log.warning("other hosts do not hear of our virtual machines: %s", error)
-                await sleep_about(TELL_S)
+                await sleep_about(PUBLISH_S)
 
     async def instances(self) -> Mapping[str, InstanceRecord]:
         """Return all virtual machines by their ids. Raises UnreachableError."""
         told = await self._read()
         return {**{ident: record for ident, (record, _) in told.items()}, **self._ours(told)}
 
-    async def _read(self) -> _Told:
+    async def _read(self) -> _Published:
         def parse(kv: KeyValue) -> tuple[str, tuple[InstanceRecord, int]]:
             ident = kv.key.removeprefix(self._keys.instances)
             return ident, (InstanceRecord.decode(kv.value), kv.lease)
 
         return dict(await self._cluster.catalog.records.read_all(self._keys.instances, parse))
 
-    def _ours(self, told: _Told) -> dict[str, InstanceRecord]:
+    def _ours(self, told: _Published) -> dict[str, InstanceRecord]:
         """Return this host's machines, except those that belong to another host."""
         return {
             ident: record
             for ident, record in self.here.instances().items()
-            if ident not in told or _counts(record, told[ident][0])
+            if ident not in told or _overrides(record, told[ident][0])
         }
 
-    async def _tell(self) -> None:
+    async def _publish(self) -> None:
         """Publish this host's machines in etcd, and delete its stale records. Raises SheepError."""
-        async with self._telling:
+        async with self._publishing:
             has_looked = self.here.has_looked.is_set()
-            if not self._has_told and not has_looked and not self.here.instances():
+            if not self._has_published and not has_looked and not self.here.instances():
                 return
             lease, told = (await self._cluster.attachments.lease()).lease, await self._read()
             ours, switched_off = self._ours(told), self.here.switched_off()
@@ -140,7 +140,7 @@ class Hosts:
             for first in range(0, len(changes), MOST_CHANGES):
                 piece = changes[first : first + MOST_CHANGES]
                 await self._store.commit(Transaction([], piece))
-            self._has_told = bool(ours)
+            self._has_published = bool(ours)
 
     async def is_off(self, instance: str) -> bool:
         """Return whether a machine is switched off, as its host last reported."""
@@ -221,4 +221,4 @@ class Hosts:
             await operation(instance, int(request.arguments["vdi"]), request.arguments)
         finally:
             with suppress(SheepError):  # The next round publishes it.
-                await self._tell()
+                await self._publish()

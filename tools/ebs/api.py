@@ -119,7 +119,7 @@ class Api:
             action = asked.action
             return asked.reply(await self._do(claim, asked, request_id))
         except Exception as raised:
-            error = self._understood(raised, request_id)
+            error = self._as_api_error(raised, request_id)
             code = error.code
             return refusal(error, service, request_id)
         finally:
@@ -156,7 +156,7 @@ class Api:
             _log_change(call, key.name if key else "", result, request_id)
         return result
 
-    def _understood(self, raised: Exception, request_id: str) -> ApiError:
+    def _as_api_error(self, raised: Exception, request_id: str) -> ApiError:
         """Convert an exception to the error that the client sees; log unexpected ones."""
         error = first_error(raised)
         if isinstance(error, ApiError):

@@ -12,7 +12,7 @@ from ebs.ids import VOLUME
 from ebs.instance_filters import INSTANCES, STATUSES, TYPES
 from ebs.local_machines import no_instance
 from ebs.qemu_machine import check_device
-from ebs.resources import Attachment, Call, Service, Volume, choose
+from ebs.resources import Call, EbsVolume, Service, VolumeAttachment, choose
 from ebs.volume_actions import attachment, check_free, in_use
 from sheepfs.core.errors import HeldElsewhereError, RetryableError
 
@@ -91,7 +91,7 @@ async def _lock(service: Service, vdi: int) -> int:
     return found.create_revision if found else 0
 
 
-def _wanted(call: Call, volume: Volume) -> Attachment:
+def _wanted(call: Call, volume: EbsVolume) -> VolumeAttachment:
     """Return the attachment that a request means. Raises ApiError: there is none, or several."""
     ident, where, device = call.get("VolumeId"), call.get("InstanceId"), call.get("Device")
     matching = [

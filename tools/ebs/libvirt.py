@@ -18,7 +18,16 @@ from xml.sax.saxutils import quoteattr
 import trio
 
 from ebs.api_errors import ApiError
-from ebs.qemu_machine import MIB, Disk, Drive, check_file, device_in, disks_of, ident_of, name_with
+from ebs.qemu_machine import (
+    MIB,
+    AttachedDisk,
+    Drive,
+    check_file,
+    device_in,
+    disks_of,
+    ident_of,
+    name_with,
+)
 from ebs.qmp import MonitorError, QemuError, SilentError
 
 ANSWER_S = 20.0
@@ -96,7 +105,7 @@ def disk_xml(volume: str, device: str, file: Path, taken: set[str]) -> str:
 
 
 class Domain:
-    """A libvirt virtual machine, with the same interface as `Machine`."""
+    """A libvirt virtual machine, with the same interface as `QemuMachine`."""
 
     def __init__(self, uri: str, uuid: str, find: Callable[[str], Awaitable[int]]) -> None:
         self._uri = uri
@@ -112,7 +121,7 @@ class Domain:
         self.is_silent = False
         self.changes = 0
         """Counts refreshes, so that a poll that started before one is discarded as stale."""
-        self.disks: Mapping[int, Disk] = {}
+        self.disks: Mapping[int, AttachedDisk] = {}
 
     async def _look(self) -> None:
         self.changes += 1
@@ -203,7 +212,7 @@ class Domain:
                     await virsh(self._uri, "blockresize", self.uuid, target, f"{size}B")
 
     async def limit(self, vdi: int, iops: int, throughput: int) -> None:
-        """Limit a disk as `Machine.limit` does. Raises SheepError."""
+        """Limit a disk as `QemuMachine.limit` does. Raises SheepError."""
         async with self._lock:
             disk = self.disks.get(vdi)
             if disk is None:

@@ -17,7 +17,7 @@ from ebs.api_errors import ApiError
 from ebs.api_records import InstanceRecord, VolumeFacts, facts_of
 from ebs.ids import Ids
 from ebs.libvirt import Domain, look
-from ebs.qemu_machine import Machine
+from ebs.qemu_machine import QemuMachine
 from ebs.qmp import MonitorError, QemuError, SilentError, connected
 from sheepfs.core.errors import MALFORMED, SheepError
 from sheepfs.core.names import split_name
@@ -32,7 +32,7 @@ FILE_S = 2.0
 FIRST_LOOK_S = 10.0
 
 
-class Host:
+class LocalMachines:
     """Finds this host's virtual machines, and changes their disks.
 
     Args:
@@ -60,7 +60,7 @@ class Host:
         self._mountpoint = mountpoint.absolute()
         self._sockets = sockets
         self._libvirt = libvirt
-        self._machines: dict[Path, Machine] = {}
+        self._machines: dict[Path, QemuMachine] = {}
         self._domains: dict[str, Domain] = {}
         self._said: dict[Path, str] = {}
         self.has_looked = trio.Event()
@@ -131,7 +131,7 @@ class Host:
         """Poll a QEMU for as long as it answers."""
         try:
             async with connected(path) as monitor:
-                machine = Machine(monitor, self._vdi_of)
+                machine = QemuMachine(monitor, self._vdi_of)
                 await machine.start(path)
                 self._machines[path] = machine
                 self._say(path, f"{machine.ident} ({machine.name}) runs here: {path}")
@@ -188,10 +188,10 @@ class Host:
                 return 0
         return 0
 
-    def _all(self) -> list[Machine | Domain]:
+    def _all(self) -> list[QemuMachine | Domain]:
         return [*self._machines.values(), *self._domains.values()]
 
-    def _machine(self, instance: str) -> Machine | Domain:
+    def _machine(self, instance: str) -> QemuMachine | Domain:
         found = [each for each in self._all() if each.ident == instance and each.state]
         if not found:
             raise no_instance(instance)
@@ -228,7 +228,7 @@ class Host:
         except QemuError as error:
             raise ApiError("IncorrectState", f"QEMU cannot change the disk: {error}") from error
 
-    async def _limit_new(self, machine: Machine | Domain) -> None:
+    async def _limit_new(self, machine: QemuMachine | Domain) -> None:
         """Apply their volumes' limits to newly found disks. Raises MonitorError."""
         for vdi, disk in machine.disks.items():
             if disk.limits is None:
@@ -239,7 +239,7 @@ class Host:
                 except SheepError as error:  # The next poll retries.
                     log.warning("%s has VDI %d without its limits: %s", machine.ident, vdi, error)
 
-    async def _limit(self, machine: Machine | Domain, vdi: int) -> None:
+    async def _limit(self, machine: QemuMachine | Domain, vdi: int) -> None:
         _, record, _ = await self._catalog.vdis.find(vdi)
         facts = facts_of(record.attributes, VolumeFacts) or VolumeFacts()
         await machine.limit(vdi, facts.iops, facts.throughput)

@@ -18,7 +18,7 @@ _OUR_VALUES = ("InstanceType",)
 """Shapes whose enum is ignored, because our values differ from Amazon's."""
 
 
-class Member(NamedTuple):
+class ShapeMember(NamedTuple):
     """A field of a structure.
 
     Attributes:
@@ -46,7 +46,7 @@ class Shape(NamedTuple):
     """
 
     kind: str
-    members: Mapping[str, Member] = {}
+    members: Mapping[str, ShapeMember] = {}
     required: Collection[str] = ()
     item: Shape | None = None
     item_name: str = "item"
@@ -121,5 +121,5 @@ def _shape(shape: BotocoreShape | None) -> Shape:
         asked = member.serialization.get("queryName", located[0].upper() + located[1:])
         is_body = shape.serialization.get("payload") == name
         place = "payload" if is_body else member.serialization.get("location", "")
-        members[name] = Member(asked, located, _shape(member), place)
+        members[name] = ShapeMember(asked, located, _shape(member), place)
     return Shape("structure", members, frozenset(shape.required_members))

@@ -22,7 +22,7 @@ from ebs.api_records import RegionRecord
 from sheepfs.core.errors import RetryableError
 
 Ask: TypeAlias = Callable[[str, str, dict[str, Any]], Awaitable[Mapping[str, Any]]]
-"""Does an action of a service, `ec2` or `ebs`, with parameters. Raises RefusedError, or
+"""Does an action of a service, `ec2` or `ebs`, with parameters. Raises RegionRefusedError, or
 RetryableError: there was no answer."""
 
 PAGE_BLOCKS = 100
@@ -37,7 +37,7 @@ _NOT_LET_IN = (
 _BUSY = ("RequestLimitExceeded", "RequestThrottledException", "ThrottlingException")
 
 
-class RefusedError(Exception):
+class RegionRefusedError(Exception):
     """The other side answered with an error."""
 
     def __init__(self, code: str, message: str, status: int) -> None:
@@ -78,7 +78,7 @@ class OtherRegion:
     async def _do(self, service: str, action: str, **parameters: Any) -> Mapping[str, Any]:
         try:
             return await self._ask(service, action, parameters)
-        except RefusedError as error:
+        except RegionRefusedError as error:
             if error.code in _MISSING:
                 text = f"{self._name} does not have the snapshot any more, or what it is compared"
                 raise ApiError("InvalidSnapshot.NotFound", f"{text} with ({error})") from error
@@ -172,7 +172,9 @@ class _Clients:
             return answer
         except ClientError as error:
             told, status = error.response["Error"], error.response["ResponseMetadata"]
-            raise RefusedError(told["Code"], told["Message"], status["HTTPStatusCode"]) from error
+            raise RegionRefusedError(
+                told["Code"], told["Message"], status["HTTPStatusCode"]
+            ) from error
         except BotoCoreError as error:
             raise RetryableError(f"{self._name} does not answer: {error}") from error
 

@@ -91,13 +91,13 @@ class Pulls:
             if isinstance(error, HeldElsewhereError):
                 log.debug("%s is copied by another service: %s", pending.name, error)
             elif isinstance(error, SheepError | ApiError):
-                await self._tell(pending, error)
+                await self._record_failure(pending, error)
             else:
                 log.error("%s is not copied now", pending.name, exc_info=raised)
         finally:
             self._under_way.discard(pending.record.id)
 
-    async def _tell(self, pending: Pending, error: Exception) -> None:
+    async def _record_failure(self, pending: Pending, error: Exception) -> None:
         """Record why a copy is stuck, and mark it as failed if retrying is pointless."""
         try:
             now = await self._pending.find(pending.facts.snapshot)
@@ -140,7 +140,9 @@ class Pulls:
             while now is not None and is_more:
                 start = min(now.facts.copied, facts.size // BLOCK - 1)
                 blocks, token = await there.blocks(snapshot, facts.base, start, token)
-                await for_each(partial(_bring, volume, there, snapshot), blocks, PARALLEL_BLOCKS)
+                await for_each(
+                    partial(_copy_block, volume, there, snapshot), blocks, PARALLEL_BLOCKS
+                )
                 await _done(volume.flush)
                 is_more = token is not None
                 now = await self._pending.note(
@@ -161,7 +163,9 @@ class Pulls:
             await volume.attach()
 
 
-async def _bring(volume: Volume, there: OtherRegion, snapshot: str, block: SourceBlock) -> None:
+async def _copy_block(
+    volume: Volume, there: OtherRegion, snapshot: str, block: SourceBlock
+) -> None:
     if block.token is None:
         await volume.punch(block.number * BLOCK, BLOCK)
         return

@@ -47,7 +47,7 @@ class Drive(NamedTuple):
     size: int
 
 
-class Disk(NamedTuple):
+class AttachedDisk(NamedTuple):
     """A drive whose file is a VDI.
 
     Attributes:
@@ -85,11 +85,11 @@ def drives(blocks: Sequence[Mapping[str, Any]]) -> Iterator[Drive]:
 
 async def disks_of(
     there: Iterable[Drive],
-    known: Mapping[int, Disk],
+    known: Mapping[int, AttachedDisk],
     find: Callable[[str], Awaitable[int]],
     *,
     is_same_run: bool = True,
-) -> dict[int, Disk]:
+) -> dict[int, AttachedDisk]:
     """Return the drives that are VDIs, by their numbers.
 
     Args:
@@ -105,7 +105,7 @@ async def disks_of(
         old = before.get((drive.qdev, drive.file), 0)
         vdi = old if old and is_same_run else await find(drive.file) or old
         if vdi:
-            disk = known[vdi] if vdi == old else Disk(drive, time.time())
+            disk = known[vdi] if vdi == old else AttachedDisk(drive, time.time())
             disks[vdi] = disk._replace(drive=drive)
     return disks
 
@@ -136,7 +136,7 @@ def state_of(status: str) -> str:
     return "running" if status == "running" else "stopped"
 
 
-class Machine:
+class QemuMachine:
     """A virtual machine.
 
     Args:
@@ -155,7 +155,7 @@ class Machine:
         self.uuid = ""
         self.name = ""
         self.state = "pending"
-        self.disks: Mapping[int, Disk] = {}
+        self.disks: Mapping[int, AttachedDisk] = {}
         self.is_silent = False
 
     @property

@@ -11,7 +11,7 @@ from ebs.api_errors import ApiError
 from ebs.api_records import VolumeFacts, facts_of
 from ebs.filters import page
 from ebs.ids import SNAPSHOT, VOLUME
-from ebs.resources import Call, Service, Volume, choose, description, no_snapshot, no_volume
+from ebs.resources import Call, EbsVolume, Service, choose, description, no_snapshot, no_volume
 from ebs.snapshot_actions import describe as describe_snapshot
 from sheepfs.core.errors import ProtocolError, VdiExistsError, VdiNotFoundError
 from sheepfs.core.records import SnapshotRecord, TrashRecord, VdiRecord
@@ -58,7 +58,7 @@ async def list_volumes(service: Service, call: Call) -> dict[str, Any]:
     for item, record in await _deleted(service, VdiRecord):
         assert isinstance(record, VdiRecord)
         facts = facts_of(record.attributes, VolumeFacts) or VolumeFacts()
-        shown = volume_actions.describe(service, Volume(item.name, record, facts, ""))
+        shown = volume_actions.describe(service, EbsVolume(item.name, record, facts, ""))
         found.append({**{name: shown[name] for name in fields}, **_times(item)})
     shown_now, token = _page(call, "VolumeId", found, no_volume)
     return {"Volumes": shown_now, "NextToken": token}

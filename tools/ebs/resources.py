@@ -11,16 +11,16 @@ from typing import Any, NamedTuple
 
 import trio
 
-from ebs.all_machines import Hosts
+from ebs.all_machines import AllMachines
 from ebs.api_errors import ApiError, invalid
 from ebs.api_records import PENDING, EbsSettings, SnapshotFacts, VolumeFacts, facts_of
 from ebs.filters import Resource, page, select
 from ebs.ids import SNAPSHOT, VOLUME, Ids
-from ebs.local_machines import Host
+from ebs.local_machines import LocalMachines
 from ebs.open_snapshots import Images
 from ebs.pending import PendingSnapshots
 from ebs.pulls import Pulls
-from ebs.writer_turns import Turns
+from ebs.writer_turns import WriterTurns
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.core.errors import VdiNotFoundError
 from sheepfs.core.names import DELETED, user_attributes
@@ -61,7 +61,7 @@ class Call(NamedTuple):
             )
 
 
-class Attachment(NamedTuple):
+class VolumeAttachment(NamedTuple):
     """An instance that has a volume.
 
     Attributes:
@@ -75,7 +75,7 @@ class Attachment(NamedTuple):
     since: float
 
 
-class Volume(NamedTuple):
+class EbsVolume(NamedTuple):
     """A VDI.
 
     Attributes:
@@ -88,7 +88,7 @@ class Volume(NamedTuple):
     record: VdiRecord
     facts: VolumeFacts
     holder: str
-    attachments: Sequence[Attachment] = ()
+    attachments: Sequence[VolumeAttachment] = ()
 
 
 class Service:
@@ -118,13 +118,13 @@ class Service:
         names = enumerate(settings.zones.split(","), 1)
         self.zones = {name: f"{settings.region}-az{number}" for number, name in names}
         self._mountpoint = mountpoint
-        here = Host(
+        here = LocalMachines(
             socket.gethostname(), self.catalog, self.ids, mountpoint or Path(), sockets, libvirt
         )
-        self.hosts = Hosts(cluster, here)
+        self.hosts = AllMachines(cluster, here)
         self.images = Images(cluster.router, self.find_snapshot)
         self.pending = PendingSnapshots(cluster, self.ids)
-        self.turns = Turns(cluster, self.pending)
+        self.turns = WriterTurns(cluster, self.pending)
         self.pulls = Pulls(cluster, self.pending)
 
     def zone(self, name: str | None, ident: str | None) -> str | None:
@@ -138,7 +138,7 @@ class Service:
 
     # -- VDIs ---------------------------------------------------------------------------------
 
-    async def volumes(self) -> list[Volume]:
+    async def volumes(self) -> list[EbsVolume]:
         """Return all VDIs except those of pending snapshots."""
         locks, attached = await self.catalog.vdis.locks(), await self._attached()
         return [
@@ -147,7 +147,7 @@ class Service:
             if PENDING not in record.attributes
         ]
 
-    async def find_volume(self, item: int) -> Volume | None:
+    async def find_volume(self, item: int) -> EbsVolume | None:
         """Return a VDI by its number; None: there is none, or it is deleted."""
         try:
             name, record, _ = await self.catalog.vdis.find(item)
@@ -157,7 +157,7 @@ class Service:
             return None
         return _volume(name, record, await self.catalog.vdis.locks(), await self._attached())
 
-    async def volume(self, ident: str) -> Volume:
+    async def volume(self, ident: str) -> EbsVolume:
         """Return a VDI by its id. Raises ApiError: there is none."""
         found = await self.find_volume(self.ids.parse(ident, VOLUME))
         if found is None:
@@ -173,12 +173,12 @@ class Service:
                 return True
         return False
 
-    async def _attached(self) -> Mapping[int, Sequence[Attachment]]:
+    async def _attached(self) -> Mapping[int, Sequence[VolumeAttachment]]:
         """Return the attachments of each VDI."""
-        found: defaultdict[int, list[Attachment]] = defaultdict(list)
+        found: defaultdict[int, list[VolumeAttachment]] = defaultdict(list)
         for ident, instance in (await self.hosts.instances()).items():
             for vdi, device in instance.disks.items():
-                found[int(vdi)].append(Attachment(ident, device, float(instance.since[vdi])))
+                found[int(vdi)].append(VolumeAttachment(ident, device, float(instance.since[vdi])))
         return found
 
     async def snapshots(self) -> list[Snapshot]:
@@ -216,13 +216,13 @@ def _volume(
     name: str,
     record: VdiRecord,
     locks: Mapping[int, LockRecord],
-    attached: Mapping[int, Sequence[Attachment]],
-) -> Volume:
+    attached: Mapping[int, Sequence[VolumeAttachment]],
+) -> EbsVolume:
     facts = facts_of(record.attributes, VolumeFacts) or VolumeFacts()
     lock = locks.get(record.id)
     # A brief lock for a snapshot or a resize does not count as in use.
     holder = lock.owner if lock and lock.purpose == Purpose.USE else ""
-    return Volume(name, record, facts, holder, attached.get(record.id, ()))
+    return EbsVolume(name, record, facts, holder, attached.get(record.id, ()))
 
 
 def no_volume(ident: str) -> ApiError:
@@ -269,7 +269,7 @@ def choose(
     return [there[ident] for ident in dict.fromkeys(wanted) if ident in there], lacking
 
 
-def volume_tags(volume: Volume) -> list[dict[str, str]]:
+def volume_tags(volume: EbsVolume) -> list[dict[str, str]]:
     """Return a VDI's tags; `Name` defaults to its file name if the API did not create it."""
     default = "" if volume.facts.is_made_here else volume.name.removesuffix(".raw")
     return tags_of(volume.record.attributes, default)

@@ -6,7 +6,7 @@ from typing import Any
 
 import trio
 
-from ebs.resources import Call, Service, Volume
+from ebs.resources import Call, EbsVolume, Service
 from ebs.volume_actions import describe, listed
 from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.errors import SheepError
@@ -47,7 +47,7 @@ def stopped_groups(cluster_map: ClusterMap) -> set[tuple[int, int]]:
     }
 
 
-def takes_writes(cluster_map: ClusterMap, stopped: set[tuple[int, int]], volume: Volume) -> bool:
+def takes_writes(cluster_map: ClusterMap, stopped: set[tuple[int, int]], volume: EbsVolume) -> bool:
     """Return whether all of a volume's placement groups accept writes."""
     layer, size = volume.record.layer, volume.record.size
     if all(pool != copies_of(layer) for pool, _ in stopped):

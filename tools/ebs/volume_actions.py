@@ -14,10 +14,10 @@ from ebs.filters import Resource
 from ebs.once import make_once
 from ebs.resources import (
     GIB,
-    Attachment,
     Call,
+    EbsVolume,
     Service,
-    Volume,
+    VolumeAttachment,
     choose,
     gib,
     no_volume,
@@ -55,7 +55,7 @@ FILTERS = {
 }
 
 
-def describe(service: Service, volume: Volume) -> dict[str, Any]:
+def describe(service: Service, volume: EbsVolume) -> dict[str, Any]:
     """Return a volume in response form."""
     record, facts, size = volume.record, volume.facts, gib(volume.record.size)
     zone = facts.zone if facts.zone in service.zones else next(iter(service.zones))
@@ -82,7 +82,7 @@ def describe(service: Service, volume: Volume) -> dict[str, Any]:
 
 
 def attachment(
-    service: Service, volume: Volume, found: Attachment, state: str = "attached"
+    service: Service, volume: EbsVolume, found: VolumeAttachment, state: str = "attached"
 ) -> dict[str, Any]:
     """Return an attachment in response form."""
     return {
@@ -156,7 +156,7 @@ async def _make(
     *,
     source: int,
     copies: int = 0,
-) -> Volume:
+) -> EbsVolume:
     """Create a volume: a clone of the VDI or snapshot `source`, or an empty one if that is 0."""
 
     async def make(item: int) -> None:
@@ -253,7 +253,7 @@ def in_use(ident: str, holder: str) -> ApiError:
     return ApiError("VolumeInUse", f"Volume {ident} is currently attached to {holder}")
 
 
-async def check_free(service: Service, ident: str, volume: Volume) -> None:
+async def check_free(service: Service, ident: str, volume: EbsVolume) -> None:
     """Refuse a volume that is in use (ApiError).
 
     A mount holds a file for a moment after a program closes it, so wait for that first.

@@ -46,7 +46,7 @@ NOT_FOR_CLIENTS = ("copying", "failed", "removed")
 COMPLETING = "Another request completes the snapshot just now"
 
 
-class Turn:
+class WriterTurn:
     """The time in which this service holds a pending snapshot.
 
     Attributes:
@@ -152,13 +152,13 @@ async def take_from_dead(cluster: Cluster, vdi: int, owner: str) -> None:
             await cluster.attachments.take_from_holder(vdi, seen)
 
 
-class Turns:
+class WriterTurns:
     """The pending snapshots that this service holds."""
 
     def __init__(self, cluster: Cluster, pending: PendingSnapshots) -> None:
         self._cluster = cluster
         self._pending = pending
-        self._turns: dict[int, Turn] = {}
+        self._turns: dict[int, WriterTurn] = {}
         self._nursery: trio.Nursery | None = None
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -168,7 +168,7 @@ class Turns:
             await trio.sleep_forever()
 
     @asynccontextmanager
-    async def take(self, snapshot: int) -> AsyncIterator[Turn]:
+    async def take(self, snapshot: int) -> AsyncIterator[WriterTurn]:
         """Join or start this service's turn on a pending snapshot, for the `with` block.
 
         Raises:
@@ -180,7 +180,7 @@ class Turns:
             await turn.ended.wait()
         if turn is None:
             assert self._nursery is not None, "run() first"
-            turn = self._turns[snapshot] = Turn()
+            turn = self._turns[snapshot] = WriterTurn()
             self._nursery.start_soon(self._hold, snapshot, turn)
         turn.users += 1
         try:
@@ -191,7 +191,7 @@ class Turns:
         finally:
             turn.leave()
 
-    async def _hold(self, snapshot: int, turn: Turn) -> None:
+    async def _hold(self, snapshot: int, turn: WriterTurn) -> None:
         try:
             found = await self._pending.find(snapshot)
             if found is None or found.facts.state in NOT_FOR_CLIENTS:
@@ -237,7 +237,7 @@ class Turns:
             await trio.sleep(POLL_S)
 
 
-async def _until_over(turn: Turn) -> bool:
+async def _until_over(turn: WriterTurn) -> bool:
     """Wait until a turn is over and its users have left; return whether it ran out of time."""
     give_up = trio.current_time() + TURN_S
     while not turn.is_over:
