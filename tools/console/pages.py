@@ -1,4 +1,4 @@
-"""From what was seen to what pages say: pure."""
+"""Turns views of the cluster into page content. Pure."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from console.outlook import Disks, Hosts, State
+from console.outlook import ClusterState, Disks, Hosts
 from sheepctl.analysis.hosts import Host
 from sheepctl.analysis.node_groups import holding, nowhere_to_go, removal_problem
 from sheepctl.analysis.recovery_view import Recovery, node_recoveries, whole_recovery
@@ -15,7 +15,6 @@ from sheepctl.cluster_session import Answers
 from sheepctl.commands.host import what_needs
 from sheepctl.commands.node import without_now
 from sheepfs.core.clustermap import ClusterMap, endpoint
-from sheepfs.core.names import folder_of
 from sheepfs.core.records import VdiRecord
 from sheepfs.metadata.snapshot_records import Snapshot
 
@@ -29,7 +28,7 @@ PAGE = 100
 
 
 class Load(NamedTuple):
-    """What is done per second; `latency_s` is the mean of all requests."""
+    """Rates per second; `latency_s` is the mean of all requests."""
 
     reads: float = 0.0
     writes: float = 0.0
@@ -75,13 +74,13 @@ def whole_load(each: Sequence[Load]) -> Load:
     )
 
 
-def recovery_of(state: State) -> Recovery | None:
-    """Return how far recovery is; None: nothing is to be recovered."""
+def recovery_of(state: ClusterState) -> Recovery | None:
+    """Return the progress of recovery; None if there is nothing to recover."""
     return whole_recovery(node_recoveries({row["node"]: row for row in state.nodes}))
 
 
 def host_of(holder: str | None) -> str:
-    """Return the host of who holds a disk, which calls itself `host:pid:mountpoint`."""
+    """Return the host in a holder's name, `host:pid:mountpoint`."""
     return (holder or "").partition(":")[0]
 
 
@@ -97,8 +96,8 @@ class Folder(NamedTuple):
     allocated: int
 
 
-class Listing(NamedTuple):
-    """Some of the disks.
+class DiskListing(NamedTuple):
+    """One page of the list of disks.
 
     Attributes:
         found: how many there are in all; `disks` has those of this page.
@@ -113,8 +112,8 @@ class Listing(NamedTuple):
     parents: Sequence[tuple[str, str]]
 
 
-def listing(disks: Disks, folder: str, search: str, page: int) -> Listing:
-    """Return what is in a folder; of a search, what is below it and has all its words."""
+def listing(disks: Disks, folder: str, search: str, page: int) -> DiskListing:
+    """Return a folder's content or, for a search, the disks below it that match all words."""
     prefix = f"{folder}/" if folder else ""
     below = [vdi for vdi in disks.vdis if vdi["name"].startswith(prefix)]
     words = search.casefold().split()
@@ -128,7 +127,9 @@ def listing(disks: Disks, folder: str, search: str, page: int) -> Listing:
     page = min(max(page, 1), pages)
     parts = folder.split("/") if folder else []
     parents = [(name, "/".join(parts[: depth + 1])) for depth, name in enumerate(parts)]
-    return Listing(folders, here[(page - 1) * PAGE : page * PAGE], len(here), page, pages, parents)
+    return DiskListing(
+        folders, here[(page - 1) * PAGE : page * PAGE], len(here), page, pages, parents
+    )
 
 
 def _has(vdi: Mapping[str, Any], words: Sequence[str]) -> bool:
@@ -160,14 +161,14 @@ def snapshot_counts(disks: Disks) -> Counter[int]:
 
 
 class Relative(NamedTuple):
-    """One of a family: a disk or a snapshot, and how many branches it is away from the trunk."""
+    """A disk or snapshot in a family tree, and its number of branches from the trunk."""
 
     branch: Branch
     depth: int
 
 
 def family(disks: Disks, vdi: int) -> list[Relative]:
-    """Return what shares its origin with a disk: along a line of snapshots, clones to the side."""
+    """Return a disk's family tree: snapshots in a line, with clones branching off."""
     fields = VdiRecord.__dataclass_fields__
     origin = next((one["family"] for one in disks.vdis if one["id"] == vdi), 0)
     records = [
@@ -183,7 +184,7 @@ def family(disks: Disks, vdi: int) -> list[Relative]:
 
 
 def _line(branch: Branch | None, depth: int) -> Iterator[Relative]:
-    """Follow one disk through its snapshots; what was made of these stands beside them."""
+    """Follow one disk through its snapshots; their clones go one level deeper."""
     while branch is not None:
         yield Relative(branch, depth)
         own = [child for child in branch.children if child.vdi == branch.vdi]
@@ -191,11 +192,6 @@ def _line(branch: Branch | None, depth: int) -> Iterator[Relative]:
             if not own or child is not own[-1]:
                 yield from _line(child, depth + 1)
         branch = own[-1] if own else None
-
-
-def folder_path(name: str) -> str:
-    """Return the folder of a disk."""
-    return folder_of(name)
 
 
 # -- hosts ------------------------------------------------------------------------------------
@@ -208,7 +204,7 @@ class HostRow(NamedTuple):
     nodes: Sequence[Mapping[str, Any]]
 
 
-def zones(state: State, hosts: Hosts) -> dict[str, list[HostRow]]:
+def zones(state: ClusterState, hosts: Hosts) -> dict[str, list[HostRow]]:
     """Return the hosts by zone; those without a node have none, and come last."""
     rows = {row["node"]: row for row in state.nodes}
     found: dict[str, list[HostRow]] = {}
@@ -216,14 +212,14 @@ def zones(state: State, hosts: Hosts) -> dict[str, list[HostRow]]:
         nodes = [rows[node] for node in host.nodes if node in rows]
         zone = nodes[0]["zone"] if nodes else ""
         found.setdefault(zone, []).append(HostRow(host, nodes))
-    # Where each host is a zone of its own, zones say nothing.
+    # Grouping by zone is pointless if each host is its own zone.
     if all(len(rows) == 1 for zone, rows in found.items() if zone):
         found = {"": [row for _, rows in sorted(found.items(), key=_last) for row in rows]}
     return dict(sorted(found.items(), key=_last))
 
 
 class NodeCare(NamedTuple):
-    """How far it is to take a node out.
+    """How close a node is to being removable.
 
     Attributes:
         groups: that are on it.
@@ -242,7 +238,7 @@ class HostCare(NamedTuple):
     """What is safe to do with a host now.
 
     Attributes:
-        problems: what does not go on without it.
+        problems: what would stop working without it.
         single: groups that would have one copy until it is back.
     """
 
@@ -253,9 +249,9 @@ class HostCare(NamedTuple):
 
 
 def host_care(
-    state: State, hosts: Hosts, cluster_map: ClusterMap, statuses: Answers, address: str
+    state: ClusterState, hosts: Hosts, cluster_map: ClusterMap, statuses: Answers, address: str
 ) -> HostCare | None:
-    """Return how things are with a host, by its address or name; None: it is not there."""
+    """Return a host's status, by address or name; None if it is unknown."""
     host = next((host for host in hosts.hosts if address in (host.address, host.name)), None)
     if host is None:
         return None

@@ -1,4 +1,4 @@
-"""Templates and files of the pages."""
+"""The pages' templates and static files."""
 
 from __future__ import annotations
 
@@ -8,23 +8,24 @@ from typing import Any, NamedTuple
 
 from jinja2 import Environment, PackageLoader, StrictUndefined
 
-from console.pages import address_of, folder_path, host_of
+from console.pages import address_of, host_of
 from sheepctl.analysis.curve_view import format_count
 from sheepctl.output import moment, printable, time_of_day
 from sheepctl.units import format_duration, format_size
+from sheepfs.core.names import folder_of
 
 MEDIA_TYPES = {"css": "text/css", "js": "text/javascript", "svg": "image/svg+xml"}
 
 
 class File(NamedTuple):
-    """What browsers load beside a page."""
+    """A static file."""
 
     content: bytes
     media_type: str
 
 
 class Pictures:
-    """Draws pages; all that it needs is in memory."""
+    """Renders pages, entirely from memory."""
 
     def __init__(self) -> None:
         self._files = {
@@ -46,7 +47,7 @@ class Pictures:
             name=printable,
             count=format_count,
             host=host_of,
-            folder=folder_path,
+            folder=folder_of,
             address=address_of,
         )
         self._templates.globals["static"] = self._url
@@ -56,7 +57,7 @@ class Pictures:
         return self._files.get(name)
 
     def _url(self, name: str) -> str:
-        """Return where a file is; another content has another address, so it may be kept."""
+        """Return a static file's URL. It includes a content hash, so browsers may cache it."""
         digest = hashlib.sha256(self._files[name].content).hexdigest()[:12]
         return f"/static/{name}?{digest}"
 

@@ -1,7 +1,7 @@
-"""What takes longer than a browser waits: it goes on while nobody looks, and all pages show it.
+"""Background jobs: they outlive the request that started them, and show on all pages.
 
 Always holds:
-- What is under way ends with the console; then nothing half done is left that looks done.
+- Jobs end with the console; an interrupted one leaves nothing half done that looks complete.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from console.changes import Done, Later, explain, tell
 from sheepfs.core.errors import UsageError
 
 MOST = 20
-"""At the same time."""
+"""Jobs running at a time."""
 SHOWN_S = 60.0
-"""So long after its end."""
+"""How long a finished job is still shown."""
 
 
 @dataclass(slots=True, eq=False)
-class Work:
-    """Something under way.
+class BackgroundWork:
+    """A background job.
 
     Attributes:
         what: half a sentence: `copying vm1.raw`.
@@ -43,16 +43,16 @@ class Work:
 
     @property
     def percent(self) -> int:
-        """How far it is."""
+        """Its progress."""
         return 100 * self.done // self.total if self.total else 0
 
     def progress(self, done: int, total: int) -> None:
-        """Take how far it is."""
+        """Record progress."""
         self.done, self.total = done, total
 
 
 class Works:
-    """All that users have begun here.
+    """The jobs that users have started in this console.
 
     Args:
         on_end: called when one has ended.
@@ -61,34 +61,34 @@ class Works:
     def __init__(self, on_end: Callable[[], None]) -> None:
         self._on_end = on_end
         self._numbers = count(1)
-        self._works: dict[int, Work] = {}
+        self._works: dict[int, BackgroundWork] = {}
         self._nursery: trio.Nursery | None = None
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Let works go on until cancelled."""
+        """Run jobs until cancelled."""
         async with trio.open_nursery() as self._nursery:
             task_status.started()
             await trio.sleep_forever()
 
-    def start(self, user: str, later: Later) -> Work:
-        """Begin something. Raises UsageError: there is too much under way."""
+    def start(self, user: str, later: Later) -> BackgroundWork:
+        """Start a job. Raises UsageError if too many are running."""
         assert self._nursery is not None
         if sum(not one.outcome for one in self._works.values()) >= MOST:
             raise UsageError("too much is under way: try again when something is done")
-        work = Work(next(self._numbers), user, later.what)
+        work = BackgroundWork(next(self._numbers), user, later.what)
         self._works[work.number] = work
         self._nursery.start_soon(self._do, work, later)
         return work
 
     def stop(self, number: int) -> Done:
-        """Give something up (UsageError: it is not under way)."""
+        """Cancel a job. Raises UsageError if it is not running."""
         work = self._works.get(number)
         if work is None or work.outcome:
             raise UsageError("that is not under way any more")
         work.scope.cancel()
         return Done(f"gave up {work.what}")
 
-    async def _do(self, work: Work, later: Later) -> None:
+    async def _do(self, work: BackgroundWork, later: Later) -> None:
         done = Done("")
         try:
             with work.scope:
@@ -105,8 +105,8 @@ class Works:
         work.ended_at = trio.current_time()
         self._on_end()
 
-    def shown(self) -> list[Work]:
-        """Return what is under way, or has just ended; the newest first."""
+    def shown(self) -> list[BackgroundWork]:
+        """Return running and recently finished jobs, newest first."""
         now = trio.current_time()
         self._works = {
             number: one
@@ -117,5 +117,5 @@ class Works:
 
     @property
     def mark(self) -> Hashable:
-        """Another one: pages show something else."""
+        """A value that changes whenever pages need redrawing."""
         return tuple((one.number, one.percent, one.outcome) for one in self.shown())

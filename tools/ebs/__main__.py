@@ -5,26 +5,27 @@ from __future__ import annotations
 import argparse
 import logging
 import os
-import signal
 import socket
-import sys
 from pathlib import Path
 from typing import NoReturn
 
 import trio
 
 from sheepfs import __version__
-from sheepfs.core.errors import SheepError, UsageError
-from sheepfs.core.names import check_cluster_name
-from sheepfs.http_service import add_endpoint_options, demand, find_endpoint, serve
-from sheepfs.monitoring.logs import add_log_options, fields, log_to_stderr
+from sheepfs.core.errors import UsageError
+from sheepfs.http_service import (
+    add_endpoint_options,
+    find_endpoint,
+    run_service,
+    serve,
+    stop_signals,
+)
+from sheepfs.monitoring.logs import add_log_options, fields
 from sheepfs.net.transport import TCP
 from sheepfs.service import (
     add_cluster_options,
     add_metrics_option,
     add_version,
-    find_cluster,
-    find_identity,
     notify,
     run_program,
 )
@@ -35,13 +36,13 @@ log = logging.getLogger(__name__)
 DEFAULT_LISTEN = "127.0.0.1:8773"
 QMP_SOCKETS = Path("/run/sheepfs/qmp")
 _EPILOG = """\
-Volumes are the VDIs of the cluster, and files in MOUNTPOINT. Who may use the API has a key:
+Volumes are the VDIs of the cluster, and files in MOUNTPOINT. Clients need an access key:
 
   sheepfs-ebs /mnt/vdis
   eval "$(sheepctl ebs key create ci --env)"
   aws ec2 create-volume --availability-zone us-east-1a --size 8
 
-It keeps nothing itself: run one on each host, or on one. docs/ebs.md tells what there is.
+The service is stateless: run it on one host or on all. See docs/ebs.md for what it supports.
 """
 
 
@@ -65,24 +66,24 @@ def build_parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--region",
         metavar="NAME",
-        help="of the whole cluster; the first service decides (default us-east-1)",
+        help="the cluster's region, set by the first service to start (default us-east-1)",
     )
     parser.add_argument(
         "--zones",
         metavar="NAME[,…]",
-        help="availability zones, which are labels; likewise (default: the region's name and a)",
+        help="availability zones (labels only), set like --region (default: the region + 'a')",
     )
     parser.add_argument(
         "--encrypted-disks",
         action="store_true",
-        help="say that the disks of all storage nodes are encrypted, and so all volumes; likewise",
+        help="report volumes as encrypted, because all nodes' disks are; set like --region",
     )
     parser.add_argument(
         "--qmp-sockets",
         metavar="DIR",
         type=Path,
         default=QMP_SOCKETS,
-        help="where the monitors of this host's virtual machines are: QEMU's"
+        help="directory of this host's monitor sockets, as in QEMU's"
         f" -qmp unix:DIR/NAME.sock,server=on,wait=off (default {QMP_SOCKETS})",
     )
     parser.add_argument(
@@ -98,7 +99,7 @@ def build_parser() -> argparse.ArgumentParser:
 
 
 def _check(args: argparse.Namespace) -> None:
-    """Refuse what cannot be served, or only by mistake (UsageError)."""
+    """Check the endpoint, the region and zone names, and the mount. Raises UsageError."""
     from ebs.shared_settings import check_name
     from sheepfs.mount.mountpoint import connection_at, resolve
 
@@ -112,7 +113,7 @@ def _check(args: argparse.Namespace) -> None:
         raise UsageError(f"{args.mountpoint} is no mount of sheepfs: sheepfs {args.mountpoint}")
 
 
-async def _main(args: argparse.Namespace, etcd: str, cluster: str) -> None:
+async def _main(args: argparse.Namespace) -> None:
     from ebs.access_keys import KeyRing
     from ebs.api import Api
     from ebs.http_server import application
@@ -122,14 +123,8 @@ async def _main(args: argparse.Namespace, etcd: str, cluster: str) -> None:
     from sheepfs.monitoring.exporter import Exporter
 
     owner = f"{socket.gethostname()}:{os.getpid()}:sheepfs-ebs"
-    with plain_errors(), trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
-
-        async def stopped() -> None:
-            number = await anext(signals)
-            log.info("got %s", signal.Signals(number).name)
-            notify("STOPPING=1")
-
-        async with connect(etcd, cluster, owner) as me, trio.open_nursery() as nursery:
+    with plain_errors(), stop_signals(log) as stopped:
+        async with connect(args.etcd, args.cluster, owner) as me, trio.open_nursery() as nursery:
             settings = await agree(me.catalog, args.region, args.zones, args.encrypted_disks)
             keys = KeyRing(me.catalog)
             await nursery.start(keys.run)
@@ -150,28 +145,14 @@ async def _main(args: argparse.Namespace, etcd: str, cluster: str) -> None:
                 nursery.cancel_scope.cancel()
 
             urls = await nursery.start(serve_until_stopped)
-            line = f"volumes of cluster {cluster} are served at {' '.join(urls)}"
+            line = f"volumes of cluster {args.cluster} are served at {' '.join(urls)}"
             log.info("%s", line, extra=fields(event="started", version=__version__))
             notify(f"READY=1\nSTATUS={line}")
 
 
 def main() -> int:
     """Run the service until a signal. Exit codes: 0 stopped, 1 failed, 2 wrong usage."""
-    args = build_parser().parse_args()
-    log_to_stderr(args.log_format, args.log_level)
-    try:
-        demand("ebs", "hypercorn", "starlette", "botocore")
-        etcd, cluster = find_cluster(args.etcd, args.cluster)
-        check_cluster_name(cluster)
-        TCP.use_identity(find_identity(args.identity))
-        _check(args)
-        trio.run(_main, args, etcd, cluster)
-    except (SheepError, OSError) as error:
-        print(f"sheepfs-ebs: {error}", file=sys.stderr)
-        return 2 if isinstance(error, UsageError) else 1
-    except KeyboardInterrupt:
-        return 130
-    return 0
+    return run_service(build_parser(), _main, check=_check, extra="ebs", modules=["botocore"])
 
 
 def run() -> NoReturn:

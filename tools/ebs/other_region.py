@@ -1,8 +1,8 @@
-"""Another region, as a client sees it: another cluster's `sheepfs-ebs`, or Amazon.
+"""A client for another region: another cluster's `sheepfs-ebs`, or Amazon.
 
 Always holds:
-- A block is taken only if it has the checksum that was sent with it.
-- What another try may repair is a RetryableError; what none will is an ApiError.
+- A block is accepted only if it matches the checksum sent with it.
+- Transient failures raise RetryableError, permanent ones ApiError.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ from ebs.api_records import RegionRecord
 from sheepfs.core.errors import RetryableError
 
 Ask: TypeAlias = Callable[[str, str, dict[str, Any]], Awaitable[Mapping[str, Any]]]
-"""Does an action of a service, `ec2` or `ebs`, with parameters. Raises RefusedError, or
+"""Does an action of a service, `ec2` or `ebs`, with parameters. Raises RegionRefusedError, or
 RetryableError: there was no answer."""
 
 PAGE_BLOCKS = 100
-"""In one answer; Amazon gives no fewer."""
+"""Blocks per page; this is Amazon's minimum."""
 COPIED = "vol-ffffffff"
 """What Amazon shows as the volume of each snapshot that is a copy."""
 _MISSING = ("InvalidSnapshot.NotFound", "InvalidSnapshotID.Malformed", "ResourceNotFoundException")
@@ -37,7 +37,7 @@ _NOT_LET_IN = (
 _BUSY = ("RequestLimitExceeded", "RequestThrottledException", "ThrottlingException")
 
 
-class RefusedError(Exception):
+class RegionRefusedError(Exception):
     """The other side answered with an error."""
 
     def __init__(self, code: str, message: str, status: int) -> None:
@@ -78,7 +78,7 @@ class OtherRegion:
     async def _do(self, service: str, action: str, **parameters: Any) -> Mapping[str, Any]:
         try:
             return await self._ask(service, action, parameters)
-        except RefusedError as error:
+        except RegionRefusedError as error:
             if error.code in _MISSING:
                 text = f"{self._name} does not have the snapshot any more, or what it is compared"
                 raise ApiError("InvalidSnapshot.NotFound", f"{text} with ({error})") from error
@@ -140,7 +140,7 @@ class OtherRegion:
 
 
 def reach(name: str, region: RegionRecord) -> OtherRegion:
-    """Return a region, as botocore asks it."""
+    """Return a botocore-backed client for a region."""
     clients = _Clients(name, region)
 
     async def ask(service: str, action: str, parameters: dict[str, Any]) -> Mapping[str, Any]:
@@ -172,7 +172,9 @@ class _Clients:
             return answer
         except ClientError as error:
             told, status = error.response["Error"], error.response["ResponseMetadata"]
-            raise RefusedError(told["Code"], told["Message"], status["HTTPStatusCode"]) from error
+            raise RegionRefusedError(
+                told["Code"], told["Message"], status["HTTPStatusCode"]
+            ) from error
         except BotoCoreError as error:
             raise RetryableError(f"{self._name} does not answer: {error}") from error
 
@@ -182,7 +184,7 @@ class _Clients:
 
         verify = None
         if self._region.ca:
-            # botocore wants them in a file, which has to be there as long as the client is.
+            # botocore needs the certificates in a file that lives as long as the client.
             self._directory = self._directory or tempfile.TemporaryDirectory(prefix="sheepfs-ebs-")
             verify = str(Path(self._directory.name, "ca.pem"))
             Path(verify).write_text(self._region.ca)

@@ -11,7 +11,7 @@ from ebs.api_errors import ApiError
 from ebs.api_records import VolumeFacts, facts_of
 from ebs.filters import page
 from ebs.ids import SNAPSHOT, VOLUME
-from ebs.resources import Call, Service, Volume, choose, description, no_snapshot, no_volume
+from ebs.resources import Call, EbsVolume, Service, choose, description, no_snapshot, no_volume
 from ebs.snapshot_actions import describe as describe_snapshot
 from sheepfs.core.errors import ProtocolError, VdiExistsError, VdiNotFoundError
 from sheepfs.core.records import SnapshotRecord, TrashRecord, VdiRecord
@@ -24,7 +24,7 @@ class _Deleted(NamedTuple):
 
 
 async def _deleted(service: Service, kind: type[VdiRecord | SnapshotRecord]) -> list[_Deleted]:
-    """Return the VDIs, or the snapshots, in the trash; without what a newer version put there."""
+    """Return the VDIs or the snapshots in the trash, skipping records of a newer version."""
     found = []
     for item, _ in await service.catalog.trash.all():
         if bool(item.tag) == (kind is SnapshotRecord):
@@ -58,7 +58,7 @@ async def list_volumes(service: Service, call: Call) -> dict[str, Any]:
     for item, record in await _deleted(service, VdiRecord):
         assert isinstance(record, VdiRecord)
         facts = facts_of(record.attributes, VolumeFacts) or VolumeFacts()
-        shown = volume_actions.describe(service, Volume(item.name, record, facts, ""))
+        shown = volume_actions.describe(service, EbsVolume(item.name, record, facts, ""))
         found.append({**{name: shown[name] for name in fields}, **_times(item)})
     shown_now, token = _page(call, "VolumeId", found, no_volume)
     return {"Volumes": shown_now, "NextToken": token}
@@ -82,7 +82,7 @@ async def list_snapshots(service: Service, call: Call) -> dict[str, Any]:
 
 
 async def restore_volume(service: Service, call: Call) -> dict[str, Any]:
-    """Bring a volume back; if its file's name is taken meanwhile, under that of its id."""
+    """Restore a volume; if its file name is taken by now, name the file after its id."""
     ident = call.get("VolumeId")
     item = service.ids.parse(ident, VOLUME)
     trashed = await service.catalog.trash.find(item)

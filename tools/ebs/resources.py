@@ -1,25 +1,26 @@
-"""The cluster as the actions see it: its VDIs and snapshots by the ids that clients have."""
+"""The cluster as the actions see it: VDIs and snapshots by their Amazon-style ids."""
 
 from __future__ import annotations
 
 import os
 import socket
 from collections import defaultdict
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import trio
 
-from ebs.all_machines import Hosts
+from ebs.all_machines import AllMachines
 from ebs.api_errors import ApiError, invalid
 from ebs.api_records import PENDING, EbsSettings, SnapshotFacts, VolumeFacts, facts_of
+from ebs.filters import Resource, page, select
 from ebs.ids import SNAPSHOT, VOLUME, Ids
-from ebs.local_machines import Host
+from ebs.local_machines import LocalMachines
 from ebs.open_snapshots import Images
 from ebs.pending import PendingSnapshots
 from ebs.pulls import Pulls
-from ebs.writer_turns import Turns
+from ebs.writer_turns import WriterTurns
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.core.errors import VdiNotFoundError
 from sheepfs.core.names import DELETED, user_attributes
@@ -30,11 +31,11 @@ GIB = 1 << 30
 SHOWN_S = 3.0
 SHOWN_PAUSES_S = (0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0)
 FREE_S = 5.0
-"""So long a mount may take to let a disk go."""
+"""How long to wait for a mount to release a disk."""
 
 
 class Call(NamedTuple):
-    """One request that was let in."""
+    """An authenticated request."""
 
     action: str
     key: str
@@ -45,20 +46,27 @@ class Call(NamedTuple):
         """Return a parameter."""
         return self.parameters.get(name, default)
 
+    def filtered_page(
+        self, resources: Iterable[Resource], paths: Mapping[str, str], *keys: str
+    ) -> tuple[list[Resource], str | None]:
+        """Apply the request's filters (`select`), then its pagination (`page`). Raises ApiError."""
+        chosen = select(resources, self.get("Filters", ()), paths)
+        return page(chosen, keys, self.get("MaxResults"), self.get("NextToken"))
+
     def checked(self) -> None:
-        """Say that nothing speaks against it, before anything is changed; ends a dry run."""
+        """Mark the end of validation, before anything is changed. A dry run stops here."""
         if self.get("DryRun"):
             raise ApiError(
                 "DryRunOperation", "Request would have succeeded, but DryRun flag is set."
             )
 
 
-class Attachment(NamedTuple):
+class VolumeAttachment(NamedTuple):
     """An instance that has a volume.
 
     Attributes:
         instance: its id.
-        device: what people call the disk there.
+        device: the device name, such as `/dev/sdf`.
         since: when it was first seen there, in seconds since 1970.
     """
 
@@ -67,7 +75,7 @@ class Attachment(NamedTuple):
     since: float
 
 
-class Volume(NamedTuple):
+class EbsVolume(NamedTuple):
     """A VDI.
 
     Attributes:
@@ -80,19 +88,19 @@ class Volume(NamedTuple):
     record: VdiRecord
     facts: VolumeFacts
     holder: str
-    attachments: Sequence[Attachment] = ()
+    attachments: Sequence[VolumeAttachment] = ()
 
 
 class Service:
     """What all actions need.
 
     Args:
-        mountpoint: where programs look for the files of what is made; None: there is no mount.
+        mountpoint: where the files of new volumes and snapshots appear; None: there is no mount.
         sockets: the directory with the monitors of this host's QEMUs.
         libvirt: URI of this host's libvirt; empty: it is left alone.
 
     Attributes:
-        zones: name -> id of all of them.
+        zones: zone name -> zone id.
     """
 
     def __init__(
@@ -110,17 +118,17 @@ class Service:
         names = enumerate(settings.zones.split(","), 1)
         self.zones = {name: f"{settings.region}-az{number}" for number, name in names}
         self._mountpoint = mountpoint
-        here = Host(
+        here = LocalMachines(
             socket.gethostname(), self.catalog, self.ids, mountpoint or Path(), sockets, libvirt
         )
-        self.hosts = Hosts(cluster, here)
+        self.hosts = AllMachines(cluster, here)
         self.images = Images(cluster.router, self.find_snapshot)
         self.pending = PendingSnapshots(cluster, self.ids)
-        self.turns = Turns(cluster, self.pending)
+        self.turns = WriterTurns(cluster, self.pending)
         self.pulls = Pulls(cluster, self.pending)
 
     def zone(self, name: str | None, ident: str | None) -> str | None:
-        """Return the zone that is called so, or has that id. Raises ApiError: there is none."""
+        """Return the zone with this name or id. Raises ApiError: there is none."""
         for zone, zone_id in self.zones.items():
             if zone == name or (not name and zone_id == ident):
                 return zone
@@ -130,8 +138,8 @@ class Service:
 
     # -- VDIs ---------------------------------------------------------------------------------
 
-    async def volumes(self) -> list[Volume]:
-        """Return all VDIs, but for those that are to be snapshots."""
+    async def volumes(self) -> list[EbsVolume]:
+        """Return all VDIs except those of pending snapshots."""
         locks, attached = await self.catalog.vdis.locks(), await self._attached()
         return [
             _volume(name, record, locks, attached)
@@ -139,7 +147,7 @@ class Service:
             if PENDING not in record.attributes
         ]
 
-    async def find_volume(self, item: int) -> Volume | None:
+    async def find_volume(self, item: int) -> EbsVolume | None:
         """Return a VDI by its number; None: there is none, or it is deleted."""
         try:
             name, record, _ = await self.catalog.vdis.find(item)
@@ -149,7 +157,7 @@ class Service:
             return None
         return _volume(name, record, await self.catalog.vdis.locks(), await self._attached())
 
-    async def volume(self, ident: str) -> Volume:
+    async def volume(self, ident: str) -> EbsVolume:
         """Return a VDI by its id. Raises ApiError: there is none."""
         found = await self.find_volume(self.ids.parse(ident, VOLUME))
         if found is None:
@@ -157,7 +165,7 @@ class Service:
         return found
 
     async def is_let_go(self, vdi: int) -> bool:
-        """Wait until no mount has a VDI; False: that takes long."""
+        """Wait until no mount holds a VDI; return False on timeout."""
         async with self.catalog.store.watch(self.catalog.keys.lock(vdi)) as hints:
             with trio.move_on_after(FREE_S):
                 while await self.cluster.attachments.is_held(vdi):
@@ -165,12 +173,12 @@ class Service:
                 return True
         return False
 
-    async def _attached(self) -> Mapping[int, Sequence[Attachment]]:
-        """Return who has which VDI."""
-        found: defaultdict[int, list[Attachment]] = defaultdict(list)
+    async def _attached(self) -> Mapping[int, Sequence[VolumeAttachment]]:
+        """Return the attachments of each VDI."""
+        found: defaultdict[int, list[VolumeAttachment]] = defaultdict(list)
         for ident, instance in (await self.hosts.instances()).items():
             for vdi, device in instance.disks.items():
-                found[int(vdi)].append(Attachment(ident, device, float(instance.since[vdi])))
+                found[int(vdi)].append(VolumeAttachment(ident, device, float(instance.since[vdi])))
         return found
 
     async def snapshots(self) -> list[Snapshot]:
@@ -189,9 +197,9 @@ class Service:
         return found
 
     async def changed(self, name: str) -> None:
-        """Something is new in the mount: come back when programs find it there.
+        """Wait until a new file is visible in this host's mount.
 
-        It is there even if the mount on this host is slow to tell.
+        A timeout is not an error: the file exists even if the mount is slow to show it.
         """
         self.cluster.names_changed()
         if self._mountpoint is None:
@@ -208,13 +216,13 @@ def _volume(
     name: str,
     record: VdiRecord,
     locks: Mapping[int, LockRecord],
-    attached: Mapping[int, Sequence[Attachment]],
-) -> Volume:
+    attached: Mapping[int, Sequence[VolumeAttachment]],
+) -> EbsVolume:
     facts = facts_of(record.attributes, VolumeFacts) or VolumeFacts()
     lock = locks.get(record.id)
-    # Held for a moment only, for a snapshot or another size, it is not in use.
+    # A brief lock for a snapshot or a resize does not count as in use.
     holder = lock.owner if lock and lock.purpose == Purpose.USE else ""
-    return Volume(name, record, facts, holder, attached.get(record.id, ()))
+    return EbsVolume(name, record, facts, holder, attached.get(record.id, ()))
 
 
 def no_volume(ident: str) -> ApiError:
@@ -236,7 +244,7 @@ def tags_of(attributes: Mapping[str, str], default_name: str = "") -> list[dict[
     """Return the tags that attributes stand for.
 
     Args:
-        default_name: the tag `Name` of what has none.
+        default_name: the default for the `Name` tag.
     """
     tags = user_attributes(attributes)
     if default_name:
@@ -245,7 +253,7 @@ def tags_of(attributes: Mapping[str, str], default_name: str = "") -> list[dict[
 
 
 def description(snapshot: Snapshot) -> str:
-    """Return what a snapshot is said to be; of one not made by the API, its file's name."""
+    """Return a snapshot's description, or its file name if the API did not create it."""
     facts = facts_of(snapshot.record.attributes, SnapshotFacts)
     return snapshot.file if facts is None else facts.description
 
@@ -253,7 +261,7 @@ def description(snapshot: Snapshot) -> str:
 def choose(
     resources: Collection[Mapping[str, Any]], key: str, wanted: Collection[str] | None
 ) -> tuple[list[Mapping[str, Any]], str | None]:
-    """Return those of the wanted ids, or all; and the first id that none has."""
+    """Return the resources with the wanted ids (default: all), and the first id not found."""
     if not wanted:
         return list(resources), None
     there = {resource[key]: resource for resource in resources}
@@ -261,7 +269,7 @@ def choose(
     return [there[ident] for ident in dict.fromkeys(wanted) if ident in there], lacking
 
 
-def volume_tags(volume: Volume) -> list[dict[str, str]]:
-    """Return the tags of a VDI; one that was not made by the API is called as its file."""
+def volume_tags(volume: EbsVolume) -> list[dict[str, str]]:
+    """Return a VDI's tags; `Name` defaults to its file name if the API did not create it."""
     default = "" if volume.facts.is_made_here else volume.name.removesuffix(".raw")
     return tags_of(volume.record.attributes, default)

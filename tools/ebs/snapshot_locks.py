@@ -6,7 +6,6 @@ import time
 from typing import Any
 
 from ebs.api_errors import ApiError, invalid, missing
-from ebs.filters import page, select
 from ebs.resources import Call, Service, choose, no_snapshot
 from sheepfs.core.errors import SnapshotProtectedError
 from sheepfs.core.snapshot_lock import UNLOCKED, SnapshotLock
@@ -24,7 +23,7 @@ def _state(lock: SnapshotLock, now: float) -> str:
 
 
 def _described(ident: str, lock: SnapshotLock) -> dict[str, Any]:
-    """Return a lock as it is answered."""
+    """Return a lock in response form."""
     found: dict[str, Any] = {
         "SnapshotId": ident,
         "LockState": _state(lock, time.time()),
@@ -69,7 +68,7 @@ async def lock_snapshot(service: Service, call: Call) -> dict[str, Any]:
 
 
 async def unlock_snapshot(service: Service, call: Call) -> dict[str, Any]:
-    """Allow again to delete a snapshot."""
+    """Allow a snapshot to be deleted again."""
     await _change(service, call, UNLOCKED)
     return {"SnapshotId": call.get("SnapshotId")}
 
@@ -96,6 +95,5 @@ async def describe_locked_snapshots(service: Service, call: Call) -> dict[str, A
     found, lacking = choose(resources, "SnapshotId", call.get("SnapshotIds"))
     if lacking is not None:
         raise no_snapshot(lacking)
-    chosen = select(found, call.get("Filters", ()), FILTERS)
-    shown, token = page(chosen, ("SnapshotId",), call.get("MaxResults"), call.get("NextToken"))
+    shown, token = call.filtered_page(found, FILTERS, "SnapshotId")
     return {"Snapshots": shown, "NextToken": token}

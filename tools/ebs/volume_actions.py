@@ -10,14 +10,14 @@ from typing import Any
 from ebs import performance
 from ebs.api_errors import ApiError, invalid, missing, unsupported
 from ebs.api_records import VolumeFacts, with_facts
-from ebs.filters import Resource, page, select
+from ebs.filters import Resource
 from ebs.once import make_once
 from ebs.resources import (
     GIB,
-    Attachment,
     Call,
+    EbsVolume,
     Service,
-    Volume,
+    VolumeAttachment,
     choose,
     gib,
     no_volume,
@@ -55,8 +55,8 @@ FILTERS = {
 }
 
 
-def describe(service: Service, volume: Volume) -> dict[str, Any]:
-    """Return a volume as it is answered."""
+def describe(service: Service, volume: EbsVolume) -> dict[str, Any]:
+    """Return a volume in response form."""
     record, facts, size = volume.record, volume.facts, gib(volume.record.size)
     zone = facts.zone if facts.zone in service.zones else next(iter(service.zones))
     limits = performance.shown(facts, size)
@@ -82,9 +82,9 @@ def describe(service: Service, volume: Volume) -> dict[str, Any]:
 
 
 def attachment(
-    service: Service, volume: Volume, found: Attachment, state: str = "attached"
+    service: Service, volume: EbsVolume, found: VolumeAttachment, state: str = "attached"
 ) -> dict[str, Any]:
-    """Return an attachment as it is answered."""
+    """Return an attachment in response form."""
     return {
         "VolumeId": service.ids.volume(volume.record.id),
         "InstanceId": found.instance,
@@ -111,7 +111,7 @@ def wanted_size(call: Call, least_bytes: int) -> int:
 
 
 def check_encryption(service: Service, call: Call) -> None:
-    """Refuse a promise that the disks do not keep (ApiError)."""
+    """Refuse a request for encryption that the cluster does not provide (ApiError)."""
     if call.get("KmsKeyId"):
         if not call.get("Encrypted"):
             raise ApiError(
@@ -140,7 +140,7 @@ def wanted_facts(call: Call, old: VolumeFacts) -> VolumeFacts:
 
 
 def _copies(text: str | None) -> int:
-    """Return how many replicas a volume is to have; 0: nothing was said. Raises ApiError."""
+    """Parse the requested number of replicas; 0 if none was given. Raises ApiError."""
     if text is None:
         return 0
     if text not in [str(number + 1) for number in range(MAX_COPIES)]:
@@ -156,8 +156,8 @@ async def _make(
     *,
     source: int,
     copies: int = 0,
-) -> Volume:
-    """Make a volume: as the VDI or snapshot `source` is, or, if that is 0, an empty one."""
+) -> EbsVolume:
+    """Create a volume: a clone of the VDI or snapshot `source`, or an empty one if that is 0."""
 
     async def make(item: int) -> None:
         name = f"{service.ids.volume(item)}.raw"
@@ -177,7 +177,7 @@ async def _make(
 
 
 async def create_volume(service: Service, call: Call) -> dict[str, Any]:
-    """Make an empty volume, or one that begins as a snapshot is."""
+    """Create a volume, empty or from a snapshot."""
     zone = service.zone(call.get("AvailabilityZone"), call.get("AvailabilityZoneId"))
     if zone is None:
         raise missing("AvailabilityZone")
@@ -199,7 +199,7 @@ async def create_volume(service: Service, call: Call) -> dict[str, Any]:
 
 
 async def copy_volumes(service: Service, call: Call) -> dict[str, Any]:
-    """Make a volume that begins as another one is now, also while that is written to."""
+    """Clone a volume, even while it is being written to."""
     check_encryption(service, call)
     source = await service.volume(call.get("SourceVolumeId"))
     facts = wanted_facts(
@@ -218,19 +218,18 @@ async def copy_volumes(service: Service, call: Call) -> dict[str, Any]:
 async def describe_volumes(service: Service, call: Call) -> dict[str, Any]:
     """List volumes: every VDI is one."""
     resources = [describe(service, volume) for volume in await service.volumes()]
-    shown, token = listed(call, resources, "VolumeIds", "VolumeId", FILTERS)
+    shown, token = listed(call, resources, FILTERS)
     return {"Volumes": shown, "NextToken": token}
 
 
 def listed(
-    call: Call, resources: list[dict[str, Any]], wanted: str, key: str, paths: Mapping[str, str]
+    call: Call, resources: list[dict[str, Any]], paths: Mapping[str, str]
 ) -> tuple[list[Resource], str | None]:
     """Return the page of volumes that a request wants. Raises ApiError: one is not there."""
-    found, lacking = choose(resources, key, call.get(wanted))
+    found, lacking = choose(resources, "VolumeId", call.get("VolumeIds"))
     if lacking is not None:
         raise no_volume(lacking)
-    chosen = select(found, call.get("Filters", ()), paths)
-    return page(chosen, (key,), call.get("MaxResults"), call.get("NextToken"))
+    return call.filtered_page(found, paths, "VolumeId")
 
 
 async def delete_volume(service: Service, call: Call) -> dict[str, Any]:
@@ -250,14 +249,14 @@ async def delete_volume(service: Service, call: Call) -> dict[str, Any]:
 
 
 def in_use(ident: str, holder: str) -> ApiError:
-    """Return the error for a volume that somebody has."""
+    """Return the error for a volume that is in use."""
     return ApiError("VolumeInUse", f"Volume {ident} is currently attached to {holder}")
 
 
-async def check_free(service: Service, ident: str, volume: Volume) -> None:
-    """Refuse a volume that somebody has (ApiError).
+async def check_free(service: Service, ident: str, volume: EbsVolume) -> None:
+    """Refuse a volume that is in use (ApiError).
 
-    A mount has a file for a moment after a program has closed it: that is waited for.
+    A mount holds a file for a moment after a program closes it, so wait for that first.
     """
     if volume.attachments or (volume.holder and not await service.is_let_go(volume.record.id)):
         instances = ", ".join(each.instance for each in volume.attachments)

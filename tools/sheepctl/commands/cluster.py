@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 import trio
 
-from sheepctl.analysis.cluster_check import ClusterCheck, Findings
+from sheepctl.analysis.cluster_check import CheckFindings, ClusterCheck
 from sheepctl.analysis.health import Health, assess
 from sheepctl.analysis.recovery_view import node_recoveries, sentence, whole_recovery
 from sheepctl.cluster_session import Answers, Session, open_cluster, open_session
@@ -24,7 +24,7 @@ from sheepfs.core.records import RecoveryRecord, SecurityRecord
 from sheepfs.service import go_first_without_memory
 
 SHOWN = 20
-"""Objects of each kind that `cluster check` lists for people; JSON has all."""
+"""Objects of each kind that `cluster check` lists as text; JSON has all."""
 WATCH_S = 2.0
 
 
@@ -55,7 +55,7 @@ async def cluster_security(arguments: Namespace) -> int:
         },
         "certificates are required"
         if setting.required
-        else "who has no certificate may do everything: this network must be private",
+        else "programs without a certificate may do everything: this network must be private",
         "etcd lets each certificate do what its role needs"
         if setting.etcd_users
         else "whoever reaches etcd, with a certificate if it wants one, may do everything there",
@@ -64,8 +64,8 @@ async def cluster_security(arguments: Namespace) -> int:
 
 
 async def _limit_etcd(session: Session, statuses: Answers, *, is_forced: bool) -> None:
-    """Have etcd go by who is known. Raises TerminalError: somebody would be shut out."""
-    # Imported late: what it signs with takes a moment to load.
+    """Restrict etcd to known identities. Raises TerminalError: that would lock one out."""
+    # Imported late: the cryptography library is slow to load.
     from sheepctl.commands.identity import unregistered
     from sheepfs.metadata.identities import Identities
 
@@ -82,7 +82,7 @@ async def _limit_etcd(session: Session, statuses: Answers, *, is_forced: bool) -
 
 
 def _without_certificate(statuses: Answers) -> list[str]:
-    """Return the storage daemons and the hosts of clients that have none, for people."""
+    """Describe the storage daemons and client hosts that have no certificate."""
     found = []
     clients: set[str] = set()
     for node, status in sorted(statuses.items()):
@@ -163,7 +163,7 @@ def _print_status(cluster: str, found: _Status) -> None:
     print()
     if health.pools:
         print_table(
-            ("POOL", ">GROUPS", ">WHOLE", ">DEGRADED", ">STOPPED", ">CATCHING UP", ">TAKES YET"),
+            ("POOL", ">GROUPS", ">WHOLE", ">DEGRADED", ">STOPPED", ">RESYNCING", ">WRITABLE"),
             (
                 (
                     *(f"{p.copies} copies", p.groups, p.whole, p.degraded, p.stopped, p.joining),
@@ -196,7 +196,7 @@ async def cluster_check(arguments: Namespace) -> int:
     return 0 if findings.clean else 1
 
 
-def _print_findings(findings: Findings) -> None:
+def _print_findings(findings: CheckFindings) -> None:
     rows = [
         *_rows("named, and no node has it", findings.dangling),
         *_rows("missing on nodes", findings.missing),
@@ -224,7 +224,7 @@ def _rows(what: str, found: Mapping[int, Sequence[object]]) -> list[tuple[str, s
     return rows
 
 
-def _as_json(findings: Findings) -> dict[str, object]:
+def _as_json(findings: CheckFindings) -> dict[str, object]:
     def objects(found: Mapping[int, Sequence[object]]) -> dict[str, Sequence[object]]:
         return {describe_oid(oid): where for oid, where in sorted(found.items())}
 
@@ -289,7 +289,7 @@ def _changes(arguments: Namespace) -> dict[str, Any]:
 
 
 async def _show_recovery(session: Session, as_json: bool) -> bool:
-    """Print how far it is; tells whether there is anything left."""
+    """Print the progress; return whether recovery is still running."""
     setting = await session.setting("recovery", RecoveryRecord())
     nodes = node_recoveries(await session.statuses(await session.cluster_map()))
     whole = whole_recovery(nodes)

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from sheepctl.cluster_session import Answers, Session, open_session
 from sheepctl.output import answer, moment, print_facts, print_json, print_table
-from sheepctl.setup.enrollment import is_to_renew, read_key, renew
+from sheepctl.setup.enrollment import is_renewal_due, read_key, renew
 from sheepfs.core.errors import TerminalError, UsageError
 from sheepfs.core.records import IdentityRecord, Rotation
 from sheepfs.identity.authority import Authority, new_id
@@ -92,14 +92,14 @@ async def identity_issue(arguments: Namespace) -> int:
 async def identity_renew(arguments: Namespace) -> int:
     directory = _directory(arguments)
     if arguments.authority:
-        is_renewed = arguments.force or is_to_renew(directory)
+        is_renewed = arguments.force or is_renewal_due(directory)
     if arguments.authority and is_renewed:
         me, key = describe(directory), read_key(directory).public_key()
         authority = Authority.load(Path(arguments.authority))
         new = authority.certify(me.id, me.name, key, addresses=me.addresses)
         replace(directory / CERTIFICATE, new)
     elif not arguments.authority:
-        # The cluster certifies whoever asks, under the id that he comes with.
+        # The cluster issues the certificate for the id that the caller authenticates with.
         TCP.use_identity(directory)
         async with open_session(arguments) as session:
             is_renewed = await renew(session, directory, now=arguments.force)
@@ -144,7 +144,7 @@ async def identity_rotate(arguments: Namespace) -> int:
 
 
 async def _refuse_unknown(session: Session) -> None:
-    """Raise TerminalError if somebody is there who would not be waited for."""
+    """Raise TerminalError if a client is unregistered: a rotation would not wait for it."""
     statuses = await session.statuses(await session.cluster_map())
     if unknown := await unregistered(session, statuses):
         raise TerminalError(
@@ -154,7 +154,7 @@ async def _refuse_unknown(session: Session) -> None:
 
 
 async def unregistered(session: Session, statuses: Answers) -> list[str]:
-    """Return the ids of those who are connected, and of whom the cluster does not know."""
+    """Return the ids of identities that are connected but not registered."""
     known = {who.id for who in await Identities(session.store, session.keys).all()}
     answers = [status for status in statuses.values() if not isinstance(status, str)]
     return sorted({id_ for answer in answers for id_ in answer.get("identities", ())} - known)
@@ -171,7 +171,7 @@ async def identity_list(arguments: Namespace) -> int:
 
 
 def print_identities(found: Iterable[IdentityRecord]) -> None:
-    """Print who has a certificate, as a table."""
+    """Print identities as a table."""
     rows = ((who.name, who.role, who.id, moment(who.until)) for who in found)
     print_table(("NAME", "ROLE", "ID", "VALID UNTIL"), rows)
 
@@ -185,15 +185,11 @@ async def identity_revoke(arguments: Namespace) -> int:
         if len(found) > 1:
             known = ", ".join(f"{who.id} (until {moment(who.until)})" for who in found)
             raise UsageError(f"several are called {arguments.who!r}: name one of {known}")
-        if TCP.identity is not None and TCP.identity.me.id in {who.id for who in found}:
-            raise UsageError("this command comes with that certificate: use another host")
-        for who in found:
-            await identities.revoke(who)
-    return answer(
-        arguments,
-        [who.id for who in found],
-        *(f"the {who.role} {who.name} ({who.id}) is let in no more" for who in found),
-    )
+        (who,) = found
+        if TCP.identity is not None and TCP.identity.me.id == who.id:
+            raise UsageError("this command is using that certificate: use another host")
+        await identities.revoke(who)
+    return answer(arguments, [who.id], f"the {who.role} {who.name} ({who.id}) is revoked")
 
 
 async def identity_show(arguments: Namespace) -> int:

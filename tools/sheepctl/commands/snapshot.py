@@ -16,7 +16,7 @@ from sheepctl.output import (
     print_json,
     print_list,
     printable,
-    told_what_is_done,
+    report_done_on_error,
 )
 from sheepctl.typed_names import check_snapshot_names, find_id, find_snapshot
 from sheepctl.units import format_size, parse_duration
@@ -38,7 +38,7 @@ def _facts(snapshot: Snapshot, living: set[int] | None = None) -> dict[str, Any]
 
 
 def _protection(protected: bool, until: float) -> str:
-    """Say for how long a snapshot is not to be deleted; empty: it may be."""
+    """Describe how long a snapshot is protected; empty if it is not."""
     if protected:
         return "yes"
     return f"until {moment(until)}" if until > time.time() else ""
@@ -126,7 +126,7 @@ async def snapshot_delete(arguments: Namespace) -> int:
     async with open_session(arguments) as session:
         found = [await find_snapshot(session.catalog, name) for name in arguments.name]
         for snapshot in found:
-            with told_what_is_done(lines):
+            with report_done_on_error(lines):
                 record = await session.catalog.snapshots.delete(
                     snapshot.vdi_name, snapshot.tag, keep_s
                 )

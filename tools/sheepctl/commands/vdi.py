@@ -1,6 +1,6 @@
 """The commands of `sheepctl vdi`; those that move data are in vdi_transfer.py.
 
-What only some of them need is imported late: `vdi list` completes names, and must be fast.
+Rarely needed modules are imported late: shell completion runs `vdi list`, so it must be fast.
 """
 
 from __future__ import annotations
@@ -35,8 +35,8 @@ from sheepctl.output import (
     print_json,
     print_list,
     printable,
+    report_done_on_error,
     say,
-    told_what_is_done,
 )
 from sheepctl.progress_bar import steps
 from sheepctl.typed_names import find_either, find_vdi, vdi_only
@@ -138,7 +138,7 @@ async def vdi_info(arguments: Namespace) -> int:
 
 
 async def _space(arguments: Namespace, record: VdiRecord) -> Space | None:
-    """Count what a VDI takes; None when the nodes cannot tell."""
+    """Measure the space that a VDI uses; None if the nodes cannot report it."""
     from sheepfs.cluster.space_used import space_of
 
     try:
@@ -174,7 +174,7 @@ async def vdi_resize(arguments: Namespace) -> int:
     if not arguments.shrink:
         check_grows(name, record, size, "add --shrink if you mean that")
     async with open_cluster(arguments) as cluster:
-        # Somebody else may have let it grow further since.
+        # Another program may have grown it further meanwhile.
         await (cluster.resize if arguments.shrink else cluster.grow)(record.id, size)
     return answer(arguments, {"name": name, "size": size}, f"{name} has {format_size(size)} now")
 
@@ -204,14 +204,12 @@ async def vdi_rename(arguments: Namespace) -> int:
         catalog = session.catalog
         if is_folder:
             old = arguments.name.strip("/")
-        else:
-            old, _ = await find_vdi(catalog, arguments.name)
-            new += old.rpartition("/")[2] if new.endswith("/") else ""
-        if is_folder:
             check_vdi_name(new)
             await catalog.entries.make_way(new, os.getuid(), os.getgid())
             await catalog.entries.rename(old, new)
         else:
+            old, _ = await find_vdi(catalog, arguments.name)
+            new += old.rpartition("/")[2] if new.endswith("/") else ""
             await rename_vdi(catalog, old, new)
     return answer(arguments, {"name": new, "old_name": old}, f"{old} is {new} now")
 
@@ -225,7 +223,7 @@ async def vdi_delete(arguments: Namespace) -> int:
         catalog = session.catalog
         found = [await find_vdi(catalog, wanted) for wanted in arguments.name]
         for name, record in found:
-            with told_what_is_done(lines):
+            with report_done_on_error(lines):
                 kept = await delete(catalog, name, record, keep_s)
             deleted.append({"name": name, "id": record.id, "snapshots": [s.file for s in kept]})
             lines.append(deletion(name, record.id, keep_s))
@@ -238,7 +236,7 @@ async def vdi_delete(arguments: Namespace) -> int:
 
 
 def deletion(name: str, number: int, keep_s: float) -> str:
-    """Say that a VDI or a snapshot is deleted, and how it comes back."""
+    """Return the message for a deleted VDI or snapshot, with how to restore it."""
     if keep_s:
         return f"Deleted {name}: sheepctl trash restore {number} brings it back"
     return f"Deleted {name}; its space is being freed"
@@ -303,7 +301,7 @@ async def vdi_check(arguments: Namespace) -> int:
     for node, problem in report.unanswered.items():
         lines.append(f"node {node} did not answer: {problem}")
     if report.joining_groups:
-        lines.append(f"{report.joining_groups} groups have members that catch up: not compared")
+        lines.append(f"{report.joining_groups} groups have members that resync: not compared")
     verdict = "all agree" if report.agree else "NOT PROVEN EQUAL"
     lines.append(
         f"{name}: {report.objects} objects, {report.replicas} replicas compared: {verdict}"
@@ -341,7 +339,7 @@ async def vdi_snapshot(arguments: Namespace) -> int:
         {"vdi": name, "tag": tag, "name": one.name, "id": one.id}
         for name, one in zip(vdis.values(), made, strict=True)
     ]
-    # One is answered as it always was.
+    # A single snapshot keeps its original JSON format.
     facts = snapshots[0] if len(made) == 1 else {"snapshots": snapshots}
     lines = [
         f"{one['name']} is {one['vdi']} as of now ({1000 * took_s:.0f} ms)" for one in snapshots

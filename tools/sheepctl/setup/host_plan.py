@@ -1,4 +1,4 @@
-"""This host as a member of a cluster: what has to be there, step by step."""
+"""The steps that make this host a member of a cluster."""
 
 from __future__ import annotations
 
@@ -9,11 +9,12 @@ import shutil
 import socket
 import stat
 import subprocess
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from sheepctl.setup.host_etcd import CLIENTS, EtcdMember
+from sheepctl.setup.host_etcd import CLIENTS, HostEtcd, endpoints
 from sheepctl.setup.steps import Step, missing_programs, run, with_settings, write
 from sheepfs.core.errors import TerminalError, UsageError
 from sheepfs.identity.files import KEY
@@ -26,12 +27,12 @@ UPKEEP = "sheepfs-upkeep.timer"
 UNITS = (Path("/etc/systemd/system"), Path("/usr/lib/systemd/system"), Path("/lib/systemd/system"))
 FSTAB = Path("/etc/fstab")
 LABEL = "sheepfs"
-"""Of a file system that this made: it is not made anew, whatever went wrong behind it."""
+"""Marks a file system created here, so that a retry after a failure never reformats it."""
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
-    """What a host is to be.
+class HostPlan:
+    """The desired setup of a host.
 
     Attributes:
         hosts: addresses of the hosts that keep the cluster's metadata.
@@ -54,16 +55,8 @@ class Plan:
         return endpoints(self.hosts)
 
 
-def endpoints(hosts: Iterable[str]) -> str:
-    """Return etcd on these hosts, as SHEEPFS_ETCD."""
-    return ",".join(
-        f"https://[{host}]:{CLIENTS}" if ":" in host else f"https://{host}:{CLIENTS}"
-        for host in hosts
-    )
-
-
 def check_host(*, keeps_data: bool = True) -> None:
-    """Raise UsageError if this host lacks something that no step makes."""
+    """Raise UsageError if this host lacks something that no step provides."""
     if os.geteuid() != 0:
         raise UsageError("this changes the host: run it as root")
     programs = ("etcd", "etcdctl", "sheepfs-storaged") if keeps_data else ()
@@ -80,14 +73,9 @@ def check_host(*, keeps_data: bool = True) -> None:
 def own_address(hosts: Sequence[str]) -> str | None:
     """Return which of these addresses is this host's."""
     for host in hosts:
-        family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        with socket.socket(family, socket.SOCK_DGRAM) as sock:
-            try:
-                # Sends nothing. To itself, a host talks from the address that it talks to.
-                sock.connect((host, CLIENTS))
-            except OSError:
-                continue
-            if sock.getsockname()[0] == host:
+        # For a local destination, the source address is the same.
+        with suppress(TerminalError):
+            if address_towards(host) == host:
                 return host
     return None
 
@@ -104,7 +92,7 @@ def address_towards(host: str) -> str:
 
 
 def check_address(text: str) -> str:
-    """Return an address of a host. Raises UsageError: it is none."""
+    """Validate and normalize a host's IP address. Raises UsageError."""
     try:
         address = ipaddress.ip_address(text)
     except ValueError as error:
@@ -115,22 +103,22 @@ def check_address(text: str) -> str:
 
 
 def steps(
-    plan: Plan,
+    plan: HostPlan,
     address: str | None,
     get_identity: Callable[[], None] | None,
     others: Sequence[str],
 ) -> Iterator[Step]:
-    """Yield what makes this host what it is to be.
+    """Yield the steps that carry out a plan.
 
     Args:
         address: of this host, if it keeps metadata.
         get_identity: writes the host's certificate; None: it has a good one.
-        others: hosts that are in the cluster already; none: this one makes it.
+        others: hosts that are in the cluster already; empty: this one creates it.
     """
     yield Step(f"user {USER}", _add_user, _has_user)
     yield Step("this host's certificate", get_identity or share_identity, lambda: not get_identity)
     if address is not None:
-        etcd = EtcdMember(address, IDENTITY)
+        etcd = HostEtcd(address, IDENTITY)
         start = (lambda: etcd.join(others, plan.replaced)) if others else etcd.begin
         yield Step(f"etcd on {address}", lambda: _start_etcd(etcd, start), etcd.is_running)
     yield Step(f"settings in {SETTINGS_FILE}", lambda: _set(plan), lambda: _is_set(plan))
@@ -168,13 +156,13 @@ def _add_user() -> None:
     run("useradd", "--system", "--home-dir", DISK.parent, "--shell", "/usr/sbin/nologin", USER)
 
 
-def _start_etcd(etcd: EtcdMember, start: Callable[[], None]) -> None:
+def _start_etcd(etcd: HostEtcd, start: Callable[[], None]) -> None:
     etcd.refuse_others()
     run("usermod", "--append", "--groups", USER, "etcd")
     start()
 
 
-def _settings(plan: Plan) -> dict[str, str]:
+def _settings(plan: HostPlan) -> dict[str, str]:
     return {
         "SHEEPFS_ETCD": plan.etcd,
         "SHEEPFS_CLUSTER": plan.cluster,
@@ -182,13 +170,13 @@ def _settings(plan: Plan) -> dict[str, str]:
     }
 
 
-def _is_set(plan: Plan) -> bool:
+def _is_set(plan: HostPlan) -> bool:
     path = Path(SETTINGS_FILE)
     lines = path.read_text().splitlines() if path.exists() else []
     return all(f"{name}={value}" in lines for name, value in _settings(plan).items())
 
 
-def _set(plan: Plan) -> None:
+def _set(plan: HostPlan) -> None:
     change_settings(_settings(plan))
 
 
@@ -206,7 +194,7 @@ def _is_used(disk: Path) -> bool:
 
 
 def use_disk(disk: Path) -> None:
-    """Make a disk, or an empty directory, the place of this host's data.
+    """Use a disk, or an empty directory, for this host's data.
 
     Raises:
         UsageError: something is on it, or this host has data elsewhere.
@@ -231,7 +219,7 @@ def use_disk(disk: Path) -> None:
         raise UsageError(
             f"{DISK} has data: this host joined without --disk, and has its place in the cluster"
         )
-    # Every signature that there is: a disk with two of them has data of one, and blkid tells none.
+    # wipefs lists every signature. blkid reports none for a disk with two, though it has data.
     found = run("wipefs", "--noheadings", "--output", "TYPE,LABEL", disk).split("\n")
     signatures = [" ".join(line.split()) for line in found if line.strip()]
     is_ours = signatures == [f"ext4 {LABEL}"]

@@ -1,4 +1,4 @@
-"""Import, export and comparison of VDIs: what stands behind `sheepctl vdi import|export|diff`."""
+"""The implementation of `sheepctl vdi import|export|diff`."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import tempfile
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import aclosing, asynccontextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 
 import trio
 
@@ -14,7 +15,7 @@ from sheepctl.progress_bar import Moved, progress
 from sheepctl.transfer.access import (
     IN_FLIGHT,
     Access,
-    Found,
+    ImageInfo,
     OpenImage,
     Readable,
     VolumeWriter,
@@ -62,7 +63,7 @@ class Imported:
     name: str
     size: int
     data: int
-    """Stored: zeros are not."""
+    """Bytes stored; zeros are skipped."""
 
     def __str__(self) -> str:
         return f"Imported {self.name}: {format_size(self.size)}, {format_size(self.data)} of data"
@@ -117,10 +118,10 @@ class Differences:
 
 @asynccontextmanager
 async def incoming(access: Access, name: str, size: int, copies: int) -> AsyncIterator[str]:
-    """Make a VDI that gets its name when the block ends well; otherwise nothing is left of it.
+    """Create a VDI that gets its name if the block succeeds, and is deleted otherwise.
 
     Yields:
-        Its name until then.
+        Its temporary name.
     """
     check_copies(copies)
     check_vdi_size(size)
@@ -143,7 +144,7 @@ async def incoming(access: Access, name: str, size: int, copies: int) -> AsyncIt
 async def import_image(
     access: Access, file: str, name: str, *, image_format: str | None = None, copies: int = 3
 ) -> Imported:
-    """Make a VDI of a disk image.
+    """Create a VDI from a disk image.
 
     Args:
         file: path, or `-` for standard input (raw only).
@@ -190,10 +191,10 @@ async def _import_raw(access: Access, fd: int, file: str, name: str, copies: int
 async def import_pieces(
     access: Access, pieces: AsyncIterator[Piece], name: str, size: int, copies: int, moved: Moved
 ) -> Imported:
-    """Make a VDI of data that comes in order; holes may be left out.
+    """Create a VDI from pieces that arrive in order; holes may be left out.
 
     Args:
-        size: of the VDI, in bytes; it grows if more comes.
+        size: of the VDI, in bytes; it grows if more data arrives.
 
     Raises:
         VdiExistsError, UsageError, SheepError: nothing was made.
@@ -262,7 +263,7 @@ async def export_image(
 ) -> Exported:
     """Write a snapshot, or a VDI that nobody uses, to a file or to standard output (`-`, raw).
 
-    The file appears under its name when it is whole and durable.
+    The file appears under its name when it is complete and durable.
 
     Raises:
         HeldElsewhereError: the VDI is in use; a snapshot of it can be exported.
@@ -291,11 +292,11 @@ async def export_image(
 
 
 @asynccontextmanager
-async def held(access: Access, found: Found) -> AsyncIterator[OpenImage]:
-    """Hold a VDI, so that what is read of it is of one moment.
+async def held(access: Access, found: ImageInfo) -> AsyncIterator[OpenImage]:
+    """Attach a VDI, so that it cannot change while it is read.
 
     Raises:
-        HeldElsewhereError: somebody else does.
+        HeldElsewhereError: it is attached elsewhere.
     """
     async with access.open(found.name) as volume:
         try:
@@ -305,10 +306,10 @@ async def held(access: Access, found: Found) -> AsyncIterator[OpenImage]:
         yield OpenImage(volume)
 
 
-async def _export(image: Readable, found: Found, file: str, image_format: str) -> Exported:
+async def _export(image: Readable, found: ImageInfo, file: str, image_format: str) -> Exported:
     with progress(str(found), found.allocated or None) as moved:
         if file == STREAM:
-            data = await _export_stream(image, check_stdout(), moved)
+            data = await send_image(image, partial(write_all, check_stdout()), moved)
         else:
             async with new_file(file) as (fd, temporary):
                 if image_format == "raw":
@@ -323,7 +324,7 @@ async def _export(image: Readable, found: Found, file: str, image_format: str) -
 
 @asynccontextmanager
 async def image_pieces(image: Readable) -> AsyncIterator[AsyncIterator[Piece]]:
-    """Read all data of an image ahead, in order."""
+    """Read all data of an image in order, with read-ahead."""
 
     async def places() -> AsyncGenerator[tuple[int, int]]:
         async with aclosing(image.extents()) as ranges:
@@ -339,7 +340,7 @@ async def image_pieces(image: Readable) -> AsyncIterator[AsyncIterator[Piece]]:
 
 
 async def read_exactly(image: Readable, start: int, end: int) -> bytes:
-    """Read the range [start, end). Raises SheepError also when less comes."""
+    """Read the range [start, end). Raises SheepError, also on a short read."""
     data = await image.read(start, end - start)
     if len(data) != end - start:
         raise SheepError(f"{len(data)} bytes instead of {end - start} at {start}")
@@ -356,10 +357,6 @@ async def _export_raw(image: Readable, fd: int, moved: Moved) -> int:
                 stored += len(part)
             moved(len(data))
     return stored
-
-
-async def _export_stream(image: Readable, fd: int, moved: Moved) -> int:
-    return await send_image(image, lambda data: write_all(fd, data), moved)
 
 
 async def send_image(
