@@ -36,7 +36,7 @@ log = logging.getLogger(__name__)
 
 DEFAULT_LISTEN = "0.0.0.0:7000"
 EXIT_DISK_FAILED = 3
-"""Not started again by systemd: a sync that failed must not succeed the second time (I5)."""
+"""systemd does not restart on this: a failed sync must not succeed on a retry (I5)."""
 
 _EPILOG = """\
 Start one daemon for each disk, with an empty directory and etcd's address: it joins the cluster by
@@ -62,12 +62,12 @@ def build_parser() -> argparse.ArgumentParser:
         "--listen",
         metavar="ADDR:PORT",
         default=DEFAULT_LISTEN,
-        help=f"where to serve (default {DEFAULT_LISTEN}; port 0: any free one)",
+        help=f"address to listen on (default {DEFAULT_LISTEN}; port 0: any free one)",
     )
     parser.add_argument(
         "--advertise",
         metavar="ADDR:PORT",
-        help="where others reach it (default: the listen address, or this host's towards etcd)",
+        help="address for others (default: the listen address, or the one that routes to etcd)",
     )
     parser.add_argument(
         "--zone",
@@ -85,8 +85,8 @@ def build_parser() -> argparse.ArgumentParser:
         metavar="N",
         type=int,
         default=256,
-        help="placement groups of each pool, if this daemon makes the cluster; for ever. 7 for each"
-        " node there will be balance within 5 %% (default 256: up to 38 nodes)",
+        help="placement groups of each pool, fixed when the first daemon creates the cluster. 7 per"
+        " planned node keep the data balanced within 5 %% (default 256: up to 38 nodes)",
     )
     add_metrics_option(parser)
     add_log_options(parser)
@@ -111,7 +111,7 @@ async def _main(daemon: Daemon, standstill: Standstill) -> None:
                     daemon.stop()
 
             nursery.start_soon(stop_on_signal)
-            # First: to open the data directory is the first call that may hang.
+            # Start this first: even opening the data directory may hang.
             await nursery.start(standstill.run)
             await daemon.run(_ready)
             nursery.cancel_scope.cancel()

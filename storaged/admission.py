@@ -1,12 +1,12 @@
-"""Who has to go when a daemon has too many connections, or they take too much memory.
+"""Admission control: which connections to close when they are too many or use too much memory.
 
-Nobody proves who he is, so what counts is where connections come from. Each host may have as many
-as any other: a stranger with thousands makes room for a mount, and never the other way round.
+Clients may be unauthenticated, so limits go by source host, and each host gets an equal share: a
+stranger with thousands of connections makes room for a mount, never the other way round.
 
 Always holds:
-- The store keeps the descriptors that it needs, whatever comes.
-- Of a host, those go first that never sent a ping, as mounts and daemons do each second; of these
-  the oldest.
+- The store always keeps the descriptors that it needs.
+- Within a host, connections that never sent a ping are closed first, oldest first. Mounts and
+  daemons ping every second.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ MAX_CONNECTIONS = 4096
 MAX_ARRIVING = 256
 """Connections that have not greeted yet."""
 MAX_MEMORY_BYTES = 1 << 30
-"""For what comes and goes on all connections together."""
+"""For the buffers of all connections together."""
 
 
 class Connected(Protocol):
@@ -35,14 +35,14 @@ class Connected(Protocol):
 
     @property
     def memory_bytes(self) -> int:
-        """What it takes."""
+        """The memory that it uses."""
 
 
 _C = TypeVar("_C", bound=Connected)
 
 
 def connection_limits() -> tuple[int, int]:
-    """Return how many connections there may be that have greeted, and that have not.
+    """Return the limits for connections that have greeted, and for those that have not.
 
     The store may take half of the descriptors (storaged.store.open_files).
     """
@@ -53,7 +53,7 @@ def connection_limits() -> tuple[int, int]:
 
 
 def surplus(connected: Collection[_C], most: int) -> list[_C]:
-    """Return who has to go, so that `most` are left: the same number for each host, or all it has.
+    """Return the connections to close so that `most` remain, shared fairly among the hosts.
 
     Hosts differ by one where `most` cannot be shared out evenly.
     """
@@ -70,9 +70,9 @@ def surplus(connected: Collection[_C], most: int) -> list[_C]:
 
 
 def too_large(connected: Collection[_C], most_bytes: int) -> list[_C]:
-    """Return who has to go, so that the others take `most_bytes`.
+    """Return the connections to close so that the rest use at most `most_bytes`.
 
-    It is always the largest of the host that takes most.
+    Each pick is the largest connection of the host that uses most.
     """
     total = sum(one.memory_bytes for one in connected)
     gone: list[_C] = []
@@ -92,7 +92,7 @@ def too_large(connected: Collection[_C], most_bytes: int) -> list[_C]:
 
 
 class Turns:
-    """Lets one connection after the other do what costs much."""
+    """Lets one connection at a time do expensive work."""
 
     def __init__(self) -> None:
         self._waiting: dict[Connected, trio.Event] = {}
@@ -107,7 +107,7 @@ class Turns:
                 await called.wait()
             except trio.Cancelled:
                 if self._waiting.pop(one, None) is None:
-                    self._call_next()  # It was called at the same moment.
+                    self._call_next()  # Its turn came just as it was cancelled.
                 raise
         self._is_taken = True
         try:
@@ -122,10 +122,10 @@ class Turns:
 
 
 def next_of(waiting: Collection[_C]) -> _C:
-    """Return whose turn is next: the newest of the host of which the fewest wait.
+    """Return the next connection to serve: the newest from the host with the fewest waiting.
 
-    The newest waits for the longest time to come. Who had to wait for long has given up, or soon
-    will, so in the order in which they came nobody might get in.
+    The newest has the most time left. Old ones have timed out or soon will, so with first come,
+    first served nobody might get in.
     """
     its = min(_by_host(waiting).values(), key=len)
     return max(its, key=lambda one: one.since)

@@ -1,8 +1,7 @@
-"""CERTIFY: who has a certificate gets a newer one, or gives it up; who joins gets his first.
+"""CERTIFY: renew or revoke a client's certificate, or issue the first one to a host that joins.
 
 Always holds:
-- Everybody keeps his role, and his id. Only who comes with a token gets an id of his own, and says
-  what he is called.
+- A client keeps its role and its id. Only a client with a token gets a new id and chooses its name.
 """
 
 from __future__ import annotations

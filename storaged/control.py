@@ -34,11 +34,10 @@ class Control:
         """Take what the handlers need.
 
         Args:
-            tell_epoch: sees to the reply to a client that knows a map of this epoch.
-            joined: sees to the reply to a client that says which groups a run of a node has caught
-                up with.
-            resynced_groups: gives those of this node.
-            client: answers what is asked of a client (KeyError, TypeError, ValueError).
+            tell_epoch: replies to a client that announces a map of this epoch.
+            joined: replies to a client that reports which groups a run of a node has resynced.
+            resynced_groups: returns the groups that this node has resynced.
+            client: answers a query about a client (KeyError, TypeError, ValueError).
         """
         self._leader = leader
         self._current_map = current_map
@@ -62,9 +61,9 @@ class Control:
         client.reply(header, epoch=self._current_map().epoch)
 
     def _map(self, client: Client, header: Header, payload: Buffer) -> None:
-        """Hear that there is a newer map, or show this node's."""
+        """Take a hint that there is a newer map, or reply with this node's map."""
         if payload:
-            # What it says is not taken: anybody may have made it.
+            # Its content is not trusted: anybody could have forged it.
             self._tell_epoch(client, header, ClusterMap.decode(payload).epoch)
         else:
             client.reply(header, self._current_map().encoded)
@@ -88,7 +87,7 @@ class Control:
         client.reply(header)
 
     def _joined(self, client: Client, header: Header, payload: Buffer) -> None:
-        """Say what this node has caught up with, or hear that of another one."""
+        """Reply with the groups that this node has resynced, or take another node's report."""
         if not payload:
             client.reply_json(header, self._resynced_groups())
             return
@@ -114,7 +113,7 @@ class Control:
         client.reply(header, json.dumps(status).encode())
 
     def stalled_volumes(self) -> list[str]:
-        """What connected mounts say cannot go on."""
+        """Return the stalled VDIs that connected mounts report."""
         self.stalled = {
             client: lines for client, lines in self.stalled.items() if not client.connection.closed
         }

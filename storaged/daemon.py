@@ -49,7 +49,7 @@ START_RETRY_S = 1.0
 CAPACITY_EVERY_S = 60.0
 ROOM_EVERY_S = 5.0
 SAME_ROOM = 0.02
-"""A disk that is emptier by less than this is as full as it was."""
+"""Hysteresis: usage must drop this far below a limit before the disk has room again."""
 GIB = 1 << 30
 
 
@@ -78,7 +78,7 @@ class Machine:
     disk: Disk | None = None
     """In place of the file system of the data directory."""
     keep_events: Callable[[Records, str], AbstractAsyncContextManager[None]] = events_kept
-    """Takes them from the log of the process, which daemons of a simulation share."""
+    """Stores the events from the process's log, which the daemons of a simulation share."""
 
 
 class Daemon:
@@ -172,7 +172,7 @@ class Daemon:
                 *(store, keys, config, objects, announcer, network, nursery),
                 *(self._fail, self._removed),
             )
-            # Before anybody is let in.
+            # Before any client is admitted.
             await parts.security.refresh()
             nursery.start_soon(parts.server.serve, listener)
             nursery.start_soon(parts.replica.run)
@@ -203,7 +203,7 @@ class Daemon:
             nursery.cancel_scope.cancel()
 
     async def _leave(self, parts: Services, announcer: Announcer) -> None:
-        """Serve on until the leader has voted this node out, so that no write waits for it."""
+        """Keep serving until the leader has voted this node out, so that no write waits for it."""
         log.info("stopping: leaving the cluster", extra=fields(event="stopping"))
         if parts.disk_watch.hangs_s:
             log.warning(
@@ -231,7 +231,7 @@ class Daemon:
 
 
 def _capacity(objects: ObjectStore) -> float:
-    """Return the weight of a node whose operator says nothing else: its disk's size in GiB."""
+    """Return a node's default weight: its disk's size in GiB."""
     return max(0.01, objects.usage().total / GIB)
 
 
@@ -244,7 +244,7 @@ async def _follow_capacity(objects: ObjectStore, announcer: Announcer) -> None:
 
 
 async def _watch_room(objects: ObjectStore) -> None:
-    """Say when the disk gets full, and when there is room again."""
+    """Log when the disk gets full, and when there is room again."""
     told = 0.0
     while True:
         await sleep_about(ROOM_EVERY_S)
@@ -270,7 +270,7 @@ async def _watch_room(objects: ObjectStore) -> None:
 def _own_address(listen_at: str, etcd: str, port: int) -> str:
     """Return the address at which others reach a daemon that listens everywhere.
 
-    The one that the route to etcd leaves from; connecting a datagram socket sends nothing.
+    It is the source address of the route to etcd; connecting a datagram socket sends nothing.
     """
     host = listen_at.rpartition(":")[0].strip("[]")
     if host in ("", "0.0.0.0", "::"):

@@ -1,12 +1,12 @@
-"""Looking after the disk: one that fails ends the daemon, one that hangs keeps it out.
+"""The disk watchdog: a failed disk ends the daemon, a hung one takes it out of the cluster.
 
-One that cannot read some of its blocks goes on: they are damaged, as any that rot. It is told of.
+A disk with unreadable blocks stays in use: they are logged, and count as ordinary damage.
 
 Always holds:
-- A disk that hangs has said nothing about what it was given (I5): the daemon lives on, and is the
-  same run when the disk gets on. So disks that hang all at once, as on one storage network, lose
-  nothing: the last that have everything stay members, and whoever waits for them goes on.
-- Only work that has ended shows that a disk which hung gets on.
+- A hung disk has not failed any write (I5), so the daemon stays alive, and is the same run when the
+  disk resumes. Disks that all hang at once, as on one storage network, thus lose nothing: the last
+  complete copies stay members, and waiting requests continue afterwards.
+- Only completed work proves that a hung disk has resumed.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ log = logging.getLogger(__name__)
 
 LOOK_EVERY_S = 1.0
 UNSEEN = 6
-"""Where the system does not say what the disk does, one long sync looks like a disk that hangs: so
-many times the limit is waited."""
+"""Factor on the limit if the system has no I/O counters for the disk: one long sync then looks like
+a hang."""
 
 
 class DiskWatch:
-    """Watches one data directory's disk. `limit_s`: how long it may do nothing of what waits."""
+    """Watches one disk. `limit_s`: how long it may make no progress while work is pending."""
 
     def __init__(
         self,
@@ -47,18 +47,18 @@ class DiskWatch:
         self._limit_s = limit_s
 
     async def run(self) -> None:
-        """Look until cancelled, or until the disk has failed."""
+        """Poll until cancelled, or until the disk has failed."""
         while True:
             await sleep_about(LOOK_EVERY_S)
             if self._objects.health.failed is not None:
-                # Where no client's request met it: who catches up tries again whatever it was.
+                # No client request may have hit the failure, and recovery retries every error.
                 self._work.failed(self._objects.health.failed)
                 return
             self._tell_unreadable()
             await self._look()
 
     def _tell_unreadable(self) -> None:
-        """Say that the disk could not read something, and again when that has doubled."""
+        """Log the first read error, and again whenever their number has doubled."""
         count = self._objects.health.unreadable
         if count and count >= 2 * self._unreadable_told:
             self._unreadable_told = count

@@ -15,9 +15,9 @@ _COUNTERS = {
     "unreadable_blocks": "Blocks that this disk could not read, counted each time.",
     "repaired_blocks": "Blocks repaired from a peer.",
     "restored_objects": "Objects that were missing here and came back from a peer.",
-    "unverified_objects": "Objects taken as they were after an unclean stop: no peer knew better.",
+    "unverified_objects": "Objects accepted after an unclean stop that no peer could verify.",
     "pulled_objects": "Objects resynced from a peer.",
-    "pulled_bytes": "Bytes that this took.",
+    "pulled_bytes": "Bytes resynced from a peer.",
 }
 _GAUGES = {
     "leader": ("leader", "1 on the daemon that leads the cluster."),
@@ -30,7 +30,7 @@ _GAUGES = {
     "disk_hangs_s": ("disk_hangs_seconds", "For how long the disk has hung; 0 while it does not."),
     "quarantined": ("quarantined_objects", "Objects in quarantine."),
     "suspects": ("suspect_objects", "Objects to be compared with a peer's before they are used."),
-    "joining": ("joining_groups", "Placement groups in which this node catches up."),
+    "joining": ("joining_groups", "Placement groups that this node is resyncing."),
     "connections": ("connections", "Open connections of mounts, tools and peers."),
     "held_bytes": ("held_bytes", "Memory held for replies and waiting requests."),
 }
@@ -42,7 +42,7 @@ def node_metrics(
 ) -> Iterator[str]:
     """Yield a daemon's metrics in pieces.
 
-    `stalled`: how many VDIs connected mounts say cannot go on.
+    `stalled`: how many VDIs connected mounts report as stalled.
     """
     info = labels(node=status["node"], zone=status["zone"], version=status["version"])
     yield from family("sheepfs_node_info", "gauge", "1; its labels tell who this is.", [(info, 1)])
@@ -56,14 +56,14 @@ def node_metrics(
         [(labels(what=what), count) for what, count in status["refused"].items()],
     )  # fmt: skip
     yield from family(
-        "sheepfs_node_stalled_vdis", "gauge", "VDIs that mounts connected here cannot go on with.",
+        "sheepfs_node_stalled_vdis", "gauge", "VDIs that connected mounts report as stalled.",
         [("", stalled)],
     )  # fmt: skip
     yield from cluster_metrics(cluster_map)
 
 
 def cluster_metrics(cluster_map: ClusterMap) -> Iterator[str]:
-    """Yield what the map tells; every daemon that is up to date says the same."""
+    """Yield the metrics of the cluster map; they are the same on every up-to-date daemon."""
     states = Counter(node.state for node in cluster_map.nodes.values())
     yield from family(
         "sheepfs_cluster_nodes", "gauge", "Nodes of the cluster by state.",
@@ -90,7 +90,7 @@ def cluster_metrics(cluster_map: ClusterMap) -> Iterator[str]:
     )  # fmt: skip
     for name, about, counts in (
         ("stopped", "Placement groups that take no writes.", stopped),
-        ("joining", "Placement groups in which a member catches up.", joining),
+        ("joining", "Placement groups in which a member is resyncing.", joining),
     ):
         yield from family(
             f"sheepfs_cluster_groups_{name}", "gauge", about,

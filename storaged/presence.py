@@ -1,9 +1,9 @@
-"""Which clients a node hears, and what became of the others: whether a VDI's holder lives.
+"""Which clients are connected, silent or ended: used to decide whether a VDI's holder is alive.
 
 Always holds:
-- A client counts as ended only if its side closed its last connection here, without a word that it
-  goes on: so does the kernel for a process that was killed. Whoever is cut off is silent instead.
-- What is remembered of clients that went is bounded.
+- A client counts as ended only if it closed its last connection without saying that it keeps
+  running, as happens when its process is killed. A client that is cut off counts as silent.
+- The record of disconnected clients is bounded.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import trio
 SILENT_S = 5.0
 """A client that sent no ping for longer may be gone, though its connection is not."""
 REMEMBERED = 4096
-"""Clients that went."""
+"""How many disconnected clients are remembered."""
 
 
 class Connected(Protocol):
@@ -43,15 +43,15 @@ class Presence:
 
     def went(self, client: Connected, *, ended: bool) -> None:
         """Note that a client's connection is gone; `ended`: so is its process."""
-        # It may have another one, which counts then. To look for that here would take a daemon
-        # seconds when thousands of connections end at once.
+        # It may have another connection, which then takes precedence. Searching for that here would
+        # take seconds when thousands of connections end at once.
         self._gone[client.name] = _Gone(ended, trio.current_time())
         self._gone.move_to_end(client.name)
         if len(self._gone) > REMEMBERED:
             self._gone.popitem(last=False)
 
     def describe(self, name: str) -> dict[str, Any]:
-        """Return of a client what docs/wire.md lists for STATUS."""
+        """Return the fields that docs/wire.md lists for the STATUS of a client."""
         connected = [client.pinged for client in self._clients if client.name == name]
         gone = None if connected else self._gone.get(name)
         silent_s = trio.current_time() - max(self._since, *connected, gone.since if gone else 0.0)

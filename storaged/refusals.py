@@ -1,7 +1,7 @@
-"""What this daemon refused of others: counted for the metrics, and logged with the address.
+"""Refused connections and requests: counted for the metrics, and logged with the address.
 
-Always holds: nobody can fill the disk with lines. Beyond `LINES` of a kind within `EVERY_S` seconds
-they are only counted, and the next line tells how many.
+Always holds: no client can flood the log. Beyond `LINES` of a kind within `EVERY_S` seconds
+refusals are only counted, and the next line says how many.
 """
 
 from __future__ import annotations
@@ -21,21 +21,21 @@ class Refused(Enum):
     """What is refused: the label of the metric, and how the log names it."""
 
     FRAME = "frame"
-    """It was no frame of this protocol, or none in time."""
+    """The frame was malformed, or did not arrive in time."""
     CLUSTER = "cluster"
-    """Somebody meant another cluster, or speaks another version of the protocol."""
+    """The client named another cluster, or speaks another version of the protocol."""
     CERTIFICATE = "certificate"
-    """Somebody has none of this cluster, or asks for what his role may not do."""
+    """The client has no certificate of this cluster, or its role does not allow the request."""
     CONNECTION = "connection"
     """There were too many."""
     TOKEN = "token"
-    """Etcd has not given it out."""
+    """Etcd never issued it."""
     LAYER = "layer"
     """Likewise."""
     MAP = "map"
     """Etcd does not have it."""
     JOINED = "joined"
-    """Somebody said that a node has caught up, and the node denies it."""
+    """A client claimed that a node has resynced, and the node denies it."""
 
 
 class Refusals:
@@ -48,7 +48,7 @@ class Refusals:
         self._since = dict.fromkeys(Refused, float("-inf"))
 
     def note(self, what: Refused, peer: str, reason: object) -> None:
-        """Count a refusal; `peer` is the address (host:port) that it was told."""
+        """Count a refusal; `peer` is the client's address (host:port)."""
         now = trio.current_time()
         if now >= self._since[what] + EVERY_S:
             unsaid = self.counts[what] - self._logged[what] - LINES

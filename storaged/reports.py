@@ -3,7 +3,7 @@
 Always holds:
 - A report is checked before any of it is kept, and what one mount can make the daemon keep is
   bounded; so is the reply.
-- What a mount reported goes with its connection.
+- A mount's reports are dropped when its connection closes.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ MAX_VDIS = 1024
 MAX_REPLY_BYTES = 3 << 20
 MAX_TEXT = 500
 MAX_S = 1 << 40
-"""No clock of a mount shows more seconds."""
+"""Upper bound of a mount's clock, in seconds."""
 
 
 class _Mount:
@@ -31,7 +31,7 @@ class _Mount:
         self.head: dict[str, Any] = {}
         self.work: dict[int, Work] = {}
         self.rows: dict[int, bytes] = {}
-        """By VDI, encoded: they are asked for as often as they change."""
+        """By VDI, already encoded: they are read as often as they change."""
 
 
 class MountReports:
@@ -43,7 +43,7 @@ class MountReports:
         self._mounts: dict[Client, _Mount] = {}
 
     def take(self, client: Client, content: object) -> None:
-        """Take a report. Raises UsageError if it is none; then nothing of it is kept."""
+        """Store a report. Raises UsageError if it is malformed; then nothing of it is kept."""
         if not isinstance(content, Mapping):
             raise UsageError("traffic is not a JSON object")
         at, vdis = content.get("at"), content.get("vdis")
@@ -63,7 +63,7 @@ class MountReports:
         for vdi, row, work in rows:
             mount.rows.pop(vdi, None)
             mount.rows[vdi] = row
-            # What its first report tells was done before, and counted elsewhere.
+            # The work in a first report was done earlier, and counted elsewhere.
             before = mount.work.get(vdi, work if at == mount.since else Work())
             self.work = self.work.plus(work.since(before))
             mount.work[vdi] = work

@@ -1,12 +1,12 @@
 """The daemon's port: greets clients, hands their requests to the table of operations.
 
 Always holds:
-- Nothing of a connection is believed before its greeting names this cluster and protocol.
-- What a client can make the daemon hold (requests waiting, replies not taken) is bounded: past
-  `MAX_HELD_BYTES`, or less if all together hold much, its socket is not read until it takes its
-  replies. So is what all of them can, and their number (`storaged.admission`).
-- A request is counted when it is answered with success: its time is that from when its frame was
-  there to when its reply goes out, for requests that came together that of all of them.
+- A connection is not trusted before its greeting names this cluster and protocol.
+- The memory held for a client (waiting requests, unread replies) is bounded: past `MAX_HELD_BYTES`,
+  or less under memory pressure, its socket is not read until it takes its replies. Total memory and
+  the number of clients are bounded too (`storaged.admission`).
+- A request is counted when it succeeds. Its latency runs from the arrival of its frame to its
+  reply; requests that arrived together all get the latency of the batch.
 - A client that sends anything but this protocol is disconnected, with one log line.
 """
 
@@ -58,11 +58,11 @@ MAX_HELD_BYTES = 32 << 20
 HELLO_TIMEOUT_S = 5.0
 WEIGH_EVERY_S = 0.25
 ENDS_SOON_S = 30 * 86400.0
-"""Certificates are named so long before they end."""
+"""Certificates are reported this long before they expire."""
 OLD_S = 86400.0
-"""A connection older than this may be older than the certificate that its program has by now."""
+"""The program behind a connection this old may have renewed its certificate since."""
 COMPANY_S = 2.0
-"""Who sent a ping within this time can be reached."""
+"""A client that sent a ping within this time counts as reachable."""
 
 _READ, _WRITE, _FLUSH = int(Op.READ), int(Op.WRITE), int(Op.FLUSH)
 _WRITES, _ACKS = int(Op.WRITES), int(Op.ACKS)
@@ -91,12 +91,12 @@ class Client:
         self.certificate: Peer | None = None
         """Who it is; None: it has shown no certificate."""
         self.handlers: dict[int, Handler] = {}
-        """Of the operations that it may ask for."""
+        """Handlers of the operations that it may request."""
         self.wants_maps = False
         self.pinged = -math.inf
         """When it last sent a ping, as mounts and daemons do each second."""
         self.goes_on = False
-        """It said that it gives this connection up, and lives."""
+        """It said that it is closing this connection but keeps running."""
         self.last_request = 0
         self.unanswered_writes = 0
         self.hold = connection.hold
@@ -110,12 +110,12 @@ class Client:
 
     @property
     def memory_bytes(self) -> int:
-        """What it makes this daemon hold, in buffers, replies and waiting requests."""
+        """Memory held for it, in buffers, replies and waiting requests."""
         return self.connection.memory_bytes
 
     @property
     def received_ns(self) -> int:
-        """When the request that is being carried out was there (`perf_counter_ns`)."""
+        """When the current request arrived (`perf_counter_ns`)."""
         return self.connection.received_ns
 
     @received_ns.setter
@@ -152,7 +152,7 @@ class Client:
 
     def refuse(self, header: Header, error: SheepError, **fields: int) -> None:
         """Queue an error as the reply."""
-        # What it quotes of the request may be no text that can be encoded.
+        # The error may quote text from the request that cannot be encoded.
         self.reply(header, str(error).encode(errors="replace"), error.status, **fields)
 
     def acknowledge(self, header: Header) -> None:
@@ -179,7 +179,7 @@ class Client:
             self._acked_bytes = 0
 
     def _handled(self) -> None:
-        """What came together is carried out, or waits."""
+        """Finish a batch of requests: each of them is now done or waiting."""
         self.send_acks()
         if self._reads:
             self._traffic.read.add_many(self._reads, self._took(), self._read_bytes)
@@ -195,12 +195,12 @@ class Server:
 
     Args:
         cluster: the cluster's unique id.
-        handlers: operation -> handler; each must see to exactly one reply.
-        greet: gives what this node says of itself in a greeting (node, incarnation, epoch).
-        has_room: tells whether mounts may acknowledge a write before this node has it.
+        handlers: operation -> handler; each must cause exactly one reply.
+        greet: returns this node's part of the greeting (node, incarnation, epoch).
+        has_room: returns whether mounts may acknowledge a write before this node has it.
         directory: where clients on this host find the objects; empty: nowhere.
         identity: who this daemon is, for clients that greet through TLS.
-        security: tells whom to let in.
+        security: returns the rules for admitting clients.
     """
 
     def __init__(
@@ -235,7 +235,7 @@ class Server:
         """Connections end one by one: thousands at once would stall all others for seconds."""
         self._most, self._most_arriving = connection_limits()
         self._share_bytes = MAX_HELD_BYTES
-        """What each client may make this daemon hold before its socket is not read any more."""
+        """Memory that each client may use before its socket is no longer read."""
 
     def has_company(self) -> bool:
         """Return whether a program on another host has talked with this daemon lately."""
@@ -256,9 +256,9 @@ class Server:
                 await listener.serve(self._serve_one)
 
     async def _weigh(self) -> None:
-        """Keep what all connections together make this daemon hold within bounds.
+        """Keep the total memory of all connections within its limit.
 
-        From half of that on each may hold an equal share only, which costs nobody his connection.
+        Above half of the limit each is throttled to an equal share, which closes no connection.
         """
         while True:
             await sleep_about(WEIGH_EVERY_S)
@@ -275,10 +275,10 @@ class Server:
                 self._close(large, "connections take too much memory")
 
     def _shut_out(self) -> None:
-        """Close the connections of those who are let in no more."""
+        """Close the connections of clients that are no longer admitted."""
         reasons = {client: self._why_not(client.certificate) for client in self.clients}
-        # Most of these have a newer certificate by now, and come back: one after the other, else
-        # everybody would wait while they greet.
+        # Most of these have a newer certificate by now, and will reconnect. Close one at a time, or
+        # their handshakes would stall all other clients.
         replaced = [client for client, reason in reasons.items() if reason == REPLACED]
         for client, reason in reasons.items():
             if reason and client not in replaced[1:]:
@@ -286,9 +286,9 @@ class Server:
         self._close(self._with_old_certificates()[:1], "it has a newer certificate by now")
 
     def _with_old_certificates(self) -> list[Client]:
-        """Return connections that are so old that their certificates end soon.
+        """Return long-lived connections whose certificates expire soon.
 
-        Their programs got newer ones long ago, or else are back with the same for another day.
+        Their programs should have renewed them; if not, they reconnect and stay another day.
         """
         soon, yesterday = time.time() + 2 * ENDS_SOON_S, trio.current_time() - OLD_S
         return [
@@ -298,7 +298,7 @@ class Server:
         ]
 
     def _admit(self, client: Client, group: dict[Client, None], most: int) -> None:
-        """Add a client to a group; if that is too large, others go: some, not one for each."""
+        """Add a client to a group; if that is over its limit, close a batch of connections."""
         group[client] = None
         if len(group) > most:
             self._close(surplus(group, most - most // 8), f"{len(group)} connections are open")
@@ -343,7 +343,7 @@ class Server:
         except ssl.SSLError as error:
             self.refusals.note(Refused.CERTIFICATE, client.peer, error)
         except (OSError, trio.BrokenResourceError, trio.ClosedResourceError):
-            pass  # The client went away; nothing was promised to it that is not kept.
+            pass  # The client disconnected; that breaks no promise made to it.
         finally:
             self._forget(client)
             client.connection.close()
@@ -407,7 +407,7 @@ class Server:
             raise
         reason = self._why_not(client.certificate)
         if reason:
-            # Not WRONG_CLUSTER: who is shut out must not take this daemon for another one.
+            # Not WRONG_CLUSTER: a rejected client must not mistake this daemon for another one.
             client.reply(header, reason.encode(), Status.BAD_REQUEST)
             raise NoCertificateError(reason)
         client.name = str(greeting.get("client", ""))[:128] or secrets.token_hex(8)
@@ -432,7 +432,7 @@ class Server:
         client.connection.pause_above_bytes = self._share_bytes
 
     def _why_not(self, certificate: Peer | None) -> str:
-        """Say why somebody is not let in; empty: he is."""
+        """Return why a client is not admitted; empty if it is."""
         security = self._security()
         if certificate is None:
             wanted = "this cluster wants certificates: see `sheepctl cluster security --help`"
@@ -487,7 +487,7 @@ class Server:
         }
 
     def _ending(self) -> dict[str, float]:
-        """Return the certificates seen here that end soon: whose, and when."""
+        """Return the certificates seen here that expire soon: owner -> expiry."""
         known = [client.certificate for client in self.clients]
         known.append(self._identity.me if self._identity else None)
         soon = time.time() + ENDS_SOON_S
@@ -495,7 +495,7 @@ class Server:
 
 
 def json_object(payload: Buffer) -> dict[str, Any]:
-    """Parse a control request's payload (UsageError if it is no JSON object)."""
+    """Parse a control request's payload (UsageError if it is not a JSON object)."""
     try:
         content = json.loads(bytes(payload))
     except MALFORMED as error:

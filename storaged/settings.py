@@ -1,7 +1,7 @@
 """Settings that operators change while daemons run: one record in etcd for each.
 
-Always holds: a daemon goes by the last value that it could read; where there is none, or none
-that it understands, by the default.
+Always holds: a daemon uses the last value that it could read, or the default if there is none that
+it understands.
 """
 
 from __future__ import annotations

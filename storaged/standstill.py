@@ -1,8 +1,7 @@
-"""Saying that the daemon itself stands still: its event loop is in a call that does not return.
+"""The event loop watchdog: logs when the loop is stuck in a call that does not return.
 
-The loop writes to the page cache, and opens the data directory. Where a disk hangs, such a call may
-wait for it, and with it all of the daemon: it answers nobody, is voted out for that, and only
-another thread can say why.
+The loop writes to the page cache, and opens the data directory. If the disk hangs, such a call can
+block the whole daemon: it answers nobody and is voted out, and only another thread can log why.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ LIMIT_LOOKS = 5
 
 
 class Standstill:
-    """Watches the thread that makes it, whose event loop is to run `run`."""
+    """Watches the thread that creates it, whose event loop must run `run`."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -34,7 +33,7 @@ class Standstill:
         self._over = threading.Event()
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Be watched, until cancelled."""
+        """Start the watchdog thread and send it heartbeats until cancelled."""
         threading.Thread(target=self._watch, name="standstill", daemon=True).start()
         task_status.started()
         try:
@@ -45,7 +44,7 @@ class Standstill:
             self._over.set()
 
     def _watch(self) -> None:
-        """Count looks, not time: while the whole process is stopped nobody looks."""
+        """Count polls, not time, so that a suspended process does not look stuck."""
         looks = 0
         seen = (0, "")
         while not self._over.wait(LOOK_EVERY_S):
@@ -64,9 +63,9 @@ class Standstill:
             seen = now
 
     def _switches(self) -> str:
-        """Return how often the thread was put to sleep and woken: if it is at work, that changes.
+        """Return the thread's context switch counters, which change while it is working.
 
-        When it starts with many objects its loop makes no turn for long, and nothing hangs.
+        A startup with many objects keeps the loop busy for a long time without hanging.
         """
         lines = self._status.read_text().splitlines()
         return " ".join(line for line in lines if "ctxt_switches" in line)

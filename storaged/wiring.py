@@ -63,7 +63,7 @@ from storaged.store.objects import ObjectStore
 log = logging.getLogger(__name__)
 
 JOINED_TIMEOUT_S = 0.8
-"""Less than the second for which a node waits that reports to the leader."""
+"""Shorter than the one-second timeout of the node that reports to the leader."""
 
 
 class Services:
@@ -185,7 +185,7 @@ class Services:
         return {Op.CERTIFY: Certification(identities, self.replica.requests).handle}
 
     async def _check_etcd(self) -> None:
-        """Raise SheepError if etcd knows less than this node."""
+        """Raise SheepError if etcd's state is older than this node's."""
         epoch = self.replica.gate.map.epoch
         await refuse_restored(self._store, self._keys, self._objects.directory, epoch)
 
@@ -225,7 +225,7 @@ class Services:
             if link is None or link.incarnation != incarnation:
                 raise UnreachableError(f"node {node} cannot be asked for what it has")
             known = await self._resynced_groups(link)
-            # A group may have changed since the report: the node tells of it again.
+            # A group may have changed since the report: the node will report it again.
             confirmed = groups if known is None else [group for group in groups if group in known]
             if groups and not confirmed:
                 reason = f"node {node} has not caught up with what it is said to have"
@@ -237,7 +237,7 @@ class Services:
         self.replica.requests.answer(client, header, check)
 
     async def _resynced_groups(self, link: Link) -> set[JoinedGroup] | None:
-        """Ask a node what it has caught up with; None: its version does not tell."""
+        """Ask a node which groups it has resynced; None if its version cannot answer."""
         try:
             return set(parse_joined(await link.call_json(Op.JOINED, timeout_s=JOINED_TIMEOUT_S)))
         except UsageError:
@@ -255,7 +255,7 @@ class Services:
         self.server.publish(cluster_map)
 
     def _note_hold(self, me: Node | None) -> None:
-        """Say why this node is not let in (I12)."""
+        """Log why this node is held out (I12)."""
         until = me.held_until if me is not None and me.state is NodeState.DOWN else 0.0
         if me is not None and until > me.down_since and until != self._held_until:
             log.warning(
@@ -265,7 +265,7 @@ class Services:
         self._held_until = until
 
     async def _tell_joined(self, groups: list[JoinedGroup]) -> None:
-        """Tell the leader, whoever of us it is."""
+        """Report resynced groups to the leader, whichever node that is."""
         node, incarnation = self._announcer.node, self._announcer.incarnation
         if self.leader.is_leader:
             self.leader.joined(node, incarnation, groups)

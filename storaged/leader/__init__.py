@@ -1,1 +1,1 @@
-"""The leader: who is there, and the next cluster map."""
+"""The leader: decides which nodes are up, and makes the next cluster map."""

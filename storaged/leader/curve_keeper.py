@@ -2,7 +2,7 @@
 
 Always holds:
 - One transaction a minute, of a few hundred bytes; nobody waits for it.
-- Nothing is counted for it that nodes do not count anyway.
+- It uses only counters that the nodes keep anyway.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ class CurveKeeper:
     """Writes a point each minute; those of the day and the month are made of these.
 
     Args:
-        own: gives this node's STATUS.
-        wall: seconds since 1970; points say when they were.
+        own: returns this node's STATUS.
+        wall: seconds since 1970, for the points' timestamps.
     """
 
     def __init__(

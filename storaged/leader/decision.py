@@ -1,26 +1,27 @@
-"""The leader's decision: what the next cluster map should be, given what is seen of the nodes.
+"""The leader's decision: the next cluster map, given the observed state of the nodes.
 
 Pure. Always holds, for every map made here from a map made here:
 - The epoch is one higher, and something besides the epoch differs.
 - A PG that has a `sync` member keeps one. If all of them fail at once, all stay in `sync` although
   they are down, and the PG waits for the first that comes back: each has all that was flushed (I8).
-  Only a pool in which nothing is kept is made anew of others.
-- Only a `joining` member that reported, as of the PG's `changed`, that it has everything becomes
-  `sync`. A run that ended (another incarnation) is never `sync`, but for the last ones, and for one
-  that stopped cleanly and is back before it was voted out: it has all that was acknowledged (I7).
+  Only an empty pool is recreated on other nodes.
+- A `joining` member becomes `sync` only after it reported a complete resync as of the PG's
+  `changed`. A restarted node (another incarnation) does not stay `sync`, unless it has one of the
+  last copies, or it stopped cleanly and is back before it was voted out: then it has every
+  acknowledged write (I7).
 - `changed` is the new epoch whenever a PG's members differ, or a member is another incarnation:
-  every holder then sends again what that member may lack. A mere promotion from `joining` to
-  `sync` leaves it alone: the member already got every write, and the reports of others stay good.
-- Of each PG, `joining` and `away` are targets of placement; in `sync`, targets stand first. So the
-  targets can be read back from the map, and a new leader goes on with every move that has begun.
-  Moves that have not are nowhere (storaged.leader.moves): they are planned anew each time, from
-  rows in which those that have begun count as done.
-- A group that goes on with nobody who had everything says so (`lost`): holders of VDIs
-  that missed some maps in between learn of it all the same.
-- A node that is full steps back from `sync` to `joining` where enough others stay: writes go on,
-  and it may miss what it has no room for.
-- Only an operator's word makes a group go on without all that hold it (I8), and only while none of
-  these is back.
+  every holder then resends what that member may lack. A mere promotion from `joining` to `sync`
+  leaves it alone: the member already got every write, and the reports of others stay valid.
+- A PG's `joining` and `away` nodes are placement targets; in `sync`, targets come first. So the
+  targets can be read back from the map, and a new leader continues every move that has begun. Other
+  moves are not stored (storaged.leader.moves): each decision plans them again, counting those that
+  have begun as done.
+- A group that continues without any member that had every write records it (`lost`), so that
+  holders of VDIs learn of it even if they missed some maps.
+- A full node is demoted from `sync` to `joining` where enough others stay: writes continue, and it
+  may miss those it has no room for.
+- A group continues without any of its copies only if an operator accepts the loss (I8), and only
+  while none of those nodes is back.
 """
 
 from __future__ import annotations
@@ -65,13 +66,13 @@ class _View:
     same: AbstractSet[int]
     """Those of them that are the incarnation of the current map."""
     intact: AbstractSet[int]
-    """Those, and who has all that the current map's incarnation had, which stopped cleanly."""
+    """Those, plus nodes that restarted after a clean stop of the current map's incarnation."""
     renewed: AbstractSet[int]
     """Nodes whose incarnation differs from the current map's."""
     candidates: Mapping[int, Candidate]
     """Nodes that may be given data: neither draining nor down for too long."""
     removed: AbstractSet[int]
-    """Nodes that are to go even if there are fewer copies then."""
+    """Nodes to remove even if that leaves fewer copies."""
     full: AbstractSet[int]
     """Nodes that refuse writes though others have room."""
 
@@ -82,17 +83,17 @@ class _Standing:
 
     group: PlacementGroup
     stay: Sequence[int]
-    """Nodes that have everything and go on as `sync`."""
+    """Nodes that have everything and remain `sync`."""
     row: Sequence[int]
-    """Nodes to go on with if nothing new begins, those to keep first."""
+    """The group's nodes if no new move begins, in order of preference."""
     targets: Sequence[int]
     """Where the group should be."""
     is_to_move: bool
-    """It lacks no copy, but should have some elsewhere."""
+    """It lacks no copy, but some should move."""
     is_at_rest: bool
-    """Nobody is to catch up or expected back, and all that hold it are up."""
+    """No member has to resync or is expected back, and all that hold it are up."""
     is_cut: bool
-    """It goes on, and nobody is left who had everything in memory."""
+    """It continues, but no member is left that had every write in memory."""
 
 
 def decide(
@@ -123,11 +124,11 @@ def decide(
         now: seconds, on one clock for all decisions of a leader; stamped as `down_since`.
         overdue: nodes that have been down for too long: their share is rebuilt elsewhere.
         wishes: what operators want of nodes.
-        accepted: the operator's word on groups whose nodes won't come back; counts at most once.
-        patience: with nodes that come and go.
+        accepted: the losses that an operator has accepted; applied at most once.
+        patience: the limits for flapping nodes.
         relief: what changes for nodes that are nearly full, or were.
         ended: former runs that stopped cleanly, and all of whose changes their nodes have.
-        empty: pools in which nothing is kept: they are made anew of who is there.
+        empty: pools without data: they are recreated on the running nodes.
     """
     wishes = wishes or {}
     reached = {
@@ -212,7 +213,7 @@ def _given_up(node: Node, live: Mapping[int, AliveRecord], overdue: Collection[i
 def _words(
     current: ClusterMap, live: Mapping[int, AliveRecord], accepted: AcceptedLoss | None
 ) -> dict[tuple[int, int], int]:
-    """Return (pool, pg) -> the node that has all there is from now on, where the word counts."""
+    """Return (pool, pg) -> the node whose copy becomes authoritative, for valid accepted losses."""
     words = {}
     for (pool, pg), (node, run) in (accepted.chosen() if accepted else {}).items():
         groups = current.pools.get(pool, ())
@@ -254,7 +255,7 @@ def _next_pools(
     joined: Collection[Joined],
     words: Mapping[tuple[int, int], int],
 ) -> dict[int, Groups]:
-    """Return all groups of the pools that there are."""
+    """Return the next groups of all existing pools."""
     standings: dict[int, list[_Standing]] = {}
     pending = []
     under_way = []
@@ -282,7 +283,7 @@ def _next_pools(
 
 
 def _aims(standing: _Standing, copies: int, begins: bool) -> Sequence[int]:
-    """Return the nodes that the group goes for now."""
+    """Return the group's targets for this epoch."""
     if begins or not standing.is_to_move:
         return standing.targets
     return standing.row[:copies]
@@ -330,8 +331,8 @@ def _standings(
             stay, is_cut = [words[copies, pg]], True
         cuts.append(is_cut)
         known = dict.fromkeys((*group.joining, *group.away, *group.sync, *stay))
-        # The last stand's nodes may be given up long ago: that the group waits for them is no
-        # copy that it has.
+        # The last members may have been given up long ago: a node that the group only waits for
+        # does not count as a copy.
         there = [
             n
             for n in known
@@ -359,7 +360,7 @@ def _next_group(
     standing: _Standing, placed: Sequence[int], copies: int, view: _View
 ) -> PlacementGroup:
     group, stay = standing.group, standing.stay
-    # Too few places for all copies (draining, weight 0): who holds the PG goes on holding it.
+    # Too few places for all copies (draining, weight 0): the current members keep the PG.
     extra = [n for n in stay if n not in placed and not (placed and n in view.removed)]
     targets = [*placed, *extra][: max(copies, len(placed))]
     joining = tuple(n for n in targets if n in view.live and n not in stay)
@@ -389,10 +390,10 @@ def _roles(group: PlacementGroup) -> tuple[set[int], set[int], set[int]]:
 
 
 def leaves_doubtful(current: ClusterMap, gone: Collection[int], doubtful: Collection[int]) -> bool:
-    """Return whether without the nodes that are gone a group would be left to doubtful ones alone.
+    """Return whether voting out `gone` would leave some group with only doubtful `sync` members.
 
-    If these turn out to be gone too, they would be the last that have everything (I8), though who
-    is voted out now has it, and may be back first.
+    If those turn out to be gone too, they would count as the last complete copies (I8), although a
+    node voted out now is just as complete, and may be back first.
     """
     for groups in current.pools.values():
         for group in groups:
@@ -405,7 +406,7 @@ def leaves_doubtful(current: ClusterMap, gone: Collection[int], doubtful: Collec
 def _last_stand(whole: Sequence[int], view: _View) -> list[int]:
     """All that hold the PG failed at once: keep one that is already back, or all until one is.
 
-    To choose one that is down would be to wait for it, though it may be the one that never returns.
+    Choosing one that is down would mean waiting for a node that may never return.
     """
     back = [n for n in whole if n in view.live]
     return back[:1] or list(whole)
@@ -414,7 +415,7 @@ def _last_stand(whole: Sequence[int], view: _View) -> list[int]:
 def _targets(
     candidates: Mapping[int, Candidate], copies: int, rows: Sequence[Sequence[int]]
 ) -> Sequence[tuple[int, ...]]:
-    # Who comes first matters only where there are too many: sorted, so that a node that goes down
+    # Order matters only in rows with too many nodes. Sort the others, so that a node that goes down
     # for a while changes nothing.
     previous = tuple(tuple(row if len(row) > copies else sorted(row)) for row in rows)
     return _placed(tuple(sorted(candidates.items())), copies, previous)

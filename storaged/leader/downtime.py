@@ -1,9 +1,9 @@
-"""For how long nodes have been down: pure, and by no wall clock.
+"""How long nodes have been down. Pure, and independent of wall clocks.
 
 Always holds:
-- Only time counts for which this daemon has known of it. So a node is never given up too soon, and
-  a leader that begins with a wrong clock, or takes over from one that had it, does not matter.
-- Who follows looks, too: a new leader goes on with what it saw before.
+- Downtime counts from when this daemon learned of it. So a node is never given up too soon, even if
+  this leader or the previous one has a wrong clock.
+- Followers track it too, so a new leader continues with what it saw before.
 """
 
 from __future__ import annotations
@@ -15,14 +15,14 @@ from storaged.leader.nodes import Wishes
 
 
 class Downtimes:
-    """The nodes that are down, as one daemon saw them go."""
+    """The nodes that are down, and when this daemon first saw that."""
 
     def __init__(self) -> None:
         self._since: dict[tuple[int, int, float], float] = {}
-        """(node, its run, `down_since`, which only tells one time from another) -> first seen."""
+        """(node, its run, `down_since`, which only identifies the outage) -> first seen."""
 
     def look(self, nodes: Mapping[int, Node], now: float) -> None:
-        """See the nodes of the newest map, on one monotonic clock."""
+        """Update from the nodes of the newest map; `now` is from a monotonic clock."""
         down = [
             (node.id, node.incarnation, node.down_since)
             for node in nodes.values()
@@ -31,10 +31,10 @@ class Downtimes:
         self._since = {absence: self._since.get(absence, now) for absence in down}
 
     def left_s(self, out_after_s: float, wishes: Wishes, now: float) -> dict[int, float]:
-        """Return the nodes that are down -> seconds until each is given up; 0: it is.
+        """Return down node -> seconds until it is given up; 0 if it already is.
 
         Args:
-            out_after_s: how long a node may be down if nothing else is known of it.
+            out_after_s: how long a node may be down by default.
         """
         return {
             node: max(0.0, since + max(out_after_s, _expected_s(wishes, node, run)) - now)

@@ -1,4 +1,4 @@
-"""What a new epoch brings, told in the log of the leader that made it: one line for each event."""
+"""The leader's log of what changed in a new epoch: one line for each event."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def log_changes(before: ClusterMap, after: ClusterMap) -> None:
 
 
 def log_losses(seen: EtcdState, after: ClusterMap) -> None:
-    """Log which groups go on without what some nodes had, since an operator said so."""
+    """Log the groups that continue without their last copies because an operator accepted it."""
     for (pool, pg), (node, _) in (seen.accepted.chosen() if seen.accepted else {}).items():
         groups = seen.map.pools.get(pool, ())
         if pg < len(groups) and node in after.pools[pool][pg].sync and node not in groups[pg].sync:

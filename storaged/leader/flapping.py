@@ -1,13 +1,12 @@
-"""Nodes that come and go: each time they are held out of the cluster for longer.
+"""Flap damping: a node that keeps failing is held out of the cluster for longer each time.
 
 Pure; all it needs to remember is in the map, so a new leader judges as the old one did.
 
 Always holds:
 - The first few returns cost nothing: an operator restarts a daemon, a host reboots.
-- After that a node that was voted out is let in again only some time later, twice as long with
-  each return, up to a limit. Once it has stayed for long, all is forgotten.
-- A node is never held out while a group waits for it: the last that hold it, or that it needs in
-  order to take writes.
+- After that a node that was voted out is readmitted only after a delay, which doubles with each
+  return, up to a limit. A long enough uptime clears its record.
+- A node is never held out while a group needs it: as one of its last copies, or to take writes.
 """
 
 from __future__ import annotations
@@ -20,11 +19,11 @@ from sheepfs.core.records import AliveRecord, Patience
 
 FIRST_HOLD_S = 5.0
 CALM_AFTER_S = 300.0
-"""Who stayed for so long has a clean record."""
+"""This much uptime clears a node's record."""
 
 
 def hold_s(returns: int, patience: Patience) -> float:
-    """Return how long a node stays out that goes after so many returns."""
+    """Return how long a node is held out if it fails after this many returns."""
     if returns < patience.returns:
         return 0.0
     return min(FIRST_HOLD_S * 2.0 ** min(returns - patience.returns, 16), patience.longest_s)
@@ -46,8 +45,7 @@ def gone(node: Node, now: float, patience: Patience) -> Node:
 def is_held(node: Node, now: float, patience: Patience) -> bool:
     """Return whether a node that is down may not come back yet.
 
-    A date that no leader can have meant (another host's clock, a setting that has changed) holds
-    nobody.
+    An implausible `held_until` (from another host's clock, or a changed setting) is ignored.
     """
     return now < node.held_until <= now + patience.longest_s
 
@@ -73,7 +71,7 @@ def held_out(
 
 
 def _needed(current: ClusterMap, held: Collection[int], staying: Collection[int]) -> set[int]:
-    """Return those that a group cannot do without: too few others hold it."""
+    """Return the held nodes that some group needs because it has too few other copies."""
     needed: set[int] = set()
     for copies, groups in current.pools.items():
         enough = current.needed(copies)

@@ -1,17 +1,17 @@
-"""The leader: one daemon of the cluster judges who is there and writes the cluster map.
+"""The leader: the one daemon that decides which nodes are up and writes the cluster map.
 
 Always holds:
 - Every change of the map is one transaction on condition that the `leader` key and the `map` key
   are as this leader last saw them. A leader that was paused, cut off or replaced changes nothing.
-- The leader key hangs on the lease of the daemon's own `alive` key: both end together.
+- The leader key uses the lease of the daemon's own `alive` key: both expire together.
 - A leader whose address refuses connections is replaced at once, by compare-and-swap; one that is
   silent, when its lease ends.
-- A leader that reaches fewer than half of the running nodes is itself the one that is cut off: it
-  votes nobody out, gives the key up, and stands again only when it reaches them.
-- After etcd was away for so long that leases may have ended, missing ones prove nothing until each
-  daemon had the time to come back with a new one.
-- An etcd whose map is older than the one that this daemon serves by is given no other.
-- No decision is taken here: `decision.py` decides, `liveness.py` sees, this module acts.
+- A leader that reaches fewer than half of the running nodes considers itself cut off: it votes
+  nobody out, resigns, and is a candidate again only when it reaches them.
+- After an etcd outage long enough for leases to expire, a missing lease proves nothing until each
+  daemon has had time to get a new one.
+- No map is written to an etcd whose map is older than the one this daemon uses.
+- No decision is taken here: `decision.py` decides, `liveness.py` observes, this module acts.
 """
 
 from __future__ import annotations
@@ -51,27 +51,27 @@ OUT_AFTER_S = 600.0
 BATCH_S = 0.01
 """Hints and reports come in bursts: one decision for each burst."""
 FOLLOW_PING_S = 1.0
-"""Its end is noticed at once, by the links to it; silence is not."""
+"""How often followers ping the leader. The links notice its exit at once, but not its silence."""
 FOLLOW_PINGS_PER_S = 200
-"""Of all followers together, so that a large cluster does not drown its leader."""
+"""Limit for all followers together, so that a large cluster does not flood its leader."""
 FOLLOW_POLL_S = 1.0
 AWAY_S = ALIVE_TTL_S * 2 / 3
-"""Without an answer of etcd for longer, a lease may have ended: it is renewed at a third."""
+"""If etcd is silent for longer, a lease may have expired: it is renewed at a third of its TTL."""
 
 
 class Leader:
-    """This daemon's part in leading: it follows the leader until it becomes it.
+    """This daemon's part in leader election: it follows until it becomes the leader.
 
     Args:
         config: the cluster's fixed facts.
-        announcer: this daemon's announcement, whose lease the leader key hangs on.
-        ping: asks an address for a run (storaged.leader.ping).
+        announcer: this daemon's announcement, whose lease the leader key uses.
+        ping: checks whether a run is at an address (storaged.leader.ping).
         on_map: called with each map that this leader committed or found.
         out_after_s: how long a node may be down before it is given up; asked at each decision.
         has_company: whether somebody on another host has talked with this daemon lately; decides
             which half leads when two halves of the cluster lose each other.
-        heard: gives when other runs last answered on this daemon's links, which ask each second.
-        served: the map that this daemon serves by; an etcd whose map is older went back.
+        heard: returns when other runs last answered on this daemon's links, which ping each second.
+        served: the map that this daemon uses; an etcd with an older one was rolled back.
         wall: seconds since 1970, read once; stamps `down_since`.
         rooms: how full nodes are, as far as known.
     """
@@ -122,17 +122,17 @@ class Leader:
         self._reported: set[Run] = set()
         self._seen = EtcdState(ClusterMap(0, config.cluster))
         self._at_rest: object = None
-        """What was judged last, if nothing was to be changed."""
+        """The inputs of the last decision, if it changed nothing."""
         self._wake = trio.Event()
         self._urgent = trio.Event()
 
     def report(self, node: int, incarnation: int) -> None:
-        """Take somebody's word that a run cannot be reached; it is pinged at once."""
+        """Take a report that a run is unreachable; it is pinged at once."""
         self._reported.add((node, incarnation))
         self._urgent.set()
 
     def joined(self, node: int, incarnation: int, groups: list[JoinedGroup]) -> None:
-        """Take a node's report that it has caught up with groups (ignored unless leading)."""
+        """Take a node's report that it has resynced groups (ignored unless leading)."""
         if self.is_leader:
             for group in groups:
                 report = Joined(node, incarnation, group.pool, group.pg, group.changed)
@@ -140,18 +140,18 @@ class Leader:
             self._wake.set()
 
     def renew(self, empty: EmptyPools) -> None:
-        """Make pools anew that wait for nodes that are gone, as nothing is kept in them."""
+        """Recreate empty pools that are waiting for dead nodes."""
         self._empty = empty
         self._wake.set()
 
     def given_up_in_s(self) -> dict[int, float]:
-        """Return the nodes that are down -> seconds until each is given up; 0: it is."""
+        """Return down node -> seconds until it is given up; 0 if it already is."""
         now = trio.current_time()
         return self._downtimes.left_s(self._out_after_s(), self._seen.wishes, now)
 
     async def run(self) -> None:
         """Follow and lead in turn until cancelled."""
-        # One reading of the wall clock, so that its jumps never move a decision (I13).
+        # Read the wall clock only once, so that its jumps never affect a decision (I13).
         self._started_wall = self._wall() - trio.current_time()
         while True:
             await self._follow()
@@ -210,7 +210,7 @@ class Leader:
             return False
         if found is None or leader is None:
             if not self._liveness.may_stand():
-                # Perhaps the leader gave the key up as their host, or rack, is cut off.
+                # The leader may have resigned because the host or rack we share is cut off.
                 await self._wait_for_others()
             return await self._claim(0)
         if leader.node == me.node:
@@ -250,7 +250,7 @@ class Leader:
     # --- leading -------------------------------------------------------------------------------
 
     async def _lead(self) -> None:
-        """Lead until the leader key is another's."""
+        """Lead until this daemon loses the leader key."""
         log.info("node %d leads the cluster", self._announcer.node)
         self.is_leader = True
         self._liveness.begin_to_lead()
@@ -332,9 +332,9 @@ class Leader:
         )
         is_news = following is not None or seen.accepted_revision
         if is_news and not await self._commit(seen, following, empty):
-            self._wake.set()  # Look again: who leads, and what is the map?
+            self._wake.set()  # Read the leader key and the map again.
             return
-        # While somebody is down, time alone may change the decision.
+        # While a node is down, time alone may change the decision.
         is_all_up = all(node.state is not NodeState.DOWN for node in seen.map.nodes.values())
         self._at_rest = judged if following is None and is_all_up else None
         if following is not None:
@@ -347,7 +347,7 @@ class Leader:
     async def _commit(
         self, seen: EtcdState, following: ClusterMap | None, empty: EmptyPools | None
     ) -> bool:
-        """Put the next map, if there is one, if all is as it was seen; return whether it was."""
+        """Commit the next map, if any, provided etcd is unchanged; return whether it was."""
         conditions = [
             Unchanged(self._keys.leader, self._revision),
             Unchanged(self._keys.map, seen.map_revision),
@@ -358,7 +358,7 @@ class Leader:
         if following is not None:
             changes.append(Put(self._keys.map, following.encoded))
         if seen.accepted_revision:
-            # It was acted upon, or came too late: it never counts for another map.
+            # The accepted loss was applied or came too late: it must not apply to a later map.
             conditions.append(Unchanged(self._keys.accepted_loss, seen.accepted_revision))
             changes.append(Delete(self._keys.accepted_loss))
         return await self._store.commit(Transaction(conditions, changes)) is not None
@@ -370,22 +370,22 @@ class Leader:
             self._on_map(cluster_map)
 
     def _note_answer(self) -> None:
-        """See whether etcd was away: answers that came late tell of it as errors do."""
+        """Detect an etcd outage by the gap between answers, whether calls failed or were slow."""
         now = trio.current_time()
         if now - self._answered > AWAY_S:
-            # Each daemon notices within a call's deadline, and tries again every second.
+            # Each daemon notices within a call's deadline, and retries every second.
             self._grace_until = now + ALIVE_TTL_S
         self._answered = now
 
     def _complain(self, message: str, error: SheepError) -> None:
-        """Log what lasts, but not at every round (I12)."""
+        """Log a persistent problem, rate-limited (I12)."""
         if self._complaint.due():
             log.warning(message, error)
 
     # --- giving the key up ---------------------------------------------------------------------
 
     async def _give_up(self) -> None:
-        """Let another one lead, that reaches more."""
+        """Resign, so that a better connected node can lead."""
         log.warning(
             "node %d does not reach most of the nodes that etcd hears of: another one is to lead."
             " Is its network to them broken?", self._announcer.node,

@@ -1,10 +1,10 @@
-"""Who is alive, as the leader sees it, and whether it is this daemon that is cut off.
+"""Failure detection: which nodes the leader reaches, and whether it is itself cut off.
 
 Always holds:
-- A failure seldom comes alone: before a run is voted out all others are asked, so that runs that
-  failed together are judged together. One after the other, the last of them would count as the only
-  one that has everything (I8). Who is silent is waited for where a group would be left to it alone.
-- Nobody is voted out by a daemon that has not heard lately of as many as it takes to lead.
+- Failures are often correlated: before a run is voted out all others are pinged, so that runs that
+  failed together are judged together. Judged one by one, the last would count as the only complete
+  copy (I8). The decision waits for silent nodes if a group would be left with only those.
+- A daemon votes nobody out unless it has recently heard from enough nodes to lead.
 - No decision is taken here: `storaged.leader.reachability` and `storaged.leader.standing` judge.
 """
 
@@ -27,26 +27,26 @@ from storaged.leader.standing import may_lead, voters
 log = logging.getLogger(__name__)
 
 Ping = Callable[[str, int], Awaitable[bool]]
-"""(address, incarnation) -> whether that run is there; UnreachableError if it can't be told."""
+"""(address, incarnation) -> whether that run is there; UnreachableError if unknown."""
 
 PING_EVERY_S = 1.0
 PING_DEADLINE_S = 1.0
 """A refusal comes at once; longer than this is silence."""
 ASK_ALL_S = 0.5
-"""So long for all the others to answer, before a run is voted out."""
+"""How long all other runs get to answer before one is voted out."""
 LATELY_S = 2.0
-"""Shorter than any silence that counts: whom a cut has just silenced was not heard lately."""
+"""Shorter than the silence timeout, so that nodes just cut off do not count as heard lately."""
 PARALLEL_PINGS = 64
 
 
 class Liveness:
-    """Asks other daemons whether they are there, and remembers what came of it.
+    """Pings other daemons and remembers the results.
 
     Args:
         node: this daemon's.
-        heard: gives when runs last answered on other connections, where they are asked each second.
+        heard: returns when runs last answered on other connections, which ping each second.
         has_company: whether somebody on another host has talked with this daemon lately.
-        on_news: called when a run can be reached that could not, or the other way round.
+        on_news: called when a run becomes reachable or unreachable.
     """
 
     def __init__(
@@ -68,13 +68,13 @@ class Liveness:
         self._nursery: trio.Nursery
         self._limit = trio.CapacityLimiter(PARALLEL_PINGS)
         self._asked_about: frozenset[Run] = frozenset()
-        """Runs that are gone, and all others have been asked since."""
+        """Runs that are gone, and since whose failure all others have been pinged."""
         self._leads_since = 0.0
         self._former: frozenset[Run] = frozenset()
-        """Who led before this daemon, if it is known."""
+        """The previous leader, if known."""
 
     def begin_to_lead(self) -> None:
-        """Keep in mind who led until now: the one that was watched."""
+        """Remember the previous leader: the run that was being watched."""
         self._leads_since = trio.current_time()
         self._former = frozenset(self._addresses)
 
@@ -86,7 +86,7 @@ class Liveness:
     # --- asking --------------------------------------------------------------------------------
 
     def watch(self, others: Collection[AliveRecord]) -> None:
-        """Ask these runs from now on, but for this node's; what is known of all others goes."""
+        """Ping these runs from now on, except this node's, and forget all others."""
         former = self._addresses
         self._addresses = {
             (record.id, record.incarnation): record.address
@@ -99,28 +99,28 @@ class Liveness:
             self._reach.recall(run, heard[run], now)
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Ask everybody each second, until cancelled."""
+        """Ping all watched runs each second, until cancelled."""
         async with trio.open_nursery() as self._nursery:
             task_status.started()
             while True:
-                # Who is silent makes a round last for its deadline; the next one begins then.
+                # A silent run extends a round to its deadline; the next round begins then.
                 async with trio.open_nursery() as a_round:
                     a_round.start_soon(self.ask_all)
                     await sleep_about(PING_EVERY_S if self._addresses else 0.05)
 
     async def ask_all(self) -> None:
-        """Ask everybody now, and wait for what comes of it."""
+        """Ping all watched runs now, and wait for the results."""
         await self.ask(self._addresses)
 
     async def ask(self, runs: Collection[Run]) -> None:
-        """Ask those of these runs that are watched, and wait for what comes of it."""
+        """Ping those of these runs that are watched, and wait for the results."""
         async with trio.open_nursery() as nursery:
             for run in runs:
                 if run in self._addresses and run not in self._asking:
                     nursery.start_soon(self._ask_one, run, self._addresses[run])
 
     async def _ask_beside(self, runs: Collection[Run]) -> None:
-        """Ask, and wait for `ASK_ALL_S`; what is not answered by then counts all the same."""
+        """Ping, and wait at most `ASK_ALL_S`; later results are still recorded."""
         all_ended = trio.Event()
 
         async def ask() -> None:
@@ -153,7 +153,7 @@ class Liveness:
         return run in self._reach.over
 
     def unreachable(self, current: ClusterMap) -> frozenset[Run]:
-        """Return the runs that count as gone; those that the map calls so do until they answer."""
+        """Return the runs that count as gone; those down in the map do until they answer."""
         return self._reach.unreachable(
             [
                 (node.id, node.incarnation)
@@ -163,10 +163,10 @@ class Liveness:
         )
 
     async def can_judge(self, current: ClusterMap, alive: Mapping[int, AliveRecord]) -> bool:
-        """Return whether all is known that it takes to decide who is out.
+        """Return whether enough is known to decide which nodes are out.
 
-        Only while `run` does. If a run of the map is newly gone, all others are asked. False if
-        some that are silent have to be judged first; that takes some pings more.
+        Call only while `run` is running. If a run of the map is newly gone, all others are pinged.
+        False if silent ones must be judged first, which takes a few more pings.
         """
         runs = {(record.id, record.incarnation) for record in alive.values()}
         runs -= self._reach.unreachable()
@@ -189,18 +189,18 @@ class Liveness:
         return True
 
     def may_stand(self) -> bool:
-        """Return whether it seems, without asking anybody, that enough nodes can be reached."""
+        """Return whether enough nodes seem reachable, without pinging any."""
         since = trio.current_time() - LATELY_S
         heard = self._heard().values()
         return may_lead(len(heard), sum(when > since for when in heard), has_company=True)
 
     def is_in_touch(self, current: ClusterMap, alive: Mapping[int, AliveRecord]) -> bool:
-        """Return whether so many of the running nodes have answered lately as it takes to lead."""
+        """Return whether enough running nodes have answered lately for this one to lead."""
         since = trio.current_time() - LATELY_S
         return self._may_lead(current, alive, lambda run: self._reach.has_answered(run, since))
 
     def is_cut_off(self, current: ClusterMap, alive: Mapping[int, AliveRecord]) -> bool:
-        """Return whether so many of the running nodes are silent for long that it must be us."""
+        """Return whether so many running nodes are silent that this one must be cut off."""
         return not self._may_lead(current, alive, lambda run: run not in self._reach.silent)
 
     def _may_lead(
@@ -210,7 +210,7 @@ class Liveness:
         is_reached: Callable[[Run], bool],
     ) -> bool:
         others = voters(current, alive, self._reach.over, self._node)
-        # Who gave the key up does not stand again before it reaches us: one of us has to lead.
+        # A leader that resigned is no candidate until it reaches us, so this half has to lead.
         is_heir = any(
             not self._reach.has_answered(run, self._leads_since) for run in others & self._former
         )

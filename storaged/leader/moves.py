@@ -4,10 +4,10 @@ Pure. Moves are made for balance, to empty a node, or to spread over zones; a gr
 copy does not move, it recovers, and that is never held back.
 
 Always holds:
-- A move begins only in a group that is whole, and ends before the group's next one begins.
+- A move begins only in a group that has all its copies, and ends before the group's next move.
 - No node takes part in more than `PER_NODE` changes of groups because of moves, and no more than
   `ALL` groups change at a time. Recovery counts, so moves wait for it, never the other way.
-- A move that has not begun is nowhere: the next decision plans it anew from what is there.
+- A move that has not begun is not stored: the next decision plans it again from the map.
 """
 
 from __future__ import annotations
@@ -17,16 +17,16 @@ from collections.abc import Collection, Iterable
 from typing import NamedTuple
 
 PER_NODE = 4
-"""As many groups as a node catches up with at a time: each move is through before the next."""
+"""As many groups as a node resyncs at a time, so that no move has to queue."""
 ALL = 64
-"""Each move is two epochs, which all nodes and mounts hear of."""
+"""Each move costs two epochs, which are sent to all nodes and mounts."""
 
 
 class Move(NamedTuple):
     """A group that could begin to move.
 
     Attributes:
-        nodes: those that would take part: the members, and who joins.
+        nodes: those that would take part: the current members and the new ones.
         empties: it moves away from a node that is to be emptied.
     """
 
@@ -39,7 +39,7 @@ class Move(NamedTuple):
 def to_begin(pending: Iterable[Move], under_way: Iterable[Collection[int]]) -> set[tuple[int, int]]:
     """Return (pool, pg) of the moves that begin now.
 
-    `under_way`: for each group in which somebody catches up, the nodes that take part.
+    `under_way`: for each group with a resync in progress, the nodes that take part.
     """
     busy: Counter[int] = Counter()
     count = 0

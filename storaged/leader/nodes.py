@@ -2,8 +2,8 @@
 
 Always holds:
 - A node that operators removed stays only as long as a group names it; it never comes back.
-- What a disk's size says of a node's weight counts only when it changes notably: small changes
-  move nothing.
+- A weight derived from the disk's size is updated only when it changes notably, so small changes
+  move no data.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ def next_nodes(
     now: float,
     patience: Patience,
 ) -> dict[int, Node]:
-    """Return every node's entry; who is live is ACTIVE or DRAINING, everyone else DOWN."""
+    """Return every node's entry; live nodes are ACTIVE or DRAINING, all others DOWN."""
     nodes = {}
     for node_id in sorted({*known, *live}):
         wish = wishes.get(node_id, NodeWish(node_id))
@@ -91,7 +91,7 @@ def _live_node(
 def without_removed(
     nodes: Mapping[int, Node], wishes: Wishes, named: Collection[int]
 ) -> dict[int, Node]:
-    """Drop the nodes that operators removed, but those that groups name."""
+    """Drop the nodes that operators removed, unless a group still names them."""
     return {
         n: node
         for n, node in nodes.items()

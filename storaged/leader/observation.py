@@ -1,6 +1,6 @@
-"""What the leader sees of etcd at one look: all that a decision is made from.
+"""The leader's snapshot of etcd: the inputs of a decision.
 
-Always holds: what cannot be read is left out and complained about; it stops nobody else.
+Always holds: an unreadable record is logged and skipped; it does not block the others.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from storaged.leader.decision import DEFAULT_PATIENCE
 from storaged.leader.reachability import Run
 
 Complain = Callable[[str, SheepError], None]
-"""Called with a message that has a place for the error."""
+"""Called with a log format and the error to fill in."""
 
 _POOLS = frozenset("12345")
 _NodeRecord = TypeVar("_NodeRecord", AliveRecord, NodeWish)
@@ -33,8 +33,8 @@ _UNREADABLE = {
 class EtcdState:
     """What etcd held.
 
-    `accepted_revision` is of the operator's word on losses; 0: there is none. `ended`: former runs
-    that lost nothing: the node that runs now has all their changes.
+    `accepted_revision`: revision of the accepted-loss record; 0: there is none. `ended`: earlier
+    runs that lost nothing: the node's current run has all their changes.
     """
 
     map: ClusterMap
@@ -51,9 +51,9 @@ class EtcdState:
 async def look(
     store: Store, keys: Keys, known: EtcdState, revision: int | None, complain: Complain
 ) -> EtcdState | None:
-    """Read what there is to judge; None when the leader key is not at `revision` any more.
+    """Read the inputs of a decision; None if the leader key is no longer at `revision`.
 
-    Without a `revision`, whoever leads. The map of the look before (`known`) is not decoded again.
+    Without a `revision` that key is not checked. An unchanged map is reused from `known`.
 
     Raises:
         UnreachableError: etcd does not answer.
@@ -62,7 +62,7 @@ async def look(
     """
     single = (keys.leader, keys.accepted_loss, keys.setting("patience"), keys.map, keys.config)
     groups = (keys.alive, keys.ended, keys.wishes, keys.pools)
-    # In one call: an idle cluster is looked at as often as a busy one.
+    # One call for everything: an idle cluster is polled as often as a busy one.
     reading = await store.read(single, groups, 0)
     there = {kv.key: kv for kv in reading.found}
 
@@ -88,7 +88,7 @@ async def look(
     revision = found.mod_revision if found else 0
     if found is None:
         if keys.config not in there:
-            # A map made from nothing would call groups whole that nobody has the data of.
+            # A map made from scratch would call members `sync` that do not have the data.
             raise ProtocolError("the cluster is not in etcd any more: was etcd's data lost?")
         current = ClusterMap(0, known.map.cluster)
     elif revision == known.map_revision:

@@ -52,7 +52,7 @@ async def ping(address: str, incarnation: int, cluster: str, network: Network = 
 async def ping_by_link(
     address: str, incarnation: int, router: Router, network: Network = TCP
 ) -> bool:
-    """Do what `ping` does, over the link to that run if there is one: a connection costs more."""
+    """Like `ping`, but over an existing link to that run if possible, which is cheaper."""
     for node, link in router.links.items():
         known = router.map.nodes.get(node)
         if known and (known.address, link.incarnation) == (address, incarnation):

@@ -1,8 +1,8 @@
-"""Who can be reached: what the leader makes of pings, pure.
+"""Which runs are reachable, judged by the results of pings. Pure.
 
-A refusal, or another incarnation that answers, proves that a run is over: it counts at once. Mere
-silence proves nothing, since the network or a busy disk may be slow: it counts when it lasts.
-A run that was voted out must answer before it is let in again: its lease may outlive it, and a new
+A refusal, or an answer from another incarnation, proves that a run is over: it counts at once.
+Silence proves nothing, since the network or a busy disk may be slow: it counts only if it lasts. A
+run that was voted out must answer before it is readmitted: its lease may outlive it, and a new
 leader knows nothing of the refusal that its predecessor saw.
 """
 
@@ -19,7 +19,7 @@ Run = tuple[int, int]
 
 
 class Outcome(Enum):
-    """What came of a ping."""
+    """The result of a ping."""
 
     ALIVE = "alive"
     DEAD = "dead"
@@ -64,7 +64,7 @@ class Reachability:
         return run in self.over or run in self.silent, run in self._answered
 
     def recall(self, run: Run, heard: float, now: float) -> None:
-        """Take over when a run last answered somebody else here who asks it each second.
+        """Seed a run's last answer from this daemon's link to it, which pings each second.
 
         If that was some time ago, one more ping has to fail before the silence counts.
         """
@@ -81,7 +81,7 @@ class Reachability:
         return frozenset(self.over | self.silent | (set(voted_out) - self._answered))
 
     def forget_all_but(self, runs: Collection[Run]) -> None:
-        """Drop what is known of runs that nobody asks about any more."""
+        """Forget the runs that are no longer watched."""
         for group in (self.over, self.silent, self._answered):
             group.intersection_update(runs)
         for known in (self._unanswered, self._heard):

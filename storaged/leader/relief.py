@@ -1,15 +1,15 @@
 """Nodes that are nearly full give groups away to those with room: pure.
 
-A node's weight is its disk's size, but groups are not equally large: of two equal disks one may be
-full while the other has room. So a node has a share, 1 at first, by which its weight counts less.
-If a node is full all the same, it steps back in its groups until it has room: writes go on.
+A node's weight is its disk's size, but groups differ in size: of two equal disks one may be full
+while the other has room. So a node has a share, 1 at first, that scales its weight down. If a node
+fills up anyway, it is demoted to `joining` until it has room, and writes continue.
 
 Always holds:
-- Both are in the map: a new leader goes on with them, and nothing moves back.
-- Shares change only while no group moves and all has settled, as what is seen of the disks then is
-  what the former change has led to; but at once for a node that is full without having had relief.
-- Nothing changes when the disks are nearly full on average: nobody is filled beyond the limit to
-  relieve somebody else, and no copy is given up for one that nobody has room for.
+- Share and fullness are in the map: a new leader keeps them, and nothing moves back.
+- Shares change only after all moves have settled, when disk usage shows the effect of the previous
+  change. The exception is a full node that has had no relief yet.
+- Nothing changes when the disks are nearly full on average: no node is filled beyond the limit to
+  relieve another, and no copy is given up if there is no room for its replacement.
 """
 
 from __future__ import annotations
@@ -21,16 +21,16 @@ from sheepfs.core.clustermap import ClusterMap, Node, NodeState
 from sheepfs.core.room import ALL_FULL, FULL, NEARLY_FULL, Room, average_used, can_relieve
 
 APART = 0.2
-"""A node whose share is less than 1 gets more again when it is emptier than the average by this."""
+"""A reduced share grows again when the node's usage is this far below the average."""
 NEARLY_EMPTY = 0.1
 STEP = 1.5
-"""So much more at a time: it has to be seen how full that makes it."""
+"""Factor by which a share grows in one step; the effect is measured before the next."""
 LEAST = 0.1
 HAS_ROOM = 0.95
-"""Who was full steps forward again when it is emptier than this."""
+"""A full node stops counting as full below this usage."""
 LOOK_EVERY_S = 10.0
 SETTLED_S = 30.0
-"""Nothing was changed for so long: what moved away was removed, and the disks were looked at."""
+"""After this long without a new epoch, moved data is deleted and disk usage is up to date."""
 
 Changes: TypeAlias = Mapping[int, Mapping[str, Any]]
 """Node -> fields of its entry in the map that change."""
@@ -40,8 +40,8 @@ NO_CHANGES: Changes = {}
 def new_shares(cluster_map: ClusterMap, rooms: Mapping[int, Room]) -> dict[int, float]:
     """Return the shares that are to change: node -> share.
 
-    Each node is to be as full as all are on average; since how full it is goes with its share of
-    the groups, one step is nearly enough.
+    The target for each node is the average usage. Usage is about proportional to a node's share of
+    the groups, so one step is nearly enough.
     """
     taking = {n: room for n, room in rooms.items() if _takes_data(cluster_map.nodes.get(n))}
     average = average_used(taking.values())
@@ -52,7 +52,7 @@ def new_shares(cluster_map: ClusterMap, rooms: Mapping[int, Room]) -> dict[int, 
     shares = {}
     for n, room in taking.items():
         share = cluster_map.nodes[n].share
-        # Who is nearly as full must not be the one that takes what the fullest gives away.
+        # Nodes that are almost as full must not receive what the fullest gives away.
         if is_needed and room.used > ALL_FULL:
             shares[n] = max(LEAST, share * average / room.used)
         elif share < 1 and room.used < max(average - APART, NEARLY_EMPTY):
@@ -63,13 +63,13 @@ def new_shares(cluster_map: ClusterMap, rooms: Mapping[int, Room]) -> dict[int, 
 def full_nodes(
     cluster_map: ClusterMap, rooms: Mapping[int, Room], shares: Mapping[int, float]
 ) -> dict[int, bool]:
-    """Return the nodes that become full, or are so no more; `shares` are changing."""
+    """Return node -> `is_full` where that changes; `shares` are the new shares."""
     has_room = average_used(rooms.values()) <= ALL_FULL
     found = {}
     for n, room in rooms.items():
         node = cluster_map.nodes.get(n)
         if node is not None:
-            # Who gives nothing away has nobody who could take its place.
+            # If its share is not reduced, no other node could take its place.
             limit = HAS_ROOM if node.is_full else FULL
             found[n] = has_room and shares.get(n, node.share) < 1 and room.used > limit
     return {n: is_full for n, is_full in found.items() if is_full != cluster_map.nodes[n].is_full}
@@ -81,7 +81,7 @@ def _takes_data(node: Node | None) -> bool:
 
 
 class Relief:
-    """When something is to change."""
+    """Decides when shares and fullness are updated."""
 
     def __init__(self) -> None:
         self._epoch = -1
@@ -89,7 +89,7 @@ class Relief:
         self._next = 0.0
 
     def look(self, cluster_map: ClusterMap, rooms: Mapping[int, Room], now: float) -> Changes:
-        """Return what changes now. `rooms`: what nodes say of their disks, if it is known."""
+        """Return what changes now. `rooms`: the nodes' disk usage, where known."""
         if cluster_map.epoch != self._epoch:
             self._epoch, self._since = cluster_map.epoch, now
         if now < self._next or not rooms:
@@ -111,7 +111,7 @@ def _is_urgent(cluster_map: ClusterMap, rooms: Mapping[int, Room]) -> bool:
 
 
 def _is_moving(cluster_map: ClusterMap) -> bool:
-    """Return whether a group has yet to get a copy; who is full waits for room, not for that."""
+    """Return whether any group is still getting a copy; full nodes only wait for room."""
     full = {n for n, node in cluster_map.nodes.items() if node.is_full}
     return any(
         not full.issuperset(group.joining)

@@ -1,4 +1,4 @@
-"""How full all nodes are, for the leader: it asks them, and nothing of that goes through etcd."""
+"""The disk usage of all nodes: the leader polls them directly, not through etcd."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ ASK_EVERY_S = 10.0
 
 
 class Rooms:
-    """What each node said last of its disk; empty unless this daemon leads.
+    """Each node's last reported disk usage; empty unless this daemon leads.
 
     `own` returns this node's room (DiskError).
     """
@@ -30,7 +30,7 @@ class Rooms:
         self._is_leader = is_leader
 
     async def run(self) -> None:
-        """Ask now and then while this daemon leads."""
+        """Poll the nodes while this daemon leads."""
         while True:
             await sleep_about(ASK_EVERY_S)
             self.seen = await self._ask_all() if self._is_leader() else {}

@@ -1,14 +1,14 @@
-"""Whether a daemon may lead, by whom it reaches: pure.
+"""Whether a daemon reaches enough nodes to lead. Pure.
 
-Whose own network is cut sees all others silent, as if they had died. It must not vote them out, nor
-keep others from leading.
+A daemon whose own network is cut sees all others silent, as if they had died. It must not vote them
+out, nor keep others from leading.
 
 Always holds:
-- Of nodes that lose each other, no group votes the others out that is less than half.
-- Nobody counts who is known to be gone: who refuses, has no lease any more, or was voted out. So
-  one that is left of many goes on, once the leases of the others have ended.
-- Of two halves the one goes on that somebody on another host still talks with. If nobody tells them
-  apart, the leader's half gives way once, and the other one goes on.
+- In a network partition, a side with fewer than half of the nodes never votes the others out.
+- Nodes known to be gone do not count: those that refuse connections, have no lease, or were voted
+  out. So a lone survivor continues once the leases of the others have expired.
+- Of two equal halves, the one that a program on another host still talks to continues. Without such
+  a tie-breaker, the leader's half yields once, and the other continues.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from storaged.leader.reachability import Run
 def voters(
     current: ClusterMap, alive: Mapping[int, AliveRecord], over: Collection[Run], me: int
 ) -> set[Run]:
-    """Return the runs, but for this node's (`me`), whose reach decides who may lead.
+    """Return the runs whose reachability decides who may lead, except this node's (`me`).
 
     `over`: runs that are known to have ended though their lease lives on.
     """
@@ -38,9 +38,9 @@ def voters(
 
 
 def may_lead(others: int, reached: int, has_company: bool) -> bool:
-    """Return whether a daemon may lead that reaches `reached` of `others` that run.
+    """Return whether a daemon may lead if it reaches `reached` of the `others` that run.
 
-    `has_company`: something besides these tells that it is not the one that is cut off.
+    `has_company`: there is other evidence that it is not the one that is cut off.
     """
     mine, all_nodes = 1 + reached, 1 + others
     return 2 * mine > all_nodes or (2 * mine == all_nodes and has_company)

@@ -1,4 +1,4 @@
-"""What other nodes say of themselves when the leader asks."""
+"""Collecting the STATUS of the other nodes, for the leader."""
 
 from __future__ import annotations
 

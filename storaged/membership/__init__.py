@@ -1,1 +1,1 @@
-"""Who is there: signs of life, the cluster map, and the leader that writes it."""
+"""A node's membership: its signs of life, and the cluster map that it follows."""

@@ -1,9 +1,9 @@
-"""An etcd that was restored from older data: what a data directory knows better than that etcd.
+"""Detecting an etcd restored from older data, by what a data directory has already seen.
 
 Always holds:
-- A daemon whose data directory has seen more than etcd knows does not start, and mounts and tools
-  that start hear of it in its greeting if it runs (`sheepfs.metadata.restored`).
-- The directory's memory never goes back, and is at least as old as its last quiet second.
+- A daemon whose data directory has seen more than etcd knows does not start. If it already runs,
+  mounts and tools that start find out from its greeting (`sheepfs.metadata.restored`).
+- The recorded epoch never decreases, and is up to date after a second without a new map.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class Directory(Protocol):
 
     @property
     def epoch(self) -> int:
-        """The highest epoch that it was served in, as it was written down."""
+        """The highest recorded epoch in which it was served."""
 
     @property
     def last_layer(self) -> int:
@@ -43,11 +43,11 @@ class Directory(Protocol):
         """Return the highest token of each VDI."""
 
     def set_epoch(self, epoch: int) -> None:
-        """Write down an epoch. Blocks. Raises NoSpaceError, DiskError."""
+        """Record an epoch. Blocks. Raises NoSpaceError, DiskError."""
 
 
 def seen_by(directory: Directory, epoch: int = 0) -> HighestSeen:
-    """Return what a data directory has seen, and a daemon that serves by the map of `epoch`."""
+    """Return the highest numbers seen by a data directory, and by its daemon at `epoch`."""
     token = max(directory.tokens().values(), default=0)
     return HighestSeen(max(directory.epoch, epoch), token, directory.last_layer)
 
@@ -65,7 +65,7 @@ async def refuse_restored(store: Store, keys: Keys, directory: Directory, epoch:
 
 
 class EpochMemory:
-    """Writes down in which epochs a data directory was served, beside the serving."""
+    """Records in the background the highest epoch in which a data directory was served."""
 
     def __init__(self, directory: Directory, on_disk_error: Callable[[SheepError], None]) -> None:
         self._directory = directory
@@ -74,13 +74,13 @@ class EpochMemory:
         self._news = trio.Event()
 
     def note(self, epoch: int) -> None:
-        """Take the epoch of a map that is served by from now on."""
+        """Note the epoch of the map that is in use from now on."""
         if epoch > self._epoch:
             self._epoch = epoch
             self._news.set()
 
     async def run(self) -> None:
-        """Write until cancelled, or until the disk fails. A full disk is tried again."""
+        """Write until cancelled, or until the disk fails. Retries while the disk is full."""
         complaint = Complaint()
         while True:
             await self._news.wait()

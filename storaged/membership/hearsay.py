@@ -1,4 +1,4 @@
-"""Checking numbers in requests that only etcd gives out: tokens, layers, epochs of the map.
+"""Validating the numbers in requests that only etcd issues: tokens, layers and epochs.
 
 Anybody may connect to a daemon. If it believed every token or cluster map, a single frame could
 lock all holders out for good, or lead all mounts elsewhere.
@@ -37,7 +37,7 @@ ETCD_PATIENCE_S = 0.3
 """How long to wait for etcd before other nodes are asked."""
 NODES_PATIENCE_S = 0.7
 PAUSE_S = 0.01
-"""Between two looks: a flood of made-up numbers must not become one of etcd."""
+"""Between two lookups: a flood of made-up numbers must not flood etcd."""
 
 
 class _Given(NamedTuple):
@@ -50,7 +50,7 @@ class _Given(NamedTuple):
 
 
 class _Look:
-    """One look, for all who want one before it begins."""
+    """One lookup, shared by all callers that ask before it begins."""
 
     def __init__(self) -> None:
         self.over = trio.Event()
@@ -58,11 +58,11 @@ class _Look:
 
 
 class Lookout:
-    """Has one look at a time at what somebody else knows.
+    """Runs a remote lookup on demand, one at a time.
 
     Args:
-        look: raises UnreachableError, ProtocolError: it could not be seen.
-        patience_s: how long `ask` waits. A look that takes longer continues, for later callers.
+        look: the lookup; raises UnreachableError or ProtocolError if it fails.
+        patience_s: how long `ask` waits. A slower lookup continues, for later callers.
     """
 
     def __init__(self, look: Callable[[], Awaitable[None]], patience_s: float) -> None:
@@ -72,7 +72,7 @@ class Lookout:
         self._wanted = trio.Event()
 
     async def run(self) -> None:
-        """Look whenever somebody asks, until cancelled."""
+        """Run a lookup whenever one is requested, until cancelled."""
         while True:
             await self._wanted.wait()
             self._wanted = trio.Event()
@@ -86,7 +86,7 @@ class Lookout:
             await trio.sleep(PAUSE_S)
 
     async def ask(self) -> bool:
-        """Have a look that begins after this call; return False if it takes long, or fails."""
+        """Wait for a lookup that begins after this call; return False on timeout or failure."""
         look = self._next
         self._wanted.set()
         with trio.move_on_after(self._patience_s):
@@ -95,7 +95,7 @@ class Lookout:
 
 
 class Hearsay:
-    """Judges what requests tell.
+    """Validates the tokens, layers and epochs that requests claim.
 
     Args:
         refresh_map: takes the map that etcd has. Raises UnreachableError, ProtocolError.
@@ -116,7 +116,7 @@ class Hearsay:
         self._refusals = refusals
         self._given = _Given()
         self._fences = FenceTable()
-        """What other nodes have taken, which had to ask likewise."""
+        """Fences of other nodes, which validated them in the same way."""
         self._numbers = Lookout(self._read_numbers, ETCD_PATIENCE_S)
         self._maps = Lookout(refresh_map, ETCD_PATIENCE_S)
         self._others_fences = Lookout(
@@ -131,11 +131,11 @@ class Hearsay:
                 nursery.start_soon(lookout.run)
 
     async def check_token(self, peer: str, vdi: int, token: int) -> None:
-        """Return if etcd may have given a VDI this token, as the client at `peer` tells.
+        """Check that etcd may have issued this token for a VDI, as the client at `peer` claims.
 
         Raises:
             UsageError: it has not.
-            UnreachableError: nobody can tell now.
+            UnreachableError: it cannot be checked now.
         """
         if self._may_be_given(vdi, token):
             return
@@ -156,7 +156,7 @@ class Hearsay:
         return self._given.layer
 
     async def check_layer(self, peer: str, serial: int) -> None:
-        """Return if the client at `peer` may create an object in the layer of this serial.
+        """Check that the client at `peer` may create an object in the layer of this serial.
 
         While etcd does not answer it may, because the holder of a VDI never waits for etcd (I10).
 
@@ -169,14 +169,14 @@ class Hearsay:
                 reason = f"etcd has not given out layer {serial}"
                 self._refusals.note(Refused.LAYER, peer, reason)
                 raise UsageError(reason)
-            self._given = self._given._replace(layer=serial)  # Until the next look.
+            self._given = self._given._replace(layer=serial)  # Until the next lookup.
 
     async def check_epoch(self, peer: str, epoch: int) -> None:
-        """Take the newest map, now that the client at `peer` tells of one of `epoch`.
+        """Fetch the newest map, because the client at `peer` claims that `epoch` exists.
 
         Raises:
             UsageError: there is none.
-            UnreachableError: nobody can tell now.
+            UnreachableError: it cannot be checked now.
         """
         if epoch <= self._router.map.epoch:
             return
@@ -203,11 +203,11 @@ class Hearsay:
         except ValueError as error:
             raise ProtocolError(f"a counter in etcd is no number: {error}") from error
         vdi, layer = (last.get(keys.counter(what), 0) for what in ("vdi", "layer"))
-        # Who takes a VDI by force fences its holder with the number after that one's.
+        # A forced takeover fences the holder with that holder's token plus one.
         self._given = _Given(fencing.token(revision) + 1, vdi, layer)
 
     async def _ask_nodes(self, learn: Callable[[Link], Awaitable[None]]) -> None:
-        """Learn from all nodes that there is a link to, each in its own time."""
+        """Ask all linked nodes concurrently."""
 
         async def ask(link: Link) -> None:
             try:

@@ -2,14 +2,14 @@
 
 Always holds:
 - A node id belongs to one data directory (its uuid) for ever; ids are never reused.
-- The incarnation is the id of the first lease of this run: unique, and the same until the process
-  ends. When a lease is lost while the process lives on, it announces itself with a new lease and
-  the *same* incarnation. If nobody voted it out meanwhile it missed nothing, since no write is
-  acknowledged without a member that the map names (I7); if somebody did, the map says so, and the
-  leader lets it in as `joining` only. So an outage of etcd that outlasts the leases costs nothing.
-- A run whose former one stopped cleanly says so (`ended/`), in one transaction with the sign that
-  it is alive: nothing that was acknowledged is lost then, and the leader treats it as the same.
-- Listen first, then announce: whoever is announced and refuses connections is voted out.
+- The incarnation is the id of the run's first lease: unique, and constant until the process ends. A
+  process that loses its lease announces itself with a new lease and the *same* incarnation. If it
+  was not voted out meanwhile it missed nothing, since every write waits for all members in the map
+  (I7). If it was, the map says so, and the leader readmits it as `joining` only. So an etcd outage
+  that outlasts the leases costs nothing.
+- A run whose predecessor stopped cleanly says so (`ended/`) in the transaction that announces it.
+  No acknowledged write is lost then, and the leader treats both runs as one.
+- Listen first, then announce: an announced node that refuses connections is voted out.
 """
 
 from __future__ import annotations
@@ -52,8 +52,8 @@ async def ensure_config(
     Raises:
         UnreachableError: etcd does not answer; calling again is safe.
         WrongClusterError: the data directory's cluster is not in etcd (any more).
-        UsageError: an import of the cluster has not come to its end.
-        ProtocolError: what etcd holds is no config of a format that this version knows.
+        UsageError: an import of the cluster is unfinished.
+        ProtocolError: the config in etcd has a format that this version does not know.
     """
     while True:
         found = await store.get(keys.config)
@@ -97,7 +97,7 @@ async def register(store: Store, keys: Keys, store_uuid: str, node: int | None) 
         return node
     counter = keys.counter("node")
     while True:
-        # A registration whose reply, or whose note in the data directory, was lost is found again.
+        # Idempotent: finds an earlier registration whose reply or local record was lost.
         known, _ = await store.list(keys.nodes)
         for record in (NodeRecord.decode(kv.value) for kv in known):
             if record.uuid == store_uuid:
@@ -122,7 +122,7 @@ REMOVED = (
 
 
 async def refuse_removed(store: Store, keys: Keys, node: int) -> None:
-    """Let no node start that operators removed, unless a placement group still needs its data.
+    """Refuse to start a removed node, unless a placement group still needs its data.
 
     Raises:
         UsageError: it was removed.
@@ -195,7 +195,7 @@ class Announcer:
             self._again.set()
 
     async def run(self, *, task_status: trio.TaskStatus[int] = trio.TASK_STATUS_IGNORED) -> None:
-        """Announce until `withdraw`; reports the incarnation once the first one has it."""
+        """Announce until `withdraw`; reports the incarnation once the first lease is granted."""
         while not self._withdrawn.is_set():
             keeper = LeaseKeeper(self._store, self._ttl_s)
             async with trio.open_nursery() as nursery:
@@ -212,9 +212,9 @@ class Announcer:
             await self._fit.wait()
 
     async def _until_found(self) -> None:
-        """Wait until etcd holds this cluster: no other one must hear of this node, or be led by it.
+        """Wait until etcd holds this cluster: the node must not join or lead another one.
 
-        The node serves on, as those who use it may do without etcd, and this may be a mistake.
+        It keeps serving meanwhile: its clients can do without etcd, and this may be a mistake.
         """
         complaint = Complaint()
         while True:
@@ -240,7 +240,7 @@ class Announcer:
             self._again = trio.Event()
             try:
                 puts = [Put(self._key, self.record.encode(), lease)]
-                # At once: seen without them, this run would be one that may have lost something.
+                # In the same transaction: without these keys, this would look like a crash.
                 puts += [Put(key, b"", lease) for key in self._ended]
                 await self._store.commit(Transaction([], puts))
             except LeaseGoneError:
@@ -256,8 +256,8 @@ class Announcer:
     async def step_aside(self) -> None:
         """Announce nothing until `come_back`: the leader acts at once, and others lead.
 
-        Who comes back is the same run: what it is the last to have is not lost. To be called again
-        until `lease` is 0: one that was just being granted is ended then.
+        The daemon returns as the same run, so data that only it has is not lost. Call this again
+        until `lease` is 0, to revoke a lease that was just being granted.
         """
         if self._fit.is_set():
             self._fit = trio.Event()
@@ -283,7 +283,7 @@ class Announcer:
 def refuse_older_map(found: int, known: int) -> None:
     """Raise WentBackError if the map in etcd is older than one that was known before it was read.
 
-    A map is in etcd before anybody serves by it.
+    A map is in etcd before any daemon uses it.
     """
     if found < known:
         raise WentBackError(

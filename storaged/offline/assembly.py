@@ -1,11 +1,11 @@
-"""Which copy of an object is the newest good one, and which copy gives each of its blocks. Pure.
+"""Choosing the newest good copy of an object, and a source for each of its blocks. Pure.
 
 Always holds:
-- The newest version wins, of equal ones the later lineage, of these one that is not marked dirty.
+- The newest version wins; ties go to the later lineage, then to a copy that is not marked dirty.
 - A block is good if it has the checksum that the winner's table names, in whatever copy it lies:
   equal checksums are equal bytes, also in an older copy, or in one whose header is lost.
-- No block is given that was not found good; only of a winner that is marked dirty, what matches
-  nowhere may be taken as it is: a write that came after its last flush. It is told apart.
+- Only verified blocks are returned, with one exception, which is reported: if the winner is marked
+  dirty, a block that matches in no copy may be taken as it is, as a write after the last flush.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 
 class Candidate(NamedTuple):
-    """One copy of an object, as its header tells.
+    """One copy of an object, according to its header.
 
     Attributes:
         version, lineage: 0 if the header is lost.
@@ -30,7 +30,7 @@ class Candidate(NamedTuple):
 
 
 def ranking(candidates: Sequence[Candidate]) -> list[int]:
-    """Return the places of all candidates, the best first; unreadable ones come last."""
+    """Return the indexes of all candidates, the best first; unreadable ones come last."""
 
     def worth(place: int) -> tuple[bool, int, int, bool]:
         one = candidates[place]
@@ -40,7 +40,7 @@ def ranking(candidates: Sequence[Candidate]) -> list[int]:
 
 
 def is_outdated(candidates: Sequence[Candidate]) -> bool:
-    """Return whether a copy that is newer than all readable ones is known, and unreadable."""
+    """Return whether an unreadable copy is newer than all readable ones."""
     readable = [c[:2] for c in candidates if c.readable]
     return any(c[:2] > max(readable, default=(0, 0)) for c in candidates if not c.readable)
 

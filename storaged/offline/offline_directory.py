@@ -1,9 +1,9 @@
-"""A data directory without its daemon: what is there, and whether it is good. Only reads.
+"""Read-only listing and verification of a data directory whose daemon is not running.
 
 Always holds:
 - Nothing is written, and no daemon has the directory open meanwhile: a shared lock keeps one away.
-- What is damaged is named, never dropped: files without a good header, lost logs, directories that
-  cannot be listed, blocks that the disk does not give.
+- Damage is reported, never skipped: files without a good header, lost logs, directories that cannot
+  be listed, unreadable blocks.
 - An inherited block is read from where the sources say, by the same rules as in reader.py.
 """
 
@@ -43,10 +43,10 @@ _STEP = 256
 
 @dataclass(frozen=True, slots=True)
 class StoredCopy:
-    """One object file, as its header and table tell.
+    """One object file, according to its header and table.
 
     Attributes:
-        blocks: blocks in the file itself that are no holes.
+        blocks: allocated blocks in the file itself.
         table: the checksum of each block, 0 for zeros; None if header or table is damaged.
         sources: where inherited blocks lie; None if there are none, or that is unreadable.
         suspect: marked dirty: data and table may not belong together.
@@ -101,7 +101,7 @@ class OfflineDirectory:
         """Open a directory for as long as the block runs.
 
         Raises:
-            WrongClusterError: it is no data directory, or one of another format.
+            WrongClusterError: it is not a data directory, or has another format.
             UsageError: it is not there, or a daemon has it open.
             CorruptError: its superblock is damaged.
             DiskError: it cannot be read.
@@ -154,7 +154,7 @@ class OfflineDirectory:
         return [self._read(entry) for entry in entries]
 
     def blocks(self, copy: StoredCopy, numbers: Iterable[int]) -> dict[int, memoryview]:
-        """Read blocks (numbers in order) from wherever they lie, unchecked.
+        """Read own or inherited blocks, unchecked; `numbers` must be sorted.
 
         Leaves out those of a base that is gone, and those that the disk refuses.
         """
@@ -181,7 +181,7 @@ class OfflineDirectory:
         return found
 
     def verify(self, copy: StoredCopy) -> list[int]:
-        """Read all data of a copy whose table is good; give the blocks that do not match it."""
+        """Read all data of a copy whose table is good; return the blocks that do not match it."""
         table = copy.table or ()
         wanted = [i for i, entry in enumerate(table) if entry]
         bad: list[int] = []

@@ -1,4 +1,4 @@
-"""A data directory's disk that cannot be written to: for looking at what a daemon left.
+"""A read-only disk, for inspecting a data directory offline.
 
 Always holds: no system call here changes a file, a name or a time of the directory, where the
 kernel lets us choose (`O_NOATIME` needs the owner's or root's rights).

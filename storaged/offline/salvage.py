@@ -1,7 +1,7 @@
-"""Objects put together from several data directories without their daemons.
+"""Reassembling objects from several offline data directories.
 
-Always holds: what `Salvaged` gives was checked against the newest good copy's table; what it does
-not give it names (storaged.offline.assembly says which copy gives what).
+Always holds: the data in `Salvaged` was checked against the newest good copy's table; blocks that
+are lost or unverified are listed (storaged.offline.assembly chooses the copies).
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ class Place(NamedTuple):
 
 @dataclass(slots=True)
 class Salvaged:
-    """An object as far as it could be had.
+    """An object, as far as it could be recovered.
 
     Attributes:
         blocks: block number -> its data; blocks of zeros are not in it.
-        lost: blocks that no copy gives.
+        lost: blocks that no copy has intact.
         unverified: blocks in `blocks` that match no table: written after the last flush, or
             damaged, in a copy that is marked dirty.
         outdated: a newer copy is there, and its table is unreadable.

@@ -1,7 +1,7 @@
-"""The map of a VDI or snapshot as data directories have it.
+"""Reading the map of a VDI or snapshot from offline data directories.
 
-Always holds: an entry is given only if it can be one of this map (its layer is of the map's family
-tag); a page that is lost, or cannot be one, is named as a range of indexes, never taken for holes.
+Always holds: an entry is returned only if it is plausible (its layer has the map's family tag). A
+lost or implausible page is reported as a range of indexes, never taken for holes.
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ from storaged.offline.salvage import Salvage
 
 @dataclass(slots=True)
 class StoredMap:
-    """A map, read.
+    """A map as read from disk.
 
     Attributes:
         layer: id under which its map objects are stored.
         numbers: of the map objects that are there.
         pages: page number -> owning layer of each of its 512 indexes; pages of holes are left out.
-        lost: ranges [start, end) of object indexes of which it is not known who owns them.
+        lost: ranges [start, end) of object indexes whose owners are unknown.
         unverified: the same for pages that look sound and may not be the newest: they match no
             checksum, or a newer copy is unreadable.
         version: the newest of its objects.
@@ -53,13 +53,13 @@ class StoredMap:
     problems: list[str] = field(default_factory=list)
 
     def entries(self) -> Iterator[tuple[int, int]]:
-        """Yield (object index, owning layer) of all that is no hole, in order."""
+        """Yield (object index, owning layer) in order, skipping holes."""
         for number, page in sorted(self.pages.items()):
             yield from owned(page, number * MAP_ENTRIES_PER_BLOCK)
 
     @property
     def end(self) -> int:
-        """One more than the highest index that an object is named for; 0: there is none."""
+        """One more than the highest index that has an object; 0: there is none."""
         if not self.pages:
             return 0
         number = max(self.pages)
@@ -77,7 +77,7 @@ def map_layers(salvage: Salvage) -> dict[int, list[int]]:
 
 
 def read_map(salvage: Salvage, layer: int, numbers: list[int], expected: int = 0) -> StoredMap:
-    """Read a map of which these numbers of map objects are there.
+    """Read a map; `numbers` are those of its map objects that exist.
 
     Bit i of `expected` is set when map object i should be there.
     """
@@ -117,7 +117,7 @@ def _read_object(salvage: Salvage, number: int, result: StoredMap) -> None:
 
 
 def _parse(data: memoryview, map_layer: int) -> array[int] | None:
-    """Return a page, or None if it cannot be one of this map."""
+    """Return a page, or None if it cannot belong to this map."""
     try:
         page = parse_pages(data)
     except ProtocolError:

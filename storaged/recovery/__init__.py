@@ -1,1 +1,1 @@
-"""Resyncing the groups that this node joins, at the pace that clients leave."""
+"""Resyncing the groups that this node joins, throttled in favour of clients."""

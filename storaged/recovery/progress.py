@@ -1,4 +1,4 @@
-"""How far a node's recovery is: what is left, what was done, how fast, how long yet. Pure."""
+"""The progress of a node's recovery: what is left, what is done, and the rate. Pure."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Any
 
 WINDOW_S = 10.0
-"""The rate is that of the last so many seconds."""
+"""The rate is averaged over this window."""
 
 Group = tuple[int, int, int]
 """Pool, number, and the epoch of the group's last change."""
@@ -19,16 +19,16 @@ class Progress:
     def __init__(self) -> None:
         self.objects = 0
         self.bytes = 0
-        """Done since this recovery began. Bytes are those that moved."""
+        """Done since this recovery began. Only transferred bytes count."""
         self.since = 0.0
         """When it began; 0 while there is nothing to recover."""
         self.waits = ""
-        """Why it does not go on; empty if it does."""
+        """Why it is stalled; empty if it is not."""
         self._left: dict[Group, list[int]] = {}
         self._samples: deque[tuple[float, int]] = deque()
 
     def begin(self, groups: Sequence[Group], now: float) -> None:
-        """Only these groups are to be recovered; those that are new here are not known yet."""
+        """Set the groups to recover; the work left in new ones is unknown at first."""
         if not groups:
             self.since, self.waits = 0.0, ""
         elif not self._left:
@@ -37,16 +37,16 @@ class Progress:
         self._left = {group: self._left.get(group, [-1, 0]) for group in groups}
 
     def unknown(self) -> list[Group]:
-        """Return the groups of which it is not known how much is left."""
+        """Return the groups whose remaining work is unknown."""
         return [group for group, (objects, _) in self._left.items() if objects < 0]
 
     def found(self, group: Group, objects: int, size_bytes: int) -> None:
-        """So much is left of a group."""
+        """Record how much is left of a group."""
         if group in self._left:
             self._left[group] = [objects, size_bytes]
 
     def done(self, group: Group, expected_bytes: int, moved_bytes: int, now: float) -> None:
-        """An object of a group is in sync, of which `expected_bytes` were thought to be missing."""
+        """Record that an object is in sync; `expected_bytes` was the estimate for it."""
         left = self._left.get(group)
         if left is not None:
             left[0], left[1] = max(0, left[0] - 1), max(0, left[1] - expected_bytes)
@@ -58,7 +58,7 @@ class Progress:
             self._samples.popleft()
 
     def rate(self, now: float) -> float:
-        """Return bytes per second, of late."""
+        """Return the recent rate in bytes per second."""
         while self._samples and now - self._samples[0][0] > WINDOW_S:
             self._samples.popleft()
         if not self._samples:

@@ -4,10 +4,10 @@ Always holds:
 - Strays (objects that the sync member does not have) go to quarantine, they are not deleted (I4).
 - The leader is told of a group only after everything that was patched in it is durable.
 - What is copied leaves the reserve of the disk alone, and some room for clients above it (I14).
-- Which holders were fenced is learned beside all that: a change must not wait for other groups.
+- Fences are learned in a separate task: a client's change must not wait for other groups.
 - A group that is complete is not compared again: from then on the node misses nothing of it.
-- No group waits for all others to be compared, and those come first that take no writes without
-  this node.
+- No group waits for all others to be compared. Groups that cannot take writes without this node
+  come first.
 """
 
 from __future__ import annotations
@@ -49,21 +49,21 @@ log = logging.getLogger(__name__)
 
 PARALLEL_GROUPS = 4
 REPORT_AFTER_S = 1.0
-"""So long after a group is done the leader is told at the latest: it need not wait for all others,
-but each report is a new map for everybody."""
+"""The longest delay before a finished group is reported. It need not wait for all others, but
+reports are batched, since each causes a new map."""
 MARK_AT_ONCE = 64
 WAITING_RETRY_S = 1.0
 REST = 10.0
 LONGEST_REST_S = 300.0
-"""If nothing could be copied, it rests so many times as long as the comparison took, unless the map
-changes: that a disk is full may last, and to list millions of objects costs all members much."""
+"""A round that copied nothing backs off for `REST` times its comparison time, up to this, or until
+the map changes: a disk may stay full for long, and listing millions of objects is expensive."""
 PAUSED = "paused"
 NO_ROOM = "the disk is full up to the reserve"
 FINAL_TRIES = 4
-"""How often what changed while an object was fetched is asked for, before it is held for that."""
+"""Attempts to pull what changed during a fetch, before the object is held for the whole resync."""
 YIELD_S = 0.05
 YIELD_PATIENCE_S = 10.0
-"""How often, and how long, a source that yields to clients is asked for the same piece."""
+"""Retry interval and timeout for a piece whose source is busy with clients."""
 ROOM_FOR_CLIENTS = 64 << 20
 """Recovery stops this far above the reserve, or at a hundredth of a smaller disk."""
 
@@ -81,17 +81,17 @@ class Recovery:
         self._joins = replica.local.joins
         self._tell_joined = tell_joined
         self._is_some_done = trio.Event()
-        """There may be complete groups of which the map does not say so yet."""
+        """There may be complete groups that the map does not show as `sync` yet."""
         self._reporting = trio.Lock()
         self._compared_s = 0.0
-        """How long the comparisons of a round took, but those that only survey."""
+        """How long the comparisons of a round took, not counting the survey."""
         self._copied = 0
         """Objects that were copied before a round."""
         self._waits_for_map = False
         """All groups are complete: only the leader's next map is missing."""
         self._slots = trio.CapacityLimiter(1)
-        """For objects that are being resynced behind the clients' backs. Each is taken for one
-        `Join`: when a group changes, the former one may still wait for its source."""
+        """Limits background resyncs. A slot is keyed by `Join` and object: after a group changes,
+        the previous `Join` may still be waiting for its source."""
 
     async def run(self) -> None:
         """Resync whenever the map says that this node joins a group."""
@@ -143,7 +143,7 @@ class Recovery:
         return False
 
     def _note(self, groups: int) -> None:
-        """Say when recovery begins, and what it took when it ends."""
+        """Log when recovery begins, and its totals when it ends."""
         progress, now = self.progress, trio.current_time()
         if groups and not progress.since:
             log.info(
@@ -162,9 +162,9 @@ class Recovery:
             )  # fmt: skip
 
     async def _survey(self, joins: list[Join]) -> None:
-        """Find out how much there is to do, for who asks how long it takes.
+        """Measure the remaining work, for progress reports.
 
-        It begins with what is joined last: that tells of itself how much it lacks.
+        It goes in reverse order: the groups that are joined first measure themselves.
         """
         for join in reversed(joins):
             if join.group in self.progress.unknown() and self._joins.is_current(join):
@@ -176,8 +176,8 @@ class Recovery:
     async def _join_all(self) -> None:
         """Join what can be joined, a few groups at a time; what clients wait for comes first.
 
-        That may take hours. If another node fails meanwhile, there are groups that take no writes
-        until this one has joined them: they do not wait for the others.
+        That may take hours. If another node fails meanwhile, some groups take no writes until this
+        node has joined them: those skip the queue.
         """
         busy: set[JoinedGroup] = set()
         tried: set[JoinedGroup] = set()
@@ -230,13 +230,13 @@ class Recovery:
         return not self._replica.gate.map.writable(pool, pg)
 
     def _urgency(self, join: Join) -> tuple[bool, int]:
-        """Return what is higher for a group that takes no writes, then for one that gets many."""
+        """Return a priority: highest for groups that take no writes, then by objects missed."""
         return self._is_stopped(join), len(join.missed)
 
     async def _join(self, join: Join) -> None:
         await self._resync_group(join)
         if self._is_full:
-            # As a full member it would have to refuse what clients write next.
+            # As a `sync` member it would have to refuse what clients write next.
             self.progress.waits = NO_ROOM
         elif self._joins.is_current(join) and not join.missed:
             join.is_complete = True
@@ -248,7 +248,7 @@ class Recovery:
         return self._replica.gate.map.nodes[self._replica.gate.node].is_full
 
     async def _report_in_time(self) -> None:
-        """Report groups that are done while others take longer, until the map says so.
+        """Report finished groups while others still resync, and repeat until the map shows them.
 
         A report may be lost: the leader was replaced, or could not reach etcd.
         """
@@ -283,10 +283,10 @@ class Recovery:
     # -- fences -----------------------------------------------------------------------------
 
     async def _learn_fences(self) -> None:
-        """Learn of groups to join who was fenced, as soon as the map names them.
+        """Learn the fences for each group to join, as soon as the map names it.
 
-        Before any change: a holder fenced while this node was away may still be writing (I6). No
-        group waits for the source of others, which may hang.
+        This must precede any change: a holder fenced while this node was away may still be writing
+        (I6). No group waits for another group's source, which may hang.
         """
         asked: set[Link] = set()
 
@@ -315,8 +315,8 @@ class Recovery:
     async def _learn_from(self, source: Link, joins: list[Join]) -> None:
         """Ask a sync member for all fences.
 
-        It must know the epoch in which this node joins: whoever attaches after its answer fences
-        this node itself.
+        The member must know the epoch in which this node joins: then a holder that attaches after
+        its answer sends the fence to this node directly.
         """
         try:
             fences = self._replica.fences
@@ -350,7 +350,7 @@ class Recovery:
                 raise RecoveringError("the group changed meanwhile")
             missed = [o for o in join.missed if o >= start and (least is None or o < least)]
             found = plan(ours, theirs, join.in_sync, missed)
-            # At once: what a client changes later is not equal any more.
+            # Before the next await: a client's change could make them differ again.
             join.in_sync.update(found.equal)
             for whole, part in zip(todo, found, strict=True):
                 whole += part
@@ -372,7 +372,7 @@ class Recovery:
         await self._put_aside(todo.strays, join)
 
     async def _put_aside(self, strays: list[int], join: Join) -> None:
-        """Quarantine objects, but those that clients have made anew since they were found stray."""
+        """Quarantine stray objects, except those that clients have recreated since."""
 
         def is_stray(oid: int) -> bool:
             is_known = oid in join.in_sync or oid in join.missed
@@ -389,7 +389,7 @@ class Recovery:
             await turn.give_way()
 
     async def _resync_all(self, wave: list[int], sizes: dict[int, int], join: Join) -> None:
-        """Resync objects, as many at once as may be."""
+        """Resync objects, as many in parallel as the setting allows."""
         store, pacer = self._replica.store, self._replica.pacer
         for first in range(0, len(wave), MARK_AT_ONCE):
             oids = wave[first : first + MARK_AT_ONCE]
@@ -460,10 +460,10 @@ class Recovery:
 
 
 class Fetcher:
-    """Resyncs objects that no client waits for, at the pace that clients leave.
+    """Resyncs objects in the background, throttled in favour of clients.
 
-    An object is held only while what was fetched is put in place: clients' changes go on. What
-    changed meanwhile is asked for before that, so a copy of mixed versions never counts as in sync.
+    An object is held only while the fetched data is applied, so clients' changes continue. Blocks
+    that changed meanwhile are pulled first, so a copy of mixed versions never counts as in sync.
     """
 
     def __init__(self, replica: Replica) -> None:
@@ -472,9 +472,9 @@ class Fetcher:
     async def fetch(self, oid: int) -> bool:
         """Resync an object in pieces, and hold it only at the end.
 
-        Pieces may be of different versions: then what changed meanwhile is asked for as one more.
-        Returns False if it is changed faster than it can be fetched, or its group changed.
-        Raises SheepError: the source could not give it now.
+        If the pieces are of different versions, one more pull gets what changed meanwhile. Returns
+        False if the object changes faster than it can be fetched, or its group changed.
+        Raises SheepError: the source cannot serve it now.
         """
         replica, store = self._replica, self._replica.store
         join = replica.local.joins.of(oid)
@@ -514,7 +514,7 @@ class Fetcher:
         return header, len(versions) == 1
 
     async def _ask_in_turn(self, transfer: Transfer, offset: int, size: int) -> Header:
-        """Ask for a piece when it is this node's turn, and the source's."""
+        """Pull a piece once the throttles of this node and of the source allow it."""
         pacer = self._replica.pacer
         give_up = trio.current_time() + YIELD_PATIENCE_S
         while True:
@@ -535,7 +535,7 @@ class Fetcher:
 
 
 def parse_joined(content: object) -> list[JoinedGroup]:
-    """Parse a JOINED request's list of [pool, pg, changed] (ProtocolError if it is none)."""
+    """Parse a JOINED request's list of [pool, pg, changed] (ProtocolError if malformed)."""
     try:
         return [JoinedGroup(int(p), int(g), int(c)) for p, g, c in content]  # type: ignore[attr-defined]
     except MALFORMED as error:

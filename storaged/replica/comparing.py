@@ -32,7 +32,7 @@ AWAIT_S = 0.5
 class Comparing:
     """STAT, EXTENTS, SUMS, LAYOUT, PULL, VOUCH, REPAIR and LIST.
 
-    `awaited`: objects that peers wait for a change of.
+    `awaited`: objects for which a peer's STAT waits for a change.
     """
 
     def __init__(
@@ -60,7 +60,7 @@ class Comparing:
         return entry
 
     def stat(self, client: Client, header: Header, payload: Buffer) -> None:
-        """STAT: tell the version, once the one asked for is here, and a digest if wanted."""
+        """STAT: wait for the requested version; reply with the version and an optional digest."""
         check_token(header, self._fences.tokens)
         self._gate.check_sync(header)
         entry = self._store.get(header.oid)
@@ -77,21 +77,21 @@ class Comparing:
             client.reply(header, version=entry.version, span=entry.lineage)
 
     async def _stat_in_time(self, client: Client, header: Header) -> None:
-        """A peer waits for a change that is on its way to this node, too; but not for ever."""
+        """Wait, with a timeout, for a change that the peer has and that is still in flight."""
         with trio.move_on_after(AWAIT_S):
             while self._local.version(header.oid) < header.version:
                 await self.awaited.setdefault(header.oid, trio.Event()).wait()
-        self.arrived(header.oid)  # Others who wait look again, too.
+        self.arrived(header.oid)  # Other waiters check again, too.
         self._requests.handle(client, header._replace(version=0), b"")
 
     def arrived(self, oid: int) -> None:
-        """Whoever waits for a change of an object looks again."""
+        """Wake the tasks that wait for a change of an object."""
         event = self.awaited.pop(oid, None)
         if event is not None:
             event.set()
 
     async def _stat_with_digest(self, client: Client, header: Header) -> None:
-        """The digest is of the data on disk, not of what the table says of it."""
+        """Reply with a digest of the data on disk, not of the table."""
         digests = await self._local.disk.read(self._store.digests, header.oid)
         entry = self._store.get(header.oid)
         version, lineage = (entry.version, entry.lineage) if entry else (0, 0)
@@ -127,7 +127,7 @@ class Comparing:
         if entry.suspect and not (header.flags & FLAG_SALVAGE and entry.state == CORRUPT):
             self._trust.resolve_first(client, header, payload)
         elif header.flags & FLAG_YIELD:
-            # Whoever yields asks again for what was changed meanwhile: clients' changes go on.
+            # No hold, so clients' changes continue: a throttled peer pulls those afterwards.
             self._requests.answer(client, header, self._export_in_turn, bytes(payload))
         else:
             self._requests.answer(client, header, self._export, bytes(payload), hold=True)
@@ -154,7 +154,7 @@ class Comparing:
         return len(body)
 
     def vouch(self, client: Client, header: Header, payload: Buffer) -> None:
-        """VOUCH: a peer has blocks in doubt. Any copy can tell, held or not, member's or not."""
+        """VOUCH: a peer has blocks in doubt. Any copy may answer, held or not, member or not."""
         doubts = Doubts.decode(header.version, header.span, payload)
         self._requests.answer(client, header, self._vouch_for, doubts)
 
@@ -195,7 +195,7 @@ class Comparing:
             self._fences.list(client, header)
 
     async def _list(self, client: Client, header: Header) -> None:
-        """One list at a time: of many that are asked for at once each takes a turn of its own."""
+        """Build one list at a time, so that a burst of them does not stall the loop."""
         async with self._lists:
             self._gate.check_sync(header)
             found = self._store.list(

@@ -1,11 +1,10 @@
-"""What requests must wait for the disk for: done in threads, and watched.
+"""Blocking disk work for requests: run in threads, and watched for hangs.
 
 Always holds:
-- A disk that stands still for the work under way is told from one that is busy
-  (storaged.replica.stillness). Reads do not show that a disk still writes: a frozen file system
-  gives what it has, and lets every change wait.
-- No write waits for a thread that reads have taken: a flush would stand behind hundreds of them,
-  and the disk would pass for one that does not write.
+- A hung disk is distinguished from a busy one (storaged.replica.stillness). Reads do not prove that
+  a disk still writes: a frozen file system serves reads and blocks every change.
+- Writes have their own threads. Otherwise a flush could queue behind hundreds of reads, and the
+  disk would seem to have stopped writing.
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ Ended: TypeAlias = "Callable[[outcome.Outcome[None]], None]"
 
 
 def start_thread(work: Callable[[], None], ended: Ended) -> None:
-    """Run `work` in a thread; `ended` is told in trio what came of it. No task waits for that."""
+    """Run `work` in a thread, then call `ended` in the loop with its outcome. Uses no task."""
     running = poller.current()
     call = running.call_from_thread if running else trio.lowlevel.current_trio_token().run_sync_soon
 
@@ -49,14 +48,14 @@ def start_thread(work: Callable[[], None], ended: Ended) -> None:
             call(partial(ended, result))
 
     if running:
-        # Just before the loop sleeps: until then the thread would only fight for the interpreter.
+        # Start it just before the loop sleeps: until then it would only contend for the GIL.
         running.call_soon(partial(trio.lowlevel.start_thread_soon, work, deliver))
     else:
         trio.lowlevel.start_thread_soon(work, deliver)
 
 
 class DiskWork:
-    """The work of one data directory that somebody waits for.
+    """The foreground disk work of one data directory.
 
     `failed` is called when the disk has failed: the daemon must end (I5).
     """
@@ -67,7 +66,7 @@ class DiskWork:
         self._writing = Stillness()
         self._writers = trio.CapacityLimiter(WRITERS)
         self._reads: deque[tuple[Callable[[], None], Done]] = deque()
-        """They wait for a thread."""
+        """Reads that wait for a thread."""
         self._readers = 0
         self._started = 0
         self._one_ended = trio.Event()
@@ -76,21 +75,21 @@ class DiskWork:
     async def read(
         self, work: Callable[[*_Arguments], _Result], *arguments: *_Arguments
     ) -> _Result:
-        """Run in a thread what reads, and may write too. Raises what `work` does."""
+        """Run work that reads, and may write too, in a thread. Raises what `work` does."""
         return await _watched(self._reading, None, work, *arguments)
 
     async def write(
         self, work: Callable[[*_Arguments], _Result], *arguments: *_Arguments
     ) -> _Result:
-        """Run in a thread what only writes or syncs. Raises what `work` does."""
+        """Run work that only writes or syncs in a thread. Raises what `work` does."""
         return await _watched(self._writing, self._writers, work, *arguments)
 
     def start_write(self, work: Callable[[], None], done: Done) -> None:
-        """Do as `write` does, without a task. The caller limits how many run at once."""
+        """Like `write`, without a task. The caller limits how many run at once."""
         self._start(self._writing, work, done)
 
     def start_read(self, work: Callable[[], None], done: Done) -> None:
-        """Do as `read` does, without a task; nothing once `finish` was called."""
+        """Like `read`, without a task; does nothing after `finish`."""
         self._reads.append((work, done))
         self._start_reads()
 
@@ -131,9 +130,9 @@ class DiskWork:
                 await self._one_ended.wait()
 
     def look(self, activity: Activity | None) -> int:
-        """Return the number of looks in a row at which nothing that is waited for had moved.
+        """Return the number of consecutive polls at which pending work had made no progress.
 
-        Without the disk's `activity` only work that ends shows that it gets on.
+        Without the disk's `activity`, only completed work counts as progress.
         """
         if activity is None:
             return max(self._reading.look(None), self._writing.look(None))

@@ -2,7 +2,7 @@
 
 Always holds:
 - Nothing waits for the space of deleted objects to be free, not even a flush.
-- What has to be read before an object's first change is read in a thread, as the mark is written.
+- Before an object's first change, its mark is written and its table is read in threads.
 """
 
 from __future__ import annotations
@@ -27,18 +27,18 @@ from storaged.server import Client
 from storaged.store.flush import FlushJob
 
 FLUSHES = 8
-"""So many run side by side: one VM's commit does not wait for another one's gigabytes."""
+"""Concurrent flushes: one VM's commit does not wait for another one's gigabytes."""
 STREAM_BYTES = 256 << 10
 """A write of at least this size counts as part of a stream."""
 AHEAD = 32
 """Objects that are marked together when a stream creates the first of them."""
 BEHIND = 256
-"""The most objects that wait for `write_behind`; the next flush sees to the others."""
+"""The most objects that wait for `write_behind`; the next flush handles the others."""
 REMOVE_EVERY_S = 1.0
 REST = 3.0
-"""After freeing some files, the thread rests so many times as long as that took."""
+"""After freeing some files, pause for this multiple of the time that took."""
 LONGEST_REST_S = 5.0
-"""A disk that hung has not been busy."""
+"""Caps the pause: the disk may have been hung rather than busy."""
 
 
 class Durability:
@@ -55,11 +55,11 @@ class Durability:
         self._to_mark_ahead: list[int] = []
         self._mark_wanted = trio.Event()
         self._flushes: list[Request] = []
-        """They wait for the next flush."""
+        """Requests that wait for the next flush."""
         self._flushing = 0
         """Flushes under way for clients."""
         self._filled: deque[int] = deque(maxlen=BEHIND)
-        """Objects that a stream has left."""
+        """Objects that a stream has written to their end."""
         self._has_filled = trio.Event()
         self._trim_wanted = trio.Event()
         self._removed = trio.Event()
@@ -102,7 +102,7 @@ class Durability:
             self._has_filled = trio.Event()
             while self._filled:
                 try:
-                    # One by one: a long queue at the disk would stand before every commit.
+                    # One by one: a long queue at the disk would delay every commit.
                     await self._disk.write(self._store.write_out, self._filled.popleft())
                 except SheepError as error:
                     self._disk.failed(error)
@@ -131,15 +131,15 @@ class Durability:
 
     async def _load(self, oid: int) -> None:
         """Read the table of a marked object, which the change needs, and carry out the change."""
-        with suppress(SheepError):  # The change meets the same, and answers.
+        with suppress(SheepError):  # The change hits the same error, and replies with it.
             await self._local.load(oid)
         self._requests.release(oid)
 
     async def _remove(self) -> None:
         """Free the space of what was deleted, and make the deletions durable, in threads.
 
-        What is deleted within a while is taken together: each sync of a directory is one more
-        commit of the file system's journal, and the flushes of all VMs wait for these.
+        Deletions are batched: each sync of a directory is one more commit of the file system's
+        journal, and the flushes of all VMs wait for these.
         """
         while True:
             await self._removed.wait()
@@ -162,8 +162,8 @@ class Durability:
     def flush_for(self, client: Client, header: Header, payload: Buffer) -> None:
         """FLUSH: answer when all that was applied before is durable.
 
-        Who asks while `FLUSHES` are under way shares the next one. There is no task for it:
-        what a program waits for with each of its commits must not wait for trio's turns.
+        Requests that arrive while `FLUSHES` are in flight share the next flush. No task is used:
+        every commit of a program waits for this, so it must not wait for trio's scheduler.
         """
         self._counters.client_requests += 1
         check_token(header, self._tokens)
@@ -210,7 +210,7 @@ class Durability:
     def _step(
         self, next_job: Callable[[], FlushJob | None], done: Done, error: SheepError | None
     ) -> None:
-        """Go on with a flush; `error`: what its last job raised."""
+        """Run the next step of a flush; `error`: what its last job raised."""
         try:
             job = None if error else next_job()
         except SheepError as raised:
@@ -226,7 +226,7 @@ class Durability:
         done(error)
 
     async def _trim(self) -> None:
-        """Forget marks beside the flushes: with many objects that takes seconds."""
+        """Trim the dirty log in the background: with many objects that takes seconds."""
         while True:
             await self._trim_wanted.wait()
             self._trim_wanted = trio.Event()

@@ -1,4 +1,4 @@
-"""Which holders of VDIs are refused: those that another one has taken over from (I6)."""
+"""Fencing: refusing the holders of VDIs that have been taken over (I6)."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class Fences:
 
     Attributes:
         table: what is refused.
-        tokens: the same, VDI -> the oldest token that is taken.
+        tokens: the same, VDI -> the oldest token that is accepted.
         holders: VDI -> name of the client that fenced all others, as far as this run knows.
     """
 
@@ -45,7 +45,7 @@ class Fences:
         if header.token > self.tokens.get(header.vdi, 0):
             await self._hearsay.check_token(client.peer, header.vdi, header.token)
         check_write_token(header, self.tokens)  # A newer holder may have come meanwhile.
-        # In memory first: not one more old write while the disk is busy making it durable.
+        # In memory first, so that no stale write passes while the token is being synced.
         self.table.learn({header.vdi: header.token})
         self.holders[header.vdi] = client.name
         await self._local.disk.write(
@@ -60,7 +60,7 @@ class Fences:
     def list(self, client: Client, header: Header) -> None:
         """LIST of pool 0: the fences of VDIs from `prev` on, `span` of them at most (0: all).
 
-        Nothing, if the sender knows just these: `version` is the digest of what it has.
+        The reply is empty if the sender has the same: `version` is the digest of what it has.
         """
         known_epoch = self._local.gate.map.epoch
         if header.epoch > known_epoch:
@@ -72,11 +72,11 @@ class Fences:
             client.reply_json(header, piece)
 
     def learn(self, tokens: Mapping[int, int]) -> None:
-        """Take over the fences that a peer knows, until `save` only in memory."""
+        """Adopt a peer's fences, only in memory until `save`."""
         self._unsaved.update(self.table.learn(tokens))
 
     async def save(self) -> None:
-        """Make durable what was learned. Raises DiskError, NoSpaceError: it is left to save."""
+        """Make learned fences durable. Raises DiskError, NoSpaceError: they stay unsaved."""
         while self._unsaved:
             learned = dict(self._unsaved)
             await self._local.disk.write(self._local.store.directory.set_tokens, learned)

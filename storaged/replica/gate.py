@@ -1,6 +1,6 @@
-"""The gate that stands before every request: is the sender's view of the world still valid?
+"""The check before every request: are the sender's token and epoch still valid?
 
-Pure: takes the map, the tokens and a request's header, gives a verdict. Keeps I6, I7, I8.
+Pure: takes the map, the tokens and a request's header, returns a verdict. Keeps I6, I7, I8.
 """
 
 from __future__ import annotations

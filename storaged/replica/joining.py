@@ -27,7 +27,7 @@ class Join:
     """What a joining node knows of its copies of one group.
 
     Attributes:
-        group: when it changes, nothing of this holds any more.
+        group: when it changes, all of this is invalid.
         knows_fences: the node has learned who was fenced while it was away, and takes changes.
         in_sync: objects found or made equal to a sync member's since the node began to join.
             Changes keep them so.
@@ -43,7 +43,7 @@ class Join:
     missed: dict[int, int] = field(default_factory=dict)
     is_complete: bool = False
     is_durable: bool = False
-    """What was copied is on stable storage, too: who asks is told that the node has caught up."""
+    """The copied data is durable too, so the node reports the group as resynced."""
 
     def resynced(self, oid: int) -> None:
         """An object equals a sync member's."""
@@ -56,7 +56,7 @@ class Join:
         self.missed[oid] = max(version, self.missed.get(oid, 0))
 
     def lack(self, oid: int) -> None:
-        """An object must be copied again; what was missed of it may have been taken back since."""
+        """An object must be copied again; the changes it missed may have been rolled back."""
         self.in_sync.discard(oid)
         self.missed[oid] = 0
 
@@ -64,7 +64,7 @@ class Join:
 class Joins:
     """What a node knows of the groups that it joins.
 
-    Whenever a group changes, the node begins anew: it may have been out of the group in an epoch
+    Whenever a group changes, the node starts over: it may have been out of the group in an epoch
     that it never saw.
     """
 
@@ -85,7 +85,7 @@ class Joins:
         return known
 
     def current(self) -> list[Join]:
-        """Return those of all groups that the node joins now, and forget all others."""
+        """Return the `Join` of each group that the node joins now, and forget all others."""
         node = self._gate.node
         joins = [
             self.of_group(pool, pg)
@@ -97,7 +97,7 @@ class Joins:
         return joins
 
     def resynced_groups(self) -> list[JoinedGroup]:
-        """Return the groups that the node joins and has all of, durably."""
+        """Return the groups that the node joins and has durably resynced."""
         joins = self._joins.values()
         return [join.group for join in joins if join.is_durable and self.is_current(join)]
 
@@ -137,8 +137,7 @@ def plan(
 ) -> Plan:
     """Compare this node's objects of a group with a sync member's.
 
-    Those `in_sync` need no look. Of those `missed` the copy here lacks a change, whatever the
-    lists say.
+    Objects `in_sync` are skipped. Those in `missed` lack a change here, whatever the lists say.
     """
     own = {copy.oid: copy for copy in ours}
     resync, equal, seen = [], [], set()

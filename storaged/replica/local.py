@@ -53,7 +53,7 @@ class Peers:
         return link
 
     def source(self, pool: int, pg: int) -> Link:
-        """Return a live link to a sync member of a group: another one for each group.
+        """Return a live link to a sync member of a group; the choice rotates by group.
 
         Raises UnreachableError: there is none but this node.
         """
@@ -93,7 +93,7 @@ class Counters:
     restored_objects: int = 0
     """Objects that were missing here and came back from a peer."""
     unverified_objects: int = 0
-    """Objects taken as they were after a crash: no other copy could tell."""
+    """Objects accepted as they were after a crash: no other copy could verify them."""
     pulled_objects: int = 0
     pulled_bytes: int = 0
 
@@ -140,7 +140,7 @@ class Local:
     ) -> list[ObjectInfo]:
         """Return what this node has of a group, with ids from `least` to before `end`.
 
-        No piece takes the event loop longer than one of a list for a peer.
+        Works in batches, like a list for a peer, so that the event loop does not stall.
         """
         pg_count = len(self.gate.map.pools[pool])
         found: list[ObjectInfo] = []
@@ -157,7 +157,7 @@ class Local:
         return self.gate.node in self.gate.group_of(oid).sync or oid in self.joins.of(oid).in_sync
 
     async def load(self, oid: int) -> None:
-        """Read an object's table into memory; whether it can be had, the next look tells."""
+        """Read an object's table into memory; damage or absence shows at the next access."""
         with suppress(ObjectNotFoundError, CorruptError, RecoveringError):
             await self.disk.read(self.store.sums, oid)
 

@@ -1,4 +1,4 @@
-"""Sets of object ids that may have millions."""
+"""Compact sets for millions of object ids."""
 
 from __future__ import annotations
 

@@ -1,9 +1,9 @@
-"""How fast a node recovers: at full speed while clients ask for nothing, else as they suffer it.
+"""The recovery throttle: full speed while clients are idle, else adapted to their latency.
 
 Pure. Always holds:
-- No more than the operators' limit is let through, but for one object.
-- While clients' requests come and the node is late in serving them, the rate falls, down to
-  `FLOOR` and never to nothing. While it serves them in time, the rate rises.
+- The operators' limit is never exceeded by more than one object.
+- While clients send requests and the event loop lags, the rate falls, but never below `FLOOR`.
+  While the loop keeps up, the rate rises.
 - Without requests for `IDLE_S` there is no limit but the operators'.
 """
 
@@ -12,14 +12,14 @@ from __future__ import annotations
 FLOOR = float(8 << 20)
 START = float(16 << 20)
 CEILING = float(2 << 30)
-"""Bytes per second: the least, what is tried first beside clients, and as good as no limit."""
+"""Bytes per second: the minimum, the initial rate under client load, and practically unlimited."""
 IDLE_S = 0.5
 LATE_S = 0.001
-"""An event loop that is late by more makes clients wait."""
+"""An event loop that lags by more makes clients wait."""
 LESS = 0.7
-"""What is left of the rate after a look that found the node late."""
+"""Factor on the rate after a sample in which the loop lagged."""
 MORE_PER_S = 2.0
-"""How much the rate grows within a second in which it was not."""
+"""Factor on the rate for each second without lag."""
 
 
 class Pace:
@@ -42,11 +42,11 @@ class Pace:
 
     @property
     def yields(self) -> bool:
-        """Whether clients ask for something, so that it matters what they wait for."""
+        """Whether recovery is being throttled in favour of clients."""
         return self._rate < CEILING
 
     def observe(self, now: float, requests: int, late_s: float) -> None:
-        """Take the number of clients' requests, and how late the event loop was, since the last."""
+        """Adjust the rate by the client requests and the loop's lag since the last sample."""
         self._pay(now)
         elapsed = now - self._looked
         self._looked = now
@@ -62,7 +62,7 @@ class Pace:
             self._rate = min(CEILING, self._rate * MORE_PER_S ** min(elapsed, 1.0))
 
     def take(self, now: float, size_bytes: int) -> float:
-        """Let so many bytes through now, and give 0; or give the seconds to wait for that."""
+        """Admit `size_bytes` and return 0, or return the seconds to wait first."""
         self._pay(now)
         if self._owed >= 1:
             return self._owed / self.rate
@@ -70,7 +70,7 @@ class Pace:
         return 0.0
 
     def give_back(self, size_bytes: int) -> None:
-        """What was let through did not move after all."""
+        """Refund bytes that were admitted but not transferred."""
         self._owed -= size_bytes
 
     def _pay(self, now: float) -> None:

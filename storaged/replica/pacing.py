@@ -15,16 +15,16 @@ PIECE = 256 << 10
 SERVE_PATIENCE_S = 2.0
 """A peer whose turn has not come by then is told to ask again."""
 LOOK_FOR_S = 2.0
-"""So long after the last object the node is looked at; then nothing runs here."""
+"""Sampling stops this long after the last object."""
 
 
 def cost(read_bytes: int, moved_bytes: int) -> int:
-    """Return what comparing so many bytes costs, of which only some moved."""
+    """Return the cost of comparing `read_bytes`, of which `moved_bytes` were transferred."""
     return min(read_bytes, max(moved_bytes, read_bytes // 8))
 
 
 class Pacer:
-    """The pace of one node's recovery. `requests` counts those of clients so far."""
+    """Throttles one node's recovery. `requests` returns the number of client requests so far."""
 
     def __init__(self, requests: Callable[[], int]) -> None:
         self._requests = requests
@@ -40,11 +40,11 @@ class Pacer:
         return self._setting()
 
     def follow(self, setting: Callable[[], RecoveryRecord]) -> None:
-        """Go by what `setting` gives, instead of by the defaults."""
+        """Use what `setting` returns instead of the defaults."""
         self._setting = setting
 
     async def run(self) -> None:
-        """Look at how the node fares, while there is something to pace."""
+        """Sample client load and event loop lag while there is something to throttle."""
         while True:
             await self._wanted.wait()
             seen = self._requests()
@@ -58,11 +58,11 @@ class Pacer:
 
     @property
     def piece_bytes(self) -> int:
-        """How much to pull at once: beside clients little, so that none waits long for it."""
+        """How much to pull at once: little under client load, so that no client waits long."""
         return PIECE if self._pulling.yields else OBJECT_SIZE
 
     async def turn(self, size_bytes: int) -> None:
-        """Wait until this node may pull so much more."""
+        """Wait until this node may pull `size_bytes` more."""
         while True:
             self._pulling.limit = self._setting().bandwidth
             wait_s = self._pulling.take(self._look(), size_bytes)
@@ -71,11 +71,11 @@ class Pacer:
             await trio.sleep(min(wait_s, LOOK_EVERY_S))
 
     def give_back(self, size_bytes: int) -> None:
-        """What had its turn was not pulled."""
+        """Refund bytes that `turn` admitted but that were not pulled."""
         self._pulling.give_back(size_bytes)
 
     async def turn_to_serve(self, size_bytes: int) -> bool:
-        """Wait until a peer's pull of so much may be served; False if that takes too long."""
+        """Wait until a peer's pull of `size_bytes` may be served; False on timeout."""
         give_up = trio.current_time() + SERVE_PATIENCE_S
         while wait_s := self._serving.take(self._look(), size_bytes):
             if trio.current_time() > give_up:
@@ -84,11 +84,11 @@ class Pacer:
         return True
 
     def served(self, size_bytes: int, moved_bytes: int) -> None:
-        """Of what `turn_to_serve` let through, so much moved."""
+        """Refund the unused part of what `turn_to_serve` admitted."""
         self._serving.give_back(size_bytes - cost(size_bytes, moved_bytes))
 
     def _look(self) -> float:
-        """Have the node looked at for a while; give the time."""
+        """Keep sampling for a while; return the current time."""
         now = trio.current_time()
         self._look_until = now + LOOK_FOR_S
         self._wanted.set()

@@ -42,12 +42,12 @@ from storaged.store.entry import StoredObject
 
 _MAKES = FLAG_CREATE | FLAG_COPY
 _SYNC, _WRITE = Role.SYNC, int(Op.WRITE)
-"""For the data path: to look up a member of an enum takes as long as two calls."""
+"""For the data path: looking up an enum member costs as much as two calls."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Change:
-    """A change that is not as simple as nearly every write."""
+    """A change that does not take the fast path."""
 
     client: Client
     header: Header
@@ -69,15 +69,15 @@ class _Change:
 
     @property
     def is_unknown(self) -> bool:
-        """Whether this node has yet to learn what its copy of the object is worth."""
+        """Whether this node is joining and its copy of the object is not known to be in sync."""
         return self.join is not None and self.header.oid not in self.join.in_sync
 
 
 class Replica:
     """The operations on one node's objects.
 
-    `handlers` is the table of operations; each handler sees to exactly one reply. `hearsay`
-    refuses what etcd has not given out.
+    `handlers` is the table of operations; each handler causes exactly one reply. `hearsay` refuses
+    numbers that etcd has not issued.
     """
 
     def __init__(self, local: Local, nursery: trio.Nursery, hearsay: Hearsay) -> None:
@@ -96,7 +96,7 @@ class Replica:
         self.comparing = Comparing(local, requests, self.trust, self.pacer, self.fences)
         self._copies = Copies(local, requests, self.trust, self.durability)
         self._hearsay = hearsay
-        # Looked at for each request, so each is one step away.
+        # Used for each request, so save an attribute lookup.
         self._waiting = requests.waiting
         self._tokens = self.fences.tokens
         self._awaited = self.comparing.awaited
@@ -212,7 +212,7 @@ class Replica:
             and len(payload) == header.span
             and self.store.is_marked(oid)
         ):
-            # Nearly every write. What is not as simple is judged below.
+            # The fast path of nearly every write. All other changes are judged below.
             early = header.flags == FLAG_EARLY
             self.store.write(oid, header.offset, payload, header.version, early=early)
             if header.span >= STREAM_BYTES:
@@ -266,7 +266,7 @@ class Replica:
         self._parted.add(oid)
 
     def _is_due(self, change: _Change) -> bool:
-        """Return whether a change fits this copy; else answer, or see to what has to come first."""
+        """Return whether a change applies to this copy; else reply, or start its prerequisite."""
         client, header, entry, join = change.client, change.header, change.entry, change.join
         if change.makes and not (entry and entry.version >= header.version and not entry.suspect):
             return change.parent is None or self._copies.is_ready(
@@ -291,7 +291,7 @@ class Replica:
         if entry.version < header.prev and header.op == Op.DELETE:
             return True  # It missed a write, for lack of room say. The map names neither copy.
         if entry.version >= header.version:
-            # It was sent again: this copy has it, and perhaps more.
+            # A retry: this copy has the change, and perhaps later ones.
             client.acknowledge(header)
         else:
             client.reply(
@@ -313,12 +313,12 @@ class Replica:
         except NoSpaceError:
             if join is None or join.is_complete:
                 raise
-            # Clients need not suffer that this node cannot join for lack of space.
+            # A joining node's lack of space must not fail clients' writes.
             join.in_sync.discard(header.oid)
             self.trust.miss(client, header, change.payload, join)
             return
         if join is not None and not (change.is_unknown and header.op == Op.DELETE):
-            # What was deleted unseen, a member that stayed may have yet.
+            # Not after deleting an uncompared object: a sync member may still have it.
             join.resynced(header.oid)
         if self._awaited:
             self.comparing.arrived(header.oid)
@@ -355,7 +355,7 @@ def check_range(header: Header) -> None:
 
 
 def as_buffer(data: Buffer | Sequence[Buffer]) -> Buffer:
-    """Join what the store gave in pieces."""
+    """Join the pieces that the store returned."""
     if isinstance(data, list | tuple):
         return data[0] if len(data) == 1 else b"".join(data)
     return data  # type: ignore[return-value]

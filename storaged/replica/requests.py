@@ -1,10 +1,10 @@
-"""Requests that wait while somebody holds their object.
+"""Per-object locks, and the requests that queue while their object is held.
 
 Always holds:
 - Requests on one object are carried out in the order in which they came. While the object is held
   (it is being marked, resynced or repaired) they queue.
 - Releasing an object never waits, so a cancelled task cannot leave one held.
-- Whoever waits for another object while holding one waits for a limited time only.
+- A task that holds one object waits for another only with a timeout.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ from storaged.server import Client
 log = logging.getLogger(__name__)
 
 TASK_BYTES = 4096
-"""Memory that a task takes, about: whoever asks for thousands at once is read no further."""
+"""Approximate memory of a task, charged to its client so that thousands cause backpressure."""
 HOLD_PATIENCE_S = 2.0
-"""How long to wait for whoever holds an object."""
+"""Timeout for acquiring a held object."""
 _Arguments = TypeVarTuple("_Arguments")
 
 
@@ -122,7 +122,7 @@ class Requests:
     ) -> None:
         """Hold a request's object while `work` runs, then carry out the request.
 
-        If somebody else holds it, the request waits for that first, and is judged anew.
+        If it is already held, the request waits for the release, and is then judged again.
         """
         if header.oid in self.waiting:
             self.wait(client, header, payload)

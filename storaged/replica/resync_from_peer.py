@@ -5,8 +5,8 @@ Always holds:
   had what (I8).
 - A copy is patched block by block until it equals the source's at one version of it.
 - A copy is in sync only if it has every change that this node acknowledged (`Join.missed`).
-- A block of the last copy that is not as it was flushed last is taken as it is only after everyone
-  who may know better was asked: all members of the group, and those that are expected back.
+- A block of the last copy that differs from its last flush is accepted only after asking every node
+  that may have a better one: all members of the group, and those that are expected back.
 """
 
 from __future__ import annotations
@@ -44,22 +44,22 @@ from storaged.store.patch import Patch, PatchBuilder
 log = logging.getLogger(__name__)
 
 MISSED_EVERY_S = 0.002
-"""How often a sync member is asked for a change that is on its way there."""
+"""How often a sync member is polled for a change that is in flight to it."""
 SMALL = 512 << 10
-"""An answer of so many bytes is worked through at once: a thread would take longer."""
+"""Replies up to this size are processed in the loop: a thread would take longer."""
 ASKED_S = 10.0
-"""Nobody waits for an object any more that was not asked for within this time."""
+"""An object that was not requested within this time no longer counts as waited for."""
 _COUNT = struct.Struct("<H")
 
 
 class FirstInDoubtError(InDoubtError):
-    """No sync member has a copy beyond doubt; this node is the first that has one at all."""
+    """No sync member has a trusted copy, and this node is the first of those with a suspect."""
 
 
 class Resyncer:
-    """Resyncs objects that somebody waits for.
+    """Resyncs objects that a request waits for.
 
-    `asking`: held objects that other nodes are asked for.
+    `asking`: held objects that are being requested from other nodes.
     """
 
     def __init__(self, local: Local, children: Children) -> None:
@@ -73,7 +73,7 @@ class Resyncer:
     async def resync(self, oid: int, source: int | None = None, *, exact: bool = True) -> None:
         """Make the copy of a held object equal to a sync member's (`source`'s, if given).
 
-        The last copy has no other to follow: it is repaired with what any node has of it.
+        The last copy has no source: it is repaired with whatever blocks other nodes have.
 
         Durability: none until the next flush. Cancellation: the copy may be half patched; it is
         marked, so after a restart it counts as suspect. Ordering: the caller holds the object.
@@ -83,7 +83,7 @@ class Resyncer:
 
         Raises:
             FirstInDoubtError: all copies are suspects, and this one may be taken as it is.
-            SheepError: no sync member gave its copy (the last one's reason).
+            SheepError: no sync member supplied its copy (the last error).
         """
         give_up = trio.current_time() + PATIENCE_S
         self.asking.add(oid)
@@ -99,12 +99,12 @@ class Resyncer:
     async def try_once(
         self, oid: int, source: int | None = None, *, exact: bool = False
     ) -> SheepError | None:
-        """Ask each sync member (or `source` alone) once; return the last one's reason.
+        """Try each sync member (or only `source`) once; return the last error, None on success.
 
-        If the copies of all are damaged, a node that joins takes what is good of one: the good
-        blocks need their second copy, and the group has other objects.
+        If all copies are damaged, a joining node salvages the good blocks of one: they need their
+        second copy, and the group's other objects must not wait.
 
-        Raises SheepError: it is of no use to ask again.
+        Raises SheepError: a retry cannot help.
         """
         group = self._gate.group_of(oid)
         own = self._local.store.get(oid)
@@ -121,7 +121,7 @@ class Resyncer:
                 await self._copy_from(node, oid, exact=exact and source is not None)
                 return None
             except NoSpaceError as error:
-                return error  # It is this node that has none.
+                return error  # This node is full, so another source cannot help.
             except CorruptError as error:
                 problem = error
                 damaged.append(node)
@@ -133,7 +133,7 @@ class Resyncer:
         if doubtful or damaged:
             self._judge_doubt(oid, group, damaged, doubtful)
         if self._gate.node not in group.joining or group.away or damaged != others:
-            return problem  # One that is expected back may have what the others lack.
+            return problem  # A node that is expected back may have what the others lack.
         try:
             await self._copy_from(damaged[0], oid, flags=FLAG_SALVAGE)
         except SheepError as error:
@@ -151,8 +151,8 @@ class Resyncer:
 
         Raises:
             FirstInDoubtError: the copy here may be taken as it is.
-            InDoubtError: another one is to be.
-            CorruptError: the copy here is none.
+            InDoubtError: an earlier member's copy is to be accepted.
+            CorruptError: the copy here is unusable.
         """
         own = self._local.store.get(oid)
         if own is None or not own.suspect or self._gate.node not in group.sync:
@@ -178,7 +178,7 @@ class Resyncer:
         await transfer.finish(header, exact=exact)
 
     async def _repair_last_copy(self, own: StoredObject) -> SheepError | None:
-        """Put back what other nodes know better of the last copy; return why that has to wait."""
+        """Repair the last copy with blocks from other nodes; return the error if that fails."""
         try:
             better = await self.last_copy.verify(own.oid)
             if own.suspect:
@@ -191,7 +191,7 @@ class Resyncer:
         return None
 
     async def accept_unverified(self, oid: int, better: Patch | None = None) -> None:
-        """Take what the disk holds of a held suspect as the truth, but for what is known better.
+        """Accept a held suspect's data on disk as correct, after applying the patch `better`.
 
         Raises CorruptError, DiskError.
         """
@@ -202,9 +202,9 @@ class Resyncer:
             log.info("%s: was written when the node stopped; taken as it is", describe_oid(oid))
 
     async def note_missed(self, oid: int, version: int) -> None:
-        """See that a sync member has a change that this node will miss, and note it as missed.
+        """Confirm that a sync member has a change that this node will miss, and record the miss.
 
-        Raises SheepError: no sync member has it, or says so in time.
+        Raises SheepError: no sync member confirms it in time.
         """
         place = self._gate.place_of(oid)
         give_up = trio.current_time() + PATIENCE_S
@@ -228,11 +228,11 @@ class Resyncer:
 
 
 class LastCopy:
-    """Asks other nodes what they know better of the last copies that one node has.
+    """Verifies and repairs a node's last copies against the stale copies of other nodes.
 
-    After a power cut of all members a group goes on with the first that is back. What was being
-    written there then differs from its checksums, and so does what is damaged. Only the copies of
-    the others tell which is which, though they count for nothing any more (storaged.store.doubts).
+    After a power cut of all members a group continues with the first that is back. Blocks that were
+    being written there differ from their checksums, and so do damaged ones. Only the other copies
+    can tell which is which, although they are no longer `sync` (storaged.store.doubts).
     """
 
     def __init__(self, local: Local) -> None:
@@ -242,7 +242,7 @@ class LastCopy:
         """Object -> when it was asked for last, and the nodes that it waits for."""
 
     def waits(self) -> list[str]:
-        """Say what waits here for nodes that are away (I12)."""
+        """Describe the objects that wait for absent nodes (I12)."""
         now = trio.current_time()
         self._waiting = {
             oid: (at, nodes) for oid, (at, nodes) in self._waiting.items() if now - at < ASKED_S
@@ -256,11 +256,11 @@ class LastCopy:
         ]
 
     async def verify(self, oid: int) -> Patch | None:
-        """Find what has to be put back of a held object before it is used; None if nothing has.
+        """Return the patch that a held object needs before it is used; None if it needs none.
 
         Raises:
-            RecoveringError: a node that may know better is not back yet.
-            CorruptError: the object is damaged, and nobody knows better.
+            RecoveringError: a node that may have the blocks is not back yet.
+            CorruptError: the object is damaged, and no node has the blocks.
             DiskError: it cannot be read.
         """
         store = self._local.store
@@ -299,7 +299,7 @@ class LastCopy:
                 if version is not None:
                     versions[node] = version
                     if doubts.found and not doubts.is_behind(version):
-                        # What two disks have alike is no damage: ask the next one for this, too.
+                        # Content that two disks agree on is valid: let the next node match it, too.
                         doubts = doubts._replace(found=(*doubts.found, builder.digests))
             missing = [node for node in (*group.members, *group.away) if node not in versions]
             if not missing or doubts.blocks <= builder.changed:
@@ -316,10 +316,10 @@ class LastCopy:
                 await self._local.map_changed.wait()
 
     async def _fill_holes(self, oid: int, doubts: Doubts, builder: PatchBuilder) -> None:
-        """Take from others what reads as zeros here, where not even the header is left.
+        """For a copy that has lost its header, fill the blocks of zeros from other members.
 
-        A power cut may do that to a file that was never flushed, of which any copy will do. Of any
-        other one the file system has lost the content, and zeros must not win.
+        A power cut may do that to a file that was never flushed; then any copy will do. Otherwise
+        the file system has lost the content, and zeros must not win.
         """
         lost = doubts.holes_filled_by(builder.digests)
         for node in self._local.gate.group_of(oid).members:
@@ -344,7 +344,7 @@ class LastCopy:
 
 
 def _changes(patch: Patch, table: bytes) -> bool:
-    """Return whether a patch makes anything else of a copy with these checksums."""
+    """Return whether a patch changes a copy with these checksums."""
     ours, theirs = (SUMS[BLOCKS_PER_OBJECT].unpack(sums) for sums in (table, patch.table))
     return any(ours[i] != theirs[i] for i in patch.differs)
 
@@ -352,8 +352,8 @@ def _changes(patch: Patch, table: bytes) -> bool:
 class Transfer:
     """Asks a peer for the blocks that differ, then patches the copy here.
 
-    The caller holds the object whenever the copy here is made, patched or removed. Between that it
-    may be changed: what changed is asked for again.
+    The caller holds the object while the local copy is created, patched or removed. In between the
+    object may change; the changes are then pulled too.
     """
 
     def __init__(self, local: Local, children: Children, link: Link, oid: int) -> None:
@@ -368,9 +368,9 @@ class Transfer:
         """The object here, if `share_blocks` made it."""
 
     async def share_blocks(self) -> None:
-        """Make an object that is not here of the blocks that it shares with objects here.
+        """Create an absent object from the blocks that it shares with local objects.
 
-        As the peer's copy shares them, so that no block takes more space here than there.
+        It shares them as the peer's copy does, so that it takes no more space here than there.
         """
         oid, store, disk = self.oid, self._store, self._local.disk
         if store.get(oid) is not None:
@@ -378,7 +378,7 @@ class Transfer:
         try:
             _, body = await self._peers.ask(self.link, Op.LAYOUT, oid)
         except ObjectNotFoundError:
-            return  # PULL says the same, and what follows from it.
+            return  # PULL will get the same error, and it is handled there.
         layout = decode_layout(body)
         parents = [sibling(oid, layer) for layer in layout.layers]
         equal = {parent for parent in parents if self._local.is_in_sync(parent)}
@@ -393,12 +393,12 @@ class Transfer:
         self._made = store.get(oid)
 
     async def begin(self) -> None:
-        """Find out what is here."""
+        """Read the checksums of the local copy, if there is one."""
         if self._store.get(self.oid) is not None:
             self._builder = PatchBuilder(await self._local.disk.read(self._store.digests, self.oid))
 
     async def ask(self, flags: int = 0, **part: int) -> tuple[Header, int]:
-        """Ask the peer for what differs from what is here, or came before.
+        """Pull the blocks that differ from the local copy plus the earlier replies.
 
         `part`: `offset` and `span` in bytes, if it is not the whole object. Returns the reply's
         header, and the size of its payload in bytes.
@@ -449,7 +449,7 @@ class Transfer:
         """Put the object here out of the way: the peer, a sync member, does not have it."""
         oid, local = self.oid, self._local
         if self._made is not None and self._store.get(oid) is self._made:
-            self._store.delete(oid)  # It never was an object.
+            self._store.delete(oid)  # It was only a placeholder.
         join = local.joins.of(oid)
         if local.joins.is_current(join):
             await self._children.part(oid)
@@ -458,7 +458,7 @@ class Transfer:
 
 
 class Children:
-    """Parts children from parents that are to go."""
+    """Unshares children from parents that are about to be removed."""
 
     def __init__(self, local: Local, requests: Requests) -> None:
         self._store = local.store
@@ -468,7 +468,7 @@ class Children:
     async def part(self, parent: int) -> None:
         """Give all children of an object their own copies of what they share with it, in threads.
 
-        One that is busy for long is left out: `ObjectStore.delete` sees to it.
+        A child that stays held is skipped: `ObjectStore.delete` unshares it.
         Raises NoSpaceError, DiskError.
         """
 

@@ -1,16 +1,16 @@
-"""Whether a disk still gets on with what waits for it: pure.
+"""Whether a disk makes progress on pending work. Pure.
 
 Always holds:
-- Time is counted in looks, not by a clock: while the daemon itself stands still (it is stopped, its
-  machine is paused) nobody looks, and the disk is not to blame.
-- A disk that is busy gets on: whatever ends, or is done on the disk, begins the count anew.
+- Time is counted in polls, not by a clock: while the daemon is suspended, or its machine is paused,
+  there are no polls, and the disk is not blamed.
+- A busy disk is not hung: any completed work or disk activity resets the count.
 """
 
 from __future__ import annotations
 
 
 class Stillness:
-    """For how many looks work of one kind has waited, and the disk has done nothing of it."""
+    """Counts the polls during which work of one kind was pending without progress."""
 
     def __init__(self) -> None:
         self._under_way = 0
@@ -20,7 +20,7 @@ class Stillness:
     def begin(self) -> None:
         """Some work waits for the disk from now on."""
         if not self._under_way:
-            # The first look only tells what the disk had done before.
+            # The first poll only takes a baseline.
             self._looks = -1
         self._under_way += 1
 
@@ -30,11 +30,11 @@ class Stillness:
         self._looks = -1
 
     def look(self, done: int | None) -> int:
-        """Return the number of looks in a row at which nothing had moved.
+        """Return the number of consecutive polls without progress.
 
         Args:
-            done: how much the disk has done so far, by its own count; None if that is not known,
-                or does not count: then only work that ends shows that it gets on.
+            done: the disk's own I/O counter; None if it is unknown or to be ignored: then only
+                completed work counts as progress.
         """
         is_moving = done is not None and done != self._done
         self._done = done

@@ -1,12 +1,12 @@
-"""Whether an object here may be used, or copied: what has to come first.
+"""What must happen before a local object may be used or copied: repair, resync or waiting.
 
-An object shares blocks with the one of an earlier layer that it was made of: its *parent*.
+An object shares blocks with the object of an earlier layer that it was copied from: its *parent*.
 
 Always holds:
 - A copy is made of a parent that is exactly at the version which the holder names. A joining member
   resyncs the parent first; a suspect is resolved first.
-- Nobody waits for a copy that waits for another copy of the same object: two would wait for each
-  other for ever.
+- A peer never waits for a copy that is itself waiting for another copy of the same object: that
+  could deadlock.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ class Trust:
     def refuse_or_repair(
         self, client: Client, header: Header, payload: Buffer, error: SheepError
     ) -> None:
-        """Answer a request with an error, unless it is of damage that may be repaired first.
+        """Answer a request with an error, unless the damage can be repaired first.
 
         A reader can go to another member, and this copy is repaired meanwhile (I11). If this is the
         last copy there is no other member, but those that join, or are expected back, may have what
@@ -101,7 +101,7 @@ class Trust:
             self._requests.release_failed(oid, problem)
 
     def _is_last(self, oid: int) -> bool:
-        """Return whether this node alone has everything of a group that others are to have."""
+        """Return whether this node is a group's only sync member while others join or are away."""
         gate = self._local.gate
         group = gate.group_of(oid)
         return gate.is_known and group.sync == (gate.node,) and bool(group.joining or group.away)
@@ -111,7 +111,7 @@ class Trust:
 
         Durability: none until the next flush. Cancellation: as `Resyncer.resync`.
 
-        Raises SheepError: no member, or not `source`, can give it now.
+        Raises SheepError: no member (or `source`, if given) can supply it now.
         """
         async with self._requests.holding(oid):
             self._repairing.add(oid)
@@ -134,10 +134,10 @@ class Trust:
                 await self._resolve(oid)
 
     async def _resolve(self, oid: int) -> None:
-        """Take what a member that stayed has; if there is none, this copy is the truth (I8).
+        """Resync from a member that stayed; if there is none, this copy is authoritative (I8).
 
-        A change that failed half-way at all members leaves only suspects. Each has all that was
-        acknowledged, so any may be the truth: the first member's is, and the others take it.
+        A change that failed half-way at all members leaves only suspects. Each has every
+        acknowledged write, so any would do: the first member's wins, and the others resync from it.
         """
         sync = self._local.gate.group_of(oid).sync
         try:
@@ -150,7 +150,7 @@ class Trust:
     # -- joining ----------------------------------------------------------------------------
 
     def miss(self, client: Client, header: Header, payload: Buffer, join: Join) -> None:
-        """Acknowledge a change of an object that this joining node lacks: the copy to come has it.
+        """Acknowledge a change to an object that this joining node lacks and will resync later.
 
         So no client waits for 4 MiB to be copied. The change must not be acknowledged before a sync
         member has it: else it could be in no copy at all.
@@ -166,7 +166,7 @@ class Trust:
 
 
 class Copies:
-    """Sees to it that parents can be copied."""
+    """Prepares parents to be copied."""
 
     def __init__(
         self, local: Local, requests: Requests, trust: Trust, durability: Durability
@@ -195,7 +195,7 @@ class Copies:
     def is_ready(
         self, client: Client, header: Header, payload: Buffer, parent: int, join: Join | None
     ) -> bool:
-        """Return whether a parent can be copied now; else answer, or do what has to come first.
+        """Return whether a parent can be copied now; else reply, or start to prepare it.
 
         `join`: of the group, if this node joins it.
         """
@@ -244,7 +244,7 @@ def copy_map(store: ObjectStore, parent: int, header: Header) -> None:
     Sharing blocks would cost more: a VDI's map goes on changing, and each change of a block would
     first have to be copied to every snapshot since the last one.
 
-    All or nothing: what was made half-way would be taken for done when the change is sent again.
+    All or nothing: a retry would take a half-made copy for a complete one.
     """
     oid = header.oid
     pieces = [

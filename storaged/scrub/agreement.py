@@ -1,16 +1,15 @@
 """Comparing the replicas of a placement group, as its first `sync` member.
 
 Always holds:
-- Versions tell most: where they are equal, so must be the tables of checksums, whatever is being
-  written. Where they differ, or a copy is missing, it counts only if two looks with time between
-  them found the same, and a map names the object: members differ for moments while clients write,
-  create and delete.
-- A holder has the say over the versions of what it holds, and over what a holder left that died:
-  these are counted, and left alone.
+- Copies of equal versions must have equal checksum tables, even during writes. A different version
+  or a missing copy counts only if two checks some time apart agree, and a map names the object:
+  members differ briefly while clients write, create and delete.
+- Version differences in a VDI that is held, or whose holder died, are for its holder to resolve:
+  they are counted, and left alone.
 - Nothing that was deleted comes back (I4). A map names an object only while all members have it:
-  it is stored when they have it durably, and stored without it before they are told to delete. So
-  what a map names between two looks that both lack it was lost.
-- What becomes newer meanwhile stays as it is (FLAG_FORWARD).
+  the entry is stored after the object is durable, and removed before it is deleted. So a copy that
+  is missing in two checks, while a map named it in between, was lost.
+- A copy that became newer meanwhile is not rolled back (FLAG_FORWARD).
 """
 
 from __future__ import annotations
@@ -60,7 +59,7 @@ AT_ONCE = 64
 
 @dataclass(slots=True)
 class Compared:
-    """What comparing a group came to."""
+    """The result of comparing a group."""
 
     is_complete: bool = True
     left_to_holders: set[int] = field(default_factory=set)
@@ -69,7 +68,7 @@ class Compared:
 class Agreement:
     """Compares this node's groups with their other members.
 
-    `pace` waits as long as reading so many bytes is to take.
+    `pace` throttles: it sleeps in proportion to the bytes read.
     """
 
     def __init__(
@@ -145,7 +144,7 @@ class Agreement:
         first = {oid: copies for oid, copies in first.items() if not are_equal(copies)}
         for oid in set(oids) - first.keys():
             self.findings.solved(oid, UNEQUAL)
-        # What changes at every look is being written.
+        # An object that changes between two checks is being written.
         first = {
             oid: found
             for oid, found in first.items()
@@ -162,7 +161,7 @@ class Agreement:
                 continue
             roots = owners[oid]
             if roots is None:
-                # No map names it: who makes or removes it knows what becomes of it.
+                # No map names it: leave it to whoever is creating or removing it.
                 self.findings.solved(oid, UNEQUAL)
             elif ages_differ(copies) and not _is_settled(roots):
                 result.left_to_holders.add(oid)
@@ -202,7 +201,7 @@ class Agreement:
             try:
                 await self._members.repair(group, oid, node, verdict.source)
             except CorruptError:
-                # A member that repairs its copy at this moment says so, too.
+                # A source that is repairing its copy right now returns this error, too.
                 await trio.sleep(SECOND_LOOK_S)
                 await self._members.repair(group, oid, node, verdict.source)
 
@@ -211,7 +210,7 @@ class Agreement:
             log.error("%s: copies differ, and are left as they are: %s", describe_oid(oid), why)
 
     async def _owner(self, families: Mapping[int, Roots], oid: int) -> Roots | None:
-        """Return the family of which a map names an object."""
+        """Return the family whose maps name an object, if any."""
         layer = layer_of(oid)
         for roots in families.values():
             if layer in roots.layers:

@@ -1,9 +1,9 @@
 """What scrubbing found, and what of it survives a restart. Pure.
 
 Always holds:
-- What is read back was checked; damage to it means that passes begin anew, nothing worse.
-- Times are kept in seconds since 1970 and become monotonic ones once, at the start (I13): a clock
-  that jumped makes a pass early or late, once.
+- The saved state has a checksum; if it is damaged, the passes just start over.
+- Times are saved as wall-clock seconds and converted to monotonic time once, at startup (I13): a
+  clock jump makes one pass early or late.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class Problem:
     blocks: tuple[int, ...] = ()
 
     def as_json(self) -> dict[str, Any]:
-        """Return what operators and `problem_of` read."""
+        """Return the JSON form, for operators and `problems_of`."""
         return {
             "oid": self.oid,
             "object": describe_oid(self.oid),
@@ -73,13 +73,13 @@ class Findings:
         return known is None or (known.what, known.blocks) != (problem.what, problem.blocks)
 
     def solved(self, oid: int, what: str) -> None:
-        """Forget a problem of an object, which is there no longer."""
+        """Forget a problem that an object no longer has."""
         if (known := self.problems.get(oid)) is not None and known.what == what:
             del self.problems[oid]
 
 
 def encode(schedule: Schedule, findings: Findings, now: float, wall: float) -> bytes:
-    """Return what is to be kept; `wall` is the same moment as `now`, in seconds since 1970."""
+    """Return the state to save; `wall` is the same moment as `now`, in seconds since 1970."""
     content = {
         "format": FORMAT,
         "passes": {
@@ -100,13 +100,13 @@ def encode(schedule: Schedule, findings: Findings, now: float, wall: float) -> b
 
 
 def decode(data: bytes, now: float, wall: float) -> tuple[Schedule, Findings]:
-    """Read what `encode` gave, in a later run.
+    """Parse the result of `encode`, in a later run.
 
     Raises ProtocolError: it is damaged, or of another format.
     """
     try:
         content = json.loads(data)
-        # The checksum is of what JSON says, and other bytes can say the same: a tab for a blank.
+        # The checksum covers the parsed content, so it would miss a space that became a tab.
         is_as_written = json.dumps(content).encode() == data
         is_intact = content.pop("check") == _checksum(content) and is_as_written
         if not is_intact or content["format"] != FORMAT:
@@ -130,7 +130,7 @@ def decode(data: bytes, now: float, wall: float) -> tuple[Schedule, Findings]:
 
 
 def problems_of(rows: Iterable[Any]) -> list[Problem]:
-    """Read what `Problem.as_json` gave (ValueError, KeyError, TypeError)."""
+    """Parse the results of `Problem.as_json` (ValueError, KeyError, TypeError)."""
     problems = []
     for row in rows:
         blocks = tuple(int(block) for block in row["blocks"])

@@ -43,9 +43,9 @@ class MapReading:
         Args:
             layer: layer id under which the map is stored.
             maps: bit i is set when map object i exists.
-            settled: all replicas are equal: one is read. Else every sync member's page is given.
+            settled: all replicas are equal, so one is read; else those of all sync members are.
 
-        Raises SheepError: a map object cannot be read from any, or from every, sync member.
+        Raises SheepError: no sync member could be read or, if not `settled`, one could not.
         """
         for index in range(maps.bit_length()):
             if not maps >> index & 1:
@@ -62,7 +62,7 @@ class MapReading:
         Args:
             layer, maps, settled: as for `pages`; if not settled, every sync member must say so.
 
-        Raises SheepError: it cannot be read from any, or from every, sync member.
+        Raises SheepError: as `pages`.
         """
         index = index_of(oid)
         if is_map_object(oid):

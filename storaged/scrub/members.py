@@ -1,8 +1,8 @@
-"""What the members of a group have of an object, and having one take another's copy.
+"""Querying the members of a group for their copies of an object, and having them resync.
 
 Always holds:
-- Every answer of one comparison is of the group as it was when the comparison began.
-- Whether data matches its table is told of the version that was looked at, or not at all.
+- All answers of one comparison come from the membership with which it began.
+- A verdict on whether data matches its table is only given for the version that was compared.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _WANT_DIGEST = 1
 
 
 class NotNowError(Exception):
-    """Not all members can be asked as members of one group."""
+    """The group's membership changed during a comparison."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +56,7 @@ class Members:
         self._peers = replica.peers
 
     def _link(self, group: Group, node: int) -> Link:
-        """Return the link to a member; the group is the one that was asked before."""
+        """Return the link to a member, provided the group has not changed."""
         if self._gate.map.pools[group.pool][group.pg] != group.members:
             raise NotNowError("the group has changed")
         return self._peers.link(node)
@@ -72,7 +72,7 @@ class Members:
 
         Raises:
             NotNowError: the group has changed.
-            SheepError: the member does not answer, or is none any more. So for all methods.
+            SheepError: the node does not answer, or is no longer a member. All methods raise these.
         """
         if node == self._gate.node:
             found = await self._replica.local.list_group(group.pool, group.pg)

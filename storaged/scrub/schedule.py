@@ -4,12 +4,12 @@ A *deep* pass reads every byte of this node's copies; a *light* pass compares ve
 of checksums with the other members of the groups that this node is the first `sync` member of.
 
 Always holds:
-- A pass goes through groups and objects in order; one that was interrupted goes on behind the last
-  object that it has done. A light pass goes before a deep one, which may take days.
-- No more than the limit is read, less while clients are busy, and never nothing for ever.
-- A copy that fails its own checksums is the source of nothing, and no copy becomes an older one.
-- Copies that are good by themselves and differ at one version and lineage stay as they are: nothing
-  tells which of them is right.
+- A pass goes through groups and objects in order; an interrupted one resumes after the last object
+  that it finished. A light pass has priority over a deep one, which may take days.
+- The read rate stays within the limit, and drops while clients are busy, but never to zero.
+- A copy that fails its own checksums is never a source, and no copy is rolled back.
+- Copies that each pass their checksums, but differ at the same version and lineage, are left alone:
+  nothing tells which is right.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ MIN_RATE = 1 << 16
 """Bytes per second; less would never end."""
 QUIET_REQUESTS = 100.0
 BUSY_REQUESTS = 1000.0
-"""Requests of clients per second: up to the one a pass has its full rate, from the other on
-`BUSY_SHARE` of it."""
+"""Client requests per second: a pass runs at its full rate up to `QUIET_REQUESTS`, and at
+`BUSY_SHARE` of it from `BUSY_REQUESTS` on."""
 BUSY_SHARE = 0.1
 _GOLDEN = 0.6180339887498949
 
@@ -57,7 +57,7 @@ Groups = Sequence[tuple[int, int]]
 
 @dataclass(frozen=True, slots=True)
 class Policy:
-    """What operators have set. `intervals_s`: how often everything is looked at."""
+    """What operators have set. `intervals_s`: how often each kind of pass runs."""
 
     enabled: bool
     rate: float
@@ -66,7 +66,7 @@ class Policy:
 
 
 def policy_of(enabled: bool, rate: float, light_days: float, deep_days: float) -> Policy:
-    """Make a policy of numbers that somebody may have written by hand."""
+    """Make a policy from numbers that may be hand-written, clamped to sane values."""
     days = {Kind.LIGHT: light_days, Kind.DEEP: deep_days}
     # Not `max`: it lets NaN through.
     intervals = {
@@ -82,9 +82,9 @@ class Pass:
 
     Attributes:
         finished: when the last one ended.
-        position: how far the one under way is; None: none is.
+        position: how far the current one is; None if none is running.
         completed: how many there were.
-        number: grows when one begins, so that who works for a former one can tell.
+        number: grows when one begins, so that work for a superseded pass can be ignored.
     """
 
     finished: float
@@ -93,17 +93,17 @@ class Pass:
     number: int = 0
 
     def begin(self) -> None:
-        """Begin anew, also if one is under way."""
+        """Start a new pass, even if one is running."""
         self.position = START
         self.number += 1
 
     def advance(self, number: int, position: Position) -> None:
-        """Pass number `number` has come so far."""
+        """Record the position of pass `number`."""
         if self.number == number and self.position is not None:
             self.position = position
 
     def finish(self, number: int, now: float) -> bool:
-        """Pass number `number` is through; return whether that was the one under way."""
+        """End pass `number`; return whether it was the current one."""
         if self.number != number or self.position is None:
             return False
         self.position = None
@@ -112,7 +112,7 @@ class Pass:
         return True
 
     def left_of(self, groups: Groups) -> list[tuple[int, int]]:
-        """Return the groups that the pass under way has not done, the one it is in first."""
+        """Return the groups that the current pass has not finished, in order."""
         if self.position is None:
             return []
         here = self.position[:2]
@@ -163,14 +163,14 @@ class Schedule:
 
 @dataclass(slots=True)
 class Activity:
-    """How much clients ask for."""
+    """The rate of client requests."""
 
     per_second: float = 0.0
     _count: int = 0
     _at: float = float("-inf")
 
     def observe(self, count: int, now: float) -> None:
-        """Take the number of requests served so far; looks half a second apart count."""
+        """Update from the total of requests served, at most every half second."""
         passed = now - self._at
         if passed < 0.5:
             return
@@ -200,7 +200,7 @@ class State(NamedTuple):
 
     @property
     def age(self) -> tuple[int, int]:
-        """What tells an older copy from a newer one."""
+        """Sort key that orders copies from old to new."""
         return self.version, self.lineage
 
 
@@ -222,7 +222,8 @@ def are_equal(copies: Copies) -> bool:
 def hold_the_same(copies: Copies) -> bool:
     """Return whether all members have the same good data of one version, whatever its lineages.
 
-    One of them took its own as it was after a power cut, another one got the last change anew.
+    Lineages can differ after a power cut: one member accepted its copy as it was, and another
+    received the last change again.
     """
     found = set(copies.values())
     return len({(c.version, c.table) for c in found if isinstance(c, State)}) == 1 and all(

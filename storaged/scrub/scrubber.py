@@ -5,8 +5,8 @@ node's copies) and `agreement` (all members of a group).
 
 Always holds:
 - One object at a time; clients come first (`allowed_rate`).
-- How far a pass has come survives a restart, but for the last minute (`scrub.json`).
-- What was not repaired is tried again now and then, and named in STATUS and SCRUB until it is.
+- The position of a pass survives a restart, except for the last minute (`scrub.json`).
+- A failed repair is retried periodically, and listed in STATUS and SCRUB until it succeeds.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ log = logging.getLogger(__name__)
 NOTE = "scrub.json"
 SAVE_EVERY_S = 60.0
 WAIT_S = 5.0
-"""How long to wait for this node to have caught up."""
+"""How often to check whether this node has finished resyncing."""
 SHOWN = 100
 """Problems in one answer to SCRUB."""
 
@@ -96,7 +96,7 @@ class Scrubber:
         self._wanted = trio.Event()
 
     async def _work(self) -> None:
-        """Do what is due; returns when something else may be, or after a wait."""
+        """Do the work that is due, or wait; return when other work may be due."""
         wanted = self._wanted
         now, policy = trio.current_time(), self._policy()
         if policy.enabled:
@@ -121,7 +121,7 @@ class Scrubber:
             await wanted.wait()
 
     def _may_work(self) -> bool:
-        """Return whether this node has all it should have: catching up goes first."""
+        """Return whether this node is fully in sync: recovery has priority."""
         pools = self._replica.gate.map.pools.values()
         node = self._replica.gate.node
         joins = any(node in group.joining for groups in pools for group in groups)
@@ -136,7 +136,7 @@ class Scrubber:
         )
 
     async def _check(self, work: Pass) -> None:
-        """Go on with a deep pass."""
+        """Continue a deep pass."""
         number = work.number
         for pool, pg in work.left_of(self._groups(self._selfcheck.is_mine)):
             here = work.position
@@ -154,7 +154,7 @@ class Scrubber:
         self._finish(Kind.DEEP, number)
 
     async def _compare(self, work: Pass) -> None:
-        """Go on with a light pass."""
+        """Continue a light pass."""
         number = work.number
         left_out: list[tuple[int, int]] = []
         left_to_holders: set[int] = set()
@@ -185,7 +185,7 @@ class Scrubber:
         return [(c, n) for c in sorted(pools) for n in range(len(pools[c])) if is_mine(c, n)]
 
     async def _pace(self, read_bytes: int) -> None:
-        """Wait as long as reading so much is to take; what took time itself counts."""
+        """Sleep to keep to the allowed rate; the time spent reading counts."""
         now = trio.current_time()
         self._activity.observe(self._replica.counters.client_requests, now)
         rate = allowed_rate(self._policy().rate, self._activity.per_second)
@@ -239,7 +239,7 @@ class Scrubber:
             await self._save()
 
     async def _save(self) -> None:
-        """Keep how far this is, if that is not what was kept last. Raises DiskError."""
+        """Save the state if it has changed. Raises DiskError."""
         now = trio.current_time()
         state = encode(self._schedule, self._findings, now, time.time())
         self._saved_at = now
@@ -251,10 +251,10 @@ class Scrubber:
         except NoSpaceError as error:
             log.debug("%s is not kept: %s", NOTE, error)
 
-    # -- telling ----------------------------------------------------------------------------
+    # -- reporting --------------------------------------------------------------------------
 
     def handle(self, client: Client, header: Header, payload: Buffer) -> None:
-        """SCRUB: begin passes now, if any are named; tell how scrubbing stands."""
+        """SCRUB: start the named passes, if any, and reply with the status."""
         start = json_object(payload).get("start", []) if payload else []
         try:
             kinds = [Kind(kind) for kind in start]
@@ -264,7 +264,7 @@ class Scrubber:
         client.reply_json(header, self.status(SHOWN))
 
     def start(self, kinds: Iterable[Kind]) -> None:
-        """Begin passes now, anew if they are under way."""
+        """Start passes now; running ones start over."""
         for kind in kinds:
             self._schedule.passes[kind].begin()
             self._selfcheck.retry_now()
@@ -272,7 +272,7 @@ class Scrubber:
             self._wake()
 
     def status(self, shown: int = 0) -> dict[str, Any]:
-        """Return how scrubbing stands, with so many of the problems."""
+        """Return the status of scrubbing, with up to `shown` problems."""
         now, policy, found = trio.current_time(), self._policy(), self._findings
         groups = {
             Kind.LIGHT: self._groups(self._agreement.is_mine),

@@ -1,9 +1,9 @@
 """A node checks its own copies, object by object, and repairs them from a `sync` member.
 
 Always holds:
-- Only groups in which this node is a `sync` member; what it has yet to learn, recovery sees to.
-- Damage counts when two looks found the same. What could not be repaired is tried again once
-  before it is called unrepairable: members that repair the same object at once refuse each other.
+- Only groups in which this node is a `sync` member are checked; recovery handles the others.
+- Damage counts only if two reads agree on it. A failed repair is retried once before it is
+  reported: members that repair the same object at once refuse each other.
 - A repair is durable before it counts as one.
 """
 
@@ -25,7 +25,7 @@ log = logging.getLogger(__name__)
 
 AGAIN_S = 5.0
 RETRY_S = 300.0
-"""How often a repair that failed is tried again."""
+"""How often a failed repair is retried."""
 
 
 @dataclass(slots=True)
@@ -72,7 +72,7 @@ class SelfCheck:
         except DiskError as error:
             if self._replica.store.health.failed is not None:
                 raise
-            # Clients that meet this end the daemon; a check in the background does not.
+            # This error ends the daemon in a client's request, but not in a background check.
             log.info("%s: %s", describe_oid(oid), error)
             damage = self._opened(oid)
             if damage.tries > 1:
@@ -83,7 +83,7 @@ class SelfCheck:
         return OBJECT_SIZE
 
     async def retry(self, now: float) -> None:
-        """Try the repairs again that are due. Raises DiskError (as `check`)."""
+        """Retry the repairs that are due. Raises DiskError (as `check`)."""
         for oid in self.findings.problems.keys() - self._open.keys():
             problem = self.findings.problems[oid]
             if problem.what == DAMAGED:
@@ -108,7 +108,7 @@ class SelfCheck:
             damage.due = float("-inf")
 
     async def _look(self, oid: int) -> Checked | None:
-        """Check an object twice if the first look finds damage; None: there is nothing to check."""
+        """Check an object, twice if it seems damaged; None: there is nothing to check."""
         found = await self._look_once(oid)
         if found is None or found.is_good:
             return found
@@ -137,7 +137,7 @@ class SelfCheck:
         return self.is_mine(*self._replica.gate.place_of(oid))
 
     async def _resolve(self, oid: int) -> None:
-        """Learn from a peer what a suspect holds; the only copy waits for who uses it (I8)."""
+        """Resolve a suspect from a peer; an only copy is left until it is used (I8)."""
         if self._is_here(oid) and len(self._replica.gate.group_of(oid).sync) > 1:
             await self._replica.trust.resolve(oid)
             await self._replica.durability.flush(layer_of(oid))
@@ -179,11 +179,11 @@ class SelfCheck:
         except SheepError as error:
             if replica.store.health.failed is not None:
                 raise
-            # Where nobody else has it, it is being deleted, or its group's comparison tells.
+            # If no other node has it, it is being deleted, or the group's comparison reports it.
             log.info("%s: cannot be repaired yet: %s", describe_oid(oid), error)
 
     async def _renewed(self, oid: int) -> bool:
-        """Write a bad header and table anew, if they are in memory; return whether all is good."""
+        """Rewrite a bad header and table from memory, if cached; return whether all is good."""
         store = self._replica.store
         if not store.is_open(oid):
             return False
@@ -194,7 +194,7 @@ class SelfCheck:
         return after is not None and after.is_good
 
     def _opened(self, oid: int) -> _Open:
-        """Note that a repair is tried (once more)."""
+        """Record a repair attempt, and schedule its retry."""
         now = trio.current_time()
         damage = self._open.get(oid)
         if damage is None:

@@ -1,1 +1,1 @@
-"""Giving space back: what nobody names, and groups that have moved away."""
+"""Freeing space: objects that no map names, and groups that have moved away."""

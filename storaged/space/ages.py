@@ -1,8 +1,8 @@
-"""How long things have been there: pure, and by no wall clock.
+"""The ages of items, across restarts. Pure, and independent of wall clocks.
 
 Always holds:
-- Only time counts in which somebody who looked at both ends of it ran: an age is never too high.
-- What is saved now and then is gone on from, by whoever looks next.
+- Only time between two observations by one process counts, so an age is never too high.
+- The next process continues from the ages that were saved last.
 """
 
 from __future__ import annotations
@@ -18,9 +18,10 @@ class Ages:
         self._looked = 0.0
 
     def look(self, there: Collection[str], now: float, saved: Mapping[str, str]) -> None:
-        """See what is there now, on one monotonic clock.
+        """Update the ages of the items that exist now; `now` is from a monotonic clock.
 
-        `saved`: what `encoded` gave somebody else, or an earlier run; what is none is left out.
+        `saved`: the result of `encoded` on another node or in an earlier run; malformed values are
+        ignored.
         """
         passed, self._looked = now - self._looked, now
         self.seconds = {

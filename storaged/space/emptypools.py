@@ -1,8 +1,7 @@
-"""Pools that wait for nodes that are gone, though no VDI or snapshot has anything in them.
+"""Empty pools that wait for dead nodes: no VDI or snapshot has anything in them.
 
-Their groups are made anew of nodes that run, so that an operator can remove the dead one, and
-status shows nothing that nobody misses. The pool itself stays in the map: who is about to use it
-finds it there.
+Their groups are recreated on running nodes, so that an operator can remove the dead one, and status
+reports no harmless losses. The pool itself stays in the map, for a client about to use it.
 """
 
 from __future__ import annotations
@@ -18,9 +17,9 @@ log = logging.getLogger(__name__)
 
 
 class EmptyPools:
-    """Has the leader make them anew.
+    """Finds such pools, and has the leader recreate them.
 
-    `check_etcd` raises SheepError if etcd knows less than this node.
+    `check_etcd` raises SheepError if etcd's state is older than this node's.
     """
 
     def __init__(
@@ -30,12 +29,12 @@ class EmptyPools:
         self._leader = leader
         self._check_etcd = check_etcd
         self._used: object = None
-        """What was seen last, if all pools that wait are in use."""
+        """The inputs of the last check that found all waiting pools in use."""
 
     async def look(self, current: ClusterMap, reclaims: Sequence[tuple[int, int]]) -> None:
         """Look for such pools, unless nothing was deleted since they were all in use.
 
-        Whoever deletes anything adds to `reclaims`. Raises SheepError: etcd cannot be trusted now.
+        Every deletion adds to `reclaims`. Raises SheepError: etcd cannot be trusted now.
         """
         waiting = waiting_pools(current)
         seen = waiting, tuple(reclaims)

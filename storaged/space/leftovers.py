@@ -1,11 +1,11 @@
-"""Giving back the space of groups that have moved to other nodes.
+"""Freeing the space of groups that have moved to other nodes.
 
 Always holds:
-- A copy is deleted only when every member of its group has just told that it has the same or a
-  newer version, and this node is neither a member nor expected back (I4).
-- What a member lacks, or has only an older version or a damaged copy of, goes to quarantine: it may
-  be the only good one.
-- Only groups that are whole are looked at; while one lacks copies, this node's may yet be needed.
+- A copy is deleted only when every member of its group has just reported the same or a newer
+  version, and this node is neither a member nor expected back (I4).
+- If any member's copy is missing, older or damaged, the local one goes to quarantine: it may be the
+  only good one.
+- Only groups with all their copies are cleared; otherwise this node's may still be needed.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class Leftovers:
         self._gate = replica.gate
 
     async def run(self) -> None:
-        """Look now and then, whenever the map has changed or something was left."""
+        """Poll, and clean up whenever the map has changed or work was left over."""
         seen = 0
         while True:
             await sleep_about(LOOK_EVERY_S)
@@ -71,7 +71,7 @@ class Leftovers:
 
     def _left(self, cluster_map: ClusterMap) -> Iterator[tuple[int, int]]:
         if not self._gate.is_known:
-            return  # The map speaks of a former run.
+            return  # The map describes an earlier run.
         for copies, groups in cluster_map.pools.items():
             for pg in range(len(groups)):
                 if self._has_left(copies, pg) and self._replica.store.has_group(copies, pg):
@@ -114,7 +114,7 @@ class Leftovers:
         )  # fmt: skip
 
     async def versions(self, node: int, copies: int, pg: int) -> Mapping[int, int]:
-        """Return object -> version of what a member has; one suspect or damaged does not count."""
+        """Return object -> version of a member's copies, without suspect or damaged ones."""
         link = self._replica.peers.link(node)
         rows = await list_objects(link, copies, pg, self._gate.map.epoch)
         return {row.oid: row.version for row in rows if not row.suspect}

@@ -1,4 +1,4 @@
-"""What of a family may go: pure bookkeeping over maps and inventories.
+"""Which objects of a family may be reclaimed: pure bookkeeping over maps and inventories.
 
 Always holds:
 - Only objects of frozen layers are ever called dead: nobody writes to these, and references to
@@ -31,7 +31,7 @@ from sheepfs.core.wire import MAX_RANGES, Buffer
 
 
 class Indexes:
-    """Indexes of objects, as bits of the map pages that name them: few steps for very many."""
+    """A set of object indexes, kept as one bitmap for each map page: fast for large sets."""
 
     def __init__(self, pages: Mapping[int, int] | None = None) -> None:
         """Begin with the bits of some pages."""
@@ -68,7 +68,7 @@ class Live:
     def add_page(self, number: int, page: Buffer) -> None:
         """Take page `number` (512 entries) of some map; equal pages cost only their hash.
 
-        Raises ProtocolError: it is no page, or holds a layer that cannot be.
+        Raises ProtocolError: it is not a page, or has an invalid layer.
         """
         if len(page) != BLOCK_SIZE:
             raise ProtocolError(f"a map page of {len(page)} bytes")
@@ -84,10 +84,10 @@ class Live:
 
 
 class Order(NamedTuple):
-    """What every node is told of one frozen layer: keep these, remove the rest.
+    """The instruction to every node for one frozen layer: keep these objects, remove the rest.
 
-    It is about objects whose indexes are in [start, end): all of them, unless more ranges are in
-    use than one request can name.
+    It covers the indexes in [start, end): the whole layer, unless more ranges are in use than fit
+    into one request.
     """
 
     layer: int
@@ -99,11 +99,11 @@ class Order(NamedTuple):
 
     @property
     def is_whole(self) -> bool:
-        """Whether it is about the whole layer."""
+        """Whether it covers the whole layer."""
         return (self.start, self.end) == (0, MAX_OBJECTS)
 
     def parts(self) -> Iterator[Order]:
-        """Return orders that say the same together, each with as many ranges as may be sent."""
+        """Split into equivalent orders that each fit into one request."""
         starts = [live[0] for live in self.live[MAX_RANGES::MAX_RANGES]]
         for number, (start, end) in enumerate(pairwise([self.start, *starts, self.end])):
             first = number * MAX_RANGES
@@ -116,7 +116,7 @@ class Family:
     """What etcd says of a family, at one revision.
 
     Attributes:
-        layers: all that were born and not forgotten.
+        layers: all that were created and not forgotten.
         open: `layer` and `next` of every VDI (also of those in the trash).
         maps: layer ids under which maps are stored that a record names.
         building: layers whose map is being made.
@@ -166,7 +166,7 @@ def is_forgettable(order: Order) -> bool:
 
 
 class LiveIndexes:
-    """Index ranges, to be looked in."""
+    """Index ranges with a fast membership test."""
 
     def __init__(self, ranges: Sequence[tuple[int, int]]) -> None:
         self._ranges = sorted(ranges)

@@ -1,12 +1,12 @@
-"""What was put aside is removed once the cluster has shown that it can do without it.
+"""Expiring the quarantine: an object is removed once the cluster provably does not need it.
 
 Always holds:
-- Only what has been in quarantine for the time that operators set goes, and only if
-  - no map names it: maps that were read after it had been put aside, as for reclaim; what takes its
-    place later is another object, with versions of its own; or
+- An object is removed only after the retention time that operators set, and only if
+  - no map names it, by maps read after it was quarantined, as for reclaim; a later object with
+    the same id is a different one, with versions of its own; or
   - every member of its group, which is whole, has the same or a newer version, undamaged.
 - All else stays: it may be the only copy (I4).
-- Nothing is removed by an etcd that was restored from older data: it names too little.
+- Nothing is removed if etcd was restored from older data: it would miss references.
 """
 
 from __future__ import annotations
@@ -37,14 +37,14 @@ log = logging.getLogger(__name__)
 LOOK_EVERY_S = 60.0
 SAVE_EVERY_S = 600.0
 AGAIN_EVERY_S = 3600.0
-"""How often the cluster is asked about what had to stay: that reads maps."""
+"""How often objects that had to stay are checked again: that reads maps."""
 NOTE = "quarantine.json"
 
 
 class Quarantine:
-    """Removes what this node had put aside.
+    """Removes expired objects from this node's quarantine.
 
-    `check_etcd` raises SheepError if etcd knows less than this node.
+    `check_etcd` raises SheepError if etcd's state is older than this node's.
     """
 
     def __init__(
@@ -67,10 +67,10 @@ class Quarantine:
         """The ages of the last run or save; None: not read yet."""
         self._saved_at = 0.0
         self._asked: dict[str, float] = {}
-        """What had to stay -> when the cluster was asked."""
+        """Object that had to stay -> when it was last checked."""
 
     async def run(self) -> None:
-        """Look now and then."""
+        """Check the quarantine periodically."""
         complaint = Complaint()
         while True:
             await sleep_about(LOOK_EVERY_S)
@@ -103,7 +103,7 @@ class Quarantine:
             log.info("%d objects in quarantine were of no use any more: removed", len(removed))
 
     async def _found(self) -> list[PutAside]:
-        """List what there is, and count its time."""
+        """List the quarantine, and update the ages."""
         store = self._replica.store
         if self._saved is None:
             self._saved = _parsed(await trio.to_thread.run_sync(store.directory.note, NOTE))
@@ -119,7 +119,7 @@ class Quarantine:
         return found
 
     async def _unnamed(self, items: Iterable[PutAside]) -> list[PutAside]:
-        """Return those that no map names. One that cannot be read keeps only its own family."""
+        """Return the items that no map names. An unreadable map blocks only its own family."""
         layers = {layer_of(item.oid) for item in items}
         families = defaultdict(set)
         forgotten = set()
@@ -140,7 +140,7 @@ class Quarantine:
         return unnamed
 
     async def _is_spare(self, item: PutAside) -> bool:
-        """Return whether it is known that the cluster has an object besides."""
+        """Return whether the cluster is known to have other copies of an object."""
         try:
             return await self._is_everywhere(item)
         except SheepError as error:
@@ -148,7 +148,7 @@ class Quarantine:
             return False
 
     async def _is_everywhere(self, item: PutAside) -> bool:
-        """Return whether every member of the object's group has it as new, and good."""
+        """Return whether every member of the object's group has a good copy, at least as new."""
         cluster_map, pool = self._replica.gate.map, pool_of(item.oid)
         groups = cluster_map.pools.get(pool, ())
         if not groups:
@@ -178,7 +178,7 @@ class Quarantine:
 
 
 def _parsed(note: bytes) -> dict[str, str]:
-    """Read the ages of a former run; a damaged note only makes them begin anew."""
+    """Parse the ages saved by an earlier run; a damaged note only resets them."""
     try:
         ages = json.loads(note or b"{}")
     except MALFORMED:

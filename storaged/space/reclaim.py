@@ -1,14 +1,14 @@
-"""Giving back the space of what nobody names any more; driven by the leader.
+"""Reclaim: the leader has all nodes delete the objects that no map names any more.
 
 Always holds:
-- Only layers are touched that were frozen before the first map was read, and only what no root's
-  map was seen to name (`LayerCatalog.read_maps`; docs/snapshots.md says why that needs no lock).
-- Of a map that may be changing, or whose replicas may differ, what any of them names counts.
+- An object is removed only if its layer was frozen before the first map was read, and no root's map
+  named it (`LayerCatalog.read_maps`; docs/snapshots.md says why that needs no lock).
+- If a map may be changing, or its replicas may differ, a reference in any replica counts.
 - A map that cannot be read stops the family's reclaim: what it names is not known.
-- Nothing is freed by an etcd that was restored from older data: it names too little.
-- `reclaim/<family>` stays until every node that the map knows has done its part, while none was
-  catching up: neither one that was down nor one that copied what others had not removed yet can
-  bring deleted objects back.
+- Nothing is freed if etcd was restored from older data: it would miss references.
+- `reclaim/<family>` stays until every node in the map has done its part while none was resyncing.
+  So deleted objects come back neither from a node that was down, nor from one that copied them
+  before its source removed them.
 """
 
 from __future__ import annotations
@@ -39,16 +39,16 @@ log = logging.getLogger(__name__)
 
 LOOK_EVERY_S = 5.0
 ALL_EVERY_S = 3600.0
-"""How often every family is looked at without being asked."""
+"""How often all families are checked without a request."""
 AGAIN_S = 60.0
-"""Pause before a family is looked at once more because a node was down, or catching up."""
+"""Delay before a family is retried because a node was down or resyncing."""
 CALL_TIMEOUT_S = 60.0
 
 
 class Reclaimer:
     """Purges the trash when it is due, and has every node remove what is dead.
 
-    `check_etcd` raises SheepError if etcd knows less than this node.
+    `check_etcd` raises SheepError if etcd's state is older than this node's.
     """
 
     def __init__(
@@ -74,10 +74,10 @@ class Reclaimer:
         """Layers seen while their map was being made -> their family."""
         self._all_at = trio.current_time() + ALL_EVERY_S
         self._again: dict[int, tuple[int, float]] = {}
-        """Family -> the request that could not be done as a whole, and when it is tried again."""
+        """Family -> the revision of its incomplete request, and when to retry."""
 
     async def run(self) -> None:
-        """While leading, look for what is to be done."""
+        """Handle reclaim requests while this daemon leads."""
         complaint = Complaint()
         async with self._catalog.reclaim.watch(LOOK_EVERY_S) as hints:
             async for _ in hints:
@@ -105,7 +105,7 @@ class Reclaimer:
             if not self._leader.is_leader:
                 return
             if self._again.get(family, (0, 0.0)) > (revision, trio.current_time()):
-                continue  # What is asked for later has a newer revision, and is done at once.
+                continue  # A later request has a newer revision, and is handled at once.
             try:
                 if await self.reclaim(family):
                     self._again.pop(family, None)
@@ -116,7 +116,7 @@ class Reclaimer:
                 log.warning("reclaim of family %#x waits: %s", family, error)
 
     async def _notice_abandoned(self) -> None:
-        """Whoever dies while it makes a map leaves map objects that nobody asks to remove."""
+        """Request reclaim of the map objects left by a client that died while making a map."""
         now = await self._catalog.layers.all_building()
         gone = {layer: self._building[layer] for layer in self._building.keys() - now.keys()}
         self._building = now
@@ -144,7 +144,7 @@ class Reclaimer:
                 complete = False
                 continue
             if outcome.left:
-                complete = False  # Somebody held some of them, to repair them, say.
+                complete = False  # Some objects were held, for a repair, say.
             elif is_forgettable(order):
                 await self._catalog.layers.forget(order.layer)
         return complete
@@ -182,7 +182,7 @@ async def tell(link: Link, order: Order) -> Outcome:
     if order.is_whole:
         op, part = Op.RECLAIM, {}
     else:
-        # Another operation: to a former version, that it is about a part would mean nothing.
+        # A separate operation: an older version would ignore the range and reclaim the whole layer.
         op, part = Op.RECLAIM_PART, {"offset": order.start, "span": order.end - order.start}
     _, answer = await link.call(
         op, body, flags=flags, version=order.layer, timeout_s=CALL_TIMEOUT_S, **part

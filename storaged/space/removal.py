@@ -1,9 +1,9 @@
-"""This node's part in reclaim: removing dead objects, and telling what it has.
+"""This node's part in reclaim: removing dead objects, and reporting its inventory.
 
 Always holds:
 - An object is removed only after its children have their own copies of what they share with it,
   durably. Threads copy, one object at a time; only requests on that object wait meanwhile.
-- Being asked again, or killed half-way, does no harm: what is left is removed the next time.
+- Removal is idempotent: after a retry or a crash half-way, the rest is removed the next time.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from storaged.space.live import LiveIndexes, Order
 log = logging.getLogger(__name__)
 
 USAGE_AT_ONCE = 8192
-"""Records in one reply to USAGE. A mount asks again and again, and keeps memory for the largest."""
+"""Records in one reply to USAGE. A mount polls it, and keeps a buffer for the largest reply."""
 _LAYER = struct.Struct("<Q")
 
 
@@ -79,7 +79,7 @@ class Removal:
                         removed += 1
                     await turn.give_way()
                 await turn.give_way()
-            # Also when nothing went now: whoever was asked before may not have come to it.
+            # Even if nothing was removed now: an earlier attempt may not have flushed.
             await self._replica.durability.flush()
             left = 0
             for oids in store.of_layer(order.layer):

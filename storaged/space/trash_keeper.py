@@ -1,9 +1,9 @@
-"""Purging the trash when its time is over; done by the leader.
+"""Purging expired items from the trash; done by the leader.
 
 Always holds:
-- How long something was kept is counted by monotonic clocks (I13): a host whose clock is wrong
-  purges nothing too early, be it the leader's or that of who deleted.
-- The count is saved each minute, so that a new leader goes on from there.
+- Retention is measured by monotonic clocks (I13): a wrong clock, on the leader or on the host that
+  deleted, purges nothing too early.
+- The ages are saved each minute, so that a new leader continues from there.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ SAVE_EVERY_S = 60.0
 
 
 class TrashKeeper:
-    """Knows how long what is in the trash has been there."""
+    """Tracks how long each item has been in the trash."""
 
     def __init__(self, catalog: Catalog) -> None:
         self._catalog = catalog
@@ -28,7 +28,7 @@ class TrashKeeper:
         self._saved = float("-inf")
 
     async def look(self) -> None:
-        """Purge what was kept for its time. Raises SheepError: the rest stays for the next time."""
+        """Purge expired items. Raises SheepError: the rest stays for the next time."""
         # A record that was restored and deleted again has another revision.
         items = {
             f"{record.id}.{at}": (record, at) for record, at in await self._catalog.trash.all()

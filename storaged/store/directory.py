@@ -1,9 +1,9 @@
-"""An open data directory: its parts, whose it is, and how it starts and stops.
+"""An open data directory: its parts, its identity, and how it starts and stops.
 
 Always holds:
 - One process at a time has it open, and only one that names the right cluster.
-- Before anything of it may change, the index of the last clean stop is gone (index.py).
-- What the dirty log named at start stays in it until it is resolved.
+- The index of the last clean stop is invalidated before anything may change (index.py).
+- Objects that were in the dirty log at startup stay there until they are resolved.
 """
 
 from __future__ import annotations
@@ -34,31 +34,31 @@ from storaged.store.token_log import TokenLog
 
 log = logging.getLogger(__name__)
 KEPT_RUNS = 16
-"""So many that ended before the cluster took notice of any are remembered."""
+"""How many ended runs are remembered, in case the cluster noticed none of them."""
 
 _MANY_HEADERS = 1000
-"""Read at a start, these cost more than a new index, after which the next start need not."""
+"""Reading this many headers at startup costs more than writing a new index for the next one."""
 
 
 class DataDirectory:
-    """One open data directory. `ObjectStore` is what is done with its objects.
+    """One open data directory. `ObjectStore` has the operations on its objects.
 
     Attributes:
-        superblock: whose it is.
+        superblock: the cluster and node that it belongs to.
         disk, health, catalog, files, reader, tracker, marks, space, removed: its parts, which
             know of one object at a time.
         quarantined: how many objects were in quarantine when it was opened.
     """
 
     path: Path
-    """Where it is, for people."""
+    """Its path, for messages."""
     was_clean: bool
     """The last stop was clean (or the store is new)."""
     ended: tuple[int, ...] = ()
-    """Former runs (incarnations) of this node all of whose changes are here, and durable: each
-    stopped cleanly, and so did all since. None after an unclean stop."""
+    """Earlier runs (incarnations) of this node whose changes are all durable here: each of them,
+    and every run since, stopped cleanly. Empty after an unclean stop."""
     run: int = 0
-    """The run that has the store open, once it has a number: a clean stop writes it down."""
+    """The run that has the store open, once it has a number. A clean stop records it."""
 
     def __init__(
         self, disk: Disk, block: Superblock, reserve_bytes: int | None, max_open: int
@@ -100,18 +100,19 @@ class DataDirectory:
         """Open a data directory. Blocks, after an unclean stop for one read per object.
 
         Args:
-            path: the directory; with `create` it is made, and made a store, if need be.
+            path: the directory; with `create` it is created and initialised if needed.
             cluster: id of the cluster it must belong to; "" takes any.
-            node_uuid: uuid the node must have (a new one gets); "" takes any (makes one up).
+            node_uuid: the expected uuid, also given to a new node; "" accepts or generates any.
             disk: how to reach the directory; None uses the real file system.
             reserve_bytes: space that only logs, deletes and discards may use; None: 5 % of the
                 disk, at most 1 GiB.
-            max_open: object files kept open; None: 1,024, or less if the process may open few.
+            max_open: object files kept open; None: see `default_limit`.
 
         Raises:
-            WrongClusterError: it is another's, no store, or of a newer format.
+            WrongClusterError: it belongs to another cluster or node, is not a store, or has a newer
+                format.
             UsageError: another process has it open.
-            CorruptError: superblock or tokens are damaged; make the directory anew.
+            CorruptError: superblock or tokens are damaged; recreate the directory.
             DiskError, NoSpaceError: the file system refused.
         """
         try:
@@ -159,7 +160,7 @@ class DataDirectory:
         return "" if block is None else block.cluster
 
     def _load(self, made: bool) -> None:
-        """Find out what there is (OSError, CorruptError)."""
+        """Load the logs and the catalog (OSError, CorruptError)."""
         startup.remove_leftovers(self.disk)
         self.removed.find()
         self.space.make_room_to_start()
@@ -197,12 +198,12 @@ class DataDirectory:
 
     @property
     def epoch(self) -> int:
-        """The highest epoch that the directory was served in, as it was written down."""
+        """The highest recorded epoch in which the directory was served."""
         return self.superblock.epoch
 
     @property
     def last_layer(self) -> int:
-        """The highest serial of a layer that there was an object of since the start; 0: none."""
+        """The highest layer serial of any object seen since startup; 0: none."""
         return serial_of(self.catalog.last_layer)
 
     def set_node_id(self, node_id: int) -> None:
@@ -218,7 +219,7 @@ class DataDirectory:
         self.superblock = block
 
     def set_epoch(self, epoch: int) -> None:
-        """Raise the epoch that is written down, durably; a lower one changes nothing. Blocks.
+        """Raise the recorded epoch durably; a lower one is ignored. Blocks.
 
         Raises:
             NoSpaceError: nothing changed.
@@ -293,7 +294,7 @@ class DataDirectory:
             job = self.tracker.end(job)
         self._index.add_changed(self.marks.marked)
         self.marks.reset(self._suspects())
-        # First: with the final index there it counts, so no older list may be found beside that.
+        # Write this first: the final index validates the list, so it must not be a stale one.
         ended = (*self.ended, self.run)[-KEPT_RUNS:] if self.run else self.ended
         superblock.write(self.disk, dataclasses.replace(self.superblock, ended=ended))
         self._index.write_final()
@@ -303,7 +304,7 @@ class DataDirectory:
 
 
 def _lock(disk: Disk, path: Path, create: bool) -> int:
-    """Take the directory's lock; refuse to leave a lock file in a directory of somebody else."""
+    """Take the directory's lock, without leaving a lock file in an unrelated directory."""
     if superblock.NAME not in disk.listdir(""):
         if not create:
             raise WrongClusterError(f"{path} is no data directory of sheepfs")

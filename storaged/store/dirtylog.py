@@ -1,8 +1,8 @@
 """The dirty log: which objects may differ from their checksum tables after a crash.
 
 Always holds:
-- An object is marked, durably, before the first byte of it changes after it was clean (I2).
-- A mark goes only when the object is clean: data, table and name are on stable storage.
+- A clean object is marked, durably, before any byte of it changes (I2).
+- A mark is removed only when the object is clean: data, table and name are on stable storage.
 - Marks outlive flushes, so a hot set costs no log writes (like DRBD's activity log).
 - `lock` guards the step from clean to dirty against a trim: whoever makes an object dirty
   checks its mark and records it as unclean under the lock, and a trim decides under it.
@@ -31,8 +31,8 @@ class DirtyLog:
         self.lock = threading.Lock()
         self.marked: set[int] = set()
         self._fresh: set[int] = set()
-        """Marked, but not written to yet: the next trim keeps them, so that the writer that
-        has just marked an object finds the mark."""
+        """Marked, but not written to yet. The next trim keeps these, so that a writer finds the
+        mark that it has just set."""
         self._floor = 0
 
     def load(self) -> tuple[set[int], bool]:
@@ -87,7 +87,7 @@ class DirtyLog:
         """Forget the marks of objects that are clean. Blocks.
 
         Args:
-            unclean: gives the objects whose marks must stay; called under `lock`.
+            unclean: returns the objects whose marks must stay; called under `lock`.
             remember: records durably which objects will not be marked any more; if it raises
                 NoSpaceError, all stay marked.
 
@@ -100,8 +100,8 @@ class DirtyLog:
             try:
                 remember(going)
                 with self.lock:
-                    # From here on, who wants to write to a forgotten object must mark it anew, and
-                    # waits for the new file. The old file, a superset, counts until the rename.
+                    # From here on, a writer must mark a forgotten object again, which waits for the
+                    # new file. The old file, a superset, is valid until the rename.
                     self.marked -= going - unclean()
                     self._fresh.clear()
                     keep = sorted(self.marked)
@@ -109,7 +109,7 @@ class DirtyLog:
             except NoSpaceError:
                 pass
             except OSError as error:
-                # On a full disk the old file, with marks too many, stays in use.
+                # On a full disk the old file, with its extra marks, stays in use.
                 refused = self._health.refuse(error, "dirty log")
                 if not isinstance(refused, NoSpaceError):
                     raise refused from error

@@ -34,14 +34,14 @@ _WRITE_AND_WAIT = 0x02 | 0x04
 """SYNC_FILE_RANGE_WRITE | SYNC_FILE_RANGE_WAIT_AFTER. Source: linux/fs.h."""
 _SYNC_LOCKS = 251
 WRITE_SIZE = 64 << 10
-"""The most that one call writes. The page cache keeps what a call wrote as folios of up to that
-size, and each small write later goes through a whole folio: three times the work after 4 MiB."""
+"""The most that one call writes. The page cache makes folios as large as the write, and every later
+small write walks a whole folio: three times the work after a write of 4 MiB."""
 _WRITES = (4, 11, 15)
-"""Where a block device's figures have writes, discards and flushes."""
+"""Columns of writes, discards and flushes in a block device's statistics."""
 _Target = TypeVar("_Target", int, str)
 _NO_SPACE = frozenset({errno.ENOSPC, errno.EDQUOT})
 _UNREADABLE = frozenset({errno.EIO, errno.ENODATA, errno.EILSEQ, errno.EUCLEAN, errno.EBADMSG})
-"""What reading a bad sector gives, or what a file system has found to be damaged."""
+"""Errors from a bad sector, or from damage that the file system has detected."""
 
 
 class DiskSpace(NamedTuple):
@@ -52,12 +52,12 @@ class DiskSpace(NamedTuple):
 
 
 class Activity(NamedTuple):
-    """How much a disk has done since its machine started, for whomever."""
+    """A disk's I/O counters since boot, for all processes."""
 
     read: int
-    """Requests to read that are done."""
+    """Completed read requests."""
     written: int
-    """Requests to write, to discard or to empty its cache that are done."""
+    """Completed write, discard and cache flush requests."""
 
 
 class Disk(Protocol):
@@ -67,7 +67,7 @@ class Disk(Protocol):
     """Absolute path at which programs of this host find its files; empty: nowhere."""
 
     def open(self, path: str, *, create: bool = False, truncate: bool = False) -> int:
-        """Open for reading and writing; give a descriptor."""
+        """Open for reading and writing; return a descriptor."""
 
     def close(self, fd: int, /) -> None:
         """Close a descriptor."""
@@ -76,10 +76,10 @@ class Disk(Protocol):
         """Read; fewer bytes only at the end of the file, or before a bad sector. May block."""
 
     def pread_nowait(self, fd: int, buffer: bytearray, offset: int, /) -> int:
-        """Fill `buffer` from memory; give the bytes got. Raises BlockingIOError when cold."""
+        """Fill `buffer` from the page cache; return the byte count. BlockingIOError if cold."""
 
     def pwrite(self, fd: int, data: Buffer, offset: int, /) -> int:
-        """Write; give the bytes written, which may be fewer."""
+        """Write; return the bytes written, which may be fewer."""
 
     def punch(self, fd: int, offset: int, length: int, /) -> None:
         """Make a range read as zeros and give its space back; the file's size stays."""
@@ -91,10 +91,10 @@ class Disk(Protocol):
         """Make a file's content and size durable."""
 
     def write_out(self, fd: int, /) -> None:
-        """Hand a file's changes to the disk, and wait; not durable. No sync repeats its error."""
+        """Write back a file's dirty pages and wait; not durable. No sync repeats its error."""
 
     def drop_cache(self, fd: int, /) -> None:
-        """Have what is durable of a file read from the disk the next time, where that can be."""
+        """Evict a file's clean pages from the page cache, where possible."""
 
     def fsync_dir(self, path: str) -> None:
         """Make a directory's entries durable."""
@@ -103,7 +103,7 @@ class Disk(Protocol):
         """Make everything on the file system durable."""
 
     def rename(self, old: str, new: str) -> None:
-        """Give a file another name, replacing what had it."""
+        """Rename a file, replacing any file of that name."""
 
     def unlink(self, path: str) -> None:
         """Remove a file."""
@@ -118,7 +118,7 @@ class Disk(Protocol):
         """Ask the file system how full it is."""
 
     def activity(self) -> Activity | None:
-        """Return what the disk has done, without waiting for it; None if that is not known."""
+        """Return the disk's I/O counters without blocking on it; None if unknown."""
 
     def lock(self, path: str) -> int:
         """Lock a file for this process until its descriptor closes; BlockingIOError if held."""
@@ -272,13 +272,13 @@ def read_file(disk: Disk, path: str) -> bytes:
 def read_around(disk: Disk, fd: int, length: int, offset: int) -> tuple[bytes, list[int]]:
     """Read whole blocks; those that the disk cannot read are zeros. Blocks.
 
-    Gives also the numbers of these, counted from `offset`. Whoever takes the bytes must tell by a
-    checksum, or by these numbers, that they are none. Raises OSError for anything else.
+    Also returns the numbers of the unreadable blocks, counted from `offset`. The caller must use
+    these or a checksum to tell them from real zeros. Raises OSError for any other failure.
     """
     data = _read_until_bad(disk, fd, length, offset)
     if data is not None and len(data) == length:
         return data, []
-    # Linux gives what comes before a bad sector, as it does at the end of a file.
+    # Linux returns a short read before a bad sector, as it does at the end of a file.
     found = bytearray(data or b"")
     bad = []
     while len(found) < length:
@@ -296,7 +296,7 @@ def read_around(disk: Disk, fd: int, length: int, offset: int) -> tuple[bytes, l
 
 
 def _read_until_bad(disk: Disk, fd: int, length: int, offset: int) -> bytes | None:
-    """Read up to a bad sector or the end of the file; None if that begins with one (OSError)."""
+    """Read up to a bad sector or the end of the file; None if the first sector is bad (OSError)."""
     try:
         return disk.pread(fd, length, offset)
     except OSError as error:
@@ -306,7 +306,7 @@ def _read_until_bad(disk: Disk, fd: int, length: int, offset: int) -> bytes | No
 
 
 def must_succeed(sync: Callable[[_Target], None], target: _Target) -> None:
-    """Sync; what fails here is lost data even if the kernel calls it "no space" (OSError EIO)."""
+    """Sync; any failure means lost data, even if the kernel says "no space" (OSError EIO)."""
     try:
         sync(target)
     except OSError as error:
@@ -315,7 +315,7 @@ def must_succeed(sync: Callable[[_Target], None], target: _Target) -> None:
 
 @contextmanager
 def replacing(disk: Disk, path: str) -> Iterator[int]:
-    """Replace a file durably by what is written to the descriptor that this gives.
+    """Replace a file durably with what is written to the yielded descriptor.
 
     After a crash it is the old or the new one, as a whole.
 
@@ -348,43 +348,43 @@ def make_directory(disk: Disk, path: str) -> bool:
 
 
 def disk_error(error: OSError, what: str) -> SheepError:
-    """Return what an OSError means to the cluster: a full disk, or a failed one."""
+    """Translate an OSError into NoSpaceError or DiskError."""
     if error.errno in _NO_SPACE:
         return NoSpaceError(f"{what}: the disk is full")
     return DiskError(f"{what}: {error.strerror or error}")
 
 
 def read_error(error: OSError, what: str) -> SheepError:
-    """Return what it means that an object cannot be read: only this object is damaged."""
+    """Translate a read error: a bad sector damages only this object, not the disk."""
     if error.errno in _UNREADABLE:
         return CorruptError(f"{what}: {error.strerror or error}", range(BLOCKS_PER_OBJECT))
     return disk_error(error, what)
 
 
 class Health:
-    """Whether the disk can still be trusted; one failed write is for good (I5).
+    """Whether the disk can still be trusted; one failed write fails it permanently (I5).
 
-    What cannot be read is damaged, no more: written anew, most disks put it into another sector.
+    An unreadable block is only damage: most disks remap the sector when it is rewritten.
     """
 
     def __init__(self) -> None:
         self.failed: DiskError | None = None
         self.unreadable = 0
-        """How often a block could not be read, about: threads count it without a lock."""
+        """Failed block reads. Approximate: threads count without a lock."""
         self._syncing = [threading.RLock() for _ in range(_SYNC_LOCKS)]
         self._syncing_all = threading.Lock()
         self._syncs_of_all = 0
 
     def sync(self, sync: Callable[[_Target], None], target: _Target) -> None:
-        """Sync a file or a directory. Blocks. Raises DiskError, for good.
+        """Sync a file or a directory. Blocks. Raises DiskError, which is permanent.
 
-        Syncs of the same target take turns: Linux tells only one of them that data was lost.
+        Syncs of one target are serialised: Linux reports lost data to only one of them.
         """
         with self._syncing[hash(target) % _SYNC_LOCKS]:
             self._sync(sync, target)
 
     def sync_all(self, syncfs: Callable[[], None]) -> None:
-        """Do as `sync` does, for everything. All who wait for one such sync share the next."""
+        """Like `sync`, for the whole file system. Callers that have to wait share the next one."""
         begun = self._syncs_of_all
         with self._syncing_all:
             if self._syncs_of_all == begun:

@@ -1,11 +1,11 @@
-"""Blocks of a copy that are not what they should be, and what other copies know of them.
+"""Blocks that do not match their checksums, and how other copies vouch for them.
 
-Of a suspect, blocks that are not what they were at its last flush have been written since, or are
-damaged. Its own table cannot tell which. Other copies can: whatever was flushed may be there after
-a crash, and what two disks have alike is no damage. Of any other copy they are damaged.
+In a suspect, a block that differs from the last flush was either written since or is damaged. Its
+own table cannot tell which, but other copies can: flushed content is valid after a crash, and
+content that two disks agree on is not damage. In any other copy such a block is damaged.
 
 Always holds:
-- A block counts by its checksum, not by whose it is: who is behind with others can answer, too.
+- A block is judged by its checksum, not by its source: a copy that is behind can vouch, too.
 - Without a good table all blocks are in doubt, and zeros first of all: a file that lost its content
   reads as zeros, and missing is never zeros (I3).
 """
@@ -26,18 +26,18 @@ from storaged.store.reader import MISSING
 _ALL = SUMS[BLOCKS_PER_OBJECT]
 _UNKNOWN = _ALL.pack(*[UNKNOWN_SUM] * BLOCKS_PER_OBJECT)
 _NEVER = (1 << 64) - 1
-"""No copy has a version as high."""
+"""Higher than any real version."""
 
 
 class Doubts(NamedTuple):
     """What one copy asks the others.
 
     Attributes:
-        version: as of the copy's last flush, as `lineage` is.
+        version: as of the copy's last flush, like `lineage`.
         flushed: checksums of the blocks in doubt as they were flushed; 0 for all others. Where
             that is not known, `UNKNOWN_SUM`.
-        found: checksums of all blocks as disks have them: the copy's own, and of who was asked.
-            Empty if only what was flushed will do.
+        found: checksums of all blocks as found on disk, here and on the peers asked so far. Empty
+            if only flushed content is acceptable.
         table: checksums of all blocks as far as the copy knows them; not sent.
     """
 
@@ -58,14 +58,14 @@ class Doubts(NamedTuple):
         return self.version != _NEVER
 
     def is_behind(self, version: int) -> bool:
-        """Return whether a copy of this version lacks what was flushed here; 0: it does not say.
+        """Return whether a copy of this version lacks what was flushed here; 0 means unknown.
 
-        What several such copies have alike may just be old.
+        Content that several such copies agree on may just be stale.
         """
         return self.has_header and 0 < version < self.version
 
     def holes_filled_by(self, others: bytes) -> Self:
-        """Return the doubts about what reads as zeros here, and is something in `others`.
+        """Return doubts for the blocks that are zeros here and hold data in `others`.
 
         `others`: checksums. They are asked for as if they had been flushed here.
         """
@@ -74,7 +74,7 @@ class Doubts(NamedTuple):
         return self._replace(flushed=wanted, found=())
 
     def encode(self) -> bytes:
-        """Return the payload of a VOUCH, whose header has the other two."""
+        """Return the payload of a VOUCH; version and lineage go into its header."""
         return b"".join((self.flushed, *self.found))
 
     @classmethod
@@ -89,7 +89,7 @@ class Doubts(NamedTuple):
 
 
 class Doubter:
-    """Finds blocks in doubt, and answers others about theirs. Its methods block."""
+    """Finds blocks in doubt, and vouches for those of peers. Its methods block."""
 
     def __init__(self, directory: DataDirectory) -> None:
         self._disk = directory.disk
@@ -98,16 +98,16 @@ class Doubter:
         self._reader = directory.reader
 
     def doubts(self, oid: int) -> Doubts | None:
-        """Find what of an object is not as it was flushed last; None if nothing is. Blocks.
+        """Find the blocks that differ from the object's last flush; None if none do. Blocks.
 
-        None also if it became a suspect in this run. Without a good table it is not known: then all
-        blocks are in doubt. Raises ObjectNotFoundError, RecoveringError, CorruptError, DiskError.
+        Also None if it became a suspect in this run. Without a good table all blocks are in doubt.
+        Raises ObjectNotFoundError, RecoveringError, CorruptError, DiskError.
         """
         entry = self._catalog.get(oid)
         if entry is None:
             raise self._catalog.refusal(oid)
         if entry.state == SUSPECT and entry.changed:
-            return None  # It became one in this run, which knows what it has written.
+            return None  # It became a suspect in this run, whose writes are known.
         has_table = True
         try:
             file = self._files.peek(entry)
@@ -120,8 +120,7 @@ class Doubter:
             raise self._reader.failed(oid, error) from error
         digests = _ALL.pack(*(UNKNOWN_SUM if now == MISSING else now for now in found))
         if not has_table:
-            # The version may be known all the same: from the index, or of the header only the table
-            # is damaged.
+            # The version may still be known: from the index, or because only the table is damaged.
             version = entry.version or _NEVER
             return Doubts(version, entry.lineage, _UNKNOWN, (digests,), digests)
         table = _ALL.unpack(file.table)
@@ -134,10 +133,10 @@ class Doubter:
         return Doubts(entry.version, entry.lineage, flushed, table=bytes(file.table))
 
     def vouch(self, oid: int, doubts: Doubts) -> Difference:
-        """Return those of a peer's blocks in doubt that are beyond it here. Blocks.
+        """Return those of a peer's doubted blocks that this copy can vouch for. Blocks.
 
-        Whatever state the object is in: each is as it was flushed there, or here and not earlier;
-        or two disks have the same. Of the others only checksums are given.
+        Works in any state of the object. A block qualifies if it matches the peer's last flush, a
+        local flush that is no older, or another disk. For the rest only checksums are returned.
         Raises ObjectNotFoundError, CorruptError, DiskError.
         """
         entry = self._catalog.get(oid)
@@ -146,7 +145,7 @@ class Doubter:
         file = self._opened(entry)
         tables = [_ALL.unpack(table) for table in (doubts.flushed, *doubts.found)]
         if entry.lineage == doubts.lineage and entry.version >= doubts.version:
-            # Flushed here later than there, or with it: as good as what was flushed there.
+            # The local flush is at least as new as the peer's, so it is as good.
             tables.append(_ALL.unpack(file.table))
         good: dict[int, Buffer] = {}
         zeros = []
@@ -169,7 +168,7 @@ class Doubter:
         return Difference(entry.version, entry.lineage, list(good), zeros, others, blocks)
 
     def _opened(self, entry: StoredObject) -> OpenFile:
-        """Open an object; without a table if that is damaged: its data can vouch all the same."""
+        """Open an object, without its table if that is damaged: its data can still vouch."""
         try:
             return self._files.peek(entry)
         except CorruptError:

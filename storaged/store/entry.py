@@ -1,9 +1,9 @@
 """What the store keeps in memory of each object, and of each open object file.
 
 Always holds of an overlay (an object that inherits blocks from others):
-- On disk a block is said to be in the own file only when it is there durably; until then the
-  header goes on naming the base (`Overlay.pending`). So whatever mix of old and new sectors a
-  power cut leaves of the header, each block is found where it was flushed to.
+- The header on disk claims a block for the object's own file only once it is durable there; until
+  then it names the base (`Overlay.pending`). So whatever mix of old and new header sectors a power
+  cut leaves, each block is found where it was flushed to.
 - Before an object's first flush that is not needed: no map that names it is durable.
 """
 
@@ -36,7 +36,7 @@ class ObjectInfo(NamedTuple):
     """An object as peers compare it.
 
     Attributes:
-        damaged: a block was found to be other than its checksum says, and may still be.
+        damaged: a block failed its checksum, and may not be repaired yet.
         allocated: bytes in the object's own file.
     """
 
@@ -55,8 +55,8 @@ class Overlay:
     Attributes:
         sources: a byte for each block: 0 is the own file (or a hole), k is `bases[k - 1]`.
         bases: ids of objects; a base keeps its number as long as the overlay is open.
-        pending: blocks in the own file that the header on disk must not yet say to be there,
-            with their former sources. None before the first flush: nothing need be kept back.
+        pending: blocks in its own file that the header on disk must not claim yet, with their
+            former sources. None before the first flush, when nothing needs to be held back.
     """
 
     sources: bytearray
@@ -80,7 +80,7 @@ class Overlay:
     def on_disk(self) -> Sources | None:
         """Return what the header may say; None if the object inherits nothing."""
         sources = self.sources
-        # At once: the loop may forget some of them while a thread is here.
+        # Copy atomically: the loop may remove entries while a thread runs this.
         pending = list((self.pending or {}).items())
         if pending:
             sources = sources.copy()
@@ -95,14 +95,14 @@ class Overlay:
 class OpenFile:
     """An open object file and its checksum table.
 
-    Who holds a reference may use `fd`: it closes when the last one is gone, so that the loop
-    may evict or delete an object while a thread still reads it.
+    Any holder of a reference may use `fd`. It closes with the last reference, so the loop may evict
+    or delete an object while a thread still reads it.
 
     Attributes:
         table: 8 KiB, as on disk; newer than the disk's while the object is changed.
         overlay: where inherited blocks lie; None if all are in the file.
-        sequence: odd while a write is under way, and grows with each: a reader in a thread
-            that sees it unchanged and even saw data and table that belong together.
+        sequence: a seqlock: grows with each write, and is odd during one. A reader thread that
+            finds it even and unchanged has seen data and table that belong together.
     """
 
     fd: int
@@ -121,15 +121,15 @@ class StoredObject:
 
     Attributes:
         state: OK, SUSPECT or CORRUPT.
-        blocks: blocks in the own file that are no holes.
+        blocks: allocated blocks in its own file.
         bases: ids of the objects it inherits blocks from, perhaps more; set by the catalog.
         linked: it has bases, or is one.
         changed: the header and table in memory are newer than the file's.
-        synced: while unclean: the file was synced since the last change, to be closed.
+        synced: it is unclean, but its file was synced since the last change and may be closed.
         file: set while the object is open.
         opened: grows when `file` is set or dropped, so that a thread that read the table from
             disk can tell whether it is still the current one.
-        used: since the cache of open files last looked.
+        used: accessed since the last eviction scan.
     """
 
     oid: int
@@ -182,7 +182,7 @@ def sibling(oid: int, layer: int) -> int:
 
 
 def open_overlay(oid: int, sources: Sources | None) -> Overlay | None:
-    """Return where the blocks of `oid` lie by what its header says."""
+    """Return the overlay that the header of `oid` describes, if any."""
     if sources is None or sources.sources.count(0) == BLOCKS_PER_OBJECT:
         return None
     bases = [sibling(oid, layer) for layer in sources.layers]

@@ -1,16 +1,16 @@
-"""Flushing: which objects and directories are not yet on stable storage, and making them so.
+"""Flushing: track the objects and directories that are not durable yet, and sync them.
 
 Always holds:
-- An object is unclean from before its first change until a sync that began after its last
-  change has succeeded; a flush covers every unclean object of its layer, those included that
-  another flush, still under way, covers too (I1).
-- An unclean object is marked in the dirty log. A deleted one stays unclean until its directory
-  is synced: after a power cut the file may be back, half written. That nobody waits for: flushes of
-  a layer leave it out, or each would sync the whole disk while another VM's objects are deleted.
+- An object is unclean from before its first change until a sync that began after its last change
+  has succeeded. A flush covers every unclean object of its layer, even those that another flush in
+  progress covers too (I1).
+- An unclean object is marked in the dirty log. A deleted one stays unclean until its directory is
+  synced: after a power cut the file may be back, half written. Flushes of a layer skip deletions,
+  or each would sync the whole disk while another VM's objects are being deleted.
 - A flush of a layer syncs the directories of its own objects only, for the same reason.
 - What an overlay inherits is made durable with it, also from objects of other layers.
 - An overlay that has new blocks of its own needs two syncs, one before its header names them
-  (entry.py): `end` then gives the second job.
+  (entry.py): `end` then returns the second job.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class FlushJob:
     files: Sequence[OpenFile]
     directories: Collection[str]
     clock: int
-    """What changed in the directories up to then is covered."""
+    """Directory changes up to this logical time are covered."""
     pending: Sequence[tuple[StoredObject, dict[int, int], list[int]]]
     in_background: bool = False
 
@@ -137,7 +137,7 @@ class FlushTracker:
         return self._job(entries, directories) if entries or directories else None
 
     def begin_deletions(self) -> FlushJob | None:
-        """Return the job that makes deletions durable, and takes its time; None if they are.
+        """Return a background job that makes deletions durable; None if they already are.
 
         Raises DiskError.
         """
@@ -214,7 +214,7 @@ class FlushTracker:
             if file is not None and file.overlay is not None and file.overlay.pending is pending:
                 entry.changed = True
                 again.append(entry)
-        # First: who pins an object later says then that it changes.
+        # Read the pins first: a thread that pins an object later also records a change.
         pinned = self._files.all_pinned()
         with self._marks.lock:
             for entry, change in job.objects:

@@ -7,11 +7,11 @@ An object file is sparse and describes itself:
     + 4 KiB    table, 8 KiB: one little-endian xxh3_64 for each 4 KiB block of data
 
 Always holds:
-- A table entry of 0 says: the block reads as zeros and is not looked at. A block whose xxh3_64
-  happens to be 0 has the entry 1.
+- A table entry of 0 means that the block is zeros and is not read. A block whose xxh3_64 happens to
+  be 0 has the entry 1.
 - Header and table are written with one pwrite and carry their own checksums.
-- Each sector of 512 bytes of the header stands for itself: of an overlay that is written when the
-  power goes, any mix of old and new sectors is good (see `Overlay` for why that is right).
+- Each 512-byte sector of the header is self-contained: if power fails while an overlay's header is
+  written, any mix of old and new sectors is valid (see `Overlay` for why).
 - Golden bytes in tests/store/test_format.py pin the layout; a change needs a new `FORMAT`.
 """
 
@@ -53,13 +53,13 @@ ZERO_BLOCK = bytes(BLOCK_SIZE)
 _ZERO_DIGEST = xxh3_64_intdigest(ZERO_BLOCK)
 EMPTY_TABLE = bytes(TABLE_SIZE)
 UNKNOWN_SUM = 1
-"""What stands for the checksum of a block of which nothing is known but that it is no hole."""
+"""Placeholder checksum for a block that holds unknown data."""
 SUMS = [struct.Struct(f"<{count}Q") for count in range(BLOCKS_PER_OBJECT + 1)]
 """`SUMS[n]` packs and unpacks n table entries at once."""
 
 
 class Header(NamedTuple):
-    """A checked header. `blocks` counts the blocks of the object's own file that are no holes."""
+    """A verified header. `blocks` counts the allocated blocks of the object's own file."""
 
     oid: int
     version: int
@@ -76,7 +76,7 @@ def cluster_hash(cluster: str) -> int:
 
 
 class SourcesLostError(CorruptError):
-    """A header says that blocks are inherited, and not from where."""
+    """A header says that blocks are inherited, but their sources are unreadable."""
 
 
 class Sources(NamedTuple):
@@ -92,7 +92,7 @@ class Sources(NamedTuple):
 
 
 def encode_meta(header: Header, table: Buffer, sources: Sources | None = None) -> bytes:
-    """Return header and table as they stand at `META_OFFSET`."""
+    """Return header and table as stored at `META_OFFSET`."""
     start = _HEADER.pack(
         MAGIC,
         FORMAT,
@@ -120,11 +120,11 @@ def encode_meta(header: Header, table: Buffer, sources: Sources | None = None) -
 
 
 def decode_header(oid: int, cluster: int, meta: Buffer) -> tuple[Header, Sources | None, int]:
-    """Check and decode a header alone; give also the table's checksum.
+    """Check and decode a header alone; also return the table's checksum.
 
     Raises:
         CorruptError: it is not the header of this object of this cluster.
-        SourcesLostError: it is, but where the object's blocks lie is unreadable.
+        SourcesLostError: the header is right, but its sources are unreadable.
     """
     what = f"object {format_oid(oid)}"
     if len(meta) < META_SIZE:
@@ -207,7 +207,7 @@ def mismatches(view: memoryview, sums: tuple[int, ...]) -> list[int]:
 
 
 def bitmap_of(sums: Sequence[int]) -> bytes:
-    """Return 128 bytes in which bit `i % 8` of byte `i // 8` says that block i is no hole."""
+    """Return 128 bytes in which bit `i % 8` of byte `i // 8` says that block i holds data."""
     bits = bytearray(BITMAP_SIZE)
     for i, entry in enumerate(sums):
         if entry:
@@ -217,6 +217,6 @@ def bitmap_of(sums: Sequence[int]) -> bytes:
 
 def blocks_in(bitmap: Buffer) -> list[int]:
     """Return the block numbers whose bit is set in a bitmap of `bitmap_of`."""
-    # Digits, lowest first: to shift a number of 1,024 bits for each takes ten times as long.
+    # Binary digits, lowest first: shifting a 1,024-bit number for each bit is ten times slower.
     digits = bin(int.from_bytes(bitmap, "little"))[:1:-1]
     return [i for i, digit in enumerate(digits) if digit == "1"]

@@ -1,14 +1,14 @@
-"""The index: what the headers of all objects say, in one file, so that a start need not read them.
+"""The index: a cache of all object headers in one file, so that startup need not read them.
 
 Always holds:
-- The names of the files tell which objects there are; the index only saves reading their headers.
-  Of an object that `dirty.log` or `changes` names, the header is read all the same.
+- File names determine which objects exist; the index only saves reading their headers. The header
+  of an object named in `dirty.log` or `changes` is always read.
 - An object is named in `changes`, durably, before its mark leaves the dirty log. So the index is
   wrong only about objects that one of the two logs names, however old it is.
-- After a clean stop the index lies in the top directory, and then all of it holds, names too.
-  While a store has the directory open it lies in `tmp/`: former versions, which know nothing of
-  `changes`, empty that at their start.
-- An index that is missing or damaged means reading all headers, never another answer.
+- After a clean stop the index is in the top directory and is fully valid, including which objects
+  exist. While the store is open it is in `tmp/`, which older versions, unaware of `changes`, empty
+  at startup.
+- A missing or damaged index means reading all headers, never a different result.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ INDEX = "index"
 RUNNING = "tmp/running.index"
 CHANGES = "tmp/changes"
 MAX_CHANGES = 16_384
-"""Objects in `changes` that the index is written anew for: their headers are read after a crash."""
+"""Rewrite the index when `changes` has more objects: their headers are read after a crash."""
 _MAGIC = b"SHEEPIDX"
 _LAYER = struct.Struct("<Q")
 _HEADER = struct.Struct("<8sQQ")
@@ -49,7 +49,7 @@ _PIECE = 256 << 10
 
 
 class Found(Enum):
-    """What a start found of the index."""
+    """The kind of index found at startup."""
 
     CLEAN = "the index of a clean stop"
     RUNNING = "one that is wrong about what the logs name"
@@ -66,7 +66,7 @@ class Index:
         self._changes = RecordLog(disk, CHANGES, b"SHEEPCHG", "<Q")
 
     def load(self, marked: AbstractSet[int] | None) -> Found:
-        """Fill the catalog with what can be told without any object's file (OSError).
+        """Fill the catalog with what is known without reading object files (OSError).
 
         `marked`: the objects that the dirty log names; None: it is damaged.
         """
@@ -84,7 +84,7 @@ class Index:
             return Found.CLEAN
         found = None if is_damaged or marked is None else _read(self._disk, RUNNING)
         if found is None or marked is None:
-            # Before the logs are written anew, and it looks good again.
+            # Remove it before the logs are rewritten, which would make it look valid again.
             _remove(self._disk, RUNNING)
             return Found.NOTHING
         self._changes.rewrite(changed)
@@ -102,7 +102,7 @@ class Index:
         self._write(RUNNING)
 
     def add_changed(self, oids: Collection[int]) -> None:
-        """Record durably that the index is not to be asked about these objects any more.
+        """Record durably that the index is stale for these objects.
 
         Raises:
             NoSpaceError: nothing was recorded.
@@ -116,9 +116,9 @@ class Index:
             raise self._health.refuse(error, CHANGES) from error
 
     def renew(self) -> None:
-        """Write the index anew if it is wrong about many objects. Blocks.
+        """Rewrite the index if it is stale for many objects. Blocks.
 
-        Nothing is added to `changes` meanwhile: who changes an object now is in the dirty log.
+        Nothing is added to `changes` meanwhile: an object that changes now is in the dirty log.
 
         Raises DiskError: the disk failed; the store is out of use.
         """

@@ -1,10 +1,10 @@
-"""The catalog: every object the store has, by id, group and layer, and who inherits from whom.
+"""The catalog: all objects of the store, by id, group and layer, with their bases and heirs.
 
 Always holds:
-- Each object has one record on the shelves, 44 bytes with its place in its group. Only those in use
-  have a `StoredObject` too, which counts as long as it is there; there is never a second one.
-- Whoever holds a `StoredObject` keeps it in use: it is put away only when nobody else has it, no
-  file is open, and nothing is to be written.
+- Each object has one packed record, 44 bytes including its entry in its group. An object in use
+  also has exactly one `StoredObject`, which takes precedence over the record.
+- A `StoredObject` is evicted only when nothing else references it, its file is closed, and it has
+  nothing to write.
 """
 
 from __future__ import annotations
@@ -30,16 +30,16 @@ from storaged.store.entry import CORRUPT, OK, SUSPECT, ObjectInfo, StoredObject
 from storaged.store.shelves import RECORD, Links, Shelves
 
 _LOOKS = 4
-"""Objects looked at, whether they may be put away, for each that comes into use."""
+"""Eviction candidates examined for each object that comes into use."""
 _PIECE = 256
-"""Ids given at a time: what is done with so many keeps nobody waiting."""
+"""Ids per batch: few enough that processing one does not stall the loop."""
 
 
 class Catalog:
     """All objects. Thread-safe."""
 
     def __init__(self, health: Health, in_use: int) -> None:
-        """Keep up to `in_use` objects as `StoredObject`, and those that are really in use."""
+        """Cache up to `in_use` objects as `StoredObject`; more if they cannot be evicted."""
         self.last_layer = 0
         """The highest layer of any object that was added."""
         self.troubled: dict[int, int] = {}
@@ -49,7 +49,7 @@ class Catalog:
         self._alone = _references_of_one_variable()
         self._in_use: dict[int, StoredObject] = {}
         self._turn: deque[int] = deque()
-        """Who is looked at next; those that were removed may be among them."""
+        """Eviction candidates in order; may include removed objects."""
         self._shelves = Shelves()
         self._groups: dict[tuple[int, int], array[int]] = {}
         self._bases = Links()
@@ -71,16 +71,16 @@ class Catalog:
         return self._in_use.get(oid) or self._fetched(oid)
 
     def good(self, oid: int) -> StoredObject:
-        """Return an object that can be used. Raises what `refusal` gives."""
+        """Return an object that can be used. Raises the error from `refusal`."""
         entry = self.get(oid)
         if entry is None or entry.state or self._health.failed is not None:
             raise self.refusal(oid)
         return entry
 
     def load(self, oids: array[int], records: Buffer, bases: Iterable[tuple[int, int]]) -> None:
-        """Take over what the index has, while there are no objects.
+        """Fill the empty catalog from the index.
 
-        `oids` and `records` are in order; `bases`: an object, and one that it inherits blocks from.
+        `oids` and `records` are sorted; `bases` has pairs of an object and one of its bases.
         """
         groups = self._groups
         blocks = 0
@@ -150,7 +150,7 @@ class Catalog:
                 self._remove(entry)
 
     def grow(self, entry: StoredObject, blocks: int) -> None:
-        """Count blocks that an object won (or lost, if negative)."""
+        """Count blocks that an object gained (or lost, if negative)."""
         if blocks:
             entry.blocks += blocks
             self._growth.append(blocks)
@@ -173,7 +173,7 @@ class Catalog:
             return oids[bisect_left(oids, least) :]
 
     def of_layer(self, layer: int) -> Iterator[array[int]]:
-        """Return the ids of the objects of a layer, data before maps, some at a time."""
+        """Yield the ids of a layer's objects in batches, data before maps."""
         for shelf in self._shelves.of_layer(layer):
             with self._lock:
                 oids = shelf.oids[:]
@@ -181,9 +181,9 @@ class Catalog:
                 yield oids[start : start + _PIECE]
 
     def infos(self, oids: Iterable[int], most: int | None) -> list[ObjectInfo]:
-        """Return what peers compare of the first objects that are there, at most so many.
+        """Return the `ObjectInfo` of the first `most` of these objects that exist.
 
-        None comes into use by that.
+        Creates no `StoredObject`.
         """
         found: list[ObjectInfo] = []
         with self._lock:
@@ -200,9 +200,9 @@ class Catalog:
         return found
 
     def records(self) -> Iterator[tuple[bytes, list[int]]]:
-        """Return all records in order, as the index has them, with the bases that these count.
+        """Yield all records in order, in the format of the index, with their bases.
 
-        Any thread. What changes meanwhile may be there as it was, as it is, or not at all.
+        Any thread. An object that changes meanwhile may appear old, new, or not at all.
         """
         shelves = self._shelves.in_order()
         while True:
@@ -219,7 +219,7 @@ class Catalog:
             yield piece
 
     def ids(self, after: int = -1) -> Iterator[array[int]]:
-        """Return the ids of all objects above `after` in order, some at a time."""
+        """Yield the ids of all objects above `after`, in sorted batches."""
         shelves = self._shelves.in_order(after)
         while True:
             with self._lock:
@@ -232,7 +232,7 @@ class Catalog:
 
     @property
     def used_bytes(self) -> int:
-        """Bytes of blocks that are no holes."""
+        """Bytes in allocated blocks."""
         self._sum()
         return self._blocks * BLOCK_SIZE
 
@@ -249,14 +249,14 @@ class Catalog:
             return CorruptError(
                 f"object {format_oid(oid)}: header or table is damaged", range(BLOCKS_PER_OBJECT)
             )
-        # The loop made it a good one after a thread had found that it was none.
+        # The loop made the object usable after a thread had found it unusable.
         return RetryableError(f"object {format_oid(oid)} was made anew just now")
 
-    # -- coming into use, and being put away ------------------------------------------------
+    # -- loading and eviction ---------------------------------------------------------------
 
     def _fetched(self, oid: int) -> StoredObject | None:
         with self._lock:
-            # A thread may have come first, or an object that was looked at is back.
+            # Another thread may have loaded it, or an eviction scan has put it back.
             entry = self._in_use.get(oid)
             if entry is not None:
                 return entry
@@ -279,14 +279,14 @@ class Catalog:
         return entry
 
     def _put_away(self) -> None:
-        """Forget the `StoredObject` of some that nobody uses, if there are many."""
+        """Evict a few unused `StoredObject`s if the cache is over its limit."""
         with self._lock:
             for _ in range(min(_LOOKS, len(self._turn) - self._limit)):
                 oid = self._turn.popleft()
                 entry = self._in_use.pop(oid, None)
                 if entry is None:
                     continue
-                # Whoever looks for it now waits for the lock, so nobody new can get hold of it.
+                # Lookups now wait for the lock, so no new reference can appear.
                 alone = sys.getrefcount(entry) == self._alone
                 if alone and not (entry.file or entry.changed or entry.damaged):
                     self._note(entry)
@@ -348,7 +348,7 @@ class Catalog:
 
 
 def _references_of_one_variable() -> int:
-    """Return what Python counts if one variable alone has an object: 2, from 3.14 on 1."""
+    """Return the refcount of an object held by one variable: 2, or 1 from Python 3.14 on."""
     found = {0: object()}
     entry = found.pop(0, None)
     return sys.getrefcount(entry)

@@ -4,7 +4,7 @@ Always holds:
 - An object that was flushed, and not marked in the dirty log since, is on stable storage as
   its table says. One that was marked when the store stopped uncleanly is a *suspect*: it
   serves nothing until a patch, `accept_unverified` or a write with `create`.
-- Every byte given out was checked against its checksum (I11).
+- Every byte returned was checked against its checksum (I11).
 - After one failed write or sync every call raises DiskError (I5).
 
 Threads: the event loop's thread calls everything; the methods that say "Blocks" are meant for
@@ -54,9 +54,9 @@ class PutAside(NamedTuple):
 
 
 class ObjectStore:
-    """All that is done with the objects of one open data directory.
+    """All operations on the objects of one open data directory.
 
-    What one part does alone is bound here, and documented where it is done.
+    Operations that a single part implements are bound here, and documented in that part.
     """
 
     def __init__(self, directory: DataDirectory) -> None:
@@ -139,14 +139,14 @@ class ObjectStore:
     def can_be_copied(self, oid: int) -> bool:
         """Return whether a copy of a good object can be made without waiting for the disk.
 
-        If not, it is not open, or has blocks of its own that a flush must make known first.
+        False if it is not open, or has blocks of its own that must be flushed first.
         """
         entry = self._catalog.get(oid)
         file = None if entry is None else entry.file
         return file is not None and (file.overlay is None or file.overlay.pending == {})
 
     def write_out(self, oid: int) -> None:
-        """Hand to the disk what an object has in the page cache. Blocks.
+        """Write back an object's dirty pages. Blocks.
 
         Durability: none. Raises DiskError: the store is out of use (I5).
         """
@@ -155,7 +155,7 @@ class ObjectStore:
             self.health.sync(self._disk.write_out, file.fd)
 
     def renew_header(self, oid: int) -> None:
-        """Have the next flush write header and table of a marked object anew, if it is open.
+        """Make the next flush rewrite header and table of a marked object, if it is open.
 
         Raises RetryableError: it is not marked (any more).
         """
@@ -164,9 +164,9 @@ class ObjectStore:
             self._tracker.changing(entry)
 
     def quarantine(self, oid: int) -> None:
-        """Move an object out of the way, if it is there; durable with a flush of everything.
+        """Move an object to quarantine, if it exists; durable after a full flush.
 
-        What it inherits is copied to it, and to others what they inherit from it. Blocks then.
+        If it shares blocks with bases or heirs, these are copied first, and the call blocks.
 
         Raises DiskError: the disk failed; the store is out of use.
         """
@@ -238,8 +238,8 @@ class ObjectStore:
     ) -> Sequence[tuple[int, int, int, int]]:
         """Return (id, version, blocks in its own file, blocks of data) of objects, by id. Blocks.
 
-        Up to `count` of these layers (None: of all), with ids above `after`. What an object that
-        cannot be read inherits is not counted.
+        Up to `count` objects of these layers (None: all), with ids above `after`. Inherited blocks
+        of an unreadable object are not counted.
         """
         found: list[tuple[int, int, int, int]] = []
         for oids in self._catalog.ids(after):

@@ -1,12 +1,11 @@
-"""The open object files: opened on first use, closed by a second-chance rule.
+"""The cache of open object files: opened on first use, with second-chance eviction.
 
 Always holds:
-- Any thread may open a file and close clean ones; only the event loop closes one with
-  unflushed data. Who changes an object makes it unclean first and looks at `entry.file` then.
+- Any thread may open a file and close clean ones; only the event loop closes one with unflushed
+  data. A writer makes an object unclean before it reads `entry.file`.
 - A file with unflushed data is closed only after fdatasync: a descriptor opened later could
   miss a write-back error that happened in between (I5).
-- Headers are put together and written under one lock: of two threads that write one, the later
-  one writes what is newer.
+- Headers are encoded and written under one lock, so a later write never has an older header.
 """
 
 from __future__ import annotations
@@ -34,12 +33,12 @@ from storaged.store.object_catalog import Catalog
 
 log = logging.getLogger(__name__)
 _SCAN = 64
-"""Entries looked at for one that can be closed without a sync."""
+"""Entries scanned to find one that can be closed without a sync."""
 _MAX_OPEN = 8192
 
 
 def default_limit() -> int:
-    """Return how many object files to keep open: 1,024, or less if the process may open few."""
+    """Return how many object files to keep open: 8,192, or less if the descriptor limit is low."""
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == resource.RLIM_INFINITY:
         return _MAX_OPEN
@@ -105,7 +104,7 @@ class OpenFiles:
         raise RetryableError(f"object {format_oid(entry.oid)} is opened by too many at once")
 
     def peek(self, entry: StoredObject) -> OpenFile:
-        """Return the entry's open file, or one for the caller alone if it is not open. Blocks.
+        """Return the entry's open file, or an uncached one if it is not open. Blocks.
 
         Raises: as `acquire`.
         """
@@ -116,7 +115,7 @@ class OpenFiles:
             file, header = self._load(entry)
             if (header.version, header.lineage) == (entry.version, entry.lineage):
                 return file
-        # The longer way finds out whether somebody else has changed it meanwhile.
+        # The slow path detects whether another thread has changed it meanwhile.
         return self.acquire(entry)
 
     def is_as_written(self, entry: StoredObject, file: OpenFile) -> bool:
@@ -135,7 +134,7 @@ class OpenFiles:
                 is_good = is_good and table == file.table
             except CorruptError:
                 is_good = False
-            # Who changes an object says so first.
+            # A writer sets `changed` before it changes anything.
             return is_good or entry.changed or entry.file is not file or file.sequence != sequence
 
     def adopt(
@@ -169,7 +168,7 @@ class OpenFiles:
             self._pinned.add(entry)
 
     def unpin(self, entry: StoredObject) -> None:
-        """End what `pin` began."""
+        """Undo `pin`."""
         with self._lock:
             self._pinned.discard(entry)
 
@@ -189,7 +188,7 @@ class OpenFiles:
 
     def evict_clean(self) -> None:
         """Close files that were not used lately and need no sync, to the limit. Any thread."""
-        # At most once around: who has just opened a file must find it open.
+        # At most one pass: a caller that has just opened a file must find it open.
         for _ in range(min(_SCAN, len(self._open))):
             with self._lock:
                 if len(self._open) <= self._limit:
@@ -235,7 +234,7 @@ class OpenFiles:
             entry.changed = False
 
     def overlay_of(self, entry: StoredObject, fd: int) -> Overlay | None:
-        """Return where an object's blocks lie, also that of one whose table is damaged. Blocks.
+        """Return an object's overlay, even if its table is damaged. Blocks.
 
         `fd`, its file, is read if it is not open already. Raises OSError, and SourcesLostError: it
         is an overlay, and its sources are unreadable.
@@ -282,7 +281,7 @@ class OpenFiles:
         return file, header
 
     def _read_meta(self, fd: int) -> bytes:
-        """Read header and table; what the disk cannot read of them is damaged (OSError)."""
+        """Read header and table; unreadable blocks show up as damage (OSError)."""
         meta, bad = read_around(self._disk, fd, META_SIZE, META_OFFSET)
         self._health.unreadable += len(bad)
         return meta

@@ -1,12 +1,12 @@
-"""What makes one copy of an object equal to another: a difference, and the patch made of it.
+"""The difference between two copies of an object, and the patch that resyncs one of them.
 
 Its parts on the wire, in this order: three bitmaps (blocks that differ; of these, the zero ones;
 blocks that are damaged at the source), the checksums of the damaged blocks, the data of those that
 differ and are not zero.
 
 Always holds:
-- A damaged block comes without data and with the checksum it should have: the copy made by it
-  refuses to be read there too, instead of giving something else (I11).
+- A damaged block comes without data, but with the checksum it should have. So reading it fails on
+  the patched copy too, instead of returning wrong data (I11).
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class Difference(NamedTuple):
 
 
 class Patch(NamedTuple):
-    """A checked difference, ready to be applied: the table to come and what to write.
+    """A verified difference, ready to apply: the new table and the blocks to write.
 
     Attributes:
         differs: all blocks that change.
@@ -66,7 +66,7 @@ class Patch(NamedTuple):
 
     @property
     def blocks(self) -> int:
-        """How many blocks of the copy will be no zeros."""
+        """How many blocks of the patched copy will hold data."""
         return BLOCKS_PER_OBJECT - _ALL.unpack(self.table).count(0)
 
     @property
@@ -81,7 +81,7 @@ def nothing_but_damage(version: int, lineage: int, first: int, end: int) -> Diff
 
 
 class PatchBuilder:
-    """Checks what a source answers, piece by piece, and computes the patch.
+    """Validates a source's replies one by one, and builds the patch.
 
     A later piece replaces what an earlier one said of the same blocks. `digests`: checksums of
     the blocks that the copy has.
@@ -107,8 +107,8 @@ class PatchBuilder:
         """Take the payload of a reply to PULL. Hashes: 40 us for each 256 KiB.
 
         Raises:
-            ProtocolError: it does not fit itself or those before.
-            CorruptError: a block of zeros is said to be none.
+            ProtocolError: it is inconsistent, in itself or with earlier pieces.
+            CorruptError: a block that was sent as data is all zeros.
         """
         found = _decode(piece)
         sums = self._sums

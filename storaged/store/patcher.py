@@ -4,9 +4,9 @@ The node that is behind sends the checksums of what its disk really holds (`dige
 answers with what differs (`difference`), and the node patches its copy (`begin_patch`).
 
 Always holds:
-- Nothing is believed from a table that may be old: `digests` reads the data.
+- A table that may be stale is never trusted: `digests` reads the data.
 - A patched object is unclean and marked: after a crash half-way it is a suspect again.
-- What a patch changes is the object's own from then on; what it leaves may stay inherited.
+- Patched blocks become the object's own; the others may stay inherited.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class PatchJob:
     error: OSError | None = None
 
     def run(self) -> None:
-        """Write the blocks that change. Blocks; `end_patch` tells how it went."""
+        """Write the blocks that change. Blocks; `end_patch` raises any error."""
         try:
             _write(self.disk, self.file.fd, self.patch)
         except OSError as error:
@@ -68,10 +68,10 @@ def _write(disk: Disk, fd: int, patch: Patch) -> None:
 
 
 def _growth(entry: StoredObject, patch: Patch) -> int:
-    """Return the bytes that an object takes more when it is patched, at most.
+    """Return an upper bound of the bytes that a patch adds to an object.
 
-    None where a change is taken back that another member had no room for: on a full disk, too,
-    that must not wait.
+    0 for the rollback of a change that another member had no room for: that must work on a full
+    disk, too.
     """
     held = entry.blocks
     if entry.file is not None and entry.file.overlay is not None:
@@ -81,7 +81,7 @@ def _growth(entry: StoredObject, patch: Patch) -> int:
 
 
 class Patcher:
-    """Compares and patches objects; the caller lets nobody write to them meanwhile."""
+    """Compares and patches objects; the caller blocks writes to them meanwhile."""
 
     def __init__(self, directory: DataDirectory, sharing: Sharing, writer: Writer) -> None:
         self._disk = directory.disk
@@ -99,7 +99,7 @@ class Patcher:
     def digests(self, oid: int) -> bytes:
         """Return 8 KiB: the checksum of each block as it is on disk, 0 for zeros. Blocks.
 
-        Of an absent object all are 0; `UNKNOWN_SUM` is that of a block which cannot be had.
+        All are 0 for an absent object. An unreadable block has `UNKNOWN_SUM`.
         Raises CorruptError, DiskError.
         """
         entry = self._catalog.get(oid)
@@ -170,7 +170,7 @@ class Patcher:
         raise RetryableError(f"object {format_oid(oid)} changes too fast to be compared")
 
     def begin_patch(self, oid: int, patch: Patch, *, pool: int, pg: int) -> PatchJob:
-        """Start to make a marked object, new if absent, equal to a source's. Loop only.
+        """Start to patch a marked object, creating it if absent. Loop only.
 
         Run the job in a thread, then `end_patch`, or `leave_patch`.
 
@@ -184,8 +184,8 @@ class Patcher:
         need = patch.size + META_SIZE if entry is None else _growth(entry, patch)
         if need:
             self._space.check(need)
-        # First of all: an object that is not marked is refused untouched, and only an unclean
-        # one's file stays open while a thread makes room for another.
+        # Make it unclean first: an unmarked object is then refused untouched, and the file cannot
+        # be evicted by another thread.
         is_new = entry is None
         if entry is None:
             entry = self._writer.make(oid, pool, pg)
@@ -202,8 +202,8 @@ class Patcher:
         """Make what a job has written the object's content. Loop only; durable when flushed.
 
         Raises:
-            NoSpaceError: the file system is full, whatever the reserve: a new object is gone
-                again, another is a suspect.
+            NoSpaceError: the file system is full despite the reserve. A new object is removed
+                again; an existing one stays a suspect.
             DiskError: the disk failed; the store is out of use.
         """
         entry, file, patch = job.entry, job.file, job.patch
@@ -214,7 +214,7 @@ class Patcher:
             file.table[:] = patch.table
             entry.version, entry.lineage = patch.version, patch.lineage
             entry.damaged = patch.damaged
-            # A new file gets its full length by this: a read must not end within a block.
+            # This also extends a new file to its full length: a read must not end within a block.
             self._files.write_meta(entry, file)
         except OSError as error:
             problem = self._health.refuse(error, f"patch of {format_oid(entry.oid)}")
@@ -227,7 +227,7 @@ class Patcher:
         self._catalog.judge(entry, OK)
 
     def leave_patch(self, job: PatchJob) -> None:
-        """Let go of an object; as long as its patch has not ended it is a suspect. Loop only."""
+        """Release an object; it stays a suspect if its patch did not complete. Loop only."""
         job.file.sequence += 1
         self._files.unpin(job.entry)
 
@@ -238,7 +238,7 @@ class Patcher:
             try:
                 overlay = self._files.overlay_of(entry, fd)
             except SourcesLostError:
-                # `digests` gave nothing but zeros, so the patch has all there is.
+                # `digests` returned only zeros, so the patch has all the data.
                 self._disk.truncate(fd, 0)
                 overlay = None
         except OSError as error:
@@ -253,7 +253,7 @@ class Patcher:
     def _take_stock(
         self, entry: StoredObject, file: OpenFile, sums: Sequence[int], changed: Collection[int]
     ) -> None:
-        """Record whose an object's blocks are: changed ones and zeros are its own (OSError)."""
+        """Update block ownership: changed and zero blocks become the object's own (OSError)."""
         own = BLOCKS_PER_OBJECT - sums.count(0)
         overlay = file.overlay
         if overlay is not None:
@@ -269,23 +269,22 @@ class Patcher:
             self._catalog.set_bases(entry, bases)
 
     def accept_unverified(self, oid: int, lineage: int, better: Patch | None = None) -> None:
-        """Take what the disk holds of an object as the truth, under a new lineage. Blocks.
+        """Accept an object's data on disk as correct, under a new lineage. Blocks.
 
-        What is `better` known is put in its place first. Durable on return. Raises
-        ObjectNotFoundError, DiskError, and CorruptError if it inherits blocks and its header does
-        not say any more from where.
+        The patch `better` is applied first. Durable on return. Raises ObjectNotFoundError,
+        DiskError, and CorruptError if it inherits blocks and their sources are unreadable.
         """
         self._health.check()
         entry = self._catalog.get(oid)
         if entry is None:
             raise self._catalog.refusal(oid)
-        # Who finds out at first use that an object is a suspect does not mark it.
+        # An object that turned out to be a suspect at first use is not marked yet.
         if oid not in self._marks.marked:
             self._marks.mark([oid])
         try:
             fd = self._disk.open(entry.path)
-            # Of a plain object without a header there is only the data. Of an overlay without
-            # its sources there is nothing to be had: what it inherited is not zeros (I3).
+            # A plain object without a header still has its data. An overlay without its sources is
+            # lost: the blocks that it inherited are not zeros (I3).
             overlay = self._files.overlay_of(entry, fd)
         except OSError as error:
             raise read_error(error, f"object {format_oid(oid)}") from error
@@ -316,7 +315,7 @@ class Patcher:
         self._catalog.judge(entry, OK)
 
     def _put(self, entry: StoredObject, fd: int, overlay: Overlay | None, patch: Patch) -> None:
-        """Write blocks in place, durably before the table that says what was there goes."""
+        """Write blocks in place and sync them, before the old table is overwritten."""
         try:
             _write(self._disk, fd, patch)
             self._health.sync(self._disk.fdatasync, fd)

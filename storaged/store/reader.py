@@ -1,14 +1,14 @@
 """Reading: every byte is checked against the object's table before anyone sees it (I11).
 
 Always holds:
-- A mismatch is damage only if no write to the object was under way or came between: the
-  sequence number of the open file tells. Otherwise the read is done again.
-- A hole is zeros because the table says so; the disk is not asked.
-- An inherited block is checked against the heir's table, whatever its base says of itself. One
-  whose base is gone is damaged, never zeros (I3).
-- A block that the disk cannot read is as one whose checksum is wrong.
-- `check` asks the disk, not the page cache, but for what is not flushed yet; and what was not in
-  use stays so: neither its file nor its pages push out those that clients use.
+- A mismatch is damage only if the open file's sequence number shows that no write overlapped the
+  read. Otherwise the read is retried.
+- A hole is zeros because the table says so; the disk is not read.
+- An inherited block is checked against the heir's table, not the base's. If its base is gone it is
+  damaged, never zeros (I3).
+- An unreadable block is treated like a checksum mismatch.
+- `check` bypasses the page cache, except for unflushed data. It leaves a cold object cold: neither
+  its file nor its pages evict those that clients use.
 """
 
 from __future__ import annotations
@@ -49,14 +49,14 @@ log = logging.getLogger(__name__)
 _NOTHING = bytes(OBJECT_SIZE)
 _ZEROS = memoryview(_NOTHING)
 _TRIES = 64
-"""Reads of one range overtaken by writes before the reader is told to come again."""
+"""Attempts at a read that races with writes, before RetryableError is raised."""
 _CHUNK = 256
 """Blocks of a whole object that are read at once."""
 _CHUNK_TRIES = 4
-"""Reads of one piece overtaken by writes before the object is looked up again."""
+"""Attempts at a chunk that races with writes, before the object is looked up again."""
 HOLE = -1
 MISSING = -1
-"""Stands for the checksum of a block that cannot be had; no block has it."""
+"""Placeholder checksum of an unreadable block; never a real checksum."""
 
 
 class Checked(NamedTuple):
@@ -64,8 +64,8 @@ class Checked(NamedTuple):
 
     Attributes:
         blocks: numbers of the blocks whose data is not what the table says.
-        is_header_bad: header or table on disk are not those that the object has.
-        read_bytes: what was read for it, holes left out.
+        is_header_bad: header or table on disk differ from those in memory.
+        read_bytes: bytes read, excluding holes.
     """
 
     blocks: tuple[int, ...]
@@ -91,8 +91,8 @@ class Reader:
         """Read a range of an object, checked.
 
         Args:
-            wait: False is for the loop and gives None where the disk would have to be waited
-                for; call again with True in a thread. True blocks.
+            wait: False is for the loop and returns None if the read would block; call again with
+                True in a thread. True blocks.
 
         Returns:
             Buffers that concatenate to `length` bytes.
@@ -103,7 +103,7 @@ class Reader:
             CorruptError: checksums do not match, or the disk cannot read it (`blocks` says which; a
                 peer has them).
             DiskError: the disk has failed.
-            RetryableError: it is written to without a pause.
+            RetryableError: every attempt raced with a write.
             UsageError: the range is empty or not within 4 MiB.
         """
         entry = self._catalog.get(oid)
@@ -144,9 +144,9 @@ class Reader:
         return pieces
 
     def _cached(self, file: OpenFile, number: int, sums: tuple[int, ...]) -> bytearray | None:
-        """Return one good block from the page cache: the most frequent read, by the shortest way.
+        """Return one good block from the page cache: the fast path of the most common read.
 
-        None: it takes more than that (a hole, a cold or bad block, an error).
+        None: the slow path is needed (a hole, a cold or bad block, an error).
         """
         block = bytearray(BLOCK_SIZE)
         try:
@@ -198,7 +198,7 @@ class Reader:
     def _pieces(
         self, file: OpenFile, first: int, sums: tuple[int, ...], wait: bool
     ) -> tuple[list[Buffer], list[int]] | None:
-        """Read blocks from `first` on; give them and the numbers of those that do not match.
+        """Read blocks from `first` on; return them and the numbers of those that do not match.
 
         None: not all is in memory and `wait` is False. Raises OSError.
         """
@@ -226,7 +226,7 @@ class Reader:
     def _overlay_pieces(
         self, file: OpenFile, overlay: Overlay, first: int, sums: tuple[int, ...], wait: bool
     ) -> tuple[list[Buffer], list[int]] | None:
-        """Do what `_pieces` does for blocks of which some lie in other objects' files."""
+        """Like `_pieces`, where some blocks are in other objects' files."""
         sources = overlay.sources[first : first + len(sums)]
         places = [source if entry else HOLE for source, entry in zip(sources, sums, strict=True)]
         pieces: list[Buffer] = []
@@ -249,7 +249,7 @@ class Reader:
         return pieces, wrong
 
     def base_file(self, oid: int, wait: bool) -> OpenFile | None:
-        """Return a base's file, of which only the descriptor counts; may block with `wait`.
+        """Return a base's file; only its descriptor may be used. May block with `wait`.
 
         None if it is gone or cannot be opened, or if it is not open and `wait` is False.
         """
@@ -265,7 +265,7 @@ class Reader:
         except ObjectNotFoundError:
             return None
         except SheepError:
-            # What its own header says does not matter to who inherits its blocks.
+            # Heirs do not depend on the base's header.
             try:
                 return OpenFile(self._disk.open(entry.path), bytearray(), self._disk.close)
             except OSError as error:
@@ -273,7 +273,7 @@ class Reader:
                 return None
 
     def raw(self, fd: int, overlay: Overlay | None, first: int, count: int) -> list[Buffer | None]:
-        """Read blocks from wherever they lie, unchecked; None for each that cannot be had.
+        """Read own or inherited blocks, unchecked; None for each that is unavailable.
 
         Its base is gone, or the disk cannot read it. Blocks. Raises OSError.
         """
@@ -354,7 +354,7 @@ class Reader:
         try:
             if not entry.changed:
                 self._disk.drop_cache(file.fd)
-            # Of a file that was opened just now both have been checked.
+            # Opening a file checks header and table, so only a cached one needs this.
             is_header_bad = is_open and not self._files.is_as_written(entry, file)
             blocks = self._bad_blocks(file, settled)
             if not is_open:
@@ -387,14 +387,14 @@ class Reader:
     def _fetch(self, fd: int, first: int, count: int, wait: bool) -> memoryview | None:
         length = count * BLOCK_SIZE
         if wait:
-            # No block that is looked at is one of zeros, so what cannot be read does not match.
+            # Unreadable blocks come back as zeros, and never match: zero blocks are not read.
             return memoryview(self._read_around(fd, first, count)[0])
         buffer = bytearray(length)
         try:
             if self._disk.pread_nowait(fd, buffer, first * BLOCK_SIZE) != length:
                 return None
         except OSError:
-            return None  # It is cold, or a thread finds out what is wrong.
+            return None  # Cold, or an error that the retry in a thread will diagnose.
         return memoryview(buffer)
 
     def _read_around(self, fd: int, first: int, count: int) -> tuple[bytes, list[int]]:

@@ -1,10 +1,10 @@
 """A small append-only log of fixed-size records, each with its checksum.
 
 Always holds:
-- What `append` returned from is on disk; records of an append that a crash cut short may be
-  there or not, and are never taken for damage.
-- A record that was once durable and no longer checks *is* taken for damage: each record names
-  the one at which its append began, so a good record vouches for all before that.
+- Records are durable when `append` returns. Those of an append cut short by a crash may or may not
+  be there, and never count as damage.
+- A record that was durable and now fails its checksum *does* count as damage. Each record names the
+  first record of its append, which proves that all before that one were durable.
 - `rewrite` replaces the file as a whole: after a crash it is the old or the new one.
 """
 
@@ -85,7 +85,7 @@ class RecordLog:
     def rewrite(self, records: Iterable[tuple[int, ...]]) -> None:
         """Replace the file durably by one with just these records.
 
-        Raises OSError: ENOSPC leaves the old file in use; any other leaves it open which one is.
+        Raises OSError: after ENOSPC the old file is in use; after any other, either may be.
         """
         nonce = int.from_bytes(os.urandom(8), "little")
         kept = list(records)

@@ -1,12 +1,12 @@
-"""Removed files: they lose their place at once, and give back their space a little later.
+"""Deferred deletion: a file is renamed at once, and its space is freed a little later.
 
-To free one file may take a file system a second (a hard disk, or ext4 that discards what it frees).
-So the event loop only gives it another name, and a thread removes it.
+Freeing one file can take a second (on a hard disk, or ext4 with discard). So the event loop only
+renames it, and a thread unlinks it.
 
 Always holds:
-- What was removed has left its place: an object of the same id may be made anew at once.
-- What is left when the store stops, or crashes, is removed after the next start, not before it;
-  but on a full disk a start frees what it needs itself (reserve.py).
+- A removed file's name is free: an object with the same id may be created at once.
+- Files left at a stop or crash are freed after the next startup, not during it. Only on a full disk
+  does startup free as much as it needs (reserve.py).
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ _AT_ONCE = 8
 
 
 def is_removed(name: str) -> bool:
-    """Whether a file in `tmp/` is one that was removed from its place."""
+    """Whether a file in `tmp/` is waiting to be freed."""
     return name.startswith(_PREFIX) and name.removeprefix(_PREFIX).isdecimal()
 
 
 class RemovedFiles:
     """The files in `tmp/` that are to be freed.
 
-    `on_removal` is called when there is one; it frees it at once unless somebody else sees to it.
+    `on_removal` is called for each new one; by default it frees the file at once.
     """
 
     def __init__(self, disk: Disk, health: Health) -> None:
@@ -43,14 +43,14 @@ class RemovedFiles:
         self.on_removal: Callable[[], None] = self.free
 
     def find(self) -> None:
-        """Take over what was left at the last stop (OSError)."""
+        """Queue the files left at the last stop (OSError)."""
         for name in self._disk.listdir("tmp"):
             if is_removed(name):
                 self._files.append(f"tmp/{name}")
                 self._count = max(self._count, int(name.removeprefix(_PREFIX)))
 
     def take(self, path: str) -> None:
-        """Remove a file from its place (OSError). Loop only.
+        """Move a file to `tmp/` and queue it to be freed (OSError). Loop only.
 
         Durability: when the directory that it was in is synced.
         """
@@ -66,13 +66,13 @@ class RemovedFiles:
         return bool(self._files)
 
     def free(self, count: int = _AT_ONCE) -> None:
-        """Free some of the files, the eldest first. Blocks; any thread.
+        """Free some of the files, oldest first. Blocks; any thread.
 
         Raises DiskError: the disk failed; the store is out of use.
         """
         self._health.check()
         for _ in range(count):
-            # Who needs room comes beside the thread that frees, and waits for the file at hand.
+            # Lock per file: a writer that needs space waits only for the thread's current file.
             with self._lock:
                 if not self._files:
                     return

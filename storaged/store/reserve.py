@@ -1,9 +1,9 @@
 """The reserve: writes stop while deletes, discards and logs still have room (I14).
 
-A write that a program was told is done cannot be refused any more. Mounts begin no more of these
-once there is less than `_EARLY_ROOM`, and those under way may use up half of the reserve.
+A write that was acknowledged early can no longer be refused. Mounts stop acknowledging early when
+less than `_EARLY_ROOM` is left, and such writes in flight may use half of the reserve.
 
-What removed files still take is as good as free: who finds the disk full frees some of them first.
+The space of removed files counts as free: a writer that finds the disk full frees some first.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from storaged.store.removed import RemovedFiles
 
 _MAX_RESERVE = 1 << 30
 _STRIDE = 64 << 20
-"""Bytes handed out between two looks at the disk, at most; other users of it are seen by then."""
+"""The most bytes handed out between two checks of free space, which others may use too."""
 _EARLY_ROOM = 64 << 20
 """Bytes above the reserve, as much as the write caches of four mounts; or half of the reserve."""
 _ROOM_TO_START = 64 << 20
@@ -36,7 +36,7 @@ class SpaceGuard:
         self._budget = 0
         self._early_room = max(_EARLY_ROOM, reserve_bytes // 2)
         self.has_room = False
-        """Whether mounts may tell programs that a write is done before this node has it."""
+        """Whether mounts may acknowledge a write before this node has it."""
         self.look()
 
     def make_room_to_start(self) -> None:
@@ -51,7 +51,7 @@ class SpaceGuard:
         """Take `need_bytes` of new space. Loop only.
 
         Args:
-            early: for a write that a program was told is done.
+            early: the write was already acknowledged to the program.
 
         Raises NoSpaceError: only the reserve is left; nothing changed.
         """
@@ -59,11 +59,11 @@ class SpaceGuard:
         if self._budget < 0:
             self._budget = 0
             available = self.check(need_bytes, early=early)
-            # Look more often the fuller the disk is.
+            # The fuller the disk, the more often it is checked.
             self._budget = min(_STRIDE, max(available, 0) // 8)
 
     def check(self, need_bytes: int, *, early: bool = False) -> int:
-        """Look at the disk; give what stays above the reserve after `need_bytes`. Any thread.
+        """Check free space; return what is left above the reserve after `need_bytes`. Any thread.
 
         Raises NoSpaceError: only the reserve is left.
         """

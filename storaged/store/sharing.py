@@ -1,14 +1,14 @@
 """Sharing of blocks between objects: making copies, and giving heirs blocks of their own.
 
 Always holds:
-- Before a block changes on disk or its object goes, whoever inherits it has its own copy of it,
-  with the bytes as they are, durably: data first, then the header that says so. But who should have
-  just what the block becomes goes on inheriting it: it was damaged, and is being repaired.
-- Sources are resolved when a copy is made, so whoever inherits a block names its real holder, and
-  reading through any number of copies is one look in one table.
-- A block that an heir names is its holder's own by the holder's header on disk, too: else the
-  holder, after a crash, could take the place for one of its own that it may write to.
-- A block that is copied takes space even from the reserve: it makes deletes work (I14).
+- Before a block changes on disk or its object is deleted, each heir gets a durable copy of its
+  current bytes: data first, then the header. The exception is an heir that expects exactly the new
+  content: the block is being repaired, and it keeps inheriting it.
+- Sources are resolved when a copy is made, so an heir names the object that really holds a block,
+  and a read through any number of copies is one table lookup.
+- A block that an heir names is also claimed by its holder's header on disk. Otherwise, after a
+  crash, the holder could consider that part of its file unused and overwrite it.
+- Copied blocks may use the reserve, so that deletes work on a full disk (I14).
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from storaged.store.format import EMPTY_TABLE, MAX_BASES, SUMS, Sources
 log = logging.getLogger(__name__)
 _ALL = SUMS[BLOCKS_PER_OBJECT]
 _UNREADABLE = _ALL.pack(*[1] * BLOCKS_PER_OBJECT)
-"""A table that no data fits: stands for one that is lost."""
+"""Stands in for a lost table: no data matches it."""
 
 
 class Copy(NamedTuple):
@@ -50,7 +50,7 @@ class Copy(NamedTuple):
 
 
 class Sharing:
-    """Who inherits what. Its methods block; for which thread each is, it says."""
+    """Shares and unshares blocks. Its methods block; each says which thread may call it."""
 
     def __init__(self, directory: DataDirectory) -> None:
         self._disk = directory.disk
@@ -60,7 +60,7 @@ class Sharing:
         self._reader = directory.reader
         self._tracker = directory.tracker
         self._marks = directory.marks
-        # The loop unshares what a thread is about to when it cannot wait for that.
+        # The loop may unshare the same object as a thread, when it cannot wait for the thread.
         self._lock = threading.Lock()
 
     # -- making copies ----------------------------------------------------------------------
@@ -87,10 +87,10 @@ class Sharing:
             raise read_error(error, f"read of object {format_oid(base)}") from error
 
     def compose(self, oid: int, wanted: Sources, trusted: Iterable[int]) -> Copy:
-        """Find what of a peer's object local objects have, for `inherit`. Blocks.
+        """Find the blocks of a peer's object that local objects have, for `inherit`. Blocks.
 
-        `wanted` is the peer's `layout`; only from `trusted` objects, which equal the peer's, is
-        anything inherited. Raises DiskError.
+        `wanted` is the peer's `layout`. Blocks are inherited only from `trusted` objects, which
+        equal the peer's. Raises DiskError.
         """
         allowed = set(trusted)
         table = bytearray(EMPTY_TABLE)
@@ -127,7 +127,7 @@ class Sharing:
             raise read_error(error, f"read of what {format_oid(oid)} inherits") from error
 
     def _made_of(self, table: bytearray, numbers: Sequence[int], bases: Sequence[int]) -> Copy:
-        """Drop the bases that nothing is taken from, and the least used of too many (OSError)."""
+        """Drop unused bases, and the least used ones if there are too many (OSError)."""
         uses = Counter(numbers)
         uses.pop(0, None)
         if not uses:
@@ -148,10 +148,10 @@ class Sharing:
         sources = bytearray(rename.get(number, 0) for number in numbers)
         return Copy(table, Overlay(sources, [bases[n - 1] for n in sorted(kept)], None), own)
 
-    # -- taking shares apart ----------------------------------------------------------------
+    # -- unsharing --------------------------------------------------------------------------
 
     def before_change(self, entry: StoredObject, blocks: Sequence[int] | None = None) -> None:
-        """Give all that inherit from an object (these blocks of it) their own copies. Loop only.
+        """Give an object's heirs their own copies of its blocks, or just of `blocks`. Loop only.
 
         Raises NoSpaceError, DiskError.
         """
@@ -160,7 +160,7 @@ class Sharing:
             self.unshare(heir, entry.oid, blocks)
 
     def before_patch(self, entry: StoredObject, blocks: Sequence[int], table: bytes) -> None:
-        """Do what `before_change` does, but for heirs whose blocks the patch repairs.
+        """Like `before_change`, but blocks that the patch repairs for an heir stay shared.
 
         `table`: the checksums that the object will have.
         """
@@ -176,7 +176,7 @@ class Sharing:
                 self.unshare(oid, entry.oid, others)
 
     def open_heirs(self, oid: int) -> None:
-        """Read the tables of all that inherit from an object, so that the loop need not. Blocks."""
+        """Load the tables of an object's heirs, so that the loop need not. Blocks."""
         for heir in self._catalog.dependents(oid):
             entry = self._catalog.get(heir)
             if entry is not None and entry.file is None:
@@ -192,8 +192,8 @@ class Sharing:
     def unshare(self, oid: int, base: int, blocks: Sequence[int] | None = None) -> None:
         """Give a marked object its own copy of all it inherits from `base`, durably. Blocks.
 
-        Nobody else changes the object meanwhile. Afterwards `base` may go or change without it.
-        Whatever deletes or changes `base` does the same for all that have not been unshared.
+        Nothing else may change the object meanwhile. Afterwards it is independent of `base`.
+        Deleting or changing `base` unshares any remaining heirs.
 
         Args:
             blocks: only these blocks.
@@ -244,7 +244,7 @@ class Sharing:
             try:
                 return entry.file or self._files.acquire(entry)
             except RecoveringError:
-                continue  # Its header is not the expected one, and is expected from now on.
+                continue  # Its header had an unexpected version, which the entry has now adopted.
             except CorruptError:
                 return self._without_table(entry)
             except ObjectNotFoundError:
@@ -269,14 +269,14 @@ class Sharing:
     def _take_over(
         self, entry: StoredObject, file: OpenFile, overlay: Overlay, wanted: Sequence[int]
     ) -> None:
-        """Copy inherited blocks to the own file, durably, then say so in the header."""
+        """Copy inherited blocks to the object's file, durably, then update the header."""
         copied: list[int] = []
         written = False
         try:
             for first, end in ranges(wanted):
                 blocks = self._reader.raw(file.fd, overlay, first, end - first)
                 for i, block in enumerate(blocks, first):
-                    # What is gone already is left alone, and goes on being unreadable.
+                    # A block that is already lost is skipped, and stays unreadable.
                     if block is not None:
                         write_all(self._disk, file.fd, block, i * BLOCK_SIZE)
                         copied.append(i)
@@ -298,10 +298,10 @@ class Sharing:
 
 
 def _inherits(overlay: Overlay, base: int, blocks: Sequence[int], stored: Sequence[int]) -> bool:
-    """Return whether an heir takes any of `blocks` from a base, or by its header on disk `stored`.
+    """Return whether an heir inherits any of `blocks` from `base`, or, on disk, any of `stored`.
 
-    That header may name the base for what the heir has written since its last flush. What it should
-    be there, only the table on disk says.
+    The header on disk may still name the base for blocks written since the last flush. Only the
+    table on disk knows what those should contain.
     """
     if base not in overlay.bases:
         return False

@@ -1,10 +1,9 @@
-"""What the store knows of all its objects, packed: 36 bytes for each, 32 for each base of one.
+"""Packed in-memory records of all objects: 36 bytes each, plus 32 for each base.
 
 Always holds:
-- No operation takes longer the more objects there are: a shelf has at most 4,096 of them,
-  neighbours in one layer, and who comes or goes moves only what is on the same shelf.
-- A record is what the index file has of an object (index.py), so that neither reading nor writing
-  the file takes a step for each object.
+- The cost of an operation does not grow with the number of objects: a shelf holds at most 4,096
+  neighbours of one layer, and an insert or removal moves only records on that shelf.
+- Records have the format of the index file (index.py), so that file is read and written in bulk.
 """
 
 from __future__ import annotations
@@ -45,7 +44,7 @@ class Shelves:
         self.count = 0
 
     def fill(self, oids: array[int], records: Buffer) -> None:
-        """Take over the records of objects whose ids rise, while there are none."""
+        """Fill the empty shelves with records that are sorted by id."""
         view = memoryview(records)
         start = 0
         while start < len(oids):
@@ -105,9 +104,9 @@ class Shelves:
         return [shelf for key in keys for shelf in self._layers.get(key, {}).values()]
 
     def in_order(self, after: int = -1) -> Iterator[Shelf]:
-        """Return the shelves in order, but those with no id above `after`.
+        """Yield the shelves in order, skipping those with no id above `after`.
 
-        What comes and goes meanwhile may be among them or not.
+        Shelves added or removed meanwhile may or may not appear.
         """
         for key in sorted(self._layers):
             if key < kind_and_layer(max(after, 0)):
@@ -124,13 +123,13 @@ class Shelves:
 
 
 class Links:
-    """Pairs of ids, found by the first of them. Not thread-safe."""
+    """Pairs of ids, looked up by the first. Not thread-safe."""
 
     def __init__(self) -> None:
         self._shelves: dict[int, tuple[array[int], array[int]]] = {}
 
     def of(self, oid: int) -> tuple[int, ...]:
-        """Return the ids that belong to one."""
+        """Return the ids paired with `oid`."""
         shelf = self._shelves.get(oid >> _SHELF_BITS)
         if shelf is None:
             return ()

@@ -1,8 +1,8 @@
-"""What the store has, found at start: by the names of files, and the headers that the index lacks.
+"""The startup scan: list the object files, and read the headers that the index lacks.
 
 Always holds:
-- A file whose header cannot be trusted is listed all the same, never dropped.
-- What is not a number of ours is left alone.
+- A file whose header cannot be trusted is still listed, never dropped.
+- Files with names that the store does not use are left alone.
 """
 
 from __future__ import annotations
@@ -28,23 +28,23 @@ log = logging.getLogger(__name__)
 _TELL_EVERY = 50_000
 """Headers read between two lines in the log."""
 _READERS = 16
-"""Threads: most of it is waiting for the disk, which does better with much to choose from."""
+"""Reader threads: they mostly wait for the disk, which is faster with a deep queue."""
 _BATCH = 1000
 _KEPT = frozenset((index.RUNNING, index.CHANGES, token_log.SECOND))
-"""What else in `tmp/` is no leftover of a crash."""
+"""Files in `tmp/` that are not leftovers of a crash."""
 
 
 def complete(disk: Disk, cluster: int, catalog: Catalog, marked: AbstractSet[int] | None) -> int:
-    """Make the catalog what the names of the object files say (OSError). Blocks.
+    """Bring the catalog in line with the object files on disk (OSError). Blocks.
 
-    What the catalog has of an object that is there is taken as it is; for all others the headers
-    are read. Of two files with one id, which a crash between making the one and removing the other
-    leaves, the one with the higher version stays; the other goes to quarantine.
+    Catalog entries whose files exist are trusted; the headers of all other files are read. A crash
+    between creating one file and removing another can leave two with the same id: the higher
+    version stays, and the other goes to quarantine.
 
     Args:
-        marked: objects that may have been dirty; None: all. They are taken as the disk has them:
-            after a failed sync (I5) the kernel calls pages clean that it never wrote, and as long
-            as they are in memory they look like what was to be there.
+        marked: objects that may have been dirty; None: all. Their cached pages are dropped: after a
+            failed sync (I5) the kernel calls pages clean that it never wrote, and these would hide
+            what is really on disk.
 
     Returns how many headers were read.
     """
@@ -118,7 +118,7 @@ def _objects_in(disk: Disk, group: tuple[int, int]) -> list[int]:
 def quarantine_path(disk: Disk, entry: StoredObject) -> str:
     """Return a free name in quarantine for an object's file (OSError).
 
-    It is found by trying: after a large delete there may be too many names to list.
+    It is found by probing: after a large delete there may be too many names to list.
     """
     stem = f"quarantine/{format_oid(entry.oid)}.{entry.version:016x}"
     number = 0
@@ -136,7 +136,7 @@ def _is_there(disk: Disk, path: str) -> bool:
 
 
 def quarantined(name: str) -> tuple[int, int] | None:
-    """Return (id, version) of an object by its name in quarantine; None if it is none of ours."""
+    """Parse the name of a file in quarantine into (id, version); None if it is not ours."""
     try:
         oid, version, number = name.split(".")
         return (int(oid, 16), int(version, 16)) if number.isdecimal() else None
@@ -147,7 +147,7 @@ def quarantined(name: str) -> tuple[int, int] | None:
 def remove_leftovers(disk: Disk) -> None:
     """Remove the temporary files of a crash (OSError)."""
     for name in disk.listdir("tmp"):
-        # What was removed from its place may take long to be freed, and a start must not.
+        # Removed files can be slow to free, and startup must not wait for that.
         if f"tmp/{name}" not in _KEPT and not is_removed(name):
             disk.unlink(f"tmp/{name}")
 

@@ -1,8 +1,8 @@
 """The superblock `sheepfs.json`: which cluster and node a data directory belongs to.
 
 Always holds:
-- It is the last file that making a store writes, so a directory without it holds no data of
-  ours; it is refused unless it is empty or such a half-made store.
+- It is written last when a store is created, so a directory without it holds none of our data. Such
+  a directory is refused unless it is empty or a half-created store.
 - It is replaced as a whole, and carries a checksum.
 """
 
@@ -25,14 +25,14 @@ _SKELETON = {*_DIRECTORIES, LOCK, "dirty.log", "tokens.log", "lost+found"}
 
 @dataclass(frozen=True, slots=True)
 class Superblock:
-    """What a data directory knows of itself.
+    """A data directory's identity and history.
 
     Attributes:
         node: None until the cluster gave an id.
-        epoch: the highest of the cluster maps that it was served by, written a little later; 0:
-            none yet, or written by a version that did not keep it.
-        ended: the last runs (incarnations) that stopped cleanly, one after the other; they count
-            only while the index of the last stop is there.
+        epoch: the highest epoch in which it was served, recorded with a short delay; 0: none yet,
+            or written by an older version.
+        ended: the last consecutive runs (incarnations) that stopped cleanly; valid only while the
+            index of the last stop exists.
     """
 
     cluster: str

@@ -1,9 +1,9 @@
 """Fencing tokens: the highest one seen for each VDI, which outlives every crash (I6).
 
 Always holds:
-- Each token is in two files before anybody is told that it is kept: one bad sector costs none.
-- The second file is in `tmp/`, which former versions empty at their start: they do not write to it,
-  so it must not be there when they have run.
+- Each token is in two files before it is acknowledged, so one bad sector loses none.
+- The second file is in `tmp/`, which older versions empty at startup: they do not update it, so it
+  must not survive them.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _SLACK = 4096
 
 
 class TokenLog:
-    """Highest token of each VDI, kept in `tokens.log` and its second. Thread-safe."""
+    """Highest token of each VDI, kept in `tokens.log` and a second copy. Thread-safe."""
 
     def __init__(self, disk: Disk, health: Health) -> None:
         paths = ("tokens.log", SECOND)
@@ -37,7 +37,7 @@ class TokenLog:
         self._rewrite()
 
     def read(self) -> tuple[dict[int, int], bool]:
-        """Return VDI -> highest token, and whether any that was kept may be gone (OSError).
+        """Return VDI -> highest token, and whether a stored token may be lost (OSError).
 
         Nothing is changed.
         """
@@ -52,8 +52,8 @@ class TokenLog:
         """Read the files and rewrite them compactly.
 
         Raises:
-            CorruptError: a token that was kept is gone; a node that forgot whom it fenced off
-                must not serve, its data directory is made anew and resynced from the peers.
+            CorruptError: a stored token is lost. A node that forgot whom it fenced must not serve;
+                its data directory must be recreated and resynced from the peers.
             OSError: the disk failed.
         """
         self._tokens, damaged = self.read()
@@ -92,12 +92,12 @@ class TokenLog:
                     self._rewrite()
             except OSError as error:
                 refused = self._health.refuse(error, "tokens.log")
-                # Without space to make the files shorter the long ones stay in use.
+                # Without space to compact the files, the long ones stay in use.
                 if not (known and isinstance(refused, NoSpaceError)):
                     raise refused from error
 
     def repair(self) -> None:
-        """Write the files anew if the disk has lost something of one. Blocks.
+        """Rewrite both files if either is damaged on disk. Blocks.
 
         Raises DiskError: the disk failed; the store is out of use.
         """

@@ -1,4 +1,4 @@
-"""Writing and making objects, in the event loop: into the page cache, never to a sync.
+"""Writing and creating objects, in the event loop: into the page cache, without syncing.
 
 Always holds:
 - Everything that can be refused is refused before the first byte changes.
@@ -6,11 +6,11 @@ Always holds:
   checked and hashed together with the new bytes, but only the new bytes are written.
 - A block whose table entry is 0 reads as zeros on disk too, so a ragged write may extend it.
 - A ragged write to an inherited block writes the whole block to the object's own file.
-- Who inherits a block that is to change has its own copy first (sharing.py).
-- An object that is made anew is a suspect until its content is whole.
-- It gets a new file, which takes the old one's name at once: after a power cut there is one of the
-  two. In an emptied file any block may be back then that was in it before, and under the new header
-  nobody could tell.
+- Heirs get their own copy of a block before it changes (sharing.py).
+- A recreated object is a suspect until its content is complete.
+- It gets a new file, which replaces the old one atomically: a power cut leaves one of the two. If
+  the old file were truncated instead, a power cut could bring back any of its blocks, undetectably
+  under the new header.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ log = logging.getLogger(__name__)
 
 
 class Writer:
-    """Changes objects. Loop only; no method blocks but for cold headers and cold edges."""
+    """Changes objects. Loop only; blocks only to read uncached headers and edge blocks."""
 
     def __init__(self, directory: DataDirectory, sharing: Sharing) -> None:
         self._disk = directory.disk
@@ -59,13 +59,12 @@ class Writer:
         base: int | None = None,
         early: bool = False,
     ) -> None:
-        """Write to a marked object; what the caller checked about versions stands.
+        """Write to a marked object; the caller has checked the versions.
 
-        With `create` whatever the object held is void (`data` may be empty then): bytes not
-        written read as zeros, the lineage is 0, a suspect or corrupt object is a good one.
-        `early`: a program was told that it is done (reserve.py).
-        With `base` too, it becomes a copy of that good object, which has the same kind and
-        index, and the range is written to the copy; blocks until the base's table was read.
+        With `create` the old content is discarded (`data` may be empty): unwritten bytes read as
+        zeros, the lineage is 0, and a suspect or corrupt object becomes good. With `base` too, it
+        first becomes a copy of that good object, which has the same kind and index; this blocks to
+        read the base's table. `early`: the write was already acknowledged (reserve.py).
 
         **Durability**: none before the next flush. **Ordering**: seen by every later call.
 
@@ -119,7 +118,7 @@ class Writer:
     ) -> None:
         """Make a range of a marked object read as zeros and give its space back.
 
-        With `base` whatever the object held is void, and it becomes a copy of that one first.
+        With `base` the old content is discarded, and it becomes a copy of that object first.
 
         Raises: as `write`.
         """
@@ -211,7 +210,7 @@ class Writer:
     def _making(
         self, oid: int, version: int, pool: int, pg: int, base: int | None, need_bytes: int
     ) -> Iterator[tuple[StoredObject, OpenFile]]:
-        """Void an object, make it a copy of `base`, and trust it after the body."""
+        """Reset an object, or make it a copy of `base`; it is a suspect until the body ends."""
         self._health.check()
         if oid not in self._marks.marked:
             raise RetryableError(f"object {format_oid(oid)} is not marked as dirty")
@@ -263,9 +262,9 @@ class Writer:
     def _begin_anew(
         self, entry: StoredObject, version: int, copy: Copy | None, is_new: bool
     ) -> OpenFile:
-        """Make an object read as zeros, or as a copy, whatever it held; give its open file.
+        """Make an object read as zeros, or as a copy, whatever it held; return its open file.
 
-        Who inherited from it has been given its own blocks before.
+        Its heirs must already have their own blocks.
         """
         self._tracker.changing(entry)
         # A thread may have closed the file of a new object until now.
@@ -312,7 +311,7 @@ class Writer:
         return self._files.adopt(entry, fd, bytearray(EMPTY_TABLE))
 
     def inherit(self, oid: int, copy: Copy, *, pool: int, pg: int) -> None:
-        """Make an absent, marked object of what `Sharing.compose` found.
+        """Create an absent, marked object from what `Sharing.compose` found.
 
         It is a suspect of version 0 then: `digests` and a patch make it equal to the peer's.
 
@@ -348,7 +347,7 @@ class Writer:
             return
         if entry.linked:
             self._sharing.before_change(entry)
-        # First, so that the file is closed: who closes the last one of a removed file frees it.
+        # Close the file first: the last close of an unlinked file has to free its space.
         self.forget(entry)
         try:
             self._removed.take(entry.path)
@@ -373,7 +372,7 @@ class Writer:
     def _widened(
         self, entry: StoredObject, file: OpenFile, offset: int, data: Buffer
     ) -> tuple[int, Buffer]:
-        """Add to a range what it lacks of the inherited blocks at its edges."""
+        """Extend a range to whole blocks where its edges are in inherited blocks."""
         overlay = file.overlay
         end = offset + len(data)
         if overlay is None or not (offset | end) % BLOCK_SIZE:
@@ -389,7 +388,7 @@ class Writer:
         return offset - len(before), b"".join((before, data, after))
 
     def _begin(self, entry: StoredObject, file: OpenFile) -> OpenFile:
-        """Make an entry unclean; give its open file, which a thread may have closed until now."""
+        """Make an entry unclean; return its file, reopened if a thread has just closed it."""
         if not entry.changed:
             self._tracker.changing(entry)
             if entry.file is not file:
@@ -431,8 +430,8 @@ class Writer:
             SUMS[count].pack_into(file.table, first * 8, *new)
             if overlay is not None and file.overlay is not None:
                 file.overlay.own(first, new)
-            # Version and data change within one window of the sequence: an export in a thread
-            # must never pair the one with the other's past.
+            # Version and data change within one window of the sequence: an export in a thread must
+            # never see one of them new and the other old.
             entry.version = version
             if grown != empty:
                 self._catalog.grow(entry, grown - empty)
@@ -471,7 +470,7 @@ class Writer:
     def _punch_blocks(
         self, file: OpenFile, first: int, old: Sequence[int], new: Sequence[int]
     ) -> None:
-        """Punch the span of blocks that become holes and are none yet (OSError)."""
+        """Punch the span of blocks that newly become holes (OSError)."""
         gone = [i for i, entry in enumerate(new) if not entry and old[i]]
         if gone:
             start, stop = gone[0], gone[-1] + 1
@@ -496,7 +495,7 @@ def _inherited(overlay: Overlay, first: int, count: int) -> int:
 
 
 def make_directories(disk: Disk, pool: int, pg: int) -> list[str]:
-    """Make the directories of a placement group; give those that got a new name (OSError)."""
+    """Create a placement group's directories; return the parents that changed (OSError)."""
     changed = []
     if make_directory(disk, f"objects/{pool}"):
         changed.append("objects")
