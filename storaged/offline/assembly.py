@@ -14,7 +14,7 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 
-class Candidate(NamedTuple):
+class CandidateCopy(NamedTuple):
     """One copy of an object, according to its header.
 
     Attributes:
@@ -29,7 +29,7 @@ class Candidate(NamedTuple):
     readable: bool
 
 
-def ranking(candidates: Sequence[Candidate]) -> list[int]:
+def ranking(candidates: Sequence[CandidateCopy]) -> list[int]:
     """Return the indexes of all candidates, the best first; unreadable ones come last."""
 
     def worth(place: int) -> tuple[bool, int, int, bool]:
@@ -39,7 +39,7 @@ def ranking(candidates: Sequence[Candidate]) -> list[int]:
     return sorted(range(len(candidates)), key=worth, reverse=True)
 
 
-def is_outdated(candidates: Sequence[Candidate]) -> bool:
+def is_outdated(candidates: Sequence[CandidateCopy]) -> bool:
     """Return whether an unreadable copy is newer than all readable ones."""
     readable = [c[:2] for c in candidates if c.readable]
     return any(c[:2] > max(readable, default=(0, 0)) for c in candidates if not c.readable)

@@ -21,7 +21,7 @@ from sheepfs.core.runs import runs
 from storaged.offline.readonly import ReadOnlyDisk
 from storaged.store import startup, superblock
 from storaged.store.dirtylog import DirtyLog
-from storaged.store.disk import Health, disk_error
+from storaged.store.disk import DiskHealth, disk_error
 from storaged.store.entry import StoredObject, sibling
 from storaged.store.format import (
     META_OFFSET,
@@ -83,8 +83,8 @@ class OfflineDirectory:
         self._disk = disk
         self._cluster = cluster_hash(block.cluster)
         self.clean = stopped_cleanly(disk)
-        self.marked, self.marks_lost = DirtyLog(disk, Health()).load()
-        self.tokens, self.tokens_lost = TokenLog(disk, Health()).read()
+        self.marked, self.marks_lost = DirtyLog(disk, DiskHealth()).load()
+        self.tokens, self.tokens_lost = TokenLog(disk, DiskHealth()).read()
         self.quarantined = sorted(disk.listdir("quarantine"))
         self._places: dict[int, StoredObject] = {}
         self._more: dict[int, list[StoredObject]] = {}

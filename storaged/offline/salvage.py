@@ -12,12 +12,12 @@ from typing import NamedTuple
 
 from sheepfs.core.errors import UsageError
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
-from storaged.offline.assembly import Assembly, Candidate, is_outdated, ranking
+from storaged.offline.assembly import Assembly, CandidateCopy, is_outdated, ranking
 from storaged.offline.offline_directory import OfflineDirectory, StoredCopy
 from storaged.store.format import block_sum
 
 
-class Place(NamedTuple):
+class LocatedCopy(NamedTuple):
     """A copy and the directory that it is in."""
 
     directory: OfflineDirectory
@@ -75,12 +75,12 @@ class Salvage:
     def object(self, oid: int) -> Salvaged:
         """Put an object together; `version` is 0 if there is no readable copy."""
         places = [
-            Place(directory, copy)
+            LocatedCopy(directory, copy)
             for directory in self.directories
             for copy in directory.copies(oid)
         ]
         candidates = [
-            Candidate(p.copy.version, p.copy.lineage, p.copy.suspect, p.copy.table is not None)
+            CandidateCopy(p.copy.version, p.copy.lineage, p.copy.suspect, p.copy.table is not None)
             for p in places
         ]
         order = [places[number] for number in ranking(candidates)]
@@ -93,7 +93,9 @@ class Salvage:
         self._assemble(order, best.copy.table or (), result)
         return result
 
-    def _assemble(self, order: Sequence[Place], table: tuple[int, ...], result: Salvaged) -> None:
+    def _assemble(
+        self, order: Sequence[LocatedCopy], table: tuple[int, ...], result: Salvaged
+    ) -> None:
         assembly = Assembly(table)
         own: dict[int, memoryview] = {}
         for place in order:
@@ -113,7 +115,7 @@ class Salvage:
         result.lost = [i for i in assembly.lacking if i not in result.blocks]
 
 
-def _line(place: Place, problem: str) -> str:
+def _line(place: LocatedCopy, problem: str) -> str:
     return f"{place.directory.path / place.copy.path}: {problem}"
 
 

@@ -26,7 +26,7 @@ from sheepfs.core.wire import FLAG_FORWARD, Header, Op
 from sheepfs.net.link import Link
 from sheepfs.net.object_lists import list_objects
 from storaged.replica.replica import Replica
-from storaged.scrub.schedule import BAD, MISSING, Copy, State
+from storaged.scrub.schedule import BAD, MISSING, Copy, CopyState
 from storaged.store.format import TABLE_SIZE
 
 CALL_TIMEOUT_S = 10.0
@@ -93,7 +93,7 @@ class Members:
                 if len(table) != TABLE_SIZE:
                     raise ProtocolError(f"node {node} sent a table of {len(table)} bytes")
                 digest = xxh3_128_hexdigest(table).encode()
-                copies[node] = State(header.version, header.span, digest)
+                copies[node] = CopyState(header.version, header.span, digest)
             except ObjectNotFoundError:
                 copies[node] = MISSING
             except CorruptError:
@@ -113,11 +113,11 @@ class Members:
         if not store.is_open(oid):
             raise RecoveringError(f"{describe_oid(oid)} is busy")
         digest = xxh3_128_hexdigest(store.sums(oid)).encode()
-        return State(entry.version, entry.lineage, digest)
+        return CopyState(entry.version, entry.lineage, digest)
 
     async def read(self, group: Group, oid: int, node: int, copy: Copy) -> Copy:
         """Find out whether the data of a copy is what its table says."""
-        if not isinstance(copy, State):
+        if not isinstance(copy, CopyState):
             return copy
         if node == self._gate.node:
             version, digest = await self._read_here(oid)

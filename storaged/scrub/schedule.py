@@ -162,7 +162,7 @@ class Schedule:
 
 
 @dataclass(slots=True)
-class Activity:
+class ClientLoad:
     """The rate of client requests."""
 
     per_second: float = 0.0
@@ -187,7 +187,7 @@ def allowed_rate(limit: float, requests_per_s: float) -> float:
 # -- comparing ------------------------------------------------------------------------------
 
 
-class State(NamedTuple):
+class CopyState(NamedTuple):
     """What a member says of its copy.
 
     `table` is the digest of its table of checksums; `is_good`: its data was not seen to differ.
@@ -207,8 +207,8 @@ class State(NamedTuple):
 MISSING = "missing"
 BAD = "bad"
 """Header or table do not match their checksums."""
-Copy = State | str
-"""`State`, `MISSING` or `BAD`."""
+Copy = CopyState | str
+"""`CopyState`, `MISSING` or `BAD`."""
 Copies = Mapping[int, Copy]
 """Node -> its copy, of all `sync` members."""
 
@@ -216,7 +216,7 @@ Copies = Mapping[int, Copy]
 def are_equal(copies: Copies) -> bool:
     """Return whether all members have the same good copy (or none has any)."""
     first, *others = set(copies.values())
-    return not others and first != BAD and not (isinstance(first, State) and not first.is_good)
+    return not others and first != BAD and not (isinstance(first, CopyState) and not first.is_good)
 
 
 def hold_the_same(copies: Copies) -> bool:
@@ -226,19 +226,19 @@ def hold_the_same(copies: Copies) -> bool:
     received the last change again.
     """
     found = set(copies.values())
-    return len({(c.version, c.table) for c in found if isinstance(c, State)}) == 1 and all(
-        isinstance(copy, State) and copy.is_good for copy in found
+    return len({(c.version, c.table) for c in found if isinstance(c, CopyState)}) == 1 and all(
+        isinstance(copy, CopyState) and copy.is_good for copy in found
     )
 
 
 def ages_differ(copies: Copies) -> bool:
     """Return whether members that have the object have it at different versions or lineages."""
-    return len({copy.age for copy in copies.values() if isinstance(copy, State)}) > 1
+    return len({copy.age for copy in copies.values() if isinstance(copy, CopyState)}) > 1
 
 
 def must_read(copies: Copies) -> bool:
     """Return whether the data has to be read to know which of the copies are good."""
-    return len({copy for copy in copies.values() if isinstance(copy, State)}) > 1
+    return len({copy for copy in copies.values() if isinstance(copy, CopyState)}) > 1
 
 
 class Resync(NamedTuple):
@@ -258,7 +258,7 @@ def judge(copies: Copies) -> Resync | Alarm | None:
     """Return what to do about an object's copies; None: they are equal."""
     if are_equal(copies):
         return None
-    known = {node: copy for node, copy in copies.items() if isinstance(copy, State)}
+    known = {node: copy for node, copy in copies.items() if isinstance(copy, CopyState)}
     if not any(copy.is_good for copy in known.values()):
         return Alarm("no member has a good copy")
     newest = max(copy.age for copy in known.values())

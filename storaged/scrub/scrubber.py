@@ -27,7 +27,7 @@ from storaged.scrub.agreement import Agreement
 from storaged.scrub.findings import UNEQUAL, Findings, decode, encode
 from storaged.scrub.schedule import (
     END_OF_GROUP,
-    Activity,
+    ClientLoad,
     Groups,
     Kind,
     Pass,
@@ -61,7 +61,7 @@ class Scrubber:
         self._schedule = Schedule.fresh(replica.gate.node, trio.current_time(), self._policy())
         self._selfcheck = SelfCheck(replica, self._findings)
         self._agreement = Agreement(replica, catalog, self._findings, self._pace)
-        self._activity = Activity()
+        self._activity = ClientLoad()
         self._wanted = trio.Event()
         self._compare_again_at = trio.current_time()
         self._free_at = self._paced_at = self._saved_at = trio.current_time()
@@ -100,7 +100,7 @@ class Scrubber:
         wanted = self._wanted
         now, policy = trio.current_time(), self._policy()
         if policy.enabled:
-            await self._try_again(now)
+            await self._retry(now)
         kind = self._schedule.next(now, policy)
         if kind is not None and not self._may_work():
             with trio.move_on_after(WAIT_S):
@@ -116,7 +116,7 @@ class Scrubber:
         wait_s = float("inf")
         if policy.enabled:
             dues = (self._schedule.due_in_s(kind, now, policy) for kind in Kind)
-            wait_s = min(*dues, max(0.0, self._next_try() - now))
+            wait_s = min(*dues, max(0.0, self._next_retry() - now))
         with trio.move_on_after(wait_s):
             await wanted.wait()
 
@@ -132,7 +132,7 @@ class Scrubber:
         return (
             self._schedule.next(now, self._policy()) is not kind
             or self._schedule.passes[kind].number != number
-            or now >= self._next_try()
+            or now >= self._next_retry()
         )
 
     async def _check(self, work: Pass) -> None:
@@ -202,11 +202,11 @@ class Scrubber:
         problems = self._findings.problems
         return [oid for oid, problem in problems.items() if problem.what == UNEQUAL]
 
-    def _next_try(self) -> float:
+    def _next_retry(self) -> float:
         again = self._compare_again_at if self._unequal() else float("inf")
         return min(self._selfcheck.next_retry(), again)
 
-    async def _try_again(self, now: float) -> None:
+    async def _retry(self, now: float) -> None:
         await self._selfcheck.retry(now)
         if now < self._compare_again_at:
             return

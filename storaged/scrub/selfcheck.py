@@ -29,7 +29,7 @@ RETRY_S = 300.0
 
 
 @dataclass(slots=True)
-class _Open:
+class _PendingRepair:
     """Damage that is not repaired yet."""
 
     due: float
@@ -42,7 +42,7 @@ class SelfCheck:
     def __init__(self, replica: Replica, findings: Findings) -> None:
         self.findings = findings
         self._replica = replica
-        self._open: dict[int, _Open] = {}
+        self._pending: dict[int, _PendingRepair] = {}
 
     def is_mine(self, pool: int, pg: int) -> bool:
         """Return whether this node is a sync member of a group, as far as it knows."""
@@ -58,14 +58,14 @@ class SelfCheck:
             entry = self._replica.store.get(oid)
             if entry is not None and entry.state == SUSPECT:
                 await self._resolve(oid)
-            found = await self._look(oid)
+            found = await self._check_twice(oid)
             if found is None:
                 return 0
             findings.checked_objects += 1
             findings.checked_bytes += found.read_bytes
             if found.is_good:
                 findings.solved(oid, DAMAGED)
-                self._open.pop(oid, None)
+                self._pending.pop(oid, None)
             elif self._is_here(oid):
                 await self._repair(oid, found)
             return found.read_bytes
@@ -74,7 +74,7 @@ class SelfCheck:
                 raise
             # This error ends the daemon in a client's request, but not in a background check.
             log.info("%s: %s", describe_oid(oid), error)
-            damage = self._opened(oid)
+            damage = self._note_attempt(oid)
             if damage.tries > 1:
                 damage.due = trio.current_time() + RETRY_S
                 self._report(Problem(oid, DAMAGED, f"it cannot be read: {error}"))
@@ -84,35 +84,35 @@ class SelfCheck:
 
     async def retry(self, now: float) -> None:
         """Retry the repairs that are due. Raises DiskError (as `check`)."""
-        for oid in self.findings.problems.keys() - self._open.keys():
+        for oid in self.findings.problems.keys() - self._pending.keys():
             problem = self.findings.problems[oid]
             if problem.what == DAMAGED:
                 # Known from a former run.
-                self._open[oid] = _Open(now, 2)
-        for oid, damage in list(self._open.items()):
+                self._pending[oid] = _PendingRepair(now, 2)
+        for oid, damage in list(self._pending.items()):
             if damage.due <= now:
                 damage.due = now + RETRY_S
                 if self._replica.store.get(oid) is None or not self._is_here(oid):
                     self.findings.solved(oid, DAMAGED)
-                    del self._open[oid]
+                    del self._pending[oid]
                 else:
                     await self.check(oid)
 
     def next_retry(self) -> float:
         """Return when `retry` has something to do, in monotonic seconds."""
-        return min((damage.due for damage in self._open.values()), default=float("inf"))
+        return min((damage.due for damage in self._pending.values()), default=float("inf"))
 
     def retry_now(self) -> None:
         """Have the next `retry` try everything."""
-        for damage in self._open.values():
+        for damage in self._pending.values():
             damage.due = float("-inf")
 
-    async def _look(self, oid: int) -> Checked | None:
+    async def _check_twice(self, oid: int) -> Checked | None:
         """Check an object, twice if it seems damaged; None: there is nothing to check."""
-        found = await self._look_once(oid)
+        found = await self._check_once(oid)
         if found is None or found.is_good:
             return found
-        again = await self._look_once(oid)
+        again = await self._check_once(oid)
         if again is None:
             return None
         return Checked(
@@ -121,7 +121,7 @@ class SelfCheck:
             found.read_bytes + again.read_bytes,
         )
 
-    async def _look_once(self, oid: int) -> Checked | None:
+    async def _check_once(self, oid: int) -> Checked | None:
         store = self._replica.store
         try:
             return await trio.to_thread.run_sync(store.check, oid)
@@ -147,26 +147,26 @@ class SelfCheck:
         node, group = replica.gate.node, replica.gate.group_of(oid)
         is_only = (*group.members, *group.away) == (node,)
         what = f"blocks {', '.join(map(str, found.blocks[:8]))}" if found.blocks else "header"
-        if oid not in self._open and oid not in findings.problems:
+        if oid not in self._pending and oid not in findings.problems:
             findings.found += 1
             replica.counters.corrupt_blocks += len(found.blocks)
             log.warning("%s: damage in %s; repairing it", describe_oid(oid), what)
-        damage = self._opened(oid)
+        damage = self._note_attempt(oid)
         try:
-            if not found.blocks and await self._renewed(oid):
+            if not found.blocks and await self._rewrite_header(oid):
                 findings.repaired += 1
                 findings.solved(oid, DAMAGED)
-                self._open.pop(oid, None)
+                self._pending.pop(oid, None)
                 return
             if is_only:
                 raise CorruptError("there is no other copy")
             await replica.trust.repair(oid)
             await replica.durability.flush(layer_of(oid))
-            after = await self._look_once(oid)
+            after = await self._check_once(oid)
             if after is None or after.is_good:
                 findings.repaired += 1
                 findings.solved(oid, DAMAGED)
-                self._open.pop(oid, None)
+                self._pending.pop(oid, None)
                 log.warning("%s: %s repaired", describe_oid(oid), what)
         except CorruptError as error:
             others = [other for other in group.sync if other != node]
@@ -182,7 +182,7 @@ class SelfCheck:
             # If no other node has it, it is being deleted, or the group's comparison reports it.
             log.info("%s: cannot be repaired yet: %s", describe_oid(oid), error)
 
-    async def _renewed(self, oid: int) -> bool:
+    async def _rewrite_header(self, oid: int) -> bool:
         """Rewrite a bad header and table from memory, if cached; return whether all is good."""
         store = self._replica.store
         if not store.is_open(oid):
@@ -190,17 +190,17 @@ class SelfCheck:
         await self._replica.local.disk.write(store.mark, [oid])
         store.renew_header(oid)
         await self._replica.durability.flush(layer_of(oid))
-        after = await self._look_once(oid)
+        after = await self._check_once(oid)
         return after is not None and after.is_good
 
-    def _opened(self, oid: int) -> _Open:
+    def _note_attempt(self, oid: int) -> _PendingRepair:
         """Record a repair attempt, and schedule its retry."""
         now = trio.current_time()
-        damage = self._open.get(oid)
+        damage = self._pending.get(oid)
         if damage is None:
             # Not all members at the same time: they would refuse each other again.
             due = now + AGAIN_S * (1 + self._replica.gate.node % 4 / 4)
-            damage = self._open[oid] = _Open(due)
+            damage = self._pending[oid] = _PendingRepair(due)
         else:
             damage.tries += 1
             damage.due = max(damage.due, now + AGAIN_S)

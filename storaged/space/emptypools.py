@@ -16,7 +16,7 @@ from storaged.leader.leader import Leader
 log = logging.getLogger(__name__)
 
 
-class EmptyPools:
+class EmptyPoolFinder:
     """Finds such pools, and has the leader recreate them.
 
     `check_etcd` raises SheepError if etcd's state is older than this node's.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.roots import RootMap
 from storaged.scrub.mapreading import MapReading
-from storaged.space.live import Family, Live, Named
+from storaged.space.live import Family, Live, References
 
 
 class FamilyReading:
@@ -15,7 +15,7 @@ class FamilyReading:
         self._catalog = catalog
         self._maps = maps
 
-    async def read(self, family: int) -> Named:
+    async def read(self, family: int) -> References:
         """Return what the family's maps name, and its layers as they were before.
 
         Raises SheepError: a map cannot be read, so nobody knows what it names.
@@ -29,4 +29,4 @@ class FamilyReading:
         roots = await self._catalog.roots.read_maps(family, read)
         maps = {root.map for root in roots.maps}
         layers = Family(set(roots.layers), roots.open, maps, roots.building)
-        return Named(layers, live.indexes)
+        return References(layers, live.indexes)

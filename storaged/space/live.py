@@ -128,7 +128,7 @@ class Family:
     building: Set[int] = field(default_factory=frozenset)
 
 
-class Named(NamedTuple):
+class References(NamedTuple):
     """What all maps of a family were seen to name."""
 
     family: Family

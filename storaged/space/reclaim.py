@@ -29,10 +29,10 @@ from sheepfs.net.link import Link
 from sheepfs.net.router import Router
 from storaged.leader.leader import Leader
 from storaged.replica.replica import Replica
-from storaged.space.emptypools import EmptyPools
+from storaged.space.emptypools import EmptyPoolFinder
 from storaged.space.families import FamilyReading
 from storaged.space.live import Order, is_forgettable, orders
-from storaged.space.removal import Outcome, Removal
+from storaged.space.removal import Removal, RemovalCounts
 from storaged.space.trash_keeper import TrashKeeper
 
 log = logging.getLogger(__name__)
@@ -69,7 +69,7 @@ class Reclaimer:
         self._leader = leader
         self._router = router
         self._families = families
-        self._empty_pools = EmptyPools(catalog, leader, check_etcd)
+        self._empty_pools = EmptyPoolFinder(catalog, leader, check_etcd)
         self._building: dict[int, int] = {}
         """Layers seen while their map was being made -> their family."""
         self._all_at = trio.current_time() + ALL_EVERY_S
@@ -149,7 +149,7 @@ class Reclaimer:
                 await self._catalog.layers.forget(order.layer)
         return complete
 
-    async def _tell_all(self, order: Order) -> Outcome | None:
+    async def _tell_all(self, order: Order) -> RemovalCounts | None:
         """Have every node carry out an order; None when some node could not be told."""
         removed = left = 0
         away = False
@@ -166,7 +166,7 @@ class Reclaimer:
                 outcome = await tell(link, order)
             removed += outcome.removed
             left += outcome.left
-        return None if away else Outcome(removed, left)
+        return None if away else RemovalCounts(removed, left)
 
 
 def _was_copied(layer: int, before: ClusterMap, after: ClusterMap) -> bool:
@@ -175,7 +175,7 @@ def _was_copied(layer: int, before: ClusterMap, after: ClusterMap) -> bool:
     return any(group.joining for group in groups) or groups != after.pools.get(copies_of(layer), ())
 
 
-async def tell(link: Link, order: Order) -> Outcome:
+async def tell(link: Link, order: Order) -> RemovalCounts:
     """Have a node carry out an order. Raises SheepError: perhaps it has not."""
     body = b"".join(RANGE.pack(*live) for live in order.live)
     flags = FLAG_KEEP_MAPS if order.keep_maps else 0
@@ -189,6 +189,6 @@ async def tell(link: Link, order: Order) -> Outcome:
     )
     try:
         told = json.loads(answer)
-        return Outcome(int(told["removed"]), int(told["left"]))
+        return RemovalCounts(int(told["removed"]), int(told["left"]))
     except MALFORMED as error:
         raise ProtocolError(f"node {link.node} answered RECLAIM badly: {answer!r}") from error

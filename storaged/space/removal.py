@@ -31,7 +31,7 @@ USAGE_AT_ONCE = 8192
 _LAYER = struct.Struct("<Q")
 
 
-class Outcome(NamedTuple):
+class RemovalCounts(NamedTuple):
     """What was done for one layer: replicas removed, and those that should go and are left."""
 
     removed: int
@@ -62,7 +62,7 @@ class Removal:
         outcome = await self.remove(order)
         client.reply(header, json.dumps(outcome._asdict()).encode())
 
-    async def remove(self, order: Order) -> Outcome:
+    async def remove(self, order: Order) -> RemovalCounts:
         """Remove what an order does not name as in use, durably."""
         async with self._one_at_a_time:
             store = self._replica.store
@@ -85,7 +85,7 @@ class Removal:
             for oids in store.of_layer(order.layer):
                 left += len(_dead(oids, order, in_use))
                 await turn.give_way()
-            return Outcome(removed, left)
+            return RemovalCounts(removed, left)
 
     def usage(self, client: Client, header: Header, payload: Buffer) -> None:
         """USAGE: the objects that this node has, of some layers or of all."""

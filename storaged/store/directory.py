@@ -19,12 +19,12 @@ from sheepfs.core.errors import UsageError, WrongClusterError
 from sheepfs.core.geometry import serial_of
 from storaged.store import startup, superblock
 from storaged.store.dirtylog import DirtyLog
-from storaged.store.disk import Disk, FileDisk, Health, disk_error, read_file, replace_file
+from storaged.store.disk import Disk, DiskHealth, FileDisk, disk_error, read_file, replace_file
 from storaged.store.entry import SUSPECT
 from storaged.store.flush import FlushTracker
 from storaged.store.format import cluster_hash
-from storaged.store.index import Found, Index
-from storaged.store.object_catalog import Catalog
+from storaged.store.index import Index, IndexKind
+from storaged.store.object_catalog import ObjectCatalog
 from storaged.store.open_files import OpenFiles, default_limit
 from storaged.store.reader import Reader
 from storaged.store.removed import RemovedFiles
@@ -66,9 +66,9 @@ class DataDirectory:
         """Wire the parts together; use `open`."""
         self.disk = disk
         self.superblock = block
-        self.health = Health()
+        self.health = DiskHealth()
         cluster = cluster_hash(block.cluster)
-        self.catalog = Catalog(self.health, 2 * max_open)
+        self.catalog = ObjectCatalog(self.health, 2 * max_open)
         self.files = OpenFiles(disk, self.health, cluster, max_open, self.catalog)
         self._index = Index(disk, self.health, self.catalog)
         self.marks = DirtyLog(disk, self.health)
@@ -175,7 +175,7 @@ class DataDirectory:
         named, damaged = self.marks.load()
         marked = None if damaged else named
         found = self._index.load(marked)
-        self.was_clean = found is Found.CLEAN
+        self.was_clean = found is IndexKind.CLEAN
         headers_read = 0
         if not self.was_clean:
             # A killed process leaves names and data in memory that nothing would sync any more.
@@ -192,7 +192,7 @@ class DataDirectory:
             if entry is not None:
                 self.catalog.judge(entry, SUSPECT)
         self.marks.reset(self._suspects())
-        if found is Found.NOTHING or headers_read > _MANY_HEADERS:
+        if found is IndexKind.NOTHING or headers_read > _MANY_HEADERS:
             self._index.begin()
         self.quarantined = len(self.disk.listdir("quarantine"))
 

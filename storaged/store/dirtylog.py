@@ -14,7 +14,7 @@ import threading
 from collections.abc import Callable, Collection, Iterable, Sequence
 
 from sheepfs.core.errors import NoSpaceError
-from storaged.store.disk import Disk, Health
+from storaged.store.disk import Disk, DiskHealth
 from storaged.store.recordlog import RecordLog
 
 MAX_MARKS = 4096
@@ -24,7 +24,7 @@ MAX_BYTES = 1 << 20
 class DirtyLog:
     """The set of marked objects and its file `dirty.log`. Thread-safe."""
 
-    def __init__(self, disk: Disk, health: Health) -> None:
+    def __init__(self, disk: Disk, health: DiskHealth) -> None:
         self._log = RecordLog(disk, "dirty.log", b"SHEEPDRT", "<Q")
         self._health = health
         self._io_lock = threading.Lock()

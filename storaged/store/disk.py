@@ -361,7 +361,7 @@ def read_error(error: OSError, what: str) -> SheepError:
     return disk_error(error, what)
 
 
-class Health:
+class DiskHealth:
     """Whether the disk can still be trusted; one failed write fails it permanently (I5).
 
     An unreadable block is only damage: most disks remap the sector when it is rewritten.

@@ -22,7 +22,7 @@ from dataclasses import dataclass
 from sheepfs.core.errors import RetryableError
 from sheepfs.core.geometry import format_oid, layer_of
 from storaged.store.dirtylog import DirtyLog
-from storaged.store.disk import Disk, Health
+from storaged.store.disk import Disk, DiskHealth
 from storaged.store.entry import OpenFile, StoredObject
 from storaged.store.open_files import OpenFiles
 
@@ -35,7 +35,7 @@ class FlushJob:
     """One flush: made in the loop by `begin`, run in a thread, ended in the loop."""
 
     disk: Disk
-    health: Health
+    health: DiskHealth
     objects: Sequence[tuple[StoredObject, int]]
     files: Sequence[OpenFile]
     directories: Collection[str]
@@ -62,7 +62,7 @@ class FlushJob:
 class FlushTracker:
     """The unclean objects by layer, and the directories with new or removed names."""
 
-    def __init__(self, disk: Disk, health: Health, marks: DirtyLog, files: OpenFiles) -> None:
+    def __init__(self, disk: Disk, health: DiskHealth, marks: DirtyLog, files: OpenFiles) -> None:
         self._disk = disk
         self._health = health
         self._marks = marks

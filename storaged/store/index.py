@@ -28,9 +28,9 @@ from xxhash import xxh3_64, xxh3_64_intdigest
 from sheepfs.core.errors import NoSpaceError
 from sheepfs.core.geometry import layer_of
 from sheepfs.core.wire import Buffer
-from storaged.store.disk import Disk, Health, read_if_good, replacing, write_all
+from storaged.store.disk import Disk, DiskHealth, read_if_good, replacing, write_all
 from storaged.store.entry import sibling
-from storaged.store.object_catalog import Catalog
+from storaged.store.object_catalog import ObjectCatalog
 from storaged.store.recordlog import RecordLog
 from storaged.store.shelves import RECORD
 
@@ -48,7 +48,7 @@ the bases of all of them, 8 bytes each, in their order."""
 _PIECE = 256 << 10
 
 
-class Found(Enum):
+class IndexKind(Enum):
     """The kind of index found at startup."""
 
     CLEAN = "the index of a clean stop"
@@ -59,13 +59,13 @@ class Found(Enum):
 class Index:
     """The index of one open store. One thread at a time."""
 
-    def __init__(self, disk: Disk, health: Health, catalog: Catalog) -> None:
+    def __init__(self, disk: Disk, health: DiskHealth, catalog: ObjectCatalog) -> None:
         self._disk = disk
         self._health = health
         self._catalog = catalog
         self._changes = RecordLog(disk, CHANGES, b"SHEEPCHG", "<Q")
 
-    def load(self, marked: AbstractSet[int] | None) -> Found:
+    def load(self, marked: AbstractSet[int] | None) -> IndexKind:
         """Fill the catalog with what is known without reading object files (OSError).
 
         `marked`: the objects that the dirty log names; None: it is damaged.
@@ -81,19 +81,19 @@ class Index:
             self._disk.fsync_dir("tmp")
             self._disk.fsync_dir("")
             self._catalog.load(*found)
-            return Found.CLEAN
+            return IndexKind.CLEAN
         found = None if is_damaged or marked is None else _read(self._disk, RUNNING)
         if found is None or marked is None:
             # Remove it before the logs are rewritten, which would make it look valid again.
             _remove(self._disk, RUNNING)
-            return Found.NOTHING
+            return IndexKind.NOTHING
         self._changes.rewrite(changed)
         self._catalog.load(*found)
         for oid in marked | {oid for (oid,) in changed}:
             entry = self._catalog.get(oid)
             if entry is not None:
                 self._catalog.remove(entry)
-        return Found.RUNNING
+        return IndexKind.RUNNING
 
     def begin(self) -> None:
         """Write the index of a store that has none (OSError)."""
@@ -180,7 +180,7 @@ def stopped_cleanly(disk: Disk) -> bool:
 
 
 def _read(disk: Disk, path: str) -> tuple[array[int], Buffer, Iterable[tuple[int, int]]] | None:
-    """Return what `Catalog.load` takes; None if there is no index that can be trusted (OSError)."""
+    """Return what `ObjectCatalog.load` takes; None if there is no index that can be trusted (OSError)."""
     found = _checked(disk, path)
     if found is None:
         return None

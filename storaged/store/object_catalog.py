@@ -25,20 +25,20 @@ from sheepfs.core.errors import (
 )
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, format_oid, layer_of
 from sheepfs.core.wire import Buffer
-from storaged.store.disk import Health
+from storaged.store.disk import DiskHealth
 from storaged.store.entry import CORRUPT, OK, SUSPECT, ObjectInfo, StoredObject
 from storaged.store.shelves import RECORD, Links, Shelves
 
-_LOOKS = 4
+_EVICTION_SCAN = 4
 """Eviction candidates examined for each object that comes into use."""
 _PIECE = 256
 """Ids per batch: few enough that processing one does not stall the loop."""
 
 
-class Catalog:
+class ObjectCatalog:
     """All objects. Thread-safe."""
 
-    def __init__(self, health: Health, in_use: int) -> None:
+    def __init__(self, health: DiskHealth, in_use: int) -> None:
         """Cache up to `in_use` objects as `StoredObject`; more if they cannot be evicted."""
         self.last_layer = 0
         """The highest layer of any object that was added."""
@@ -48,7 +48,7 @@ class Catalog:
         self._limit = in_use
         self._alone = _references_of_one_variable()
         self._in_use: dict[int, StoredObject] = {}
-        self._turn: deque[int] = deque()
+        self._eviction_queue: deque[int] = deque()
         """Eviction candidates in order; may include removed objects."""
         self._shelves = Shelves()
         self._groups: dict[tuple[int, int], array[int]] = {}
@@ -68,7 +68,7 @@ class Catalog:
 
     def get(self, oid: int) -> StoredObject | None:
         """Return what is known of an object; None if there is none."""
-        return self._in_use.get(oid) or self._fetched(oid)
+        return self._in_use.get(oid) or self._load_entry(oid)
 
     def good(self, oid: int) -> StoredObject:
         """Return an object that can be used. Raises the error from `refusal`."""
@@ -104,9 +104,9 @@ class Catalog:
         with self._lock:
             oid = entry.oid
             if self._shelves.get(oid) is not None:
-                self._remove(self._in_use.get(oid) or self._taken_out(oid))
+                self._remove(self._in_use.get(oid) or self._unpack(oid))
             self._in_use[oid] = entry
-            self._turn.append(oid)
+            self._eviction_queue.append(oid)
             self.last_layer = max(self.last_layer, layer_of(oid))
             insort(self._groups.setdefault((entry.pool, entry.pg), array("Q")), oid)
             self._growth.append(entry.blocks)
@@ -114,8 +114,8 @@ class Catalog:
                 self.troubled[oid] = entry.state
             bases, entry.bases = entry.bases, ()
             self._set_bases(entry, bases)
-            self._note(entry)
-        self._put_away()
+            self._pack(entry)
+        self._evict()
 
     def judge(self, entry: StoredObject, state: int) -> None:
         """Record whether an object is good."""
@@ -213,7 +213,7 @@ class Catalog:
                 for oid in shelf.oids:
                     entry = self._in_use.get(oid)
                     if entry is not None:
-                        self._note(entry)
+                        self._pack(entry)
                 bases = [base for oid in shelf.oids for base in self._bases.of(oid)]
                 piece = bytes(shelf.records), bases
             yield piece
@@ -254,7 +254,7 @@ class Catalog:
 
     # -- loading and eviction ---------------------------------------------------------------
 
-    def _fetched(self, oid: int) -> StoredObject | None:
+    def _load_entry(self, oid: int) -> StoredObject | None:
         with self._lock:
             # Another thread may have loaded it, or an eviction scan has put it back.
             entry = self._in_use.get(oid)
@@ -262,11 +262,11 @@ class Catalog:
                 return entry
             if self._shelves.get(oid) is None:
                 return None
-            entry = self._taken_out(oid)
-        self._put_away()
+            entry = self._unpack(oid)
+        self._evict()
         return entry
 
-    def _taken_out(self, oid: int) -> StoredObject:
+    def _unpack(self, oid: int) -> StoredObject:
         """Make the `StoredObject` of an object that has only a record."""
         record = self._shelves.get(oid)
         assert record is not None, "the caller has looked"
@@ -275,26 +275,26 @@ class Catalog:
         entry = StoredObject(oid, pool, pg, version, lineage, blocks, state, bases)
         entry.linked = bool(bases or self._dependents.of(oid))
         self._in_use[oid] = entry
-        self._turn.append(oid)
+        self._eviction_queue.append(oid)
         return entry
 
-    def _put_away(self) -> None:
+    def _evict(self) -> None:
         """Evict a few unused `StoredObject`s if the cache is over its limit."""
         with self._lock:
-            for _ in range(min(_LOOKS, len(self._turn) - self._limit)):
-                oid = self._turn.popleft()
+            for _ in range(min(_EVICTION_SCAN, len(self._eviction_queue) - self._limit)):
+                oid = self._eviction_queue.popleft()
                 entry = self._in_use.pop(oid, None)
                 if entry is None:
                     continue
                 # Lookups now wait for the lock, so no new reference can appear.
                 alone = sys.getrefcount(entry) == self._alone
                 if alone and not (entry.file or entry.changed or entry.damaged):
-                    self._note(entry)
+                    self._pack(entry)
                 else:
                     self._in_use[oid] = entry
-                    self._turn.append(oid)
+                    self._eviction_queue.append(oid)
 
-    def _note(self, entry: StoredObject) -> None:
+    def _pack(self, entry: StoredObject) -> None:
         """Write an object's record."""
         self._shelves.put(
             entry.oid,

@@ -18,7 +18,7 @@ from contextlib import suppress
 
 from sheepfs.core.errors import CorruptError, ObjectNotFoundError, RecoveringError, RetryableError
 from sheepfs.core.geometry import BLOCKS_PER_OBJECT, format_oid
-from storaged.store.disk import Disk, Health, read_around, read_error, write_all
+from storaged.store.disk import Disk, DiskHealth, read_around, read_error, write_all
 from storaged.store.entry import CORRUPT, OK, SUSPECT, OpenFile, Overlay, StoredObject, open_overlay
 from storaged.store.format import (
     META_OFFSET,
@@ -29,7 +29,7 @@ from storaged.store.format import (
     decode_meta,
     encode_meta,
 )
-from storaged.store.object_catalog import Catalog
+from storaged.store.object_catalog import ObjectCatalog
 
 log = logging.getLogger(__name__)
 _SCAN = 64
@@ -49,7 +49,7 @@ class OpenFiles:
     """Cache of open files. The soft limit may be doubled by files with unflushed data."""
 
     def __init__(
-        self, disk: Disk, health: Health, cluster: int, limit: int, catalog: Catalog
+        self, disk: Disk, health: DiskHealth, cluster: int, limit: int, catalog: ObjectCatalog
     ) -> None:
         self._disk = disk
         self._health = health

@@ -94,7 +94,7 @@ class Patcher:
         self._space = directory.space
         self._sharing = sharing
         self._writer = writer
-        self._settled: set[tuple[int, int]] = set()
+        self._synced_groups: set[tuple[int, int]] = set()
 
     def digests(self, oid: int) -> bytes:
         """Return 8 KiB: the checksum of each block as it is on disk, 0 for zeros. Blocks.
@@ -210,7 +210,7 @@ class Patcher:
         try:
             if job.error is not None:
                 raise job.error
-            self._take_stock(entry, file, _ALL.unpack(patch.table), patch.differs)
+            self._update_ownership(entry, file, _ALL.unpack(patch.table), patch.differs)
             file.table[:] = patch.table
             entry.version, entry.lineage = patch.version, patch.lineage
             entry.damaged = patch.damaged
@@ -250,7 +250,7 @@ class Patcher:
         self._tracker.directory_changed(entry.directory)
         return self._files.adopt(entry, fd, table, overlay)
 
-    def _take_stock(
+    def _update_ownership(
         self, entry: StoredObject, file: OpenFile, sums: Sequence[int], changed: Collection[int]
     ) -> None:
         """Update block ownership: changed and zero blocks become the object's own (OSError)."""
@@ -302,7 +302,7 @@ class Patcher:
         if overlay is not None and UNKNOWN_SUM in sums:
             log.error("%s: blocks that it inherits are gone", format_oid(oid))
         try:
-            self._take_stock(entry, file, sums, ())
+            self._update_ownership(entry, file, sums, ())
             entry.lineage = lineage
             self._files.write_meta(entry, file)
         except OSError as error:
@@ -333,7 +333,7 @@ class Patcher:
         them to the next flush. Once synced here they stay (OSError).
         """
         self._disk.fsync_dir(entry.directory)
-        if (entry.pool, entry.pg) not in self._settled:
+        if (entry.pool, entry.pg) not in self._synced_groups:
             self._disk.fsync_dir(f"objects/{entry.pool}")
             self._disk.fsync_dir("objects")
-            self._settled.add((entry.pool, entry.pg))
+            self._synced_groups.add((entry.pool, entry.pg))

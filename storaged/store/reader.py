@@ -29,7 +29,7 @@ from sheepfs.core.errors import (
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, OBJECT_SIZE, format_oid, layer_of
 from sheepfs.core.runs import runs
 from sheepfs.core.wire import Buffer
-from storaged.store.disk import Disk, Health, read_around, read_error
+from storaged.store.disk import Disk, DiskHealth, read_around, read_error
 from storaged.store.entry import OpenFile, Overlay, StoredObject
 from storaged.store.format import (
     META_SIZE,
@@ -42,7 +42,7 @@ from storaged.store.format import (
     block_sums,
     mismatches,
 )
-from storaged.store.object_catalog import Catalog
+from storaged.store.object_catalog import ObjectCatalog
 from storaged.store.open_files import OpenFiles
 
 log = logging.getLogger(__name__)
@@ -81,7 +81,9 @@ class Checked(NamedTuple):
 class Reader:
     """Reads objects. Every method but `read(wait=False)` may be called from any thread."""
 
-    def __init__(self, disk: Disk, health: Health, catalog: Catalog, files: OpenFiles) -> None:
+    def __init__(
+        self, disk: Disk, health: DiskHealth, catalog: ObjectCatalog, files: OpenFiles
+    ) -> None:
         self._disk = disk
         self._health = health
         self._catalog = catalog
@@ -332,12 +334,12 @@ class Reader:
         Raises as `read`.
         """
         for _ in range(_TRIES):
-            found = self._look(self._catalog.good(oid))
+            found = self._check_once(self._catalog.good(oid))
             if found is not None:
                 return found
         raise RetryableError(f"object {format_oid(oid)} changes too fast to be checked")
 
-    def _look(self, entry: StoredObject) -> Checked | None:
+    def _check_once(self, entry: StoredObject) -> Checked | None:
         opened = entry.opened
         file = self._files.peek(entry)
         is_open = entry.file is file

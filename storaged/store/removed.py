@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 
-from storaged.store.disk import Disk, Health
+from storaged.store.disk import Disk, DiskHealth
 
 _PREFIX = "removed."
 _AT_ONCE = 8
@@ -34,7 +34,7 @@ class RemovedFiles:
     `on_removal` is called for each new one; by default it frees the file at once.
     """
 
-    def __init__(self, disk: Disk, health: Health) -> None:
+    def __init__(self, disk: Disk, health: DiskHealth) -> None:
         self._disk = disk
         self._health = health
         self._lock = threading.Lock()

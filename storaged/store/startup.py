@@ -21,11 +21,11 @@ from storaged.store import index, token_log
 from storaged.store.disk import Disk, read_around
 from storaged.store.entry import CORRUPT, StoredObject, open_overlay
 from storaged.store.format import META_OFFSET, META_SIZE, decode_header, decode_meta
-from storaged.store.object_catalog import Catalog
+from storaged.store.object_catalog import ObjectCatalog
 from storaged.store.removed import is_removed
 
 log = logging.getLogger(__name__)
-_TELL_EVERY = 50_000
+_LOG_EVERY = 50_000
 """Headers read between two lines in the log."""
 _READERS = 16
 """Reader threads: they mostly wait for the disk, which is faster with a deep queue."""
@@ -34,7 +34,9 @@ _KEPT = frozenset((index.RUNNING, index.CHANGES, token_log.SECOND))
 """Files in `tmp/` that are not leftovers of a crash."""
 
 
-def complete(disk: Disk, cluster: int, catalog: Catalog, marked: AbstractSet[int] | None) -> int:
+def complete(
+    disk: Disk, cluster: int, catalog: ObjectCatalog, marked: AbstractSet[int] | None
+) -> int:
     """Bring the catalog in line with the object files on disk (OSError). Blocks.
 
     Catalog entries whose files exist are trusted; the headers of all other files are read. A crash
@@ -76,7 +78,7 @@ def complete(disk: Disk, cluster: int, catalog: Catalog, marked: AbstractSet[int
             disk.fsync_dir(loser.directory)
         if entry is not rival:
             catalog.add(entry)
-        if count % _TELL_EVERY == 0:
+        if count % _LOG_EVERY == 0:
             log.info("%d of %d headers read", count, total)
     return total
 

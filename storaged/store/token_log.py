@@ -13,7 +13,7 @@ import threading
 from collections.abc import Mapping
 
 from sheepfs.core.errors import CorruptError, NoSpaceError
-from storaged.store.disk import Disk, Health
+from storaged.store.disk import Disk, DiskHealth
 from storaged.store.recordlog import RecordLog
 
 log = logging.getLogger(__name__)
@@ -25,7 +25,7 @@ _SLACK = 4096
 class TokenLog:
     """Highest token of each VDI, kept in `tokens.log` and a second copy. Thread-safe."""
 
-    def __init__(self, disk: Disk, health: Health) -> None:
+    def __init__(self, disk: Disk, health: DiskHealth) -> None:
         paths = ("tokens.log", SECOND)
         self._logs = [RecordLog(disk, path, b"SHEEPTOK", "<QQ") for path in paths]
         self._health = health

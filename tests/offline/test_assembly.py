@@ -5,15 +5,17 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from storaged.offline.assembly import Assembly, Candidate, is_outdated, ranking
+from storaged.offline.assembly import Assembly, CandidateCopy, is_outdated, ranking
 
 small = st.integers(0, 3)
-candidates = st.lists(st.builds(Candidate, small, small, st.booleans(), st.booleans()), max_size=6)
+candidates = st.lists(
+    st.builds(CandidateCopy, small, small, st.booleans(), st.booleans()), max_size=6
+)
 sums = st.dictionaries(st.integers(0, 7), st.integers(0, 2))
 
 
 @given(candidates)
-def test_no_copy_stands_before_a_better_one(found: list[Candidate]) -> None:
+def test_no_copy_stands_before_a_better_one(found: list[CandidateCopy]) -> None:
     order = [found[place] for place in ranking(found)]
     assert sorted(order) == sorted(found)
     for i, one in enumerate(order):
@@ -29,16 +31,16 @@ def test_no_copy_stands_before_a_better_one(found: list[Candidate]) -> None:
 
 
 def test_a_clean_copy_stands_before_a_dirty_one_of_the_same_version_only() -> None:
-    dirty, clean = Candidate(5, 0, True, True), Candidate(5, 0, False, True)
+    dirty, clean = CandidateCopy(5, 0, True, True), CandidateCopy(5, 0, False, True)
     assert ranking([dirty, clean]) == [1, 0]
-    assert ranking([Candidate(6, 0, True, True), clean]) == [0, 1]
+    assert ranking([CandidateCopy(6, 0, True, True), clean]) == [0, 1]
 
 
 @given(candidates)
 def test_outdated_says_that_an_unreadable_copy_is_newer_than_all_others(
-    found: list[Candidate],
+    found: list[CandidateCopy],
 ) -> None:
-    newest = max((c.version, c.lineage) for c in [*found, Candidate(0, 0, True, False)])
+    newest = max((c.version, c.lineage) for c in [*found, CandidateCopy(0, 0, True, False)])
     can_be_read = any(c.readable and (c.version, c.lineage) == newest for c in found)
     assert is_outdated(found) == (newest > (0, 0) and not can_be_read)
 

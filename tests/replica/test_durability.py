@@ -20,7 +20,7 @@ from sheepfs.core.errors import DiskError
 from sheepfs.core.geometry import OBJECT_SIZE, data_object, layer_of, make_layer
 from sheepfs.core.wire import Op
 from storaged.replica.requests import TASK_BYTES
-from storaged.store.disk import Health
+from storaged.store.disk import DiskHealth
 
 MIB = 1 << 20
 
@@ -49,7 +49,7 @@ async def test_no_vdi_waits_for_the_flush_of_another(tmp_path: Path) -> None:
 
 
 async def test_two_syncs_of_one_file_both_fail_though_linux_tells_only_one() -> None:
-    health, begun, may_end = Health(), Event(), Event()
+    health, begun, may_end = DiskHealth(), Event(), Event()
 
     def sync(fd: int) -> None:
         if not begun.is_set():
@@ -90,7 +90,7 @@ async def test_a_stream_is_marked_ahead_and_written_behind(tmp_path: Path) -> No
 
 
 async def test_who_waits_for_a_sync_of_everything_shares_the_next_one() -> None:
-    health, may_end, calls = Health(), Event(), list[None]()
+    health, may_end, calls = DiskHealth(), Event(), list[None]()
 
     def syncfs() -> None:
         calls.append(None)

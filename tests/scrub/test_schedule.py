@@ -25,15 +25,15 @@ from storaged.scrub.schedule import (
     END_OF_GROUP,
     MISSING,
     START,
-    Activity,
     Alarm,
+    ClientLoad,
     Copy,
+    CopyState,
     Kind,
     Pass,
     Position,
     Resync,
     Schedule,
-    State,
     allowed_rate,
     hold_the_same,
     judge,
@@ -41,7 +41,7 @@ from storaged.scrub.schedule import (
 )
 
 states = st.builds(
-    State, st.integers(1, 3), st.integers(0, 1), st.sampled_from((b"x", b"y")), st.booleans()
+    CopyState, st.integers(1, 3), st.integers(0, 1), st.sampled_from((b"x", b"y")), st.booleans()
 )
 copies_of_members = st.dictionaries(
     st.integers(1, 5), st.one_of(states, st.sampled_from((MISSING, BAD))), min_size=1, max_size=5
@@ -52,11 +52,11 @@ POLICY = policy_of(True, 1e6, 1, 14)
 @given(copies_of_members)
 def test_only_a_good_copy_that_no_other_contradicts_is_a_source(copies: dict[int, Copy]) -> None:
     verdict = judge(copies)
-    known = [copy for copy in copies.values() if isinstance(copy, State)]
+    known = [copy for copy in copies.values() if isinstance(copy, CopyState)]
     good = [copy for copy in known if copy.is_good]
     if isinstance(verdict, Resync):
         source = copies[verdict.source]
-        assert isinstance(source, State)
+        assert isinstance(source, CopyState)
         assert source.is_good
         assert all(copy.age <= source.age for copy in known)
         assert all(copy.table == source.table for copy in good if copy.age == source.age)
@@ -81,10 +81,10 @@ def test_what_a_verdict_asks_for_makes_all_copies_equal(copies: dict[int, Copy])
 
 
 def test_good_copies_that_differ_at_one_version_are_an_alarm() -> None:
-    verdict = judge({1: State(7, 0, b"x"), 2: State(7, 0, b"y"), 3: State(7, 0, b"x")})
+    verdict = judge({1: CopyState(7, 0, b"x"), 2: CopyState(7, 0, b"y"), 3: CopyState(7, 0, b"x")})
     assert isinstance(verdict, Alarm)
     assert "different bytes" in verdict.why
-    later = judge({1: State(7, 0, b"x"), 2: State(7, 4, b"y"), 3: State(7, 0, b"x")})
+    later = judge({1: CopyState(7, 0, b"x"), 2: CopyState(7, 4, b"y"), 3: CopyState(7, 0, b"x")})
     assert later == Resync(2, (1, 3))
 
 
@@ -94,9 +94,9 @@ def test_copies_of_one_version_with_the_same_bytes_need_no_repair(copies: dict[i
         assert not {MISSING, BAD} & set(copies.values())
         verdict = judge(copies)
         assert verdict is None or isinstance(verdict, Resync)
-    assert hold_the_same({1: State(7, 24, b"x"), 2: State(7, 0, b"x")})
-    assert not hold_the_same({1: State(7, 24, b"x"), 2: State(7, 0, b"y")})
-    assert not hold_the_same({1: State(7, 0, b"x", is_good=False)})
+    assert hold_the_same({1: CopyState(7, 24, b"x"), 2: CopyState(7, 0, b"x")})
+    assert not hold_the_same({1: CopyState(7, 24, b"x"), 2: CopyState(7, 0, b"y")})
+    assert not hold_the_same({1: CopyState(7, 0, b"x", is_good=False)})
 
 
 groups_of_a_node = st.lists(
@@ -180,7 +180,7 @@ def test_busier_clients_leave_less_but_always_something(one: float, other: float
 
 
 def test_activity_is_requests_per_second_between_two_looks() -> None:
-    activity = Activity()
+    activity = ClientLoad()
     activity.observe(1000, 10.0)
     activity.observe(1600, 10.2)
     activity.observe(2000, 12.0)

@@ -20,7 +20,7 @@ from sheepfs.metadata.catalog import Catalog
 from storaged.settings import Setting
 from storaged.space.ages import Ages
 from storaged.space.leftovers import Leftovers
-from storaged.space.live import Family, Indexes, Named
+from storaged.space.live import Family, Indexes, References
 from storaged.space.quarantine import Quarantine
 
 KEYS = Keys("x")
@@ -29,8 +29,8 @@ LOST = make_layer(9, 3, 2)
 """Alone in a family whose map nobody can read."""
 OID = data_object(LAYER, 0)
 PG = pg_of(OID, PG_COUNT)
-UNNAMED = Named(Family({LAYER}, {LAYER}, {LAYER}), {})
-NAMED = Named(Family({LAYER}, {LAYER}, {LAYER}), {LAYER: Indexes({0: 1})})
+UNNAMED = References(Family({LAYER}, {LAYER}, {LAYER}), {})
+NAMED = References(Family({LAYER}, {LAYER}, {LAYER}), {LAYER: Indexes({0: 1})})
 
 
 def put(node: StaticNode, version: int) -> None:
@@ -41,10 +41,10 @@ def put(node: StaticNode, version: int) -> None:
 class Families:
     """What the maps name, as the test says."""
 
-    def __init__(self, named: Named) -> None:
+    def __init__(self, named: References) -> None:
         self.named = named
 
-    async def read(self, family: int) -> Named:
+    async def read(self, family: int) -> References:
         if family == LOST:
             raise UnreachableError("the only node that has its map is gone")
         return self.named
@@ -53,7 +53,7 @@ class Families:
 class Aside:
     """Node 1 of two, which has put version 5 of an object aside."""
 
-    def __init__(self, cluster: StaticCluster, named: Named, keep_s: float) -> None:
+    def __init__(self, cluster: StaticCluster, named: References, keep_s: float) -> None:
         self.node, self.other = cluster.nodes[1], cluster.nodes[2]
         put(self.node, 5)
         self.node.store.quarantine(OID)
@@ -90,7 +90,7 @@ class Aside:
 
 
 @asynccontextmanager
-async def aside(path: Path, named: Named, keep_s: float = 0) -> AsyncIterator[Aside]:
+async def aside(path: Path, named: References, keep_s: float = 0) -> AsyncIterator[Aside]:
     async with static_cluster(path, nodes=2, copies=2) as (cluster, _):
         with trio.fail_after(5):
             while not cluster.nodes[1].router.links:
@@ -118,7 +118,7 @@ async def test_what_a_map_names_and_a_member_lacks_may_be_the_only_copy(tmp_path
 
 
 async def test_of_a_layer_that_is_being_made_everything_stays(tmp_path: Path) -> None:
-    async with aside(tmp_path, Named(Family({LAYER}, set(), set(), {LAYER}), {})) as found:
+    async with aside(tmp_path, References(Family({LAYER}, set(), set(), {LAYER}), {})) as found:
         assert await found.is_kept()
 
 
@@ -167,9 +167,9 @@ async def test_everything_stays_for_its_time_across_restarts(
 
 def test_a_map_object_is_named_by_a_record() -> None:
     oid = map_object(LAYER, 0)
-    assert Named(Family({LAYER}, set(), {LAYER}), {}).may_name(oid)
-    assert Named(Family({LAYER}, {LAYER}, set()), {}).may_name(oid)
-    assert not Named(Family({LAYER}, set(), set()), {LAYER: Indexes({0: 1})}).may_name(oid)
+    assert References(Family({LAYER}, set(), {LAYER}), {}).may_name(oid)
+    assert References(Family({LAYER}, {LAYER}, set()), {}).may_name(oid)
+    assert not References(Family({LAYER}, set(), set()), {LAYER: Indexes({0: 1})}).may_name(oid)
 
 
 def test_ages_count_only_what_was_watched() -> None:

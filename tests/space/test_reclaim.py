@@ -13,7 +13,7 @@ from sheepfs.core.wire import Op
 from storaged.space import live
 from storaged.space.live import Family, Indexes, orders
 from storaged.space.reclaim import tell
-from storaged.space.removal import Outcome, Removal
+from storaged.space.removal import Removal, RemovalCounts
 
 LAYER = make_layer(2, 2, 1)
 COUNT = 12
@@ -41,7 +41,7 @@ async def test_no_more_and_no_less_is_removed_when_it_is_told_in_parts(
         node.server.handlers[Op.RECLAIM_PART] = node.server.handlers[Op.RECLAIM]
         outcomes = [await tell(link, order) for order in told]
         assert sum(outcome.removed for outcome in outcomes) == COUNT - len(IN_USE)
-        assert [await tell(link, order) for order in told] == [Outcome(0, 0)] * len(told)
+        assert [await tell(link, order) for order in told] == [RemovalCounts(0, 0)] * len(told)
         data, (maps,) = node.store.of_layer(LAYER)
         assert {index_of(oid) for oid in data} == IN_USE
         assert maps == map_object(LAYER, 0)

@@ -22,11 +22,11 @@ from sheepfs.core.errors import DiskError
 from sheepfs.core.geometry import data_object, make_layer, map_object
 from storaged.store import index, object_catalog
 from storaged.store.directory import DataDirectory
-from storaged.store.disk import Health, read_file
+from storaged.store.disk import DiskHealth, read_file
 from storaged.store.entry import OK
 from storaged.store.format import META_OFFSET, META_SIZE, cluster_hash, decode_meta
 from storaged.store.index import CHANGES, INDEX, RUNNING
-from storaged.store.object_catalog import Catalog
+from storaged.store.object_catalog import ObjectCatalog
 from storaged.store.objects import ObjectStore
 from storaged.store.shelves import RECORD
 from store.helpers import CLUSTER, DyingDisk, Killed, copy, flush, get, open_store, put, trust
@@ -267,7 +267,7 @@ def test_an_object_at_rest_takes_little_memory() -> None:
     count = 100_000
     oids = array("Q", range(A, A + count))
     records = b"".join(RECORD.pack(oid, 7, 0, 1, oid % 256, 3, 0, oid % 2) for oid in oids)
-    catalog = Catalog(Health(), 8)
+    catalog = ObjectCatalog(DiskHealth(), 8)
     tracemalloc.start()
     try:
         # Every second one inherits from the one before.

@@ -8,10 +8,10 @@ from collections.abc import Callable, Iterator
 from fakes.faulty_disk import FaultyDisk
 from sheepfs.core.errors import RetryableError
 from sheepfs.core.geometry import data_object, make_layer
-from storaged.store.disk import Health
+from storaged.store.disk import DiskHealth
 from storaged.store.entry import SUSPECT, StoredObject
 from storaged.store.format import META_OFFSET
-from storaged.store.object_catalog import Catalog
+from storaged.store.object_catalog import ObjectCatalog
 from storaged.store.objects import ObjectStore
 from store.helpers import bad_blocks, copy, flush, get, open_store, put
 
@@ -66,7 +66,7 @@ def _opened(disk: FaultyDisk) -> ObjectStore:
 
 
 def test_an_object_that_was_being_made_when_looked_at_is_not_called_damaged() -> None:
-    catalog = Catalog(Health(), 8)
+    catalog = ObjectCatalog(DiskHealth(), 8)
     entry = StoredObject(A, 3, 0, state=SUSPECT)
     catalog.add(entry)
     assert isinstance(catalog.refusal(A), RetryableError)

@@ -14,7 +14,7 @@ from fakes.faulty_disk import FaultyDisk
 from sheepfs.core.errors import CorruptError, DiskError, NoSpaceError
 from storaged.store import dirtylog
 from storaged.store.dirtylog import DirtyLog
-from storaged.store.disk import Health, read_file
+from storaged.store.disk import DiskHealth, read_file
 from storaged.store.recordlog import RecordLog
 from storaged.store.token_log import SECOND, TokenLog
 
@@ -91,7 +91,7 @@ def test_a_log_cut_short_is_damaged(disk: FaultyDisk) -> None:
 
 
 def _dirty(disk: FaultyDisk) -> DirtyLog:
-    log = DirtyLog(disk, Health())
+    log = DirtyLog(disk, DiskHealth())
     log.reset(())
     return log
 
@@ -101,7 +101,7 @@ def test_marks_are_on_disk_when_mark_returns(disk: FaultyDisk) -> None:
     log.mark([5, 6])
     log.mark([6, 7])
     disk.power_cut(random.Random(1))
-    assert DirtyLog(disk, Health()).load() == ({5, 6, 7}, False)
+    assert DirtyLog(disk, DiskHealth()).load() == ({5, 6, 7}, False)
 
 
 def test_marking_what_is_marked_costs_no_write(disk: FaultyDisk) -> None:
@@ -125,7 +125,7 @@ def test_trim_keeps_unclean_and_just_marked_objects(disk: FaultyDisk) -> None:
     log.trim(lambda: {1}, forgotten.append)
     assert log.marked == {1}
     assert forgotten == [{2}, {3}]
-    assert DirtyLog(disk, Health()).load() == ({1}, False)
+    assert DirtyLog(disk, DiskHealth()).load() == ({1}, False)
 
 
 def test_the_log_asks_for_a_trim_when_it_is_long(
@@ -153,7 +153,7 @@ def test_a_full_disk_refuses_marks_and_keeps_the_log(disk: FaultyDisk) -> None:
     disk.faults.clear()
     assert 2 not in log.marked
     log.mark([3])
-    assert DirtyLog(disk, Health()).load()[0] >= {3}
+    assert DirtyLog(disk, DiskHealth()).load()[0] >= {3}
 
 
 def test_a_failed_sync_of_the_dirty_log_is_final(disk: FaultyDisk) -> None:
@@ -167,13 +167,13 @@ def test_a_failed_sync_of_the_dirty_log_is_final(disk: FaultyDisk) -> None:
 
 
 def _tokens(disk: FaultyDisk) -> TokenLog:
-    log = TokenLog(disk, Health())
+    log = TokenLog(disk, DiskHealth())
     log.load()
     return log
 
 
 def test_tokens_only_grow_and_survive_a_power_cut(disk: FaultyDisk) -> None:
-    TokenLog(disk, Health()).create()
+    TokenLog(disk, DiskHealth()).create()
     log = _tokens(disk)
     log.set(1, 10)
     log.set(1, 9)
@@ -184,7 +184,7 @@ def test_tokens_only_grow_and_survive_a_power_cut(disk: FaultyDisk) -> None:
 
 def test_the_token_log_is_compacted(disk: FaultyDisk, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("storaged.store.token_log._SLACK", 10)
-    TokenLog(disk, Health()).create()
+    TokenLog(disk, DiskHealth()).create()
     log = _tokens(disk)
     for token in range(1, 100):
         log.set(1, token)
@@ -193,7 +193,7 @@ def test_the_token_log_is_compacted(disk: FaultyDisk, monkeypatch: pytest.Monkey
 
 
 def _with_tokens(disk: FaultyDisk) -> TokenLog:
-    TokenLog(disk, Health()).create()
+    TokenLog(disk, DiskHealth()).create()
     log = _tokens(disk)
     log.set(1, 10)
     log.set(2, 10)
