@@ -10,7 +10,7 @@ Always holds:
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Self
@@ -114,26 +114,19 @@ class OfflineDirectory:
             raise UsageError(f"{path} is not a directory") from error
         except OSError as error:
             raise disk_error(error, str(path)) from error
-        lock = -1
-        try:
-            lock = _lock(disk, path)
+        with ExitStack() as stack:
             try:
-                block = superblock.read(disk)
-            except (WrongClusterError, CorruptError) as error:
-                raise type(error)(f"{path}: {error}") from error
-            if block is None:
-                raise WrongClusterError(f"{path} is no data directory of sheepfs")
-            directory = cls(path, disk, block)
-        except OSError as error:
-            disk.close_if_open(lock)
-            raise disk_error(error, str(path)) from error
-        except BaseException:
-            disk.close_if_open(lock)
-            raise
-        try:
+                stack.callback(disk.close_if_open, _lock(disk, path))
+                try:
+                    block = superblock.read(disk)
+                except (WrongClusterError, CorruptError) as error:
+                    raise type(error)(f"{path}: {error}") from error
+                if block is None:
+                    raise WrongClusterError(f"{path} is no data directory of sheepfs")
+                directory = cls(path, disk, block)
+            except OSError as error:
+                raise disk_error(error, str(path)) from error
             yield directory
-        finally:
-            disk.close_if_open(lock)
 
     @property
     def unlisted(self) -> dict[str, str]:

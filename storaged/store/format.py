@@ -18,7 +18,8 @@ Always holds:
 from __future__ import annotations
 
 import struct
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from itertools import compress
 from typing import NamedTuple
 
 from xxhash import xxh3_64_intdigest
@@ -208,10 +209,14 @@ def mismatches(view: memoryview, sums: tuple[int, ...]) -> list[int]:
 
 def bitmap_of(sums: Sequence[int]) -> bytes:
     """Return 128 bytes in which bit `i % 8` of byte `i // 8` says that block i holds data."""
+    return bitmap(compress(range(len(sums)), sums))
+
+
+def bitmap(numbers: Iterable[int]) -> bytes:
+    """Return 128 bytes with the bits of these blocks set (the inverse of `blocks_in`)."""
     bits = bytearray(BITMAP_SIZE)
-    for i, entry in enumerate(sums):
-        if entry:
-            bits[i >> 3] |= 1 << (i & 7)
+    for i in numbers:
+        bits[i >> 3] |= 1 << (i & 7)
     return bytes(bits)
 
 

@@ -11,7 +11,7 @@ Always holds:
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from typing import NamedTuple
 
@@ -19,7 +19,7 @@ from sheepfs.core.errors import CorruptError, ProtocolError
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT
 from sheepfs.core.runs import ranges
 from sheepfs.core.wire import Buffer
-from storaged.store.format import BITMAP_SIZE, SUMS, UNKNOWN_SUM, block_sums, blocks_in
+from storaged.store.format import BITMAP_SIZE, SUMS, UNKNOWN_SUM, bitmap, block_sums, blocks_in
 
 _ALL = SUMS[BLOCKS_PER_OBJECT]
 _BITMAPS_SIZE = 3 * BITMAP_SIZE
@@ -164,11 +164,3 @@ def _decode(piece: Buffer) -> Difference:
         raise ProtocolError("a patch with a block that is both sent and damaged")
     named = dict(zip(damaged, sums, strict=True))
     return Difference(0, 0, differs, zero, named, [view[start:]])
-
-
-def bitmap(numbers: Iterable[int]) -> bytes:
-    """Return 128 bytes with the bits of these blocks set (the inverse of `blocks_in`)."""
-    bits = bytearray(BITMAP_SIZE)
-    for i in numbers:
-        bits[i >> 3] |= 1 << (i & 7)
-    return bytes(bits)
