@@ -180,7 +180,7 @@ def stopped_cleanly(disk: Disk) -> bool:
 
 
 def _read(disk: Disk, path: str) -> tuple[array[int], Buffer, Iterable[tuple[int, int]]] | None:
-    """Return what `ObjectCatalog.load` takes; None if there is no index that can be trusted (OSError)."""
+    """Return what `ObjectCatalog.load` takes; None if there is no valid index (OSError)."""
     found = _checked(disk, path)
     if found is None:
         return None
