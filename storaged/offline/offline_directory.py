@@ -1,16 +1,16 @@
-"""A data directory without its daemon: what is there, and whether it is good. Only reads.
+"""Read-only listing and verification of a data directory whose daemon is not running.
 
 Always holds:
 - Nothing is written, and no daemon has the directory open meanwhile: a shared lock keeps one away.
-- What is damaged is named, never dropped: files without a good header, lost logs, directories that
-  cannot be listed, blocks that the disk does not give.
+- Damage is reported, never skipped: files without a good header, lost logs, directories that cannot
+  be listed, unreadable blocks.
 - An inherited block is read from where the sources say, by the same rules as in reader.py.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Self
@@ -21,7 +21,7 @@ from sheepfs.core.runs import runs
 from storaged.offline.readonly import ReadOnlyDisk
 from storaged.store import startup, superblock
 from storaged.store.dirtylog import DirtyLog
-from storaged.store.disk import Health, disk_error
+from storaged.store.disk import DiskHealth, disk_error
 from storaged.store.entry import StoredObject, sibling
 from storaged.store.format import (
     META_OFFSET,
@@ -43,10 +43,10 @@ _STEP = 256
 
 @dataclass(frozen=True, slots=True)
 class StoredCopy:
-    """One object file, as its header and table tell.
+    """One object file, according to its header and table.
 
     Attributes:
-        blocks: blocks in the file itself that are no holes.
+        blocks: allocated blocks in the file itself.
         table: the checksum of each block, 0 for zeros; None if header or table is damaged.
         sources: where inherited blocks lie; None if there are none, or that is unreadable.
         suspect: marked dirty: data and table may not belong together.
@@ -83,8 +83,8 @@ class OfflineDirectory:
         self._disk = disk
         self._cluster = cluster_hash(block.cluster)
         self.clean = stopped_cleanly(disk)
-        self.marked, self.marks_lost = DirtyLog(disk, Health()).load()
-        self.tokens, self.tokens_lost = TokenLog(disk, Health()).read()
+        self.marked, self.marks_lost = DirtyLog(disk, DiskHealth()).load()
+        self.tokens, self.tokens_lost = TokenLog(disk, DiskHealth()).read()
         self.quarantined = sorted(disk.listdir("quarantine"))
         self._places: dict[int, StoredObject] = {}
         self._more: dict[int, list[StoredObject]] = {}
@@ -101,7 +101,7 @@ class OfflineDirectory:
         """Open a directory for as long as the block runs.
 
         Raises:
-            WrongClusterError: it is no data directory, or one of another format.
+            WrongClusterError: it is not a data directory, or has another format.
             UsageError: it is not there, or a daemon has it open.
             CorruptError: its superblock is damaged.
             DiskError: it cannot be read.
@@ -114,26 +114,19 @@ class OfflineDirectory:
             raise UsageError(f"{path} is not a directory") from error
         except OSError as error:
             raise disk_error(error, str(path)) from error
-        lock = -1
-        try:
-            lock = _lock(disk, path)
+        with ExitStack() as stack:
             try:
-                block = superblock.read(disk)
-            except (WrongClusterError, CorruptError) as error:
-                raise type(error)(f"{path}: {error}") from error
-            if block is None:
-                raise WrongClusterError(f"{path} is no data directory of sheepfs")
-            directory = cls(path, disk, block)
-        except OSError as error:
-            disk.close_if_open(lock)
-            raise disk_error(error, str(path)) from error
-        except BaseException:
-            disk.close_if_open(lock)
-            raise
-        try:
+                stack.callback(disk.close_if_open, _lock(disk, path))
+                try:
+                    block = superblock.read(disk)
+                except (WrongClusterError, CorruptError) as error:
+                    raise type(error)(f"{path}: {error}") from error
+                if block is None:
+                    raise WrongClusterError(f"{path} is no data directory of sheepfs")
+                directory = cls(path, disk, block)
+            except OSError as error:
+                raise disk_error(error, str(path)) from error
             yield directory
-        finally:
-            disk.close_if_open(lock)
 
     @property
     def unlisted(self) -> dict[str, str]:
@@ -154,7 +147,7 @@ class OfflineDirectory:
         return [self._read(entry) for entry in entries]
 
     def blocks(self, copy: StoredCopy, numbers: Iterable[int]) -> dict[int, memoryview]:
-        """Read blocks (numbers in order) from wherever they lie, unchecked.
+        """Read own or inherited blocks, unchecked; `numbers` must be sorted.
 
         Leaves out those of a base that is gone, and those that the disk refuses.
         """
@@ -181,7 +174,7 @@ class OfflineDirectory:
         return found
 
     def verify(self, copy: StoredCopy) -> list[int]:
-        """Read all data of a copy whose table is good; give the blocks that do not match it."""
+        """Read all data of a copy whose table is good; return the blocks that do not match it."""
         table = copy.table or ()
         wanted = [i for i, entry in enumerate(table) if entry]
         bad: list[int] = []

@@ -1,8 +1,8 @@
-"""What the members of a group have of an object, and having one take another's copy.
+"""Querying the members of a group for their copies of an object, and having them resync.
 
 Always holds:
-- Every answer of one comparison is of the group as it was when the comparison began.
-- Whether data matches its table is told of the version that was looked at, or not at all.
+- All answers of one comparison come from the membership with which it began.
+- A verdict on whether data matches its table is only given for the version that was compared.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from sheepfs.core.wire import FLAG_FORWARD, Header, Op
 from sheepfs.net.link import Link
 from sheepfs.net.object_lists import list_objects
 from storaged.replica.replica import Replica
-from storaged.scrub.schedule import BAD, MISSING, Copy, State
+from storaged.scrub.schedule import BAD, MISSING, Copy, CopyState
 from storaged.store.format import TABLE_SIZE
 
 CALL_TIMEOUT_S = 10.0
@@ -35,7 +35,7 @@ _WANT_DIGEST = 1
 
 
 class NotNowError(Exception):
-    """Not all members can be asked as members of one group."""
+    """The group's membership changed during a comparison."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +56,7 @@ class Members:
         self._peers = replica.peers
 
     def _link(self, group: Group, node: int) -> Link:
-        """Return the link to a member; the group is the one that was asked before."""
+        """Return the link to a member, provided the group has not changed."""
         if self._gate.map.pools[group.pool][group.pg] != group.members:
             raise NotNowError("the group has changed")
         return self._peers.link(node)
@@ -72,7 +72,7 @@ class Members:
 
         Raises:
             NotNowError: the group has changed.
-            SheepError: the member does not answer, or is none any more. So for all methods.
+            SheepError: the node does not answer, or is no longer a member. All methods raise these.
         """
         if node == self._gate.node:
             found = await self._replica.local.list_group(group.pool, group.pg)
@@ -93,7 +93,7 @@ class Members:
                 if len(table) != TABLE_SIZE:
                     raise ProtocolError(f"node {node} sent a table of {len(table)} bytes")
                 digest = xxh3_128_hexdigest(table).encode()
-                copies[node] = State(header.version, header.span, digest)
+                copies[node] = CopyState(header.version, header.span, digest)
             except ObjectNotFoundError:
                 copies[node] = MISSING
             except CorruptError:
@@ -113,11 +113,11 @@ class Members:
         if not store.is_open(oid):
             raise RecoveringError(f"{describe_oid(oid)} is busy")
         digest = xxh3_128_hexdigest(store.sums(oid)).encode()
-        return State(entry.version, entry.lineage, digest)
+        return CopyState(entry.version, entry.lineage, digest)
 
     async def read(self, group: Group, oid: int, node: int, copy: Copy) -> Copy:
         """Find out whether the data of a copy is what its table says."""
-        if not isinstance(copy, State):
+        if not isinstance(copy, CopyState):
             return copy
         if node == self._gate.node:
             version, digest = await self._read_here(oid)

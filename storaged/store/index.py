@@ -1,14 +1,14 @@
-"""The index: what the headers of all objects say, in one file, so that a start need not read them.
+"""The index: a cache of all object headers in one file, so that startup need not read them.
 
 Always holds:
-- The names of the files tell which objects there are; the index only saves reading their headers.
-  Of an object that `dirty.log` or `changes` names, the header is read all the same.
+- File names determine which objects exist; the index only saves reading their headers. The header
+  of an object named in `dirty.log` or `changes` is always read.
 - An object is named in `changes`, durably, before its mark leaves the dirty log. So the index is
   wrong only about objects that one of the two logs names, however old it is.
-- After a clean stop the index lies in the top directory, and then all of it holds, names too.
-  While a store has the directory open it lies in `tmp/`: former versions, which know nothing of
-  `changes`, empty that at their start.
-- An index that is missing or damaged means reading all headers, never another answer.
+- After a clean stop the index is in the top directory and is fully valid, including which objects
+  exist. While the store is open it is in `tmp/`, which older versions, unaware of `changes`, empty
+  at startup.
+- A missing or damaged index means reading all headers, never a different result.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ from xxhash import xxh3_64, xxh3_64_intdigest
 from sheepfs.core.errors import NoSpaceError
 from sheepfs.core.geometry import layer_of
 from sheepfs.core.wire import Buffer
-from storaged.store.disk import Disk, Health, read_if_good, replacing, write_all
+from storaged.store.disk import Disk, DiskHealth, read_if_good, replacing, write_all
 from storaged.store.entry import sibling
-from storaged.store.object_catalog import Catalog
+from storaged.store.object_catalog import ObjectCatalog
 from storaged.store.recordlog import RecordLog
 from storaged.store.shelves import RECORD
 
@@ -39,7 +39,7 @@ INDEX = "index"
 RUNNING = "tmp/running.index"
 CHANGES = "tmp/changes"
 MAX_CHANGES = 16_384
-"""Objects in `changes` that the index is written anew for: their headers are read after a crash."""
+"""Rewrite the index when `changes` has more objects: their headers are read after a crash."""
 _MAGIC = b"SHEEPIDX"
 _LAYER = struct.Struct("<Q")
 _HEADER = struct.Struct("<8sQQ")
@@ -48,8 +48,8 @@ the bases of all of them, 8 bytes each, in their order."""
 _PIECE = 256 << 10
 
 
-class Found(Enum):
-    """What a start found of the index."""
+class IndexKind(Enum):
+    """The kind of index found at startup."""
 
     CLEAN = "the index of a clean stop"
     RUNNING = "one that is wrong about what the logs name"
@@ -59,14 +59,14 @@ class Found(Enum):
 class Index:
     """The index of one open store. One thread at a time."""
 
-    def __init__(self, disk: Disk, health: Health, catalog: Catalog) -> None:
+    def __init__(self, disk: Disk, health: DiskHealth, catalog: ObjectCatalog) -> None:
         self._disk = disk
         self._health = health
         self._catalog = catalog
         self._changes = RecordLog(disk, CHANGES, b"SHEEPCHG", "<Q")
 
-    def load(self, marked: AbstractSet[int] | None) -> Found:
-        """Fill the catalog with what can be told without any object's file (OSError).
+    def load(self, marked: AbstractSet[int] | None) -> IndexKind:
+        """Fill the catalog with what is known without reading object files (OSError).
 
         `marked`: the objects that the dirty log names; None: it is damaged.
         """
@@ -81,19 +81,19 @@ class Index:
             self._disk.fsync_dir("tmp")
             self._disk.fsync_dir("")
             self._catalog.load(*found)
-            return Found.CLEAN
+            return IndexKind.CLEAN
         found = None if is_damaged or marked is None else _read(self._disk, RUNNING)
         if found is None or marked is None:
-            # Before the logs are written anew, and it looks good again.
+            # Remove it before the logs are rewritten, which would make it look valid again.
             _remove(self._disk, RUNNING)
-            return Found.NOTHING
+            return IndexKind.NOTHING
         self._changes.rewrite(changed)
         self._catalog.load(*found)
         for oid in marked | {oid for (oid,) in changed}:
             entry = self._catalog.get(oid)
             if entry is not None:
                 self._catalog.remove(entry)
-        return Found.RUNNING
+        return IndexKind.RUNNING
 
     def begin(self) -> None:
         """Write the index of a store that has none (OSError)."""
@@ -102,7 +102,7 @@ class Index:
         self._write(RUNNING)
 
     def add_changed(self, oids: Collection[int]) -> None:
-        """Record durably that the index is not to be asked about these objects any more.
+        """Record durably that the index is stale for these objects.
 
         Raises:
             NoSpaceError: nothing was recorded.
@@ -116,9 +116,9 @@ class Index:
             raise self._health.refuse(error, CHANGES) from error
 
     def renew(self) -> None:
-        """Write the index anew if it is wrong about many objects. Blocks.
+        """Rewrite the index if it is stale for many objects. Blocks.
 
-        Nothing is added to `changes` meanwhile: who changes an object now is in the dirty log.
+        Nothing is added to `changes` meanwhile: an object that changes now is in the dirty log.
 
         Raises DiskError: the disk failed; the store is out of use.
         """
@@ -180,7 +180,7 @@ def stopped_cleanly(disk: Disk) -> bool:
 
 
 def _read(disk: Disk, path: str) -> tuple[array[int], Buffer, Iterable[tuple[int, int]]] | None:
-    """Return what `Catalog.load` takes; None if there is no index that can be trusted (OSError)."""
+    """Return what `ObjectCatalog.load` takes; None if there is no valid index (OSError)."""
     found = _checked(disk, path)
     if found is None:
         return None
