@@ -48,7 +48,7 @@ def countdown(parts: int, done: Completed) -> Completed:
 def in_task(
     nursery: trio.Nursery, name: str, work: Callable[[], Awaitable[None]], fail: Completed
 ) -> None:
-    """Do in a task what cannot be done at once; an error goes to `fail` as errno.
+    """Run `work` in a task; an error goes to `fail` as errno.
 
     Args:
         name: whose work it is, for the log.

@@ -1,4 +1,4 @@
-"""What services over HTTP have in common: where they listen, and how they end."""
+"""Code shared by the HTTP services: listening and shutdown."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ if TYPE_CHECKING:
     from starlette.types import ASGIApp
 
 IDLE_S = 20
-"""Then a connection without a request ends, also one whose headers do not come."""
+"""Timeout for an idle connection, including one whose headers do not arrive."""
 STUCK_S = 60
-"""Then a connection ends whose other side takes nothing: it may hold up a disk."""
+"""Timeout for a peer that stops reading, since it may hold up a disk."""
 STOP_S = 30
-"""What is under way when the service stops has so long."""
+"""Grace period for requests in flight at shutdown."""
 
 
 class Endpoint(NamedTuple):
@@ -40,7 +40,7 @@ def add_endpoint_options(parser: argparse.ArgumentParser, listen: str, danger: s
 
     Args:
         listen: where it is served by default.
-        danger: what others can do where it is served without HTTPS.
+        danger: the risk of serving without HTTPS, for the help text.
     """
     parser.add_argument(
         "--listen",
@@ -58,7 +58,7 @@ def add_endpoint_options(parser: argparse.ArgumentParser, listen: str, danger: s
 
 
 def find_endpoint(args: argparse.Namespace) -> Endpoint:
-    """Return where to serve. Raises UsageError: nowhere, or other hosts without HTTPS."""
+    """Return where to serve. Raises UsageError: bad options, or other hosts without HTTPS."""
     host, _, port = args.listen.rpartition(":")
     if not host or not port.isdecimal():
         raise UsageError(f"--listen {args.listen}: use ADDR:PORT")
@@ -76,7 +76,7 @@ def find_endpoint(args: argparse.Namespace) -> Endpoint:
 
 
 def demand(extra: str, *modules: str) -> None:
-    """Refuse to begin without what an extra of the package installs (UsageError)."""
+    """Raise UsageError unless the modules of a package extra are installed."""
     if lacking := [name for name in modules if not find_spec(name)]:
         raise UsageError(f"{', '.join(lacking)} not installed: pip install 'sheepfs[{extra}]'")
 
@@ -112,7 +112,7 @@ async def serve(
     def create_with_limit() -> Sockets:
         sockets = create_sockets()
         for one in (*sockets.secure_sockets, *sockets.insecure_sockets):
-            # Connections have it from here. Nothing above TCP can end one that is being written to.
+            # Connections inherit this. Nothing above TCP can end one that is blocked in a write.
             one.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, STUCK_S * 1000)
         return sockets
 

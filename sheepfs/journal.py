@@ -1,14 +1,14 @@
-"""What a process must not forget if it dies: a JSON document in memory that outlives it.
+"""State that must survive a process: a JSON document in memory that outlives it.
 
-The memory is a file without a name (memfd_create(2)). Whoever has its descriptor, or gets it from
-another process (sheepfs.mount.keeper), can go on where the last one ended, however that was. The
-file has the mount's write cache, too, in front of the document.
+The memory is an anonymous file (memfd_create(2)). Whoever has its descriptor, or gets it from
+another process (sheepfs.mount.keeper), can resume where the last process stopped, even after a
+crash. The file has the mount's write cache, too, in front of the document.
 
 Always holds:
 - A change is one record, written by one call: after a SIGKILL it is there as a whole or not at all.
 - What is not needed any more is freed, so the file stays as small as the document.
 - A process of an earlier version may have served in between. It knows nothing of the write cache,
-  so what is left there is older than what it wrote, and is dropped.
+  so the cache's contents are older than its writes, and are dropped.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ from typing import Any
 from sheepfs.write_cache import WriteCache
 
 HELD = "held"
-"""Where the document tells of VDIs that the process holds: id -> sheepfs.volume.unstored."""
+"""The document's key for the VDIs that the process holds: id -> sheepfs.volume.unstored."""
 Document = dict[str, Any]
 Change = Mapping[str, Any]
 
 _START = struct.Struct("<Q")
-"""Where the first record that counts begins. It stands at the file's own start."""
+"""Offset of the first valid record, stored at the start of the file."""
 _END = 1
-"""Behind that stands where the last record ends, or will; earlier versions do not say so."""
+"""Index of the next word: where the last record ends, or will. Older versions do not set it."""
 _CACHE = mmap.PAGESIZE
 """Where the write cache begins."""
 CACHE_SIZE = 16 << 20
@@ -48,8 +48,8 @@ class Journal:
     """A document, and the file that has its changes.
 
     Args:
-        file: as `create_file` gave it, also to another process; -1 to keep nothing, for programs
-            that nobody takes over.
+        file: from `create_file`, possibly in another process; -1 to keep nothing, for programs
+            without a successor.
 
     Attributes:
         document: as it is now; only `change` changes it.
@@ -81,7 +81,7 @@ class Journal:
         (self._start,) = _START.unpack(header)
         size = max(os.fstat(self.file).st_size - self._start, 0)
         records = os.pread(self.file, size, self._start)
-        # Behind the last line end may be the start of a record whose writer was killed.
+        # A killed writer may have left a partial record after the last newline.
         whole = records[: records.rfind(b"\n") + 1]
         for record in whole.splitlines():
             _merge(self.document, json.loads(record))
@@ -89,7 +89,7 @@ class Journal:
         os.ftruncate(self.file, self._end)
         self._limit = self._end + SLACK
         if self._start < _RECORDS:
-            self._shorten()  # Its place is the write cache's now.
+            self._shorten()  # Make room for the write cache.
 
     def change(self, change: Change) -> None:
         """Merge into the document: None removes a key (JSON Merge Patch, RFC 7386)."""
@@ -106,7 +106,7 @@ class Journal:
         self._end += len(data)
 
     def _shorten(self) -> None:
-        """Begin anew with one record that has everything."""
+        """Compact the journal into a single record."""
         former, start = self._start, self._end
         self._append(self.document)
         # Until this is written the former records count, and the new one changes nothing.

@@ -35,10 +35,10 @@ _Result = TypeVar("_Result")
 _Arguments = TypeVarTuple("_Arguments")
 
 _START_S = 100_000.0
-"""As on trio's own clock, the time 0 is long ago, also just after booting."""
+"""Clock offset: as on trio's own clock, time 0 is long ago even just after booting."""
 _LONGEST_WAIT_S = 3600.0
 _ROUND = 16
-"""The most descriptors that are served before trio is looked at; epoll takes them in turn."""
+"""Maximum number of descriptors served before checking on trio; epoll rotates through them."""
 
 
 class Poller(trio.abc.Clock, trio.abc.Instrument):
@@ -84,7 +84,7 @@ class Poller(trio.abc.Clock, trio.abc.Instrument):
         self._soon.append(function)
 
     def call_from_thread(self, function: Callable[[], None]) -> None:
-        """Do as `call_soon` does, from any thread; nothing once trio has ended."""
+        """Like `call_soon`, but from any thread; does nothing once trio has ended."""
         self._from_threads.append(function)
         with suppress(ValueError):
             os.eventfd_write(self._bell.fileno(), 1)
@@ -192,7 +192,7 @@ def current() -> Poller | None:
 
 
 def run(main: Callable[[*_Arguments], Awaitable[_Result]], *arguments: *_Arguments) -> _Result:
-    """Do as `trio.run` does, with a poller."""
+    """Like `trio.run`, with a poller."""
     poller = Poller()
     try:
         return trio.run(main, *arguments, clock=poller, instruments=[poller])
@@ -204,7 +204,7 @@ def run(main: Callable[[*_Arguments], Awaitable[_Result]], *arguments: *_Argumen
 async def while_readable(fd: int, handler: Handler) -> None:
     """Call `handler` whenever there is something to read, until it returns False or raises.
 
-    Who closes the descriptor meanwhile calls `notify_closing` first, of trio and of the poller;
+    To close the descriptor meanwhile, first call both trio's and the poller's `notify_closing`;
     this raises ClosedResourceError then. A handler that closes it returns False.
     """
     if poller := current():

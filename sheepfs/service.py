@@ -1,4 +1,4 @@
-"""What programs need to be good services: readiness, common options, an end."""
+"""Support for running as a service: readiness, common options, and exit."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from sheepfs.core.errors import UsageError
 DEFAULT_ETCD = "127.0.0.1:2379"
 DEFAULT_CLUSTER = "default"
 SETTINGS_FILE = "/etc/default/sheepfs"
-"""What all programs of a host go by; systemd gives it to the services."""
+"""Settings for all programs of a host; systemd passes them to the services."""
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
 _SETTINGS = ("SHEEPFS_ETCD", "SHEEPFS_CLUSTER", "SHEEPFS_IDENTITY")
 
@@ -46,10 +46,10 @@ def notify(state: str) -> None:
 
 
 def run_program(main: Callable[[], int | None]) -> NoReturn:
-    """Run a program's `main` and end the process with what it gives, or with its SystemExit.
+    """Run a program's `main`, and exit with its return value or its SystemExit.
 
-    The interpreter's own end is left out: on a busy machine grpc's threads have been seen to keep
-    it waiting for a minute and more, after all was said and closed.
+    Skips interpreter shutdown: on a busy machine grpc's threads have delayed it by a minute or more
+    after everything was closed.
     """
     try:
         code: object = main() or 0
@@ -66,13 +66,13 @@ def run_program(main: Callable[[], int | None]) -> NoReturn:
         try:
             stream.flush()
         except (OSError, ValueError):
-            # Nobody reads on, or the disk is full: what was to be said is not.
+            # Broken pipe or full disk: output was lost.
             code = code or 1
     os._exit(code)
 
 
 def go_first_without_memory() -> None:
-    """Have the kernel end this program, not a virtual machine, when there is no memory left."""
+    """Have the OOM killer choose this program rather than a virtual machine."""
     with suppress(OSError):
         Path("/proc/self/oom_score_adj").write_text("1000")
 
@@ -86,7 +86,7 @@ def raise_open_files() -> None:
 def calm_garbage_collector() -> None:
     """Collect cycles rarely: the data path makes many short-lived objects and no cycles.
 
-    Called once everything long-lived is there; it is never looked at again.
+    Call this once all long-lived objects exist; they are never scanned again.
     """
     gc.collect()
     gc.freeze()
@@ -114,7 +114,7 @@ def add_version(parser: argparse.ArgumentParser) -> None:
 
 
 def add_cluster_options(parser: argparse.ArgumentParser, default: str | None = None) -> None:
-    """Add `--etcd` and `--cluster`; `find_cluster` knows what is meant without them."""
+    """Add `--etcd` and `--cluster`; `find_cluster` supplies their defaults."""
     parser.add_argument(
         "--etcd",
         metavar="HOST:PORT[,…]",
@@ -140,7 +140,7 @@ def add_metrics_option(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--metrics",
         metavar="ADDR:PORT",
-        help="serve metrics for Prometheus there, over HTTP (default: nowhere)",
+        help="serve Prometheus metrics over HTTP at this address (default: off)",
     )
 
 
@@ -171,7 +171,7 @@ def find_identity(directory: str | None) -> Path | None:
 
 
 def _read_settings() -> dict[str, str]:
-    """Read the file as systemd does, but refuse what that would pass over. Raises UsageError."""
+    """Read the file as systemd does, but refuse lines that it would skip. Raises UsageError."""
     try:
         with open(SETTINGS_FILE) as file:
             text = file.read()

@@ -1,4 +1,4 @@
-"""Several operations in flight, their results in order, and never more than so many of them."""
+"""Running operations concurrently, with a limit on those in flight and results in order."""
 
 from __future__ import annotations
 
@@ -22,10 +22,9 @@ def wall_clock() -> float:
 
 
 async def sleep_about(seconds: float) -> None:
-    """Sleep for so long, give or take half a second: until a tick that all such sleepers share.
+    """Sleep for `seconds`, give or take half a second, until a tick that all callers share.
 
-    For whatever looks around every now and then: a process with nothing to do wakes up once for
-    all of them.
+    For periodic polls: an idle process then wakes up once for all of them.
     """
     tick_s = min(seconds, 1.0)
     next_tick = round(trio.current_time() / tick_s + 1) * tick_s
@@ -35,7 +34,7 @@ async def sleep_about(seconds: float) -> None:
 async def gather(
     work: Callable[[Item], Awaitable[Result]], items: list[Item]
 ) -> list[tuple[Item, Result]]:
-    """Do `work` for all items at the same time; give (item, result) in their order.
+    """Do `work` for all items concurrently; return (item, result) in their order.
 
     Raises:
         What `work` raises first; the others are cancelled.
@@ -55,7 +54,7 @@ async def gather(
 async def for_each(
     work: Callable[[Item], Awaitable[None]], items: Iterable[Item], limit: int
 ) -> None:
-    """Do `work` for all items, up to `limit` at the same time; they are taken as that goes on.
+    """Do `work` for all items, up to `limit` at a time; `items` is consumed lazily.
 
     Raises:
         What `work` raises first; the others are cancelled.
@@ -76,14 +75,14 @@ async def for_each(
 async def in_order(
     work: Callable[[Item], Awaitable[Result]], items: AsyncGenerator[Item, None], limit: int
 ) -> AsyncIterator[AsyncIterator[Result]]:
-    """Do `work` for items as they come, up to `limit` ahead of who takes the results.
+    """Do `work` for items as they come, up to `limit` ahead of the consumer.
 
     An error, of `items` or of `work`, cancels the rest and comes out of the block as itself.
     """
-    # What counts is what was begun and not yet taken: that is what occupies memory.
+    # Limit items that were started but not yet consumed: those occupy memory.
     slots = trio.Semaphore(limit)
-    # None is the end. Only a feed that did not fail says it: a closed channel would end the results
-    # like a good end, before the error has cancelled who takes them.
+    # None marks a successful end. Closing the channel instead would look like success to the
+    # consumer before an error has cancelled it.
     send, receive = trio.open_memory_channel[tuple[trio.Event, list[Result]] | None](limit)
 
     async def one(item: Item, done: trio.Event, box: list[Result]) -> None:

@@ -1,7 +1,7 @@
-"""Turns: who has much to do in one piece lets all other tasks go on in between.
+"""Time slices: a task with a lot of work yields to the others in between.
 
-An event loop serves everybody: what takes long in one piece, thousands of deletions say, keeps all
-VMs waiting whose requests have just come.
+All tasks share one event loop, so a long stretch of work, such as thousands of deletions, would
+delay the requests of every VM.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ TURN_S = 0.002
 
 
 class Turn:
-    """A task's turn: it begins when it is made, and after each time that others went on."""
+    """A task's time slice. It starts on creation, and again after each yield."""
 
     __slots__ = ("_end",)
 
@@ -37,14 +37,14 @@ class Turn:
         return trio.current_time() > self._end
 
     async def give_way(self) -> None:
-        """Let the others go on if the turn is over."""
+        """Yield to other tasks if the turn is over."""
         if self.is_over:
             await trio.lowlevel.checkpoint()
             self.begin()
 
 
 async def in_turns(work: Callable[[Item], Result], items: Iterable[Item]) -> list[Result]:
-    """Do `work` for all items, with the others' turns in between; give the results."""
+    """Do `work` for all items, yielding between turns; return the results."""
     results = []
     turn = Turn()
     for item in items:

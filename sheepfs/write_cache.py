@@ -1,19 +1,19 @@
-"""Data that programs were told is written and that not every member has yet.
+"""The write cache: data that was acknowledged to programs but has not reached every member.
 
 A disk has a cache for that, and so has a mount. If the mount's process dies, the programs that
-wrote live on; so the memory is a part of the journal's file, and the next process writes again what
-it finds there.
+wrote live on; so the memory is a part of the journal's file, and the next process replays what it
+finds there.
 
     area:    u64 age, then records, one behind the other
     record:  u64 age of the area, u64 1 as long as it is needed, u64 offset in the VDI, u32 VDI,
              u32 length, the data; the next one begins at a multiple of 64 bytes
 
 Always holds:
-- A record counts once its age is that of its area. That is written last, and by one instruction, so
-  a process that is killed leaves a record whole or not at all. Behind the last one is an age of 0:
-  what was written there before may look like anything.
-- An area is emptied in one step, by another age, when nothing in it is needed any more. While that
-  is waited for, the other one is filled.
+- A record is valid once its age equals its area's. The age is written last, by one instruction, so
+  a killed process leaves a whole record or none. An age of 0 follows the last record, since stale
+  bytes there could look like anything.
+- An area is emptied in one step, by changing its age, when nothing in it is needed any more. Until
+  then, the other one is filled.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ from typing import NamedTuple
 from sheepfs.core.wire import Buffer
 
 _STEP = 64
-"""Where areas and records begin; an area's age takes as much."""
+"""Alignment of areas and records, and the space taken by an area's age."""
 _HEADER = struct.Struct("<QQII")
-"""A record's header behind its age."""
+"""A record's header after its age."""
 _DATA = 8 + _HEADER.size
 
 
 class Unfinished(NamedTuple):
-    """A write that was not brought to its end."""
+    """A cached write that did not complete."""
 
     place: int
     offset: int
@@ -39,7 +39,7 @@ class Unfinished(NamedTuple):
 
     @property
     def end(self) -> int:
-        """Offset behind it in the VDI."""
+        """Its end offset in the VDI."""
         return self.offset + len(self.data)
 
 
@@ -48,10 +48,10 @@ class WriteCache:
 
     Args:
         memory: as another process may have left it; its length is a multiple of 128. Empty: nothing
-            is ever taken.
+            is ever cached.
 
     Attributes:
-        is_used: False: nothing more is taken.
+        is_used: False: nothing more is cached.
     """
 
     def __init__(self, memory: memoryview | None = None) -> None:
@@ -108,16 +108,16 @@ class WriteCache:
         self._ends[area] = area * self._half + _STEP
 
     def remove(self, place: int) -> None:
-        """Every member has what `add` put there."""
+        """Drop a write that every member has."""
         self._words[place // 8 + 1] = 0
         self._needed[place >= self._half] -= 1
 
     def leave(self, vdi: int, place: int) -> None:
-        """Not every member has it, and this attach cannot help that any more."""
+        """Leave a write that this attach cannot complete to the next attach."""
         self._unfinished.setdefault(vdi, []).append((self._ages[place >= self._half], place))
 
     def unfinished(self, vdi: int) -> list[Unfinished]:
-        """Return what former attaches or processes left of a VDI, each to be removed when done."""
+        """Return a VDI's writes left by earlier attaches or processes; `remove` each when done."""
         left = []
         for age, place in sorted(self._unfinished.get(vdi, ())):
             is_needed, offset, _, length = _HEADER.unpack_from(self._memory, place + 8)
@@ -128,13 +128,13 @@ class WriteCache:
         return left
 
     def forget(self, vdi: int) -> None:
-        """A VDI is another mount's to write to: what was left of it must never be written."""
+        """Drop a VDI's unfinished writes: another mount may write now, so never replay them."""
         for write in self.unfinished(vdi):
             self.remove(write.place)
         self._unfinished.pop(vdi, None)
 
     def forget_all(self) -> None:
-        """What is left of all VDIs must never be written."""
+        """Drop the unfinished writes of all VDIs."""
         for vdi in list(self._unfinished):
             self.forget(vdi)
 

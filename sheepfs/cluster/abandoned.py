@@ -1,12 +1,11 @@
-"""VDIs whose holder died: a mount makes their replicas equal soon, without being asked.
+"""Background resync, by any mount, of VDIs whose holder died.
 
-One that was deleted while in use comes into the trash then.
+A VDI that was deleted while in use then moves to the trash.
 
 Always holds:
-- Whoever wants such a VDI has it at once: who only makes replicas equal gives way
-  (`Volume.resync`).
-- A holder that may live is left alone, whatever etcd knows of it (sheepfs.metadata.claims).
-- What could not be made equal is tried again, by whichever mount comes first.
+- The resync yields at once to anybody who wants the VDI (`Volume.resync`).
+- A holder that may be alive is left alone, whatever etcd knows of it (sheepfs.metadata.claims).
+- A failed resync is retried by whichever mount comes first.
 """
 
 from __future__ import annotations
@@ -23,17 +22,17 @@ from sheepfs.volume.volume import Volume
 log = logging.getLogger(__name__)
 
 PAUSE_S = 2.0
-"""Before each look: who restarts a VM goes first, and many changes make one look."""
+"""Delay before each scan: it lets a restarting VM go first, and coalesces changes."""
 POLL_S = 30.0
 PARALLEL = 4
 
 
 async def resync_abandoned(cluster: Cluster) -> None:
-    """Make equal what dead holders left, now and whenever one dies. Runs until cancelled."""
+    """Resync the VDIs of dead holders, now and whenever one dies. Runs until cancelled."""
     slots = trio.CapacityLimiter(PARALLEL)
     busy: set[int] = set()
     not_before: dict[int, float] = {}
-    """VDIs that are not ours to resync now: locks of others change all the time."""
+    """Backoff for VDIs held elsewhere, since unrelated locks change all the time."""
 
     async def work(vdi: int) -> None:
         try:
@@ -69,7 +68,7 @@ async def resync_abandoned(cluster: Cluster) -> None:
 
 
 async def abandoned(cluster: Cluster) -> list[int]:
-    """Return the VDIs without a lock that were not let go in order, or are deleted.
+    """Return the VDIs without a lock that were not detached cleanly, or are deleted.
 
     Raises: SheepError.
     """
@@ -84,10 +83,10 @@ async def abandoned(cluster: Cluster) -> list[int]:
 
 
 async def resync(cluster: Cluster, vdi: int) -> None:
-    """Make a VDI's replicas equal and remove what its last holder left behind.
+    """Resync a VDI and remove what its last holder left behind.
 
     Raises:
-        HeldElsewhereError: that one may live, or somebody else has it.
+        HeldElsewhereError: the last holder may be alive, or somebody else has it.
         SheepError: etcd does not answer.
     """
     async with cluster.opened(vdi, again=True) as volume:

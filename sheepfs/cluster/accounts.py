@@ -1,10 +1,9 @@
-"""What this mount's VDIs did: kept for its metrics, and told to the daemons for `sheepctl top`.
+"""This mount's I/O statistics by VDI: for its metrics, and sent to daemons for `sheepctl top`.
 
 Always holds:
-- Figures only grow as long as the mount lives; those of a VDI outlast its being closed, up to
-  `KEPT` VDIs.
-- A report says what has changed since the last one to the same daemon; each daemon hears of the
-  mounts whose turn falls on it, so that none hears of all.
+- Counters only grow while the mount lives. They survive closing a VDI, for up to `KEPT` VDIs.
+- A report says what has changed since the last one to the same daemon. Mounts are spread over the
+  daemons, so that no daemon gets all reports.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ from sheepfs.net.router import Router
 from sheepfs.tasks import sleep_about
 
 KEPT = 256
-"""VDIs that are not open any more and whose figures are kept."""
+"""Number of VDIs above which the statistics of closed ones are evicted."""
 REPORT_S = 1.0
 ROWS_AT_ONCE = 16
 """VDIs in one message: some 0.2 ms of the event loop."""
@@ -45,7 +44,7 @@ class Accounts:
         self._names: dict[int, str] = {}
 
     def open(self, item: int, name: str, in_use: Collection[int]) -> Traffic:
-        """Return the figures of a VDI that is opened; those of the longest unused one may go."""
+        """Return the statistics of a VDI being opened; may evict the oldest unused entry."""
         traffic = self._traffic.pop(item, None) or Traffic()
         self._traffic[item] = traffic
         self._names[item] = name
@@ -67,7 +66,7 @@ class Accounts:
 
 
 class Reporter:
-    """Tells one daemon, every second, what has changed."""
+    """Reports changes to one daemon every second."""
 
     def __init__(self, router: Router, mount: str, rows: Callable[[], Iterator[Account]]) -> None:
         self._router = router
@@ -108,7 +107,7 @@ class Reporter:
         return True
 
     def _encode(self, at: float, rows: list[Account]) -> bytes:
-        """Also when there is no news: then that is the news."""
+        """Encode a report. An empty one says that nothing has changed."""
         vdis: list[dict[str, Any]] = [
             {"id": row.item, "name": row.name, **row.traffic.encode()} for row in rows
         ]

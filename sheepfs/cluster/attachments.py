@@ -1,13 +1,13 @@
 """The VDIs that one mount holds: its one lease in etcd, attach, save, detach.
 
 Always holds:
-- What is held is in the mount's journal from before the attach until all is flushed: if this
-  process dies, or leaves the mount to another, that attaches again by the same owner and lease.
-- A lock on that lease is of a VDI in the journal. What is left of an attach or detach that did not
-  come to its end is removed once etcd answers: no lock would end with the lease of a living mount.
-- What a VDI was like when it was let go is in etcd before this mount opens or attaches it again.
-- One lease for all VDIs that a mount holds. When etcd says that it has ended, what nobody took
-  meanwhile is taken back under a new one, with the same token. No user of a VDI hears of it.
+- A held VDI is in the mount's journal from before the attach until everything is flushed. If this
+  process dies or hands the mount over, its successor reattaches with the same owner and lease.
+- Every lock on that lease belongs to a VDI in the journal. A lock left by an unfinished attach or
+  detach is removed once etcd answers, since it would never expire while the mount lives.
+- A VDI's state at detach is in etcd before this mount opens or attaches it again.
+- All VDIs of a mount share one lease. If it expires, the locks that nobody took meanwhile are
+  restored under a new lease, with the same token. Users of a VDI notice nothing.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ log = logging.getLogger(__name__)
 
 LEASE_TTL_S = 10
 PATIENCE_S = 2.0
-"""How long a mount waits for a VDI that is held for a moment: a VM must not fail to start beside a
+"""How long a mount waits for a VDI that is held briefly: a VM must not fail to start because of a
 snapshot."""
 POLL_S = 0.02
 
@@ -55,12 +55,12 @@ class Attachments:
 
     Args:
         owner: names the mount in messages to others.
-        volumes: gives the VDIs that the mount has open.
+        volumes: returns the VDIs that the mount has open.
         on_change: called when a record was changed.
         journal: of the mount.
 
     Attributes:
-        is_leaving: what is let go from now on is kept for the next process of this mount.
+        is_leaving: from now on, detached VDIs stay locked for this mount's next process.
     """
 
     def __init__(
@@ -84,14 +84,14 @@ class Attachments:
         self._keeper: LeaseKeeper | None = None
         self._keeper_lock = trio.Lock()
         self._untold: dict[int, Callable[[], Awaitable[None]]] = {}
-        """VDIs that were let go while etcd did not answer -> what tells it."""
+        """VDI -> its pending detach, deferred because etcd did not answer."""
 
     def held_before(self) -> list[int]:
         """Return the VDIs that were held when the process before this one ended."""
         return [int(vdi) for vdi in self._journaled()]
 
     def _journaled(self) -> Mapping[str, Any]:
-        """What the journal has of each VDI that is held, or is being attached."""
+        """Return the journal entries of the VDIs that are held or being attached."""
         held: Mapping[str, Any] = self._journal.document.get(HELD, {})
         return held
 
@@ -99,11 +99,11 @@ class Attachments:
         """Become the holder of a VDI (for Volume).
 
         Raises:
-            HeldElsewhereError: another mount is.
-            FencedError: another one was, since the process before this one held it.
+            HeldElsewhereError: another mount holds it.
+            FencedError: another mount has held it since our previous process did.
         """
         await self.tell(vdi)
-        # Empty: the attach of that process did not come to its end.
+        # An empty entry means that the previous process did not finish its attach.
         goes_on = bool(self._journaled().get(str(vdi)))
         self._journal.change({HELD: {str(vdi): {}}})
         try:
@@ -136,24 +136,24 @@ class Attachments:
                 if purpose is not Purpose.USE or not await self._catalog.trash.revive(vdi):
                     raise
             except LeaseGoneError:
-                # Its keeper asks only now and then. Who writes waits for the next lease.
+                # The keeper only checks periodically. Retry with a new lease.
                 keeper.lost.set()
             except HeldElsewhereError as error:
                 if not await self._may_be_free(vdi, purpose, error.purpose, give_up):
                     raise
 
     async def _refuse_went_back(self) -> None:
-        """Raise WentBackError where no lease would ever come."""
+        """Raise WentBackError rather than wait forever for a lease."""
         if self._keeper is None or self._keeper.lost.is_set():
             try:
                 await self._catalog.store.get(self._catalog.keys.config)
             except WentBackError:
                 raise
             except UnreachableError:
-                return  # It comes back, and the lease is waited for.
+                return  # A plain outage: wait for the lease.
 
     async def _may_be_free(self, vdi: int, purpose: Purpose, held_for: str, give_up: float) -> bool:
-        """Return whether a VDI may be free now that another mount holds for a moment."""
+        """Wait for a temporary holder or ask it to yield; return whether to retry the attach."""
         is_patient = trio.current_time() <= give_up
         if purpose is Purpose.RESYNC:
             return False
@@ -161,8 +161,8 @@ class Attachments:
             await trio.sleep(POLL_S)
             return True
         if held_for == Purpose.WORK:
-            # That may wait for minutes until all replicas are equal. A program goes first; other
-            # work does not, or two would go on taking the VDI from each other.
+            # That work may wait minutes for a resync. A program preempts it; other work does not,
+            # or two would keep taking the VDI from each other.
             return purpose is Purpose.USE and await make_way(self._catalog, vdi)
         return held_for == Purpose.RESYNC and is_patient and await make_way(self._catalog, vdi)
 
@@ -170,7 +170,7 @@ class Attachments:
         """Take a VDI from its holder by force, and return who that was.
 
         Args:
-            seen: create revision of the lock that it was decided by, 0 if there was none.
+            seen: create revision of the lock that the caller saw, 0 if there was none.
 
         Raises:
             UnreachableError: a node that may serve neither answers nor was voted out; the lock
@@ -188,7 +188,7 @@ class Attachments:
         return await self._catalog.store.get(self._catalog.keys.lock(vdi)) is not None
 
     async def is_kept_in_order(self, vdi: int) -> bool:
-        """Return whether a mount holds the VDI that sees to its replicas."""
+        """Return whether the VDI is locked for any purpose other than a resync."""
         lock = await self._catalog.store.get(self._catalog.keys.lock(vdi))
         return lock is not None and held_by("", lock).purpose != Purpose.RESYNC
 
@@ -201,7 +201,7 @@ class Attachments:
         return holder.purpose not in (Purpose.WORK, Purpose.RESYNC) and holder.owner != self._owner
 
     async def is_free(self, vdi: int) -> bool:
-        """Return whether nobody has the VDI, nor may have it. Raises VdiNotFoundError."""
+        """Return whether the VDI certainly has no holder. Raises VdiNotFoundError."""
         name, record, _ = await self._catalog.vdis.find(vdi)
         lock = await self._catalog.store.get(self._catalog.keys.lock(vdi))
         try:
@@ -229,7 +229,7 @@ class Attachments:
     async def detach(
         self, attachment: Attachment, record: VdiRecord | None, *, clean: bool, dropped: bool
     ) -> None:
-        """Let a VDI go (see `Attacher`)."""
+        """Release a VDI (see `Attacher`)."""
 
         def last(found: VdiRecord) -> VdiRecord:
             if record is None:
@@ -250,7 +250,7 @@ class Attachments:
         try:
             await let_go()
         except NO_ANSWER as error:
-            # Its lock hangs on the lease of all VDIs of this mount: it would stay, used by nobody.
+            # The lock is on the mount's shared lease, so it would never expire.
             log.warning("VDI %d is let go once etcd answers: %s", attachment.vdi, error)
             self._tell_later(attachment.vdi, let_go)
 
@@ -272,12 +272,12 @@ class Attachments:
         self._once_answered(once)
 
     async def tell(self, vdi: int) -> None:
-        """Have etcd know how this mount left a VDI. Raises UnreachableError."""
+        """Complete a VDI's pending detach, if any. Raises UnreachableError."""
         if vdi in self._untold:
             await self._untold[vdi]()
 
     def _once_answered(self, work: Callable[[], Awaitable[None]]) -> None:
-        """Do a change that nobody waits for, as often as it takes until etcd answers."""
+        """Retry a change in the background until etcd answers."""
 
         async def again() -> None:
             while True:
@@ -299,7 +299,7 @@ class Attachments:
         )
 
     async def _free_unknown(self, lease: int) -> None:
-        """Remove what the process before this one has left locked by its lease. (SheepError)"""
+        """Remove the stale locks on the previous process's lease. Raises SheepError."""
         locks = self._catalog.keys.locks
         for lock in (await self._catalog.store.list(locks))[0]:
             vdi = lock.key.removeprefix(locks)
@@ -320,13 +320,13 @@ class Attachments:
         async def more(draft: Draft) -> None:
             draft.put(self._catalog.keys.reclaim_family(attachment.record.family))
 
-        # Asked again after an answer was lost, the record may have it already.
+        # On a retry after a lost reply, the record may already have this change.
         await attachment.save(
             lambda r: dataclasses.replace(r, layer=r.next or r.layer, next=0), more
         )
 
     async def want_reclaim(self, family: int) -> None:
-        """Ask the leader for a look at what a family does not use any more. (SheepError)"""
+        """Ask the leader to reclaim a family's unused objects. Raises SheepError."""
         await self._catalog.reclaim.add(family)
 
     async def lease(self) -> LeaseKeeper:
@@ -368,7 +368,7 @@ class Attachments:
                 volume.fence("another mount took it over")
 
     async def end(self) -> None:
-        """End the lease, for nothing is held any more; the next process has all its time.
+        """Revoke the lease, or on a handover renew it so the next process gets the full TTL.
 
         Raises: UnreachableError.
         """
@@ -381,7 +381,7 @@ class Attachments:
 
 
 def _updated(ours: VdiRecord, found: VdiRecord) -> VdiRecord:
-    """Return the record found in etcd with what its holder alone knows."""
+    """Return the record from etcd, updated with the fields that only the holder knows."""
     return dataclasses.replace(
         found, size=ours.size, maps=ours.maps, allocated=ours.allocated, modified=ours.modified
     )

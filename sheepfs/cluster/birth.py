@@ -1,4 +1,4 @@
-"""What may be decided beforehand about a VDI or snapshot that is made of another one."""
+"""The preassigned id and attributes of a new clone or snapshot."""
 
 from __future__ import annotations
 
@@ -14,20 +14,20 @@ class Birth(NamedTuple):
 
     Attributes:
         reserved: its id (`VdiRecords.reserve_id`); 0: the next one.
-        attributes: None: it has those that users gave to what it is made of.
+        attributes: None: it inherits the user attributes of its source.
     """
 
     reserved: int = 0
     attributes: Mapping[str, str] | None = None
 
     def attributes_after(self, source: Mapping[str, str]) -> dict[str, str]:
-        """Return its attributes, if those of its source are these. Raises UsageError."""
+        """Return its attributes, given those of its source. Raises UsageError."""
         result = user_attributes(source) if self.attributes is None else dict(self.attributes)
         check_attributes(result)
         return result
 
     def encode(self) -> dict[str, str]:
-        """Return it as arguments of a request to a VDI's holder; none if nothing is decided."""
+        """Return it as arguments of a request to a VDI's holder; none if nothing is preassigned."""
         if self == AS_USUAL:
             return {}
         return {"reserved": str(self.reserved), "attributes": json.dumps(self.attributes)}

@@ -53,8 +53,7 @@ log = logging.getLogger(__name__)
 DEFAULT_COPIES = 3
 KEEP_S = TRASH_KEEP_S / 6
 LEAVE_TENDED_S = 1.0
-"""How long a process that leaves its mount waits for what nobody waits for, before it flushes what
-programs use."""
+"""How long a handover waits for background work to stop before it flushes the open VDIs."""
 
 
 class Cluster:
@@ -107,7 +106,7 @@ class Cluster:
         )  # fmt: skip
 
     async def list(self, folder: str = "") -> Sequence[Attributes]:
-        """All in a folder, by name."""
+        """List a folder, sorted by name."""
         return [self._attributes(item) for item in await self._listing.in_folder(folder)]
 
     async def lookup(self, name: str) -> Attributes:
@@ -121,7 +120,7 @@ class Cluster:
         return self._attributes(await self._listing.by_id(vdi))
 
     def names_changed(self) -> None:
-        """A record was changed past this object: read again before the next answer."""
+        """Invalidate the cached listing after a change that bypassed this object."""
         self._listing.forget()
 
     async def create(self, name: str, mode: int, uid: int, gid: int) -> Attributes:
@@ -152,7 +151,7 @@ class Cluster:
         names = await self._listing.names()
         is_entry, there = isinstance(names.get(old), Entry), names.get(new)
         if replace and there and isinstance(there, Entry) != is_entry:
-            await self.delete(new)  # a link by a VDI, or the other way round
+            await self.delete(new)  # a link replaces a VDI, or vice versa
         if is_entry:
             await self.catalog.entries.rename(old, new, replace)
         elif not tag and not new_tag:
@@ -166,7 +165,7 @@ class Cluster:
         self._listing.forget()
 
     async def delete(self, name: str) -> None:
-        """Delete anything; a VDI in use lives on until all have let it go."""
+        """Delete anything; a VDI in use lives on until it is released."""
         vdi, tag = split_name(name)
         if isinstance((await self._listing.names()).get(name), Entry):
             await self.catalog.entries.delete(name)
@@ -209,11 +208,11 @@ class Cluster:
         return self._attributes(await self._listing.by_id(vdi))
 
     async def get_user_attributes(self, vdi: int) -> dict[str, str]:
-        """Return what users keep with a VDI or snapshot."""
+        """Return the user attributes of a VDI or snapshot."""
         return user_attributes((await self._listing.by_id(vdi)).record.attributes)
 
     async def set_user_attribute(self, vdi: int, name: str, value: str | None) -> None:
-        """Set one of these; None removes it."""
+        """Set a user attribute; None removes it."""
         item = await self._listing.by_id(vdi)
         if isinstance(item, Entry):
             texts = {name: value}
@@ -255,7 +254,7 @@ class Cluster:
             found = await self._listing.by_id(item)
             if isinstance(found, Named) and isinstance(found.record, SnapshotRecord):
                 return found
-            # Deleted since it was listed. Whoever came by its name asks for that next.
+            # Deleted since it was listed. Invalidate, as the caller will look up its name next.
             self._listing.forget()
             raise
         return Named(name, record, name)
@@ -278,7 +277,7 @@ class Cluster:
             yield volume
 
     async def follow(self) -> None:
-        """Let open volumes see at once what others changed in their records."""
+        """Watch etcd, and refresh open volumes when others change their records."""
         async with self.store.watch(self.keys.vdis) as hints:
             async for _ in hints:
                 self._listing.forget()
@@ -291,7 +290,7 @@ class Cluster:
                         log.debug("the record of %s cannot be read: %s", volume.name, error)
 
     async def keep_deleted(self) -> None:
-        """Keep what programs have open from leaving the trash. Runs until cancelled."""
+        """Keep open items in the trash from expiring. Runs until cancelled."""
         while True:
             await sleep_about(KEEP_S)
             try:
@@ -303,7 +302,7 @@ class Cluster:
                 log.info("what is deleted and open is not kept yet: %s", error)
 
     async def tend(self, work: Callable[[Cluster], Awaitable[None]]) -> None:
-        """Do what nobody waits for, until `close`."""
+        """Run background work until `close`."""
         self._tended = trio.Event()
         try:
             with self._tending:
@@ -321,7 +320,7 @@ class Cluster:
 
     async def close(self) -> None:
         """Flush and detach everything."""
-        # First of all: whoever opens a volume after this would not see it closed.
+        # Stop background work first: a volume that it opened later would never be closed.
         self._tending.cancel()
         with trio.move_on_after(LEAVE_TENDED_S if self.attachments.is_leaving else math.inf):
             await self._tended.wait()
@@ -330,7 +329,7 @@ class Cluster:
     # -- whole VDIs, wherever they are held -----------------------------------------------------
 
     async def snapshot(self, vdi: int, tag: str, birth: Birth = AS_USUAL) -> Attributes:
-        """Keep a VDI as it is now; if another mount holds it, that one is asked to."""
+        """Snapshot a VDI; if another mount holds it, that mount is asked to."""
         name = await self._name_of_vdi(vdi)
         what = "snapshot" if birth == AS_USUAL else "snapshot as"
         await self._at_holder(vdi, what, {"tag": tag, **birth.encode()})
@@ -338,10 +337,10 @@ class Cluster:
         return snapshot_attributes(made.file, made.record)
 
     async def snapshot_group(self, group: Mapping[int, Wanted]) -> Sequence[Attributes]:
-        """Keep several VDIs as they are at one moment; those in use must be so by one mount."""
+        """Snapshot several VDIs at one instant; those in use must have the same holder."""
         names = [await self._name_of_vdi(vdi) for vdi in group]
         locks = await self.catalog.vdis.locks()
-        # Who holds one of them takes the others, if nobody has them.
+        # The holder of one of them also attaches those that are free.
         first = next((vdi for vdi in group if vdi in locks), next(iter(group)))
         await self._at_holder(first, "snapshot group", encode_group(group))
         made = [
@@ -351,7 +350,7 @@ class Cluster:
         return [snapshot_attributes(one.file, one.record) for one in made]
 
     async def _name_of_vdi(self, vdi: int) -> str:
-        """Return the name of what a snapshot can be taken of."""
+        """Return a VDI's name. Raises UsageError for a snapshot."""
         item = await self._find(vdi)
         if isinstance(item.record, SnapshotRecord):
             raise UsageError(f"{item.name} is a snapshot itself")
@@ -366,7 +365,7 @@ class Cluster:
         self._listing.forget()
 
     async def clone(self, vdi: int, name: str, birth: Birth = AS_USUAL) -> Attributes:
-        """Make a new VDI that begins as a VDI, or a snapshot, is now."""
+        """Create a VDI with the current content of a VDI or snapshot."""
         item = await self._find(vdi)
         if isinstance(item.record, SnapshotRecord):
             await self._snapshots.clone_snapshot(item.record, name, birth)
@@ -378,17 +377,17 @@ class Cluster:
         return self._attributes(Named(name, record, name))
 
     async def rollback(self, vdi: int, snapshot: SnapshotRecord) -> None:
-        """Make a VDI as one of its family's snapshots is. Raises HeldElsewhereError."""
+        """Roll a VDI back to a snapshot of its family. Raises HeldElsewhereError."""
         async with self._opened_vdi(vdi) as volume:
             await self._snapshots.rollback(volume, snapshot)
         self._listing.forget()
 
     async def resize(self, vdi: int, size: int) -> None:
-        """Grow or cut a VDI."""
+        """Grow or shrink a VDI."""
         await self._at_holder(vdi, "resize", {"size": str(size)})
 
     async def grow(self, vdi: int, size: int) -> None:
-        """Let a VDI have at least so many bytes: unlike `resize`, it never cuts what others add."""
+        """Grow a VDI to at least `size` bytes; unlike `resize`, never shrink it."""
         await self._at_holder(vdi, "grow", {"size": str(size)})
 
     async def flatten(self, vdi: int, on_progress: OnProgress = ignore_progress) -> None:
@@ -398,15 +397,15 @@ class Cluster:
     async def change_copies(
         self, vdi: int, copies: int, on_progress: OnProgress = ignore_progress
     ) -> None:
-        """Keep another number of replicas."""
+        """Change a VDI's number of replicas."""
         await self.catalog.layers.want_pool(copies)
         await self.router.wait_pool(copies)
         await self._at_holder(vdi, "copies", {"copies": str(copies)}, on_progress)
 
     async def limit(self, vdi: int, iops: int | None, bandwidth: int | None) -> None:
-        """Limit a VDI's reads and writes a second, and the bytes that these move.
+        """Limit a VDI's requests and bytes per second.
 
-        0: any number. None: as before.
+        0: unlimited. None: unchanged.
         """
         limits = {"iops": iops, "bandwidth": bandwidth}
         words = {name: str(value) for name, value in limits.items() if value is not None}
@@ -440,7 +439,7 @@ class Cluster:
         self._listing.forget()
 
     async def serve_request(self, of: str, request: RequestRecord, on_progress: OnProgress) -> bool:
-        """Do what another asks of the holder of a VDI; False: that is not held here.
+        """Serve a request to a VDI's holder; return False if it is not held here.
 
         Args:
             of: the number of the VDI.
@@ -449,8 +448,8 @@ class Cluster:
         volume = self.volumes.get(vdi)
         if not isinstance(volume, Volume):
             return False
-        # Else a VM that ends and starts again meanwhile would open it a second time, and this mount
-        # would take the VDI from itself.
+        # Keep it open: otherwise a VM that restarts meanwhile would open a second instance, and
+        # this mount would take the VDI from itself.
         with volume.visited():
             before = volume.size
             if not await self._operations.serve(volume, request, on_progress):

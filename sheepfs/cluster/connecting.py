@@ -1,4 +1,4 @@
-"""Connecting to a cluster: etcd, the storage daemons, and what runs as long as that lasts."""
+"""Connecting to a cluster: etcd, the storage daemons, and the background tasks."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ async def join(
     journal: Journal | None = None,
     network: Network = TCP,
 ) -> AsyncIterator[Cluster]:
-    """Do as `connect`; at the end nothing is flushed or detached."""
+    """Like `connect`, but nothing is flushed or detached at the end."""
     keys = Keys(cluster)
     store.trust(keys.fencing)
     catalog = Catalog(store, keys)
@@ -84,8 +84,8 @@ async def connect(
     Args:
         etcd: `HOST:PORT[,HOST:PORT]`.
         owner: names this mount in messages to others.
-        journal: of a mount whose process may be replaced; what is in it is gone on with.
-        stays: it also does what nobody waits for: resyncs what dead mounts left.
+        journal: of a mount whose process may be replaced; its state is resumed.
+        stays: also run background work, such as resyncing the VDIs of dead mounts.
 
     Raises:
         UnreachableError: etcd does not answer, or no storage daemon is up.

@@ -1,8 +1,8 @@
-"""Snapshots of several VDIs as of one moment: those of a virtual machine, whose database may write
-to one disk what refers to another.
+"""Snapshots of several VDIs at one instant, such as all disks of a virtual machine: its database
+may write data to one disk that refers to another.
 
 Always holds:
-- Of what was written to all of them, the snapshots have all up to one moment, and nothing later.
+- Across all the VDIs, the snapshots contain every write up to one instant, and none after it.
 - There is a snapshot of each, or of none, unless etcd goes away in the middle.
 """
 
@@ -48,7 +48,7 @@ def decode_group(arguments: Mapping[str, str]) -> dict[int, Wanted]:
 
 
 class GroupSnapshots:
-    """Takes them for the VDIs that one mount holds.
+    """Takes group snapshots of the VDIs that one mount holds.
 
     Args:
         opened: opens a VDI by its id.
@@ -64,7 +64,7 @@ class GroupSnapshots:
         self._snapshots = snapshots
         self._opened = opened
         self._one_group = trio.Lock()
-        """Two groups that have a VDI in common would wait for each other."""
+        """Serializes groups: two that share a VDI would deadlock."""
 
     async def take(self, first: Volume, group: Mapping[int, Wanted]) -> None:
         """Take a snapshot of each VDI of a group; `first` is one of them, and held here.

@@ -1,7 +1,7 @@
 """Operations on a whole VDI, which only its holder may do.
 
-This mount becomes the holder for as long as one takes. If another mount holds the VDI, that one is
-asked to do it, by a request in etcd that names the operation (holder_requests.py).
+This mount becomes the holder for the duration of the operation. If another mount holds the VDI,
+that one is asked to do it, by a request in etcd that names the operation (holder_requests.py).
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _Operation = Callable[[Volume, Mapping[str, str], OnProgress], Awaitable[object]
 
 
 class HolderOperations:
-    """Does them for one mount, and for others that ask it to."""
+    """Runs holder operations for this mount, and on request for others."""
 
     def __init__(
         self,
@@ -50,7 +50,7 @@ class HolderOperations:
         self._operations: dict[str, _Operation] = {
             "snapshot": lambda volume, words, _: snapshots.snapshot(volume, words["tag"]),
             "clone": lambda volume, words, _: snapshots.clone(volume, words["name"]),
-            # Operations of their own: older mounts would pass over what is decided, and now refuse.
+            # Separate names make older mounts refuse these instead of ignoring the `Birth`.
             "snapshot as": lambda volume, words, _: snapshots.snapshot(
                 volume, words["tag"], Birth.decode(words)
             ),
@@ -76,8 +76,8 @@ class HolderOperations:
         """Do something with an open volume, as its holder, or have its holder do it.
 
         Raises:
-            UnreachableError: it is held, now here, now there; or its holder does not answer.
-            SheepError: it could not be done; of another holder: RefusedByHolderError.
+            UnreachableError: its holder keeps changing, or does not answer.
+            SheepError: it failed; RefusedByHolderError if at another holder.
         """
         vdi = volume.record.id
         for _ in range(HOLDER_TRIES):
@@ -105,15 +105,15 @@ class HolderOperations:
         raise UnreachableError(f"{volume.name} goes from mount to mount: try again")
 
     async def serve(self, volume: Volume, request: RequestRecord, on_progress: OnProgress) -> bool:
-        """Do what another asks of the holder; False: the volume is not held here, or not any more.
+        """Serve another host's request; return False if the volume is not (still) held here.
 
         Raises:
             UsageError: there is no such operation, or its arguments are bad.
             SheepError: it could not be done.
         """
         if request.what == GIVE_WAY:
-            # Its lock is seen before it is attached, and whoever asks would not ask again soon.
-            # Nothing else waits: by then another may have done it, and it would be done twice.
+            # The lock is visible before the attach completes, and the requester would not retry
+            # soon. Other requests must not wait: another mount may run them meanwhile.
             await volume.settled()
         if volume.attachment is None:
             return False
@@ -123,7 +123,7 @@ class HolderOperations:
         try:
             await operation(volume, request.arguments, on_progress)
         except LetGoError as error:
-            # The last program closed it. Whoever asked does the rest, or asks the next holder.
+            # The last program closed it. The requester does the rest, or asks the next holder.
             log.info("%s of %s: %s", request.what, volume.name, error)
             return False
         except (KeyError, ValueError) as error:

@@ -1,10 +1,10 @@
-"""What one host asks of another by keys in etcd, above all of a VDI's holder; and the answers.
+"""Requests and replies between hosts through etcd keys, mainly to a VDI's holder.
 
 Always holds:
-- A request hangs on the lease of who asks: it goes when that one dies or gives up, and then nobody
-  goes on with it.
-- Who does it renews the request meanwhile, and answers by replacing it with its outcome, as soon as
-  etcd takes that; it never does one twice.
+- A request uses the requester's lease. It disappears when the requester dies or gives up, which
+  cancels the work.
+- The server renews the request while it works, and replaces it with the outcome as soon as etcd
+  accepts that. It never runs a request twice.
 """
 
 from __future__ import annotations
@@ -36,33 +36,33 @@ log = logging.getLogger(__name__)
 DONE = "done"
 ERROR = "error: "
 ANSWER_TIMEOUT_S = 30.0
-"""Who is silent for so long has ended, or lost etcd. What is asked for may take longer."""
+"""A server silent for this long has died or lost etcd. The work itself may take longer."""
 RENEW_S = ANSWER_TIMEOUT_S / 3
 RELEASE_S = 2.0
 GIVE_WAY = "give way"
 WAY_TIMEOUT_S = 5.0
 WAY_LEASE_S = 15
-"""The request outlives whoever waits for its answer."""
+"""Longer than the requester waits for a reply."""
 PROGRESS_S = 1.0
 
 OnProgress = Callable[[int, int], None]
 """Called with (objects done, objects in all)."""
 Handler = Callable[[str, RequestRecord, OnProgress], Awaitable[bool]]
-"""`await handler(of, request, on_progress)`: True: it is done; False: that is not here.
+"""`await handler(of, request, on_progress)`: True: done; False: the subject is not here.
 
-`of` is what the request is about, as its key has it: the number of a VDI."""
+`of` is the subject of the request, from its key: a VDI's id."""
 
 
 class NoAnswerError(UnreachableError):
-    """Who could do it does not answer."""
+    """The host that could serve the request does not answer."""
 
 
 class RefusedByHolderError(SheepError):
-    """Who was asked could not do it; its reason is the message."""
+    """The request failed on the other host; the message gives the reason."""
 
 
 def ignore_progress(done: int, total: int) -> None:
-    """For what does not take long."""
+    """A progress callback that does nothing."""
 
 
 async def ask_holder(
@@ -88,16 +88,16 @@ async def ask(
     on_progress: OnProgress,
     is_free: Callable[[], Awaitable[bool]],
 ) -> None:
-    """Have another host do something with what is there.
+    """Send a request to another host, and wait for its outcome.
 
     Args:
-        requests: prefix of the keys by which that is asked for.
-        is_free: tells that nobody will answer. (A holder that lost etcd for a moment answers when
-            it is back.)
+        requests: key prefix of the requests for this subject.
+        is_free: returns True if nobody will answer. (A holder that lost etcd for a moment answers
+            when it is back.)
 
     Raises:
         RefusedByHolderError: it could not be done.
-        RetryableError: it is not there any more.
+        RetryableError: the request or its holder is gone.
         NoAnswerError: the host does not answer.
         UnreachableError: etcd does not answer.
     """
@@ -137,7 +137,7 @@ async def ask(
 
 
 async def make_way(catalog: Catalog, vdi: int) -> bool:
-    """Ask a mount that only resyncs a VDI to let it go; False: it needs it now, or is silent.
+    """Ask a mount that is only resyncing a VDI to release it. False: it refused or is silent.
 
     Raises: UnreachableError.
     """
@@ -168,7 +168,7 @@ async def delete_vdi(
     """Delete a VDI, also one that a mount is just resyncing.
 
     Args:
-        vdi: its id, for who found it by that; 0: whichever has the name.
+        vdi: the expected id; 0: any.
 
     Raises: HeldElsewhereError, VdiNotFoundError.
     """
@@ -182,7 +182,7 @@ async def delete_vdi(
 
 
 class RequestServer:
-    """Answers requests for what is here, each in a task of its own.
+    """Serves the requests meant for this host, each in its own task.
 
     Args:
         requests: prefix of all their keys.
@@ -202,7 +202,7 @@ class RequestServer:
             self._store.watch(self._requests) as hints,
         ):
             async for _ in hints:
-                # What ends while the list is under way is still open there.
+                # A request that finishes during the listing may still look pending in it.
                 known = set(self._busy)
                 try:
                     found, _revision = await self._store.list(self._requests)
@@ -257,7 +257,7 @@ class RequestServer:
     async def _renew(
         self, key: str, shown: RequestRecord, latest: Callable[[], RequestRecord]
     ) -> None:
-        """Show how far it is, and now and then that somebody is at it."""
+        """Publish progress, and a periodic heartbeat."""
         since = trio.current_time()
         while True:
             await trio.sleep(PROGRESS_S)
@@ -267,7 +267,7 @@ class RequestServer:
                     await self._put(key, shown)
 
     async def _tell(self, key: str, request: RequestRecord) -> None:
-        """Write the outcome, however long etcd is away: without it all would be done again."""
+        """Write the outcome, retrying until etcd answers: otherwise the request would rerun."""
         while True:
             try:
                 if await self._put(key, request):
@@ -281,7 +281,7 @@ class RequestServer:
         found = await self._store.get(key)
         if found is None:
             return True
-        # The lease stays that of who asks.
+        # Keep the requester's lease.
         unchanged = Unchanged(key, found.mod_revision)
         put = Put(key, request.encode(), found.lease)
         return await self._store.commit(Transaction([unchanged], [put])) is not None

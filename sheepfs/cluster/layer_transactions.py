@@ -1,8 +1,8 @@
 """Transactions that give a VDI new layers: what snapshots, clones and rollback have in common.
 
 Always holds:
-- A layer whose map is being made is `building/…` under a lease, and the transaction that makes
-  it known demands that key: reclaim never takes what becomes visible.
+- A layer whose map is being made is `building/…` under a lease, and the transaction that publishes
+  it requires that key: reclaim never takes what becomes visible.
 - Each operation becomes visible in one transaction; before it, nothing of it can be seen.
 Source: docs/snapshots.md.
 """
@@ -38,8 +38,8 @@ MAP_PATIENCE_S = 600.0
 class NewLayers:
     """Layers whose maps are being made, under a lease of their own.
 
-    While there are any, reclaim of the family waits: a mount may live for months after one that
-    failed when etcd was away.
+    Reclaim of the family waits while they exist. With the mount's lease, an operation that failed
+    during an etcd outage could block it for months.
     """
 
     def __init__(self, catalog: Catalog, router: Router, lease: int) -> None:
@@ -57,7 +57,7 @@ class NewLayers:
         return layers
 
     async def abandon(self) -> None:
-        """Say that nobody will use them."""
+        """Give up the layers, so that they are reclaimed."""
         for layer in self._made:
             try:
                 await self._catalog.layers.abandon(layer)
@@ -66,7 +66,7 @@ class NewLayers:
 
 
 class LayerTransactions:
-    """Makes them for the VDIs that one mount holds."""
+    """Runs layer transactions for the VDIs that one mount holds."""
 
     def __init__(self, catalog: Catalog, router: Router) -> None:
         self._catalog = catalog
@@ -74,7 +74,7 @@ class LayerTransactions:
 
     @asynccontextmanager
     async def new_layers(self) -> AsyncIterator[NewLayers]:
-        """Make layers in the block; if it fails, they go."""
+        """Make layers in the block; if it fails, they are abandoned."""
         async with leased(self._catalog.store) as lease:
             layers = NewLayers(self._catalog, self._router, lease)
             try:
@@ -96,14 +96,14 @@ class LayerTransactions:
         """Freeze the open layer of a VDI, and go on with a new one (see `capture`).
 
         Args:
-            publish: is given the VDI as it is frozen, and makes that known.
+            publish: receives the frozen state and commits it.
             copies: of the new layer; 0: as many as the VDI has.
             together: with other VDIs that are frozen as of the same moment.
         """
         async with self.new_layers() as layers:
 
             async def begin(open_layer: int) -> tuple[int, int]:
-                """Return the next open layer, in the VDI's record already, and the copy's."""
+                """Return the next open layer, already in the VDI's record, and the map copy's."""
                 old, target = volume.record, 0
                 (upcoming,) = await layers.make(old.id, old.family, copies or old.copies)
                 if copy_map:
@@ -120,7 +120,7 @@ class LayerTransactions:
     async def commit(
         self, volume: Volume, change: VdiChange, more: DraftMore | None = None
     ) -> None:
-        """Change a VDI's record, and `more`, also if etcd is away for a moment.
+        """Change a VDI's record, and `more`, retrying through a short etcd outage.
 
         Raises: see `Attachment.commit`.
         """
@@ -128,12 +128,12 @@ class LayerTransactions:
         await patiently(lambda: attachment.commit(change, more))
 
     async def commit_map(self, volume: Volume, change: VdiChange, more: DraftMore) -> VdiRecord:
-        """Make another map that of a VDI; as nothing is written until that is known, wait long."""
+        """Switch a VDI to another map. Waits long, as writes stop until the outcome is known."""
         return await patiently(lambda: attachment_of(volume).commit(change, more, MAP_PATIENCE_S))
 
 
 def attachment_of(volume: Volume) -> Attachment:
-    """Return what it takes to change a VDI's record. Raises SheepError: it is not held here."""
+    """Return a VDI's attachment. Raises SheepError: it is not held here."""
     if volume.attachment is None:
         raise SheepError(f"{volume.name} was let go meanwhile")
     return volume.attachment

@@ -1,8 +1,8 @@
-"""The names of a mount: all that etcd has, read at most once a second.
+"""A mount's cache of all names in etcd, refreshed at most once a second.
 
 Always holds:
-- Who asks after a change that was made here, or that etcd has told of, sees it.
-- However many names there are, the mount's other tasks go on while they are read.
+- A lookup sees every earlier change that was made here or that etcd has reported.
+- However many names there are, the mount's other tasks keep running while they are read.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ class _Index:
         self.by_folder.setdefault(folder_of(name), []).append(self.by_name[name])
 
     def lost(self) -> set[str]:
-        """Return the names in folders that are not there."""
+        """Return the names whose folder is missing."""
         return {
             item.name
             for folder, items in self.by_folder.items()
@@ -87,7 +87,7 @@ class _Found(NamedTuple):
     move: MoveRecord | None
 
     async def items(self) -> list[Item]:
-        """Return all of it by the names that are valid while a folder moves."""
+        """Return all items, with those of a folder being moved under their new names."""
         items: list[Item] = []
         items += await in_turns(lambda vdi: Named(vdi[0], vdi[1], vdi[0]), self.vdis)
         items += await in_turns(_named, self.snapshots)
@@ -122,18 +122,18 @@ class Listing:
         self._found: _Found | None = None
         """What the index was made of."""
         self._lost: set[str] = set()
-        """Names in folders that are not there."""
+        """Names whose folder is missing."""
         self._read_at = float("-inf")
         self._changes = 0
         self._reading = trio.Lock()
 
     def forget(self) -> None:
-        """Something was changed: read again before the next answer."""
+        """Invalidate the cache."""
         self._read_at = float("-inf")
         self._changes += 1
 
     async def names(self) -> dict[str, Item]:
-        """All names; one reading for all who ask at the same time."""
+        """Return all items by name; concurrent callers share one read."""
         async with self._reading:
             if trio.current_time() - self._read_at > LIST_FRESH_S:
                 asked_at, changes = trio.current_time(), self._changes

@@ -31,16 +31,16 @@ AnyVolume = Volume | FrozenVolume
 
 
 class OpenVolumes:
-    """Opens them, and tells each what others changed.
+    """Opens volumes, and notifies them of changes made elsewhere.
 
     Args:
         owner: names the mount in messages to others.
         journal: of the mount.
-        on_record: called when the record of any may have been changed here.
+        on_record: called when a record may have been changed here.
 
     Attributes:
-        attachments: of those that this mount may write to.
-        on_change: called with the id of each that others changed.
+        attachments: of the VDIs that this mount may write to.
+        on_change: called with the id of each VDI changed elsewhere.
     """
 
     def __init__(
@@ -71,15 +71,15 @@ class OpenVolumes:
         return set(self._volumes)
 
     def vdis(self) -> list[Volume]:
-        """Return all that are no snapshots."""
+        """Return the open VDIs, without snapshots."""
         return [volume for volume in self._volumes.values() if isinstance(volume, Volume)]
 
     def held(self) -> list[Volume]:
-        """Return the VDIs whose one writer this mount is."""
+        """Return the VDIs that this mount holds."""
         return [volume for volume in self.vdis() if volume.attachment is not None]
 
     def holds(self, vdi: int) -> bool:
-        """Return whether this mount is a VDI's one writer."""
+        """Return whether this mount holds a VDI."""
         volume = self._volumes.get(vdi)
         return isinstance(volume, Volume) and volume.attachment is not None
 
@@ -106,7 +106,7 @@ class OpenVolumes:
         self._on_record()
 
     def refresh(self, found: Iterable[Named]) -> None:
-        """Let them know their records as these are in etcd now."""
+        """Update open volumes with their current records."""
         for name, record, *_ in found:
             volume = self._volumes.get(record.id)
             if isinstance(volume, Volume) and isinstance(record, VdiRecord):
@@ -118,12 +118,12 @@ class OpenVolumes:
                 volume.refresh(name, record)
 
     def changed(self, vdi: int) -> None:
-        """Tell those who listen that another changed a VDI."""
+        """Notify listeners that a VDI was changed elsewhere."""
         for listener in self.on_change:
             listener(vdi)
 
     def accounts(self) -> Iterator[Account]:
-        """What was done with each VDI and snapshot through this mount."""
+        """Yield this mount's I/O statistics for each VDI and snapshot."""
         for item, name, traffic in self._accounts.rows():
             volume = self._volumes.get(item)
             stalled = volume is not None and bool(volume.stalled)
@@ -144,8 +144,8 @@ class OpenVolumes:
     async def close(self) -> None:
         """Flush and detach everything.
 
-        If the mount is left to the next process, what stalls is left as it is: all programs of the
-        host wait for that process, and it goes on as after a crash.
+        On a handover, stalled volumes are skipped, because all programs of the host are waiting for
+        the next process. It recovers them as after a crash.
         """
         async with trio.open_nursery() as nursery:
             for volume in list(self._volumes.values()):

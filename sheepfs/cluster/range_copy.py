@@ -1,12 +1,11 @@
 """Copying a range from one VDI to another: whole objects are shared, the rest is copied.
 
 Always holds:
-- Only objects of frozen layers are shared; a source that still writes to one of the range is
+- Only objects of frozen layers are shared; a source that still writes to an object in the range is
   frozen first.
-- The target's map counts as one that is being made until it is stored. Then the source's record is
-  looked at once more: if the source is gone by then, or nobody could tell any more that the map
-  was being made, or etcd does not say, the shares are taken back, since reclaim may not have seen
-  them (snapshots.md).
+- The target's map is marked as building until it is stored. Then the source's record is checked
+  again. If the source is gone, the mark has expired or etcd does not answer, the sharing is undone,
+  since reclaim may not have seen it (snapshots.md).
 """
 
 from __future__ import annotations
@@ -46,7 +45,7 @@ COPY_AT_ONCE = 16 << 20
 """Bytes really copied by one call: the caller asks again for the rest."""
 
 SHARE_AT_ONCE = 4096
-"""Objects shared by one call, 16 GiB: to take over all of a large disk would hold up every VM."""
+"""Objects shared by one call, 16 GiB: sharing all of a large disk would hold up every VM."""
 
 Source = Volume | FrozenVolume
 
@@ -55,7 +54,7 @@ class RangeCopies:
     """Copies ranges for one mount.
 
     Args:
-        freeze: has everything that a VDI's map names belong to frozen layers, wherever it is held.
+        freeze: freezes every layer that a VDI's map names, wherever the VDI is held.
     """
 
     def __init__(
@@ -70,7 +69,7 @@ class RangeCopies:
         self._transactions = transactions
         self._freeze = freeze
         self._sharing = trio.Lock()
-        """One VDI at a time takes over what others name: a map has one key to say so."""
+        """Serializes sharing, since a map has only one `building/` key."""
 
     async def copy(
         self, source: OpenVolume, source_offset: int, target: OpenVolume, target_offset: int,
@@ -97,7 +96,7 @@ class RangeCopies:
         return await _copy(source, source_offset, target, target_offset, min(length, COPY_AT_ONCE))
 
     async def _share(self, source: Source, target: Volume, offset: int, length: int) -> int:
-        """Share whole objects from `offset` on; gives the bytes done, 0: there is none to share."""
+        """Share whole objects from `offset` on; return the bytes shared, which may be 0."""
         end = offset + length
         first, last = offset // OBJECT_SIZE, end // OBJECT_SIZE
         if end % OBJECT_SIZE and end == source.size and target.size <= end:
@@ -126,8 +125,8 @@ class RangeCopies:
     async def _taking_over(self, target: Volume) -> AsyncIterator[Callable[[], Awaitable[None]]]:
         """Let a VDI that is held here take over what other maps name; reclaim waits meanwhile.
 
-        Gives what is to be called once the map is stored: it raises LeaseGoneError if reclaim may
-        not have waited for all of that.
+        Yields a function to call once the map is stored. That raises LeaseGoneError if reclaim may
+        not have waited the whole time.
         """
         layer, store = target.record.map, self._catalog.store
         async with self._sharing, leased(store) as lease:
@@ -205,7 +204,7 @@ class RangeCopies:
 
 
 def _before(entries: dict[int, int], layers: set[int]) -> dict[int, int]:
-    """Return the entries, in order, up to the first of one of these layers."""
+    """Return the entries, in order, up to the first that belongs to one of these layers."""
     result = {}
     for index, layer in entries.items():
         if layer in layers:

@@ -1,7 +1,7 @@
-"""Writing a VDI anew: layers of its own (flatten), or another number of copies.
+"""Rewriting a VDI: into layers of its own (flatten), or with another number of copies.
 
 Always holds:
-- When it is interrupted the VDI works, and is as it was or partly new; to be called again.
+- An interrupted rewrite leaves a working VDI, possibly partly rewritten, and can be retried.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ from sheepfs.volume.volume import Volume
 
 
 class Rewriting:
-    """What one mount does to VDIs that takes as long as their data is large."""
+    """Operations whose duration is proportional to a VDI's data."""
 
     def __init__(self, catalog: Catalog, transactions: LayerTransactions) -> None:
         self._catalog = catalog
         self._transactions = transactions
 
     async def flatten(self, volume: Volume, on_progress: OnProgress) -> None:
-        """Give the VDI layers of its own for all that it has of what it was cloned from.
+        """Copy everything that a clone shares with its origin into its own layers.
 
         Raises: HeldElsewhereError, SheepError.
         """
@@ -40,10 +40,10 @@ class Rewriting:
         await self._transactions.commit(volume, lambda r: dataclasses.replace(r, parent=0))
 
     async def change_copies(self, volume: Volume, copies: int, on_progress: OnProgress) -> None:
-        """Keep another number of replicas of a VDI: all its data is written anew.
+        """Change a VDI's number of replicas by rewriting all its data.
 
-        Snapshots stay as they are. When it is interrupted, the VDI is as it was or partly of the
-        new number, and works; to be called again.
+        Snapshots stay as they are. If interrupted, the VDI works but may be only partly converted;
+        call this again.
 
         Raises: HeldElsewhereError, SheepError.
         """

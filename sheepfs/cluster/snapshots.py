@@ -30,7 +30,7 @@ from sheepfs.volume.volume import Volume
 
 
 class Snapshots:
-    """What one mount does to make VDIs of VDIs."""
+    """One mount's snapshot, clone and rollback operations."""
 
     def __init__(self, catalog: Catalog, router: Router, transactions: LayerTransactions) -> None:
         self._catalog = catalog
@@ -42,7 +42,7 @@ class Snapshots:
     async def snapshot(
         self, volume: Volume, tag: str, birth: Birth = AS_USUAL, together: Together = ALONE
     ) -> None:
-        """Keep the VDI as it is now under a tag.
+        """Snapshot the VDI under a tag.
 
         Args:
             together: with other VDIs of which a snapshot is taken as of the same moment.
@@ -99,7 +99,7 @@ class Snapshots:
         await self._transactions.capture(volume, publish, copy_map=False)
 
     async def clone(self, volume: Volume, name: str, birth: Birth = AS_USUAL) -> None:
-        """Make a new VDI that begins as this one is now.
+        """Create a VDI with the current content of this one.
 
         Raises:
             VdiExistsError: the name is taken.
@@ -109,7 +109,7 @@ class Snapshots:
         await self._catalog.names.check_free(name)
 
         async def publish(captured: Captured) -> None:
-            # Its map was made under this attach: its own changes are later ones.
+            # The map was written under this attach, so the clone's versions must be higher.
             generation = attachment_of(volume).generation
             source = _frozen(volume.record, captured, 0, volume.record.mode)
             async with self._transactions.new_layers() as layers:
@@ -123,7 +123,7 @@ class Snapshots:
         await self._transactions.capture(volume, publish)
 
     async def rollback(self, volume: Volume, snapshot: SnapshotRecord) -> None:
-        """Make the VDI as the snapshot is; what was written since is gone.
+        """Roll the VDI back to the snapshot; what was written since is gone.
 
         Raises: HeldElsewhereError, SheepError.
         """
@@ -140,7 +140,7 @@ class Snapshots:
             async def more(draft: Draft) -> None:
                 await catalog.layers.finish(target, draft)
                 await catalog.layers.finish(layer, draft)
-                # Deleted while its map was copied, reclaim may have taken what only it named.
+                # If it was deleted during the copy, reclaim may have freed its objects.
                 await catalog.snapshots.demand(snapshot, draft)
                 draft.put(catalog.keys.reclaim_family(record.family))
 
@@ -240,7 +240,7 @@ class Snapshots:
         layers: NewLayers,
         birth: Birth,
     ) -> VdiRecord:
-        """Return the record of a VDI that begins as `source`, and gets its map."""
+        """Return the record of a VDI that starts as a copy of `source` and takes over its map."""
         attributes = birth.attributes_after(source.attributes)
         ident = birth.reserved or await self._catalog.vdis.new_id()
         (layer,) = await layers.make(ident, source.family, source.copies)

@@ -1,7 +1,7 @@
-"""What the nodes have and what maps name: the two sides of every question about space.
+"""Space accounting, from what the nodes store and what the maps name.
 
 Always holds:
-- Nothing is changed. Objects come and go while they are counted: the answer is of no one moment.
+- Nothing is changed. Objects come and go while they are counted: the result is not atomic.
 """
 
 from __future__ import annotations
@@ -32,9 +32,9 @@ PAGES_AT_ONCE = 64
 
 
 async def capacity_of(router: Router, copies: int) -> Capacity:
-    """Return how full the cluster is, counted in VDIs of so many copies.
+    """Return how full the cluster is, counted in VDIs of `copies` replicas.
 
-    Of fewer, if there are fewer nodes.
+    `copies` is capped at the number of nodes.
     """
     rooms: dict[int, Room] = {}
 
@@ -83,7 +83,7 @@ async def stored_entries(
 
 
 class Space(NamedTuple):
-    """What a VDI or snapshot takes, in bytes of one copy.
+    """The space that a VDI or snapshot uses, in bytes of one copy.
 
     Attributes:
         allocated: data that it can read, holes left out.

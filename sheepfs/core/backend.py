@@ -1,4 +1,4 @@
-"""What the mount asks of the cluster, so that the FUSE side can be built and tested alone.
+"""The mount's interface to the cluster, so that the FUSE side can be built and tested alone.
 
 `sheepfs.cluster.cluster.Cluster` and the in-memory fake of the tests pass the same tests
 (tests/backend_conformance.py).
@@ -16,7 +16,7 @@ from sheepfs.core.wire import Buffer
 OnChange = Callable[[int], None]
 """Called with the id of a VDI that another mount or a tool changed.
 
-In the thread of the event loop; it never waits and never raises.
+Runs in the event loop's thread; it never waits and never raises.
 """
 ReadDone = Callable[[int, Sequence[Buffer]], None]
 """Called once with (errno or 0, buffers that concatenate to the bytes read)."""
@@ -28,8 +28,8 @@ Done = Callable[[int], None]
 class Attributes:
     """What `stat` shows of a file, folder or link; times in seconds since 1970, sizes in bytes.
 
-    `id` never changes and is never reused, so it serves as inode number (the mount's own folder is
-    1; ids start at 2). All have ids of one counter. `name` begins with the folders: `vm1.raw`,
+    `id` never changes and is never reused, so it serves as inode number (the mount's root is 1; ids
+    start at 2). All kinds share one counter. `name` begins with the folders: `vm1.raw`,
     `images/100/vm1.raw`, and `vm1@daily.raw` for the snapshot `daily` (`names.snapshot_file`).
     """
 
@@ -49,7 +49,7 @@ class Attributes:
     file that it takes data from (`copy_range`)."""
     is_folder: bool = False
     target: str = ""
-    """What a symbolic link stands for; of all else empty."""
+    """A symbolic link's target; otherwise empty."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,11 +81,11 @@ class OpenVolume(Protocol):
     """
 
     traffic: Traffic
-    """What was done through this mount; whoever serves requests counts them."""
+    """I/O statistics of this mount, updated by the code that serves requests."""
 
     @property
     def throttle(self) -> Throttle | None:
-        """What whoever serves reads and writes asks before each; None: there are no limits."""
+        """The throttle that each read and write must pass; None if there are no limits."""
 
     @property
     def read_only(self) -> bool:
@@ -108,7 +108,7 @@ class OpenVolume(Protocol):
         """Become the VDI's one writer.
 
         Raises:
-            HeldElsewhereError: another mount is (EBUSY); told at once.
+            HeldElsewhereError: another mount holds it (EBUSY); raised at once.
             ReadOnlyError: it is a snapshot.
         """
 
@@ -122,7 +122,7 @@ class OpenVolume(Protocol):
         """Give back the space of a range; it reads as zeros. The size stays."""
 
     async def resize(self, size: int) -> None:
-        """Cut or grow; what is beyond a cut is gone and reads as zeros when grown again."""
+        """Shrink or grow; truncated data is gone, and reads as zeros after growing again."""
 
     async def seek_data(self, offset: int) -> int | None:
         """Return the first offset >= `offset` that may hold data; None if none before the end."""
@@ -134,7 +134,7 @@ class OpenVolume(Protocol):
         """Current attributes, with sizes not yet written to etcd."""
 
     async def close(self) -> None:
-        """One file handle less; the last one flushes and detaches."""
+        """Close one file handle; the last one flushes and detaches."""
 
 
 class Namespace(Protocol):
@@ -143,16 +143,16 @@ class Namespace(Protocol):
     A snapshot is found, opened and listed like a VDI, by its own name and id. It outlives its VDI,
     whose name nothing else can take as long as there are snapshots of it.
 
-    Names are whole ones, `images/100/vm1.raw`. Whatever adds one raises VdiNotFoundError if there
-    is no such folder, and NotAFolderError if a link has its name.
+    Names are full paths: `images/100/vm1.raw`. Adding one raises VdiNotFoundError if there is no
+    such folder, and NotAFolderError if a link has its name.
     """
 
     on_change: list[OnChange]
-    """Called when a size or other attribute was changed by another than this namespace, and
-    `get` and open volumes already give the new ones. Calls for changes of its own do no harm."""
+    """Called when a size or other attribute was changed elsewhere, once `get` and open volumes
+    return the new values. Extra calls for local changes are harmless."""
 
     async def list(self, folder: str = "") -> Sequence[Attributes]:
-        """All in one folder by name; what cannot be shown as a file is left out (logged)."""
+        """List a folder, sorted by name; what cannot be shown as a file is left out (logged)."""
 
     async def lookup(self, name: str) -> Attributes:
         """Raises VdiNotFoundError."""
@@ -170,11 +170,10 @@ class Namespace(Protocol):
         """Make a symbolic link. Raises VdiExistsError, UsageError."""
 
     async def snapshot(self, vdi: int, tag: str) -> Attributes:
-        """Keep the VDI as it is now, wherever it is attached.
+        """Snapshot the VDI, wherever it is attached.
 
-        It is one moment of the VDI, as a power failure would leave it after a flush: all writes
-        completed before the call are in it, and none without those that were complete before it
-        was made.
+        The snapshot is crash-consistent. It contains all writes completed before the call, and with
+        any write also all those that completed before that write began.
 
         Raises:
             VdiExistsError: it has a snapshot of that tag.
@@ -185,8 +184,8 @@ class Namespace(Protocol):
     async def rename(self, old: str, new: str, replace: bool) -> None:
         """Rename; an existing `new` is deleted if `replace`, else VdiExistsError.
 
-        Snapshots are renamed with their VDI, and all that is in a folder with this. A snapshot's
-        own name may change its tag alone.
+        Snapshots are renamed with their VDI, and a folder's contents with the folder. Renaming a
+        snapshot itself may change only its tag.
 
         Raises:
             FolderNotEmptyError: a folder is to be replaced that is not empty.
@@ -196,7 +195,7 @@ class Namespace(Protocol):
     async def delete(self, name: str) -> None:
         """Delete a VDI, snapshot, link or empty folder.
 
-        Whoever has a VDI or snapshot open, on any mount, goes on with it as if it was there.
+        Whoever has a VDI or snapshot open, on any mount, can keep using it.
 
         Raises:
             FolderNotEmptyError: something is in the folder; also snapshots of deleted VDIs.
@@ -218,10 +217,10 @@ class Namespace(Protocol):
         """
 
     async def get_user_attributes(self, vdi: int) -> dict[str, str]:
-        """Return what users keep with a VDI or snapshot (`user.*` without the prefix), a copy."""
+        """Return a copy of the user attributes (`user.*`, without the prefix)."""
 
     async def set_user_attribute(self, vdi: int, name: str, value: str | None) -> None:
-        """Set one of them; None removes it, and does nothing if there is none.
+        """Set a user attribute; None removes it, and does nothing if there is none.
 
         Raises:
             UsageError: a bad name, or more in all than `names.check_attributes` takes.
@@ -231,7 +230,7 @@ class Namespace(Protocol):
         """Open for a file handle; the same object for all handles of this mount.
 
         Args:
-            again: The process before this one had it open: it is found also if it was deleted.
+            again: The previous process had it open, so find it even if it was deleted.
         """
 
     async def copy_range(
@@ -267,12 +266,11 @@ class Namespace(Protocol):
     def held_before(self) -> Collection[int]:
         """VDIs that the process before this one held when it ended.
 
-        This one is to hold them again before anything is done with them; then they have all that
-        was written to them, flushed or not.
+        They must be reattached before any use; they then contain every write, flushed or not.
         """
 
     def leave(self) -> None:
-        """Keep what is held for the next process of this mount, when this one ends the namespace.
+        """Keep the held VDIs locked for this mount's next process when the namespace closes.
 
         Durability: all that was written is durable when the namespace has ended.
         """
@@ -281,4 +279,4 @@ class Namespace(Protocol):
         """For `df`."""
 
     def metrics(self) -> Iterable[str]:
-        """Return the mount's metrics in pieces (`exposition.py`); it takes no time."""
+        """Return the mount's metrics in pieces (`exposition.py`); never blocks."""

@@ -5,7 +5,7 @@ Always holds:
 - A PG's `changed` is the epoch in which its members last changed; a request made with an older
   epoch is refused by every member (the epoch gate).
 - A PG that ever had a `sync` member always has one: the last one is never voted out (I8).
-- What a newer version added is kept in the maps that follow (I17): new fields stand last in a row.
+- Fields added by a newer version are preserved in later maps (I17); they come last in a row.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class NodeState(StrEnum):
 
 
 SECURE = "tls://"
-"""Before the address of a node that has a certificate."""
+"""Prefix of the address of a node that has a certificate."""
 
 
 def endpoint(address: str) -> str:
@@ -47,17 +47,17 @@ class Node:
 
     Attributes:
         weight: share of data relative to other nodes; by default the disk's size in GiB.
-        incarnation: number of the daemon's run, never reused; a new run is not trusted until
-            it has caught up.
-        address: host:port at which this incarnation listens, behind `tls://` if it has a
+        incarnation: number of the daemon's run, never reused; a new run is not trusted until it has
+            resynced.
+        address: host:port at which this incarnation listens, prefixed with `tls://` if it has a
             certificate.
-        returns: how often it came back without having stayed for long in between.
+        returns: how many times in a row it came back without staying up for long.
         up_since: when it came (back), in seconds since 1970; 0: not known.
-        held_until: it comes and goes, and is not let in before; 0: it may come at once.
-        share: of its weight that counts; less than 1 once it was nearly full beside others that
+        held_until: a flapping node is not admitted before this time; 0: no delay.
+        share: the fraction of its weight that counts; below 1 once it was nearly full while others
             had room.
-        is_full: it refuses writes though others have room: until it has some, it is a full member
-            of no group that can do without it.
+        is_full: it refuses writes though others have room: until it has some, it stays a `sync`
+            member only of groups that need it.
         unknown: fields of a newer version, as they were read.
     """
 
@@ -78,13 +78,13 @@ class Node:
 
 @dataclass(frozen=True, slots=True)
 class PlacementGroup:
-    """Members of one placement group: `sync` ones hold everything, `joining` ones catch up.
+    """Members of one placement group: `sync` ones hold everything, `joining` ones are resyncing.
 
     Attributes:
         away: nodes that were voted out and are still expected back, so that a return costs only
             what they missed. Not members: they get no writes and give no reads.
-        lost: epoch in which the group last went on though each `sync` member had ended since it
-            was one: what they had acknowledged and not flushed may be gone; 0: never.
+        lost: the last epoch in which the group continued although every `sync` member had died, so
+            that acknowledged but unflushed writes may be gone; 0: never.
         unknown: fields of a newer version, as they were read.
     """
 
@@ -137,7 +137,7 @@ class ClusterMap:
     def needed(self, copies: int) -> int:
         """Return how many `sync` members a PG of `copies` needs to take writes.
 
-        Half of the copies, rounded up; with fewer nodes than copies, of what there is.
+        Half of the copies, rounded up; with fewer nodes than copies, half of the nodes.
         """
         return max(1, -(-min(copies, len(self.nodes)) // 2))
 
@@ -206,7 +206,7 @@ _FIELDS = {"format", "epoch", "cluster", "nodes", "pools"}
 
 
 def _row(group: PlacementGroup) -> list[Any]:
-    """Return a group's JSON, without what is empty at its end: there are thousands in a map."""
+    """Return a group's JSON without trailing empty fields: there are thousands in a map."""
     row = [group.changed, group.sync, group.joining, group.away, group.lost]
     if group.unknown:
         return [*row, *group.unknown]
@@ -223,7 +223,7 @@ def _group(row: list[Any]) -> PlacementGroup:
 
 
 def _node(row: list[Any]) -> Node:
-    # Maps of versions that did not know the last three do not have them.
+    # Maps from older versions lack these three fields.
     returns, up_since, held_until = row[7:10] if len(row) > 7 else (0, 0.0, 0.0)
     return Node(
         int(row[0]),

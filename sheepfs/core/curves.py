@@ -1,8 +1,8 @@
-"""How busy and how full a cluster was: what is kept of that, and for how long. Pure.
+"""Time series of a cluster's load and fullness, and their retention. Pure.
 
 Always holds:
 - What is kept is bounded, whatever the cluster's size and age: some 50 KB.
-- A point tells of the time since the one before it; where there is none, nothing is known.
+- A point covers the time since the one before it; where there is none, nothing is known.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class CurvePoint(Record):
     recovered_bytes: float = 0.0
     """Per second, copied by nodes that lacked them."""
     used: int = 0
-    """Bytes of the disks of all nodes that answered, and how many these have."""
+    """Bytes used on, and total size of, the disks of all nodes that answered."""
     total: int = 0
 
     @property
@@ -57,7 +57,7 @@ class Span(NamedTuple):
         return now - self.length_s < at <= now
 
     def place(self, at: float) -> int:
-        """Return where a point is kept: in the place of the one that is too old then."""
+        """Return a point's slot in the ring buffer."""
         return round(at / self.step_s) % self.steps
 
 
@@ -70,18 +70,18 @@ Curves = Mapping[str, Sequence[CurvePoint]]
 
 
 class Work(NamedTuple):
-    """What was done for programs, counted since some time."""
+    """Cumulative counters of client I/O."""
 
     reads: int = 0
     writes: int = 0
     read_bytes: int = 0
     written_bytes: int = 0
     nanoseconds: int = 0
-    """How long all took, together."""
+    """Total duration of all requests."""
 
     @classmethod
     def of(cls, traffic: Traffic) -> Self:
-        """Return what a VDI's figures say."""
+        """Return the counters in a VDI's statistics."""
         read, write = traffic.read, traffic.write
         took_ns = read.nanoseconds + write.nanoseconds
         return cls(read.count, write.count, read.bytes, write.bytes, took_ns)
@@ -91,7 +91,7 @@ class Work(NamedTuple):
         return Work(*(a + b for a, b in zip(self, other, strict=True)))
 
     def since(self, older: Work) -> Work:
-        """Return what came after `older`; if that is no earlier state of this one, everything."""
+        """Return the increase since `older`, or everything if the counters were reset."""
         rest = [new - old for new, old in zip(self, older, strict=True)]
         return self if min(rest) < 0 else Work(*rest)
 
@@ -99,7 +99,7 @@ class Work(NamedTuple):
 def point(
     at: float, seconds: float, before: Mapping[int, Any], after: Mapping[int, Any]
 ) -> CurvePoint:
-    """Return what happened between two rounds of questions, that many seconds apart.
+    """Return what happened between two status polls, `seconds` apart.
 
     Args:
         before: node -> its STATUS; those of older versions count no work.
@@ -126,7 +126,7 @@ def point(
 
 
 def summary(at: float, points: Sequence[CurvePoint]) -> CurvePoint:
-    """Return one point for several, the last of which tells how full the disks are."""
+    """Aggregate several points into one; disk usage comes from the last."""
 
     def mean(values: Iterable[float]) -> float:
         return round(sum(values) / len(points), 3)
@@ -147,7 +147,7 @@ def summary(at: float, points: Sequence[CurvePoint]) -> CurvePoint:
 
 
 def extended(known: Curves, made: Mapping[str, CurvePoint]) -> Curves:
-    """Return the curves with newer points, and without what is too old then."""
+    """Return the curves with new points added and expired ones dropped."""
     return {
         span.name: [
             *(one for one in known[span.name] if span.has(one.at, new.at)),
@@ -160,7 +160,7 @@ def extended(known: Curves, made: Mapping[str, CurvePoint]) -> Curves:
 
 
 def due(known: Curves, now: float) -> dict[str, CurvePoint]:
-    """Return the points of longer spans that can be made of shorter ones, and are not there."""
+    """Return the missing points of longer spans that can be aggregated from shorter ones."""
     found: dict[str, CurvePoint] = {}
     for finer, coarser in ((HOUR, DAY), (DAY, MONTH)):
         end = now // coarser.step_s * coarser.step_s

@@ -1,8 +1,8 @@
 """Errors, split by who must act, and the one table that ties them to wire statuses.
 
-- `RetryableError`: the world is changing (a peer unreachable, a stale epoch, recovery): try again.
-- `TerminalError`: trying again cannot help (fenced, corrupt, no space).
-- `UsageError`: the caller asked for something that cannot be (a bad name, a wrong size).
+- `RetryableError`: the world is changing (a peer unreachable, a stale epoch, recovery): retry.
+- `TerminalError`: retrying cannot help (fenced, corrupt, no space).
+- `UsageError`: the caller asked for something invalid (a bad name, a wrong size).
 Retry code tests `RetryableError` alone; `to_errno` is the only place that makes errno values.
 """
 
@@ -21,7 +21,7 @@ MALFORMED = (ValueError, LookupError, TypeError, AttributeError, OverflowError, 
 
 
 class Status(IntEnum):
-    """Outcome of a request, as it stands in a reply frame. Numbers are part of the protocol."""
+    """Outcome of a request, as sent in a reply frame. Numbers are part of the protocol."""
 
     OK = 0
     STALE_EPOCH = 1
@@ -83,7 +83,7 @@ class RecoveringError(RetryableError):
 
 
 class InDoubtError(RetryableError):
-    """The copy asked for is a suspect that waits for what other copies say."""
+    """The requested copy is suspect, and is waiting to be compared with the others."""
 
     status = Status.IN_DOUBT
 
@@ -101,9 +101,9 @@ class UnreachableError(RetryableError):
 
 
 class OutcomeUnknownError(SheepError):
-    """A change of etcd was sent, and nobody can tell whether it was made.
+    """A transaction was sent to etcd, and may or may not have committed.
 
-    No `RetryableError`: who goes on as if nothing had happened, or does it again, may be wrong.
+    Not a `RetryableError`: neither ignoring it nor retrying is safe.
     """
 
     errno = errno.ETIMEDOUT
@@ -126,7 +126,7 @@ class HeldElsewhereError(RetryableError):
 
 
 class TerminalError(SheepError):
-    """Trying again cannot help."""
+    """Retrying cannot help."""
 
 
 class FencedError(TerminalError):
@@ -169,7 +169,7 @@ class DiskError(TerminalError):
 
 
 class UsageError(SheepError):
-    """The caller asked for what cannot be."""
+    """The caller's request is invalid."""
 
     status = Status.BAD_REQUEST
     errno = errno.EINVAL
@@ -204,7 +204,7 @@ class FolderNotEmptyError(UsageError):
 
 
 class NotAFolderError(UsageError):
-    """What has the name is no folder."""
+    """The name does not refer to a folder."""
 
     errno = errno.ENOTDIR
 

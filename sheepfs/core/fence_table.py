@@ -1,6 +1,6 @@
-"""Which holders of VDIs somebody knows to be replaced, in an order in which it can be told.
+"""The known fencing tokens, ordered by VDI so that they can be sent in pages.
 
-Always holds: no fence is forgotten, also when its VDI is deleted. The former holder may have been
+Always holds: no fence is forgotten, even when its VDI is deleted. The former holder may have been
 paused, and wake up much later (I6).
 """
 
@@ -15,14 +15,14 @@ from xxhash import xxh3_64_intdigest
 
 
 class FenceTable:
-    """VDI -> the oldest token that is taken (`tokens`, which only `learn` changes)."""
+    """VDI -> the oldest accepted token (`tokens`, which only `learn` changes)."""
 
     def __init__(self, tokens: Mapping[int, int] | None = None) -> None:
         self.tokens = dict(tokens or {})
         self._vdis = array("Q", sorted(self.tokens))
 
     def learn(self, tokens: Mapping[int, int]) -> dict[int, int]:
-        """Take over what is newer, and return it."""
+        """Merge in newer tokens, and return those."""
         new = {vdi: token for vdi, token in tokens.items() if token > self.tokens.get(vdi, 0)}
         for vdi in new:
             if not self._vdis or vdi > self._vdis[-1]:
@@ -33,14 +33,14 @@ class FenceTable:
         return new
 
     def piece(self, least: int, most: int | None) -> dict[int, int]:
-        """Return the fences of VDIs from `least` on, in order and at most so many."""
+        """Return up to `most` fences, in order, starting at VDI `least`."""
         first = bisect_left(self._vdis, least)
         end = None if most is None else first + most
         return {vdi: self.tokens[vdi] for vdi in self._vdis[first:end]}
 
 
 def digest(piece: Mapping[int, int]) -> int:
-    """Return what is equal for equal pieces, and 0 for an empty one."""
+    """Return a hash of a piece; 0 for an empty one."""
     if not piece:
         return 0
     return xxh3_64_intdigest(struct.pack(f"<{2 * len(piece)}Q", *piece, *piece.values()))

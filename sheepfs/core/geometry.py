@@ -3,8 +3,8 @@
 Always holds:
 - An object id is one unsigned 64-bit number: kind (1 bit), layer (35 bits), index (28 bits).
   It is compared, hashed and packed as a plain int on the hot path.
-- A layer id is serial (26 bits), family tag (6 bits), copies (3 bits): an object id alone tells
-  its pool and, by tag and index, its placement group.
+- A layer id is serial (26 bits), family tag (6 bits), copies (3 bits): an object id alone
+  determines its pool and, by tag and index, its placement group.
 - Layers of one family (a VDI, its snapshots and clones) share their tag, so all objects of one
   index of a family lie on the same nodes: a copy-on-write never crosses the network.
 - Serials are never reused, so an object id names the same slice of the same generation for ever.
@@ -36,7 +36,7 @@ _SERIAL_SHIFT = _COPIES_BITS + _TAG_BITS
 _PLACE_MASK = _MAP_BIT | _TAG_MASK << _COPIES_BITS + _INDEX_BITS | _INDEX_MASK
 MAX_SERIAL = MAX_LAYER >> _SERIAL_SHIFT
 MAX_OBJECTS = 1 << _INDEX_BITS
-"""Data objects that a layer may have: the end of their indexes."""
+"""Maximum number of data objects in a layer."""
 MAX_VDI_SIZE = OBJECT_SIZE << _INDEX_BITS
 """Largest VDI in bytes: 1 PiB."""
 

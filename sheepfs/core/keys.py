@@ -46,7 +46,7 @@ class Keys:
         self.instances = self.root + "instances/"
         self.instance_requests = self.root + "instance-requests/"
         secrets = f"/sheepfs-secrets/{cluster}/"
-        """They stand apart: who may read them can be anybody."""
+        """Kept apart, because whoever can read them can impersonate anybody."""
         self.authority = secrets + "authority"
         self.next_authority = secrets + "next-authority"
         self.ebs_keys = secrets + "ebs-keys/"
@@ -59,7 +59,7 @@ class Keys:
             *(self.reclaim, self.reserved, self.pools, self.events),
             *map(self.counter, ("vdi", "layer", "event")),
         )
-        """What mounts change: keys, and those that end with `/` for all below."""
+        """The keys that mounts may write; those that end with `/` are prefixes."""
 
     def node(self, node: int) -> str:
         """Key of a node's permanent facts."""
@@ -70,7 +70,7 @@ class Keys:
         return f"{self.alive}{node}"
 
     def ended_run(self, node: int, incarnation: int) -> str:
-        """Leased key of a node that runs: a former run of it, all of whose changes it has."""
+        """Leased key by which a running node says that it has all changes of an earlier run."""
         return f"{self.ended}{node}/{incarnation}"
 
     def pool(self, copies: int) -> str:
@@ -84,7 +84,7 @@ class Keys:
     def deleted(self, vdi: int) -> str:
         """Key of the record of a VDI that was deleted while it was in use, and still is.
 
-        Mounts of versions that do not know this find it there by its id, too.
+        Older mounts, which do not know this feature, still find it there by its id.
         """
         return f"{self.vdis}{DELETED}{vdi}"
 
@@ -101,11 +101,11 @@ class Keys:
         return f"{self.locks}{vdi}"
 
     def holder(self, vdi: int) -> str:
-        """Key of the mount that has not let a VDI go in order; it outlives the lock."""
+        """Key of the mount that has not detached a VDI cleanly; it outlives the lock."""
         return f"{self.holders}{vdi}"
 
     def layer(self, layer: int) -> str:
-        """Key of a layer's birth."""
+        """Key of a layer's record."""
         return f"{self.layers}{layer}"
 
     def trashed(self, item: int) -> str:
@@ -141,7 +141,7 @@ class Keys:
         return f"{self.building}{layer}"
 
     def reclaim_family(self, family: int) -> str:
-        """Key that asks for a look at what a family does not use any more."""
+        """Key that requests a reclaim of a family."""
         return f"{self.reclaim}{family}"
 
     def setting(self, what: str) -> str:
@@ -153,15 +153,15 @@ class Keys:
         return f"{self.wishes}{node}"
 
     def event(self, place: int) -> str:
-        """Key of an event; its place is taken by a later one."""
+        """Key of a slot in the ring buffer of events."""
         return f"{self.events}{place}"
 
     def curve_point(self, span: str, place: int) -> str:
-        """Key of a point of the curves; its place is taken by a later one."""
+        """Key of a slot in a span's ring buffer of points."""
         return f"{self.curves}{span}/{place}"
 
     def identity(self, id_: str) -> str:
-        """Key of who has a certificate."""
+        """Key of an identity's record."""
         return self.identities + id_
 
     def reserved_id(self, item: int) -> str:

@@ -21,10 +21,10 @@ EMPTY_PAGE = bytes(BLOCK_SIZE)
 
 
 def parse_pages(data: Buffer) -> array[int]:
-    """Return the owner of each object that one or more pages speak of.
+    """Return the owner of each object that one or more pages cover.
 
     Raises:
-        ProtocolError: these are no whole pages, or they name a layer that cannot exist.
+        ProtocolError: these are not whole pages, or they name a layer that cannot exist.
     """
     if not data or len(data) % BLOCK_SIZE:
         raise ProtocolError(f"{len(data)} bytes are no pages of a map")
@@ -46,7 +46,7 @@ def format_pages(owners: array[int]) -> bytes:
 
 
 def owned(owners: array[int], first: int) -> Iterator[tuple[int, int]]:
-    """Yield (object index, owner) of all that are no holes; `first` is the index of the first."""
+    """Yield (object index, owner), skipping holes; indexes start at `first`."""
     for index, owner in enumerate(owners, first):
         if owner:
             yield index, owner

@@ -1,9 +1,9 @@
-"""The etcd part of a cluster as one file: its format, and what has to change to live on in another.
+"""The file format of a metadata export, and the changes needed to import it into another etcd.
 
 Always holds:
-- The file has all keys that hang on no lease, of one revision, and a checksum of all that.
-- Ids never come back (I4): whoever imports it goes on from numbers beyond all that may have been
-  given out after the export. The gaps are fixed, so that the same file gives the same keys.
+- The file has all unleased keys as of one revision, and a checksum over them.
+- Ids are never reused (I4): an import skips past all numbers that may have been allocated after the
+  export. The gaps are fixed, so that the same file gives the same keys.
 - Tokens stay above those that data directories remember: the base of `fencing` is set beyond the
   revision of the export, as the new etcd counts from 1.
 """
@@ -41,7 +41,7 @@ FORMAT = 1
 TOKEN_GAP = 1 << 40
 """More revisions than an etcd does between an export and its loss."""
 GENERATION_GAP = 1 << 16
-"""More attaches of one VDI than that; of generations there are 2^24."""
+"""Likewise for the attaches of one VDI; there are 2^24 generations."""
 MAX_GENERATION = (1 << 24) - 1
 EPOCH_GAP = 1 << 20
 """Lineages in the data directories are epochs."""
@@ -68,9 +68,9 @@ class Export:
 
     Attributes:
         cluster: unique id of the cluster.
-        name: how the cluster was called in etcd.
-        created: when it was exported, in seconds since 1970; for people.
-        revision: etcd's, of which all keys are.
+        name: the cluster's name in etcd.
+        created: when it was exported, in seconds since 1970; informational.
+        revision: the etcd revision at which the keys were read.
         keys: without the cluster's prefix -> value.
     """
 
@@ -87,7 +87,7 @@ class Export:
 
     @property
     def checksum(self) -> str:
-        """What tells this export from any other."""
+        """Identifies this export."""
         return _checksum(self._body())
 
     def _body(self) -> dict[str, Any]:
@@ -139,7 +139,7 @@ class Export:
         """Check that the keys are those of a whole cluster.
 
         Raises:
-            ProtocolError: they are not, or what all depends on cannot be read.
+            ProtocolError: they are not, or an essential record cannot be read.
         """
         for key in self.keys:
             if key.startswith(_LEASED) or key in ("", _IMPORTING):
@@ -170,7 +170,7 @@ class Export:
         return ClusterMap.decode(self.keys[_MAP]).epoch if _MAP in self.keys else 0
 
     def fencing(self) -> FencingRecord:
-        """Return what tokens and generations began at (ProtocolError)."""
+        """Return the starting values of tokens and generations (ProtocolError)."""
         value = self.keys.get(_FENCING)
         return FencingRecord() if value is None else FencingRecord.decode(value)
 
@@ -194,7 +194,7 @@ def imported(export: Export) -> dict[str, bytes]:
     base = before.base + export.revision + TOKEN_GAP
     keys[_FENCING] = FencingRecord(base, generation).encode()
     if _SECURITY in keys:
-        # Users are etcd's own, and this one has none.
+        # Users belong to an etcd, and the new one has none.
         security = SecurityRecord.decode(keys[_SECURITY])
         keys[_SECURITY] = dataclasses.replace(security, etcd_users=False).encode()
     if _MAP in keys:

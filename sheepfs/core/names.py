@@ -1,4 +1,4 @@
-"""What VDIs, snapshots and clusters may be called, and other limits of what a user may ask for."""
+"""Rules for the names of VDIs, snapshots and clusters, and other limits on user input."""
 
 from __future__ import annotations
 
@@ -9,16 +9,16 @@ from sheepfs.core.errors import UsageError
 from sheepfs.core.geometry import MAX_VDI_SIZE
 
 MAX_NAME_BYTES = 128
-"""Of a VDI, a folder or a link, without the folders that it is in."""
+"""Limit for each component of a path."""
 MAX_PATH_BYTES = 1024
-"""Of the whole name, `images/100/vm1.raw`."""
+"""Limit for a whole path, such as `images/100/vm1.raw`."""
 DELETED = ".deleted/"
-"""In front of the ids of VDIs that are deleted and still in use; no folder can have this name."""
+"""Prefix for the ids of VDIs that are deleted and still in use; no folder can have this name."""
 MAX_TAG_BYTES = 64
 MAX_ATTRIBUTES_BYTES = 80 << 10
 """All attributes of a VDI or snapshot together, names and values: the 50 tags that EC2 allows."""
 INTERNAL = "sheepfs."
-"""Begins the names of attributes that are no user's: a copy of a VDI or snapshot has none."""
+"""Prefix of internal attributes, which a copy of a VDI or snapshot does not inherit."""
 
 
 def check_cluster_name(name: str) -> None:
@@ -93,7 +93,7 @@ def check_attributes(attributes: Mapping[str, str]) -> None:
 
 
 def user_attributes(attributes: Mapping[str, str]) -> dict[str, str]:
-    """Return those that users may see and change."""
+    """Return the attributes that users may see and change."""
     return {name: text for name, text in attributes.items() if not name.startswith(INTERNAL)}
 
 

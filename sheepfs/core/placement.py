@@ -23,7 +23,7 @@ from typing import NamedTuple, TypeVar
 from xxhash import xxh3_64_intdigest
 
 _WINDOW = 64
-"""Most candidates scored for one gap; more would cost time and spread nothing better."""
+"""Most candidates scored for one gap; more would cost time without improving the spread."""
 _EPSILON = 1e-9
 """Shares this near to a whole number are whole."""
 
@@ -132,7 +132,7 @@ class _Board:
         self._count(node, -1)
 
     def take(self, pg: int, node: int) -> None:
-        """Make a node a member no more."""
+        """Remove a node from a PG."""
         self.rows[pg].remove(node)
         del self.pgs_of[node][pg]
         self._count(node, 1)
@@ -171,7 +171,8 @@ class _Board:
         """Choose a node below its quota for the PG's gap; None if none fits.
 
         Args:
-            remaining: PGs with gaps, this one included; who lacks as many must be in each of them.
+            remaining: PGs with gaps, this one included; a node that lacks as many must be in each
+                of them.
         """
         for node in self.previous[pg]:
             if self.lacking.get(node, 0) > 0 and self.fits(pg, node):

@@ -3,8 +3,8 @@
 Always holds:
 - About 1 KB for each VDI; never a record for each object.
 - Every record is JSON with a `format`; a newer format is refused, not guessed at.
-- Fields that this version does not know are kept and written back (I17): a newer program beside it
-  has made them, and a record that must not be used without them has a newer format.
+- Fields that this version does not know are kept and written back (I17): a newer version wrote
+  them. A record that is unsafe to use without them gets a newer format.
 - Ids (node, VDI, layer) come from counters that only grow.
 Source: docs/etcd.md lists every key with an example.
 """
@@ -129,7 +129,7 @@ BY_CAPACITY = -1.0
 
 @dataclass(frozen=True, slots=True)
 class NodeWish(Record):
-    """`wishes/<id>`: what operators want of a node, whether it runs or not; none: nothing."""
+    """`wishes/<id>`: what operators want of a node, whether it runs or not; optional."""
 
     id: int
     draining: bool = False
@@ -138,13 +138,13 @@ class NodeWish(Record):
     """It leaves the cluster for good, as soon as no placement group needs it."""
     weight: float = BY_CAPACITY
     maintenance_s: float = field(default=0.0, metadata=LATER)
-    """It is not given up before it has been down for so long, ..."""
+    """The node is not given up until it has been down for this long, ..."""
     maintenance_of: int = field(default=0, metadata=LATER)
-    """... if it is this incarnation that ended: what comes back is in maintenance no longer."""
+    """... provided that this incarnation was its last: a restart ends the maintenance."""
 
     @property
     def has_weight(self) -> bool:
-        """Whether operators have set its weight; what is none counts as not set."""
+        """Whether operators have set its weight; an invalid one counts as not set."""
         return 0 <= self.weight < MAX_WEIGHT
 
     @property
@@ -159,35 +159,35 @@ class NodeWish(Record):
 
 @dataclass(frozen=True, slots=True)
 class Patience(Record):
-    """`settings/patience`: with nodes that come and go."""
+    """`settings/patience`: tolerance for flapping nodes."""
 
     returns: int = 3
-    """So many returns in a row cost nothing."""
+    """This many returns in a row are admitted without delay."""
     longest_s: float = 300.0
-    """A node is held out for no longer; 0: nobody is ever held out."""
+    """Maximum delay before a node is admitted again; 0: never delay."""
 
 
 @dataclass(frozen=True, slots=True)
 class DiskPatience(Record):
-    """`settings/disk-patience`: with disks that hang."""
+    """`settings/disk-patience`: tolerance for disks that hang."""
 
     limit_s: float = 5.0
-    """A node whose disk does nothing for so long, though work waits for it, is out of the cluster
-    until the disk gets on."""
+    """A node whose disk makes no progress on pending work for this long leaves the cluster until
+    the disk resumes."""
 
 
 @dataclass(frozen=True, slots=True)
 class AcceptedLoss(Record):
     """`accepted-loss`: the operator's word that the nodes which hold some groups won't come back.
 
-    It counts for a group that has not changed since, and that no node holding it is back for. The
+    It applies to a group only if the group is unchanged and none of those nodes has returned. The
     leader acts upon it at most once, and removes it.
     """
 
     epoch: int
-    """Of the map that the word was given on."""
+    """Epoch of the map on which the operator decided."""
     groups: dict[str, str]
-    """`pool-pg` -> `node:incarnation`: what this run has of the group is all of it from now on."""
+    """`pool-pg` -> `node:incarnation`, whose copy of the group becomes authoritative."""
 
     @classmethod
     def of(cls, epoch: int, chosen: Mapping[tuple[int, int], tuple[int, int]]) -> AcceptedLoss:
@@ -234,15 +234,15 @@ class VdiRecord(Record):
     map: int
     """The layer id under which the VDI's map objects are stored."""
     family: int
-    """The first layer of the VDI that this one goes back to: what may share data."""
+    """The first layer of this VDI's oldest ancestor. VDIs of one family may share data."""
     next: int = 0
     """A second open layer, while a snapshot is under way."""
     parent: int = 0
-    """Id of the snapshot made of it last, rolled back to, or cloned; 0: none."""
+    """Id of the snapshot that was last taken, rolled back to or cloned from; 0: none."""
     generation: int = 0
     """Grows with each attach: high bits of the versions that the holder gives out."""
     clean: bool = True
-    """False while attached: found so by the next holder, replicas may differ (I2)."""
+    """False while attached. If the next holder finds it False, replicas may differ (I2)."""
     mode: int = 0o600
     """A disk holds secrets: others read it only if its owner says so."""
     uid: int = 0
@@ -255,16 +255,16 @@ class VdiRecord(Record):
     allocated: int = 0
     """Bytes of objects that the VDI's map named when it was last flushed."""
     attributes: dict[str, str] = field(default_factory=dict)
-    """What users keep with it (`user.*` extended attributes, without the prefix)."""
+    """User attributes (`user.*` extended attributes, without the prefix)."""
     iops: int = field(default=0, metadata=LATER)
-    """Reads and writes a second, at most; 0: any number."""
+    """Maximum reads and writes per second; 0: unlimited."""
     bandwidth: int = field(default=0, metadata=LATER)
-    """Bytes a second that these move, at most; 0: any number."""
+    """Maximum bytes per second; 0: unlimited."""
 
 
 @dataclass(frozen=True, slots=True)
 class SnapshotRecord(Record):
-    """`snapshots/<vdi id>/<tag>`: a VDI at one moment. Its id is of the VDIs' counter."""
+    """`snapshots/<vdi id>/<tag>`: a VDI at one moment. Its id comes from the VDIs' counter."""
 
     id: int
     vdi: int
@@ -289,19 +289,19 @@ class SnapshotRecord(Record):
 
     @property
     def lock(self) -> SnapshotLock:
-        """What keeps it from being deleted until a time."""
+        """Its time-limited lock against deletion."""
         return SnapshotLock(self.locked_since, self.locked_until, self.lock_final_from)
 
 
 class Purpose(StrEnum):
-    """What somebody takes a VDI for (sheepfs.metadata.claims)."""
+    """Why a VDI is attached (sheepfs.metadata.claims)."""
 
     USE = "use"
     """A program writes to it, or an operator says --force."""
     WORK = "work"
     """A change of the VDI as a whole: a snapshot, another size, a deletion. Held for a moment."""
     RESYNC = "level"  # Its name in etcd, which older versions know.
-    """To make equal what a dead holder left; whoever wants the VDI may have it meanwhile."""
+    """Resync after a dead holder; yields to anybody who wants the VDI."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -313,29 +313,29 @@ class LockRecord(Record):
     owner: str
     """`host:pid:mountpoint` for messages."""
     token: int = 0
-    """Fencing number; 0 until a reclaim: the revision of the transaction that put this lock."""
+    """Fencing token; 0 until the lock is restored, meaning the revision that created it."""
     purpose: str = field(default=Purpose.USE, metadata=LATER)
 
 
 @dataclass(frozen=True, slots=True)
 class HolderRecord(Record):
-    """`holders/<vdi id>`: who attached a VDI last and has not let it go in order, lock or not."""
+    """`holders/<vdi id>`: a VDI's last holder, lock or not, unless it detached cleanly."""
 
     generation: int
-    """That of the VDI while this counts; an older version attaches without putting this record."""
+    """The record is valid only if the VDI has this generation: older versions do not write it."""
     owner: str
     client: str = ""
-    """How storage nodes know the mount; empty: it let the VDI go, though not in order."""
+    """The mount's id at the storage nodes; empty after an unclean detach."""
 
 
 @dataclass(frozen=True, slots=True)
 class FencingRecord(Record):
-    """`fencing`: what tokens and generations begin at; there only after an import."""
+    """`fencing`: starting values of tokens and generations; exists only after an import."""
 
     base: int = 0
     """Added to etcd's revision, which makes a token: a new etcd counts from 1 again."""
     generation: int = 0
-    """No attach has a lower one."""
+    """The minimum generation of any attach."""
 
     def token(self, revision: int) -> int:
         """Return the fencing token of a transaction that etcd did at `revision`."""
@@ -362,7 +362,7 @@ class NameRecord(Record):
     name: str
     """As it is in the key of the VDI's record."""
     former: str = field(default="", metadata=LATER)
-    """What the VDI was called, if it was deleted while in use: its snapshots still are."""
+    """The name that the VDI had, if it was deleted while in use; its snapshots keep that name."""
 
     @property
     def shown(self) -> str:
@@ -372,7 +372,7 @@ class NameRecord(Record):
 
 @dataclass(frozen=True, slots=True)
 class EntryRecord(Record):
-    """`entries/<name>`: a folder, or a symbolic link. Its id is of the VDIs' counter."""
+    """`entries/<name>`: a folder, or a symbolic link. Its id comes from the VDIs' counter."""
 
     id: int
     mode: int
@@ -383,13 +383,13 @@ class EntryRecord(Record):
     """When a name was last added."""
     changed: float = 0.0
     target: str = ""
-    """What a symbolic link stands for; empty: it is a folder."""
+    """A symbolic link's target; empty: it is a folder."""
     attributes: dict[str, str] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
 class MoveRecord(Record):
-    """`moving`: what is in one folder gets its names in another, some at a time."""
+    """`moving`: the contents of a renamed folder are being moved in batches."""
 
     source: str
     target: str
@@ -404,7 +404,7 @@ class RetiredRecord(Record):
 
 @dataclass(frozen=True, slots=True)
 class LayerRecord(Record):
-    """`layers/<id>`: from a layer's birth until its last object is gone.
+    """`layers/<id>`: exists from a layer's creation until its last object is gone.
 
     Also what is in `building/<id>`, leased: a layer whose map is being made.
     """
@@ -426,7 +426,7 @@ class TrashRecord(Record):
     family: int
     deleted: float
     until: float
-    """`deleted` and how long it is kept: the difference counts, by no wall clock."""
+    """`deleted` plus the retention period. Only the difference counts, not the wall clock."""
     record: str
     """The VdiRecord or SnapshotRecord as it was, JSON."""
 
@@ -453,7 +453,7 @@ class RecoveryRecord(Record):
     """A node down for longer is given up: its share is rebuilt elsewhere."""
 
     def __post_init__(self) -> None:
-        """Refuse what no daemon could go by (ValueError, for people)."""
+        """Raise ValueError, with a message for users, if a setting is out of range."""
         if not 1 <= self.parallel <= 64:
             raise ValueError(f"{self.parallel} objects in parallel: use 1 to 64")
         if self.bandwidth and self.bandwidth < 1 << 20:
@@ -464,23 +464,23 @@ class RecoveryRecord(Record):
 
 @dataclass(frozen=True, slots=True)
 class SecurityRecord(Record):
-    """`settings/security`: whom storage daemons that have a certificate let in."""
+    """`settings/security`: access control at storage daemons that have a certificate."""
 
     required: bool = False
-    """Nobody without a certificate."""
+    """Refuse peers without a certificate."""
     etcd_users: bool = False
     """Etcd has a user for each identity, who may do there what its role needs."""
     revoked: dict[str, str] = field(default_factory=dict)
-    """Identities that are let in no more -> when their certificates end (seconds since 1970)."""
+    """Revoked identity -> when its certificates expire (seconds since 1970)."""
     authorities: dict[str, str] = field(default_factory=dict)
     """Id -> certificate, in PEM, of the authorities whose certificates are good, the newest last.
     Empty: the cluster has only ever had one."""
     rotation: str = field(default="", metadata=LATER)
-    """What all are to do as another authority takes over: a `Rotation`; empty: none does."""
+    """The current `Rotation` step; empty if no rotation is in progress."""
 
     @property
     def trusted(self) -> str:
-        """The authorities' ids, in order: what `IdentityRecord.trusts` is to be."""
+        """The authorities' ids, in order: the expected value of `IdentityRecord.trusts`."""
         return " ".join(self.authorities)
 
     @property
@@ -491,34 +491,34 @@ class SecurityRecord(Record):
 
 
 class Rotation(StrEnum):
-    """What everybody has to do before an authority is gone for which another takes over."""
+    """The steps that every identity must complete when the authority is replaced."""
 
     TRUST = "trust"
     """Trust the new one, too."""
     RENEW = "renew"
     """Get a certificate of the new one."""
     FORGET = "forget"
-    """Trust the old one no more."""
+    """Stop trusting the old one."""
 
 
 @dataclass(frozen=True, slots=True)
 class IdentityRecord(Record):
-    """`identities/<id>`: who has a certificate of the cluster's authority."""
+    """`identities/<id>`: the owner of a certificate from the cluster's authority."""
 
     id: str
     role: str
     name: str
     until: float
-    """When the newest one ends."""
+    """When its newest certificate expires."""
     is_brief: bool = field(default=False, metadata=LATER)
-    """It was asked for less time than usual, and gets no newer one."""
+    """Issued for a shorter time than usual, and not renewable."""
     authority: str = field(default="", metadata=LATER)
-    """Id of the one that signed the newest that it is known to use."""
+    """Id of the authority that signed the newest certificate it is known to use."""
     trusts: str = field(default="", metadata=LATER)
-    """Ids of the authorities by which it recognizes others, as far as it has told."""
+    """Ids of the authorities that it trusts, as last reported."""
 
     def follows(self, security: SecurityRecord) -> bool:
-        """Return whether it has done what the takeover of an authority asks of it now."""
+        """Return whether it has completed the current rotation step."""
         has = self.trusts, self.authority
         return not security.rotation or has == (security.trusted, security.signs)
 
@@ -531,20 +531,20 @@ class QuarantineRecord(Record):
     """How long they stay at least; then they go as soon as the cluster can do without them."""
 
     def __post_init__(self) -> None:
-        """Refuse what no daemon could go by (ValueError, for people)."""
+        """Raise ValueError, with a message for users, if a setting is out of range."""
         if not 0 <= self.keep_s <= 1e9:
             raise ValueError("quarantine: use 0 seconds or more")
 
 
 @dataclass(frozen=True, slots=True)
 class RequestRecord(Record):
-    """`requests/<vdi id>/<number>`, leased by who asks: to be done by the VDI's holder."""
+    """`requests/<vdi id>/<number>`, leased by the requester: to be done by the VDI's holder."""
 
     what: str
     """`snapshot`, `clone`, `freeze`, `resize`, `flatten` …: HolderOperations has them all."""
     arguments: dict[str, str] = field(default_factory=dict)
     done: int = 0
-    """Objects done, of what takes long; written by the holder now and then."""
+    """Progress of a long operation, in objects; updated periodically by the holder."""
     total: int = 0
     outcome: str = ""
     """Written by the holder: `done`, or `error: ` and the reason."""
@@ -565,16 +565,16 @@ class ScrubRecord(Record):
 
 @dataclass(frozen=True, slots=True)
 class EventRecord(Record):
-    """`events/<place>`: something that happened, as a program's log told it."""
+    """`events/<place>`: an event from a program's log."""
 
     number: int
-    """Each event has the next one; the last digits are its place."""
+    """Sequence number; its last digits are the event's place."""
     at: float
-    """Seconds since 1970, by the clock of the host that tells it."""
+    """Seconds since 1970, by the clock of the host that reports it."""
     source: str
     """`node 3`, or the name of a mount: `host1:4711:/mnt/vdis`."""
     event: str
-    """What kind it is of: `node`, `fenced`, `disk-failed` …"""
+    """Its kind: `node`, `fenced`, `disk-failed` …"""
     level: str
     """`info`, `warning`, `error` or `critical`."""
     text: str

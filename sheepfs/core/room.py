@@ -28,7 +28,7 @@ class Room(NamedTuple):
 
 
 def room_of(status: Mapping[str, Any]) -> Room:
-    """Return the room that a node tells of in its STATUS."""
+    """Return the room that a node reports in its STATUS."""
     return Room(int(status.get("total") or 0), int(status.get("free") or 0))
 
 
@@ -58,7 +58,7 @@ def can_relieve(cluster_map: ClusterMap, node: int, rooms: Mapping[int, Room]) -
 
 
 def writable(cluster_map: ClusterMap, copies: int, rooms: Mapping[int, Room]) -> int:
-    """Return how many bytes VDIs of so many copies can still take.
+    """Return how many bytes VDIs of `copies` replicas can still take.
 
     Data spreads evenly over the placement groups, and a group takes no more once one of its
     members is full. So it is the fullest node that counts, for its share of the groups.

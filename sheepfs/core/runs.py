@@ -22,7 +22,7 @@ def runs(
     """Split a sequence into runs of equal values: (start, end, value), in order.
 
     Args:
-        key: gives what is compared, and returned, in place of a value.
+        key: maps a value to what is compared and returned.
     """
     found = []
     end = 0

@@ -1,4 +1,4 @@
-"""How far somebody has come in the numbers that etcd gives out."""
+"""High-water marks of the numbers that etcd allocates."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ class HighestSeen(NamedTuple):
     epoch: int = 0
     """Of a cluster map."""
     token: int = 0
-    """That fences older holders of a VDI."""
+    """Fencing token of a VDI."""
     layer: int = 0
     """Serial of a layer."""
 

@@ -1,6 +1,6 @@
-"""Locks that keep a snapshot from being deleted until a time.
+"""Locks that keep a snapshot from being deleted until a given time.
 
-Always holds: a lock that is final ends at its time, or later, and never earlier.
+Always holds: a final lock can be extended, but never shortened.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ class SnapshotLock(NamedTuple):
 
     Attributes:
         since: when it was set, or changed last.
-        until: it ends by itself.
+        until: when it expires.
         final_from: from then on it can only be made longer; 0: it is never final.
     """
 

@@ -1,4 +1,4 @@
-"""How many requests there were, how long they took and what they moved: counters that only grow.
+"""Monotonic counters of requests, their latency and their bytes.
 
 Always holds:
 - A request is counted once, when it has succeeded; a failed one only as an error.
@@ -83,7 +83,7 @@ class Meter:
         return 0.0
 
     def since(self, older: Meter) -> Meter:
-        """Return what came after `older`; if that is no earlier state of this one, everything."""
+        """Return the increase since `older`, or everything if the counters were reset."""
         buckets = [new - old for new, old in zip(self.buckets, older.buckets, strict=True)]
         rest = (self.bytes - older.bytes, self.nanoseconds - older.nanoseconds)
         errors = self.errors - older.errors
@@ -114,7 +114,7 @@ class Meter:
 
     @classmethod
     def decode(cls, content: object) -> Self:
-        """Check and take what `encode` gave. Raises ProtocolError."""
+        """Validate and parse `encode`'s result. Raises ProtocolError."""
         if not isinstance(content, Mapping):
             raise ProtocolError("a meter that is no JSON object")
         buckets = content.get("buckets")
@@ -141,7 +141,7 @@ class Traffic:
         self.flush = flush or Meter()
 
     def since(self, older: Traffic) -> Traffic:
-        """Return what came after `older`; if that is no earlier state of this one, everything."""
+        """Return the increase since `older`, or everything if the counters were reset."""
         return Traffic(
             self.read.since(older.read),
             self.write.since(older.write),
@@ -165,7 +165,7 @@ class Traffic:
 
     @classmethod
     def decode(cls, content: object) -> Self:
-        """Check and take what `encode` gave; other keys are let be. Raises ProtocolError."""
+        """Validate and parse `encode`'s result, ignoring other keys. Raises ProtocolError."""
         if not isinstance(content, Mapping):
             raise ProtocolError("traffic that is no JSON object")
         return cls(*(Meter.decode(content.get(kind)) for kind in KINDS))

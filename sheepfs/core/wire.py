@@ -47,17 +47,17 @@ FLAG_COPY = 2
 """WRITE, PUNCH: whatever the object held before is void; it becomes a copy of the object of the
 layer that the payload's first 8 bytes name, at version `prev`, and then the range is changed."""
 BASE = struct.Struct("<Q")
-"""What stands before the data of a change with `FLAG_COPY`: the layer that is copied."""
+"""Precedes the data of a change with `FLAG_COPY`: the layer that is copied."""
 FLAG_EARLY = 4
-"""A write that a program was told is done: it may use up a part of the reserve."""
+"""A write already acknowledged to its program: it may use up a part of the reserve."""
 FLAG_ROOM = 1
 """In ACKS: a mount may acknowledge writes before this node has them; its disk is far from full."""
 FLAG_BEHIND = 1
-"""FLUSH: it is meant for writes that are not answered yet, too; BUSY if one of them has to wait."""
+"""FLUSH: also covers writes that are still unanswered; BUSY if one of them has to wait."""
 MAX_WRITES = 64
 """The most that one WRITES frame holds."""
 FLAG_YIELD = 1
-"""PULL: nobody waits for it; BUSY while the source has clients' requests to see to."""
+"""PULL: low priority; BUSY while the source is serving client requests."""
 FLAG_SALVAGE = 2
 """PULL: blocks that are damaged here are named in the reply, instead of CORRUPT."""
 FLAG_KEEP_MAPS = 1
@@ -161,7 +161,7 @@ _EMPTY_REST = bytes(_REST.size - 4)
 
 
 def encode_reply(session: int, op: int, request: int, payload: Buffer, flags: int = 0) -> bytes:
-    """Do what `encode` does for the most frequent reply: status OK, no other field."""
+    """A faster `encode` for the most frequent reply: status OK, no other field."""
     start = _START.pack(HEADER_SIZE + len(payload), op | REPLY, flags, 0)
     rest = request.to_bytes(4, "little") + _EMPTY_REST
     seed = int.from_bytes(start, "little") ^ session
@@ -232,10 +232,10 @@ def prepare_writes(request: int, writes: Sequence[tuple[bytes, Buffer]]) -> tupl
 
 
 def frame_length(buffer: Buffer, position: int, limit: int = MAX_FRAME) -> int:
-    """Return the length in bytes of the frame at `position`, of which 4 bytes are there.
+    """Return the length in bytes of the frame at `position`, from its first 4 bytes.
 
     Raises:
-        ProtocolError: the length cannot be; the connection must end before it is believed.
+        ProtocolError: the length is invalid; the connection must be closed.
     """
     (length,) = _LENGTH.unpack_from(buffer, position)
     if not HEADER_SIZE <= length <= limit:
@@ -244,7 +244,7 @@ def frame_length(buffer: Buffer, position: int, limit: int = MAX_FRAME) -> int:
 
 
 def decode(session: int, frame: memoryview) -> tuple[Header, memoryview]:
-    """Check a whole frame; give its header and a view of its payload.
+    """Check a whole frame; return its header and a view of its payload.
 
     Raises:
         ProtocolError: the checksum does not match; nothing of the frame can be trusted.
@@ -263,7 +263,7 @@ def decode_writes(count: int, payload: memoryview) -> list[tuple[Header, memoryv
     """Return the requests of a WRITES frame: `count` headers, then the data of each.
 
     Raises:
-        ProtocolError: they are no writes, or do not fill the payload exactly.
+        ProtocolError: they are not writes, or do not fill the payload exactly.
     """
     start = count * HEADER_SIZE
     if not 0 < count <= MAX_WRITES or start > len(payload):

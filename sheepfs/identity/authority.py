@@ -1,12 +1,12 @@
-"""The cluster's certificate authority: makes the certificates that its programs know each other by.
+"""The cluster's certificate authority, which issues the certificates of its programs.
 
 Always holds:
 - A certificate names a role and whom it was made for. Storage daemons and mounts know each other
   by the role, not by addresses, which change; etcd's clients go by the address.
-- The common name is an id, `<role>-<8 hex digits>`, that a renewed certificate keeps: by that, etcd
-  tells its users apart, and the cluster knows whom it lets in no more.
-- An authority has an id of its own, too: a cluster has two while one takes over from the other.
-  (`authority` alone is that of the first one in clusters of former versions.)
+- The common name is an id, `<role>-<8 hex digits>`, that a renewed certificate keeps. It is the
+  user name in etcd, and revocations refer to it.
+- An authority has an id of its own, too: a cluster has two while one takes over from the other. (In
+  clusters created by older versions, the first one's id is just `authority`.)
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ AUTHORITY_DAYS = 3650
 DAYS = 365
 """Certificates are renewed when a third of this is left."""
 _CLOCKS_DIFFER = timedelta(hours=1)
-"""A certificate is valid from so long before: a host's clock may be behind."""
+"""Certificates are backdated by this much, since a host's clock may be behind."""
 
 
 class Authority:
@@ -48,7 +48,7 @@ class Authority:
 
     @property
     def id(self) -> str:
-        """What tells it from other authorities."""
+        """The authority's unique id."""
         return common_name(self._certificate.subject)
 
     @property
@@ -88,7 +88,7 @@ class Authority:
             raise UsageError(f"{directory} holds no authority: {error}") from error
 
     def pack(self) -> dict[str, str]:
-        """Return all of it, as `unpack` takes it."""
+        """Return the certificate and key, for `unpack`."""
         return {"certificate": self.certificate, "key": private_pem(self._key).decode()}
 
     @classmethod
@@ -135,15 +135,15 @@ class Authority:
         days: int = DAYS,
         addresses: Sequence[str] = (),
     ) -> bytes:
-        """Return a certificate, in PEM, for who has the private part of a key.
+        """Return a certificate, in PEM, for a public key.
 
         Args:
-            id_: of whom it is for, by `new_id`; the same as in a former certificate to renew that.
-            name: whom it is for, for people; up to 64 characters.
-            addresses: at which etcd is reached that uses it, too: IP addresses or host names.
+            id_: the subject's, from `new_id`; reuse an id to renew its certificate.
+            name: the subject's display name; up to 64 characters.
+            addresses: IP addresses or host names of an etcd member that also uses it.
 
         Raises:
-            UsageError: the name is too long, or an address is none.
+            UsageError: the name is too long, or an address is invalid.
         """
         if not 0 < len(name) <= 64:
             raise UsageError(f"name {name!r}: use 1 to 64 characters")
@@ -158,7 +158,7 @@ class Authority:
         purposes = [ExtendedKeyUsageOID.CLIENT_AUTH]
         if role_of(id_) is Role.NODE:
             purposes.append(ExtendedKeyUsageOID.SERVER_AUTH)
-        # Other certificates do not pass at the port by which members of etcd believe each other.
+        # Etcd's peer port accepts only certificates that name ETCD_PEER.
         known_at = [_address(address) for address in (*addresses, *([ETCD_PEER] * bool(addresses)))]
         issuer = x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key())
         builder = (
@@ -174,7 +174,7 @@ class Authority:
 
 
 def new_id(role: Role) -> str:
-    """Return an id for somebody who gets his first certificate."""
+    """Return an id for a new identity."""
     return f"{role.value}-{secrets.token_hex(4)}"
 
 

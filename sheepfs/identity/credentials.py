@@ -27,13 +27,13 @@ TOKEN = "a host that joins"
 
 
 class Peer(NamedTuple):
-    """What a certificate says of whom it was made for.
+    """The subject of a certificate.
 
     Attributes:
         id: the same in all certificates that it ever gets.
-        until: seconds since 1970; then it has ended.
-        addresses: at which others may find etcd that uses it.
-        authority: id of the one that signed it.
+        until: when it expires, in seconds since 1970.
+        addresses: of an etcd member that uses it.
+        authority: id of the authority that signed it.
     """
 
     id: str
@@ -50,18 +50,18 @@ class Peer(NamedTuple):
 
     @property
     def is_over(self) -> bool:
-        """Whether it has ended."""
+        """Whether it has expired."""
         return self.until < time.time()
 
 
 class Identity:
-    """What a program proves who it is with, and recognizes others by.
+    """The credentials with which a program authenticates itself and verifies its peers.
 
     Files that are replaced are read anew, so that a certificate is renewed without a restart.
 
     Attributes:
         me: what this program's certificate says.
-        trusts_until: when the last authority ends by which it recognizes others.
+        trusts_until: when the last of its trusted authorities expires.
         payloads: encrypts what it sends to several nodes.
     """
 
@@ -72,12 +72,12 @@ class Identity:
         self._read()
 
     def client(self) -> ssl.SSLContext:
-        """Return how it connects: with TLS 1.3 to who has a certificate of the same authority."""
+        """Return the client context: TLS 1.3, to peers certified by the same authority."""
         self._read_again()
         return self._client
 
     def server(self) -> ssl.SSLContext:
-        """Return how it lets others connect, likewise."""
+        """Return the corresponding server context."""
         self._read_again()
         return self._server
 
@@ -88,7 +88,7 @@ class Identity:
         self._server = _context(self.directory, ssl.PROTOCOL_TLS_SERVER)
         authorities = self._client.get_ca_certs()
         self.trusts_until = max(map(_end, authorities), default=0.0)
-        # Behind the greeting nothing must come but frames, and nobody resumes a session.
+        # Only frames may follow the greeting, and sessions are never resumed.
         self._server.num_tickets = 0
 
     def _read_again(self) -> None:
@@ -108,7 +108,7 @@ class Identity:
 def _context(directory: Path, protocol: int) -> ssl.SSLContext:
     context = ssl.SSLContext(protocol)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
-    # Not the address counts but the authority, and the role that it gave.
+    # Peers are verified by authority and role, not by address.
     context.check_hostname = False
     context.verify_mode = ssl.CERT_REQUIRED
     try:
@@ -164,7 +164,7 @@ def whose(certificate: Mapping[str, Any]) -> Peer:
 
 
 def _end(certificate: Mapping[str, Any]) -> float:
-    """Return when a certificate ends, of which the TLS library tells."""
+    """Return the expiry time of a certificate as decoded by `ssl`."""
     return float(ssl.cert_time_to_seconds(certificate.get("notAfter", "")))
 
 

@@ -1,6 +1,6 @@
 """The files of an identity, in PEM.
 
-Always holds: private keys are written for their owner alone.
+Always holds: private keys are readable only by their owner.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ AUTHORITY = "authority.crt"
 CERTIFICATE = "identity.crt"
 KEY = "identity.key"
 AUTHORITY_KEY = "authority.key"
-"""Only where certificates are made: who has it can be anybody."""
+"""Exists only where certificates are issued: its owner can impersonate anybody."""
 
 
 def write_identity(directory: Path, key: bytes, certificate: bytes, authorities: bytes) -> None:
@@ -33,7 +33,7 @@ def write_identity(directory: Path, key: bytes, certificate: bytes, authorities:
 
 
 def replace(path: Path, content: bytes) -> None:
-    """Put a newer certificate, or newer authorities, in the place of the old. Raises UsageError."""
+    """Atomically replace a certificate or authority file. Raises UsageError."""
     new = path.with_name(f".{path.name}.new")
     try:
         new.unlink(missing_ok=True)
@@ -55,7 +55,7 @@ def write(path: Path, content: bytes, mode: int) -> None:
                 os.fchmod(descriptor, mode)
                 file.write(content)
         except BaseException:
-            path.unlink()  # Half a key would pass for one.
+            path.unlink()  # A partial file would be mistaken for a key.
             raise
     except FileExistsError as error:
         raise UsageError(f"{path} is there already; remove it first if it is to go") from error

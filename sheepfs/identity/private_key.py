@@ -1,4 +1,4 @@
-"""The private key of an identity: its certificate is of no use to who has not got this, too."""
+"""The private key of an identity, without which its certificate is useless."""
 
 from __future__ import annotations
 
@@ -20,17 +20,17 @@ PublicKey = ec.EllipticCurvePublicKey
 
 
 def make_key() -> PrivateKey:
-    """Make a new one."""
+    """Generate a private key."""
     return ec.generate_private_key(ec.SECP256R1())
 
 
 def private_pem(key: PrivateKey) -> bytes:
-    """Return a key as it is kept."""
+    """Return a private key in PEM."""
     return key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
 
 
 def public_pem(key: PrivateKey) -> str:
-    """Return what others may know of a key."""
+    """Return the public part of a key in PEM."""
     return key.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo).decode()
 
 

@@ -10,7 +10,7 @@ from enum import Enum
 from sheepfs.core.wire import Op
 
 REVOKED = "this certificate was revoked"
-"""What a storage daemon says to who comes with one that was."""
+"""A storage daemon's reply to a peer with a revoked certificate."""
 REPLACED = "this certificate is of an authority that was replaced"
 """Likewise."""
 
@@ -25,7 +25,7 @@ class Role(Enum):
     ADMIN = "admin"
     """`sheepctl` and `sheep-cp`: all that a mount may do, and repairs."""
     MONITOR = "monitor"
-    """Sees how the cluster is; reads no data."""
+    """Sees the cluster's status; reads no data."""
 
 
 _MONITOR = frozenset({Op.PING, Op.MAP, Op.STATUS, Op.TRAFFIC, Op.CERTIFY})

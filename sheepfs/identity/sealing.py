@@ -1,13 +1,13 @@
-"""Frames that only the other side of a connection can read, or could have written.
+"""Authenticated encryption of frames.
 
 A sealed frame: its length (4 bytes, little-endian, clear), the rest of the header and its tag, the
 payload and its tag if there is one. AES-128-GCM throughout.
 
 Always holds:
-- A nonce is used once under a key. Headers are counted on each connection, in each direction, which
-  has a key of its own. A payload's number stands in its header, where its checksum would be.
+- A nonce is used once under a key. Each direction of a connection has its own header key and
+  counter. A payload's number takes the place of the checksum in its header.
 - A payload that goes to several nodes is encrypted once, with its sender's key, which all have.
-  Replies are for one client, and so is the key of the payloads that a daemon sends to it.
+  Replies go to one client, so a daemon has a separate payload key for each.
 Source: docs/wire.md.
 """
 
@@ -77,10 +77,10 @@ class Seal:
         self._payloads = payloads
         self._peer_payloads = AESGCM(peer_payloads)
         self._opened = bytearray()
-        """Where payloads are decrypted, one after the other: a new place for each costs more."""
+        """Reused buffer for decrypted payloads: allocating one for each costs more."""
 
     def seal(self, header: bytes, payload: Buffer) -> tuple[bytes, Buffer]:
-        """Return what goes out for a header (its checksum is not looked at) and its payload."""
+        """Return what goes out for a header (its checksum is ignored) and its payload."""
         number = 0
         if payload:
             number, payload = self._payloads.seal(header[_REQUEST], payload)
@@ -92,10 +92,10 @@ class Seal:
         return length + self._sending.encrypt(nonce, rest, length), payload
 
     def open(self, frame: memoryview) -> tuple[Header, memoryview]:
-        """Check a whole frame; give its header and its payload, which is there until the next one.
+        """Verify a frame; return its header and its payload, valid until the next call.
 
         Raises:
-            ProtocolError: the other side has not sent it, or not now.
+            ProtocolError: the frame is forged, replayed or out of order.
         """
         nonce = next(self._received).to_bytes(12, "little")
         length = frame[:_LENGTH_SIZE]

@@ -1,1 +1,1 @@
-"""What etcd keeps: records, the lock on a VDI, and the store itself."""
+"""Metadata in etcd: records, VDI locks, and the store itself."""

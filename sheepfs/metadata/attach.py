@@ -1,14 +1,15 @@
 """Exclusive attach: one holder per VDI (I6), by a leased lock, a generation and a token.
 
 Always holds:
-- The lock key and the record's generation change in one transaction. Once that has happened, a lock
-  is ours exactly when it carries our generation, whatever revision an answer that got lost has
-  given it. Until then another mount may get that generation, so only the owner's name tells.
-- `attach` returns only after the fence refused every older token on the storage nodes.
-- The token is the revision of the transaction that attached (on the base that an import sets), so
+- The lock key and the record's generation change in one transaction. After that, a lock is ours
+  exactly when it carries our generation, whatever revision it got from a commit whose reply was
+  lost. Before that, another mount may get the same generation, so only the owner's name identifies
+  us.
+- `attach` returns only after the storage nodes have fenced every older token.
+- The token is the revision of the transaction that attached (plus the base that an import sets), so
   it only grows; taking the lock back after a lost lease keeps it, since nobody else attached in
   between.
-- A holder without etcd stays holder until etcd says that somebody else is (I10).
+- A holder cut off from etcd remains the holder until etcd names another one (I10).
 - Whether a VDI without a lock may be taken is decided in claims.py.
 Source: docs/etcd.md.
 """
@@ -50,7 +51,7 @@ LOCK_POLL_S = 0.1
 
 
 class LockGoneError(LeaseGoneError):
-    """Our lock has ended with its lease; it is put again soon, if nobody took the VDI meanwhile."""
+    """Our lock expired with its lease. It is restored soon, unless the VDI was taken over."""
 
 
 @dataclass(eq=False)
@@ -62,14 +63,14 @@ class Attachment:
     token: int
     """Fencing number: goes with every write."""
     was_clean: bool
-    """False: the holder before went without a clean detach, replicas may differ (I2)."""
+    """False: the previous holder did not detach cleanly, so replicas may differ (I2)."""
     owner: str
     purpose: Purpose
     catalog: Catalog = field(repr=False)
     lost: trio.Event = field(default_factory=trio.Event, repr=False)
-    """Set when somebody else took the VDI over, or deleted it: for good."""
+    """Set, permanently, when somebody else takes over or deletes the VDI."""
     journal: Journal = field(default_factory=Journal, repr=False)
-    """For what the next process of the holder must know if this one dies."""
+    """State that the holder's next process needs if this one dies."""
     _changing: trio.Lock = field(default_factory=trio.Lock, repr=False)
     """Held during each change: a holder makes one at a time."""
 
@@ -96,7 +97,7 @@ class Attachment:
             FencedError: somebody else took it over (`lost` is set).
             RetryableError: our lease has ended and the lock is not back yet, or etcd does not
                 answer; nothing was changed.
-            OutcomeUnknownError: nobody can tell whether it was changed.
+            OutcomeUnknownError: it may or may not have been changed.
             SheepError: what `more` raised.
         """
         return await self._change(change, more, patience_s)
@@ -104,7 +105,7 @@ class Attachment:
     async def commit(
         self, change: VdiChange, more: DraftMore | None = None, patience_s: float = PATIENCE_S
     ) -> VdiRecord:
-        """Do as `save`, and wait for a lock that has ended with its lease."""
+        """Like `save`, but wait for an expired lock to be restored."""
         give_up = trio.current_time() + patience_s
         while True:
             try:
@@ -117,14 +118,14 @@ class Attachment:
     async def detach(
         self, change: VdiChange, clean: bool = True, reclaim: bool = False, keep: bool = False
     ) -> None:
-        """Put the record's last change and let the VDI go, in one transaction.
+        """Write the record's final change and release the VDI, in one transaction.
 
-        May be called again when it failed with a RetryableError; once it succeeded, again is fine.
+        Idempotent; may be retried after a RetryableError.
 
         Args:
             clean: Everything is flushed, and all replicas agree.
-            reclaim: Ask for a look at what the family does not use any more.
-            keep: Leave the lock, for who attaches next with the same owner and lease.
+            reclaim: Request a reclaim of the family.
+            keep: Keep the lock for the next attach with the same owner and lease.
 
         Raises:
             FencedError: somebody else took it over before (`lost` is set).
@@ -147,7 +148,7 @@ class Attachment:
         await self._change(last, more, releases=True)
 
     async def use(self) -> None:
-        """Say in the lock that programs use the VDI, which was held for something else.
+        """Change the lock's purpose to `USE`: programs now use the VDI.
 
         Raises:
             UnreachableError: etcd does not answer.
@@ -163,13 +164,12 @@ class Attachment:
             await self.catalog.records.commit(decide)
 
     async def restore_lock(self, lease: LeaseKeeper) -> None:
-        """Put our lock again, with the same token, or set `lost` if somebody attached meanwhile.
+        """Restore our lock with the same token, or set `lost` if somebody attached meanwhile.
 
-        To be called when our lease has ended and `lease` is a new one; while etcd does not answer
-        it goes on trying.
+        Call this with a new `lease` after ours expired. Retries while etcd is unreachable.
 
         Raises:
-            LeaseGoneError: the new lease has ended, too: to be called again with the next one.
+            LeaseGoneError: the new lease has expired too; retry with the next one.
         """
 
         async def decide(draft: Draft) -> VdiRecord | None:
@@ -199,7 +199,7 @@ class Attachment:
     async def is_locked(self) -> bool:
         """Return whether our lock is still there: fencing may have taken longer than the lease.
 
-        Nobody else would tell of a VDI without data, as no node is ever asked for it.
+        For a VDI without data nothing else would reveal that, as no request reaches a node.
         """
         ours = await self._read_ours(Draft(self.catalog.store))
         return ours is not None and ours[2] is not None
@@ -229,9 +229,9 @@ class Attachment:
             return self.record
 
     async def _read_ours(self, draft: Draft) -> tuple[str, VdiRecord, KeyValue | None] | None:
-        """Read name, record and lock; None, and `lost` is set, when they are not ours any more.
+        """Read name, record and lock. If no longer ours, set `lost` and return None.
 
-        Who attaches or unlocks by force changes the record, so its revision guards the generation.
+        Attach and forced unlock both change the record, so its revision guards the generation.
         """
         if self.lost.is_set():
             return None
@@ -240,7 +240,7 @@ class Attachment:
             name, record, revision = await self.catalog.vdis.find(self.vdi)
         except VdiNotFoundError as error:
             if await self.catalog.store.get(keys.config) is None:
-                # An etcd that lost its data is no other than one that does not answer (I10).
+                # Treat an etcd that lost its data as unreachable (I10).
                 raise UnreachableError(
                     "the cluster is not in etcd: was etcd's data lost?"
                 ) from error
@@ -260,12 +260,12 @@ class Attachment:
             return False
 
     def put_lock(self, lease: int, draft: Draft) -> None:
-        """Let a transaction put our lock."""
+        """Add our lock to a transaction."""
         lock = LockRecord(self.vdi, self.generation, self.owner, self.token, self.purpose)
         draft.put(self.catalog.keys.lock(self.vdi), lock, lease)
 
     def put_holder(self, client: str, draft: Draft) -> None:
-        """Let a transaction say who holds the VDI: it counts when the lock has ended, too."""
+        """Add the holder record, which outlives the lock, to a transaction."""
         holder = HolderRecord(self.generation, self.owner, client)
         draft.put(self.catalog.keys.holder(self.vdi), holder)
 
@@ -282,20 +282,20 @@ async def attach(
 ) -> Attachment:
     """Become the one holder of a VDI.
 
-    A lock that this owner put with this very lease is taken again: it was left by an attach or
-    detach whose answer got lost.
+    A lock with the same owner and lease is reacquired: it is left over from an attach or detach
+    whose reply was lost.
 
     Args:
         which: Name or id of the VDI.
         owner: `host:pid:mountpoint`, for messages.
         fence: Tells every storage node; awaited after the lock is ours and before the return.
-        purpose: All but `USE` leave a VDI to a holder that may live, though it has no lock.
-        goes_on: Only if nobody else has been the holder since this owner was (FencedError). That
-            stays so if this fails or is cancelled: programs still have the VDI open.
-        on_left: Called with the VDI if this fails and the lock may be there all the same:
-            `let_go_unused` is to be called once etcd answers.
+        purpose: Only `USE` takes a VDI from a holder that has no lock but may be alive.
+        goes_on: Raise FencedError unless this owner was the last holder. It remains the last holder
+            on failure or cancellation, since programs still have the VDI open.
+        on_left: Called with the VDI if a failure may have left the lock behind. The caller must
+            then call `let_go_unused` once etcd answers.
 
-    Cancellation: the lock is given back (within a few seconds), as when `fence` fails.
+    Cancellation: the lock is released (within a few seconds), as when `fence` fails.
 
     Raises:
         HeldElsewhereError: another mount holds it, or may; the message names it.
@@ -337,7 +337,7 @@ async def _take(
     purpose: Purpose,
     goes_on: bool,
 ) -> tuple[Attachment, FencingRecord]:
-    """Draft what makes this owner the holder, if it may be; raises as `attach`."""
+    """Draft the transaction that makes this owner the holder. Raises like `attach`."""
     keys = catalog.keys
     name, record, revision = await catalog.vdis.find(which)
     draft.unchanged(keys.vdi(name), revision)
@@ -366,7 +366,7 @@ def _is_left_over(lock: KeyValue, owner: str, lease: LeaseKeeper) -> bool:
 
 
 async def _give_back(held: Attachment, *, keep: bool) -> bool:
-    """Undo an attach under which nothing was written, or keep it from happening yet.
+    """Undo an attach under which nothing was written, or abort it if still in flight.
 
     Args:
         keep: as for `Attachment.detach`.
@@ -394,20 +394,19 @@ async def let_go_unused(
     was_clean: bool = False,
     keep: bool = False,
 ) -> None:
-    """Remove the lock of an attach or detach that did not come to its end, if it is there.
+    """Remove any lock left by an unfinished attach or detach. Idempotent.
 
-    An attach that is still under way does not happen any more: it demands the record's former
-    revision. Again is fine.
+    An attach that is still in flight will fail: it requires the record's previous revision.
 
     Args:
-        owner: whose lock it is. A generation does not tell that: where an attach did not happen,
-            the next one of another mount has the same.
-        is_used: tells whether the owner has attached the VDI since, or is about to.
+        owner: whose lock it is. The generation is not enough: if the attach did not commit, the
+            next attach by another mount gets the same one.
+        is_used: returns whether the owner has attached the VDI since, or is about to.
         was_clean: nothing was written since the VDI was clean.
         keep: as for `Attachment.detach`.
 
     Raises:
-        SheepError: etcd does not answer, or nobody can tell what it did.
+        SheepError: etcd does not answer, or the outcome is unknown.
     """
     keys = catalog.keys
 

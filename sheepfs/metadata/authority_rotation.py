@@ -1,13 +1,13 @@
-"""Another certificate authority takes over from the cluster's, while all goes on.
+"""Rotating the cluster's certificate authority without downtime.
 
-Three steps (`Rotation`), each of which ends when everybody who has a certificate has done it: all
-trust the new one beside the old; all get certificates of the new one; the old one is forgotten.
+There are three steps (`Rotation`): trust the new authority beside the old one, get certificates
+from the new one, forget the old one. A step ends when every identity has completed it.
 
 Always holds:
 - Nobody gets a certificate that somebody else does not recognize yet.
-- With the last step begun, storage daemons refuse certificates of the old authority. Its key is
+- Once the last step begins, storage daemons refuse certificates of the old authority. Its key is
   gone from etcd one step earlier.
-- Each step is one transaction. Who does it again, or at the same time, changes nothing.
+- Each step is one transaction. Repeating it, even concurrently, changes nothing.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class AuthorityRotation:
     """Leads a cluster from one authority to the next.
 
     Args:
-        me: who does it, a node or an admin; None: without a certificate.
+        me: the acting node or admin; None if it has no certificate.
     """
 
     def __init__(self, store: Etcd, keys: Keys, me: Peer | None) -> None:
@@ -56,7 +56,7 @@ class AuthorityRotation:
         self._me = me
 
     async def begin(self, cluster: str) -> bool:
-        """Make another authority, which all are to trust; False: one is about to take over already.
+        """Create the next authority, for all to trust. False: a rotation is already running.
 
         Raises TerminalError: the cluster keeps no authority.
         """
@@ -64,7 +64,7 @@ class AuthorityRotation:
 
         async def decide(draft: Draft, security: SecurityRecord) -> SecurityRecord:
             is_made = await draft.read(self._keys.next_authority) is not None
-            # Exports of the metadata do not have it: after an import there has to be another.
+            # Metadata exports omit the next authority, so an import needs a new one.
             if security.rotation and (is_made or security.rotation != Rotation.TRUST):
                 return security
             draft.put(self._keys.next_authority, json.dumps(new.pack()).encode())
@@ -74,15 +74,15 @@ class AuthorityRotation:
         return await self._change(decide, old.id)
 
     async def behind(self) -> Sequence[IdentityRecord]:
-        """Return who has yet to do the present step. Whose certificate has ended does not count."""
+        """Return the unexpired identities that have not completed the current step."""
         security = await self._identities.security()
         everybody = await self._identities.all()
         return [who for who in everybody if who.until > time.time() and not who.follows(security)]
 
     async def go_on(self) -> bool:
-        """Begin the next step, if everybody has done this one; tells whether it did.
+        """Begin the next step if everybody has completed this one; return whether it began.
 
-        Raises TerminalError: etcd has to be restarted before.
+        Raises TerminalError: etcd has to be restarted first.
         """
         security = await self._identities.security()
         if not security.rotation or await self.behind():
@@ -105,7 +105,7 @@ class AuthorityRotation:
         return await self._change(decide)
 
     async def _change(self, decide: _Decide, old: str = "") -> bool:
-        """Change whom the cluster lets in, and tell of it; returns whether anything changed."""
+        """Change the security record and log an event; return whether anything changed."""
         key = self._keys.setting("security")
 
         async def change(draft: Draft) -> SecurityRecord | None:
@@ -142,8 +142,8 @@ class AuthorityRotation:
     async def _check_etcd(self, security: SecurityRecord) -> None:
         """Raise TerminalError if etcd does not recognize the new authority's certificates yet.
 
-        It reads whom it trusts only when it starts. If it were the last to know, everybody would be
-        shut out who has renewed his certificate.
+        Etcd reads its trusted authorities only at startup. Without this check, everybody who renews
+        a certificate would be locked out.
         """
         found = await self._store.get(self._keys.next_authority)
         if found is None or self._me is None:

@@ -1,4 +1,4 @@
-"""What a cluster keeps in etcd of its VDIs and snapshots: one part for each kind of record."""
+"""A cluster's VDIs and snapshots in etcd, with one component for each kind of record."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def with_texts(old: Mapping[str, str], texts: Mapping[str, str | None]) -> dict[
     """Return a record's attributes with some changed by a user; None removes one.
 
     Raises:
-        UsageError: a name is none, or not a user's; or all together become too large.
+        UsageError: a name is invalid or reserved, or the attributes become too large.
     """
     if internal := [name for name in texts if name.startswith(INTERNAL)]:
         raise UsageError(f"attribute name {internal[0]!r}: {INTERNAL!r} is for sheepfs itself")
@@ -41,11 +41,11 @@ def with_texts(old: Mapping[str, str], texts: Mapping[str, str | None]) -> dict[
 class Catalog:
     """The records of one cluster.
 
-    Every method of every part raises UnreachableError when etcd does not answer, and has changed
-    nothing then; one that changes something, also OutcomeUnknownError (`Store.commit`).
+    Every method of every component raises UnreachableError, with nothing changed, when etcd does
+    not answer. Methods that write may also raise OutcomeUnknownError (`Store.commit`).
 
     Args:
-        clock: gives the time in seconds since 1970 for the records' times.
+        clock: returns Unix time in seconds, for timestamps.
 
     Attributes:
         records: for transactions that change several parts, or more.
@@ -68,7 +68,7 @@ class Catalog:
         self.reclaim = ReclaimRequests(self.records)
 
     async def config(self) -> ClusterConfig:
-        """Read what is fixed for the cluster. Raises UsageError when there is no such cluster."""
+        """Read the cluster's fixed settings. Raises UsageError if there is no such cluster."""
         found = await self.records.get(self.keys.config, ClusterConfig)
         if found is None:
             await refuse_half_done(self.store, self.keys)
@@ -82,14 +82,14 @@ class Catalog:
     async def set_attributes(
         self, which: str | int, texts: Mapping[str, str | None]
     ) -> VdiRecord | SnapshotRecord:
-        """Keep texts of the user's with a VDI or a snapshot, all or none; None removes one.
+        """Set user attributes of a VDI or snapshot atomically; None removes one.
 
         Args:
             which: A VDI's name or id, or a snapshot's file name (`vm1@daily.raw`).
 
         Raises:
             VdiNotFoundError, SnapshotNotFoundError: there is no such thing.
-            UsageError: a name is none, or all attributes together become too large.
+            UsageError: a name is invalid, or all attributes together become too large.
         """
 
         vdi_name, tag = split_name(which) if isinstance(which, str) else ("", "")
@@ -105,14 +105,14 @@ class Catalog:
     async def edit_attributes(
         self, items: Collection[int], edit: Callable[[dict[str, str]], Mapping[str, str]]
     ) -> None:
-        """Change attributes of VDIs and snapshots, also internal ones; of all, or of none.
+        """Atomically change attributes, including internal ones, of VDIs and snapshots.
 
         Args:
-            edit: gives the new attributes for the old ones; may be called more than once.
+            edit: maps the old attributes to the new ones; may be called more than once.
 
         Raises:
             VdiNotFoundError: there is no VDI and no snapshot of one of these ids.
-            UsageError: what they would become does not fit.
+            UsageError: the new attributes are invalid or too large.
         """
 
         async def decide(draft: Draft) -> None:

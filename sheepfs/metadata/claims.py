@@ -1,14 +1,14 @@
-"""Who may take a VDI: the one place that decides it.
+"""The one place that decides who may take a VDI.
 
 Always holds:
 - A lock keeps everybody out. But a VDI without a lock may be in use, too: a holder that cannot
-  reach etcd works on when its lock has expired (I10). So `holders/<vdi>` names the holder until it
-  lets the VDI go, and storage nodes say whether that mount still talks to them.
+  reach etcd keeps working after its lock has expired (I10). So `holders/<vdi>` names the holder
+  until it releases the VDI, and storage nodes say whether that mount still talks to them.
 - If the holder may be alive, only a program that wants to write takes the VDI from it, or an
   operator with --force. A reader, a snapshot, a deletion or a resync never does (I6).
-- A host that is cut off looks like one without power. A holder counts as ended when a storage node
-  saw it end (the kernel closes the connections of a killed process), or when no node has heard from
-  it for `GIVEN_UP_S`.
+- A host that is cut off looks like one without power. A holder counts as dead when a storage node
+  saw it exit (the kernel closes the connections of a killed process), or when no node has heard
+  from it for `GIVEN_UP_S`.
 Source: docs/etcd.md.
 """
 
@@ -29,13 +29,13 @@ from sheepfs.net.router import Router
 log = logging.getLogger(__name__)
 
 GIVEN_UP_S = 3600.0
-"""A holder that no storage node has heard for so long does not come back."""
+"""A holder that no storage node has heard from for this long is presumed dead."""
 ASKED = 5
-"""Nodes that are asked about a mount: each mount is connected to all of them."""
+"""How many nodes to ask about a mount: each mount is connected to all of them."""
 ASK_TIMEOUT_S = 1.0
 
 Answer = Mapping[str, Any]
-"""What a node tells of a client: `heard`, `ended`, `silent_s` (storaged.presence)."""
+"""A node's report on a client: `heard`, `ended`, `silent_s` (storaged.presence)."""
 Ask = Callable[[dict[str, Any]], Awaitable[list[Answer]]]
 
 
@@ -43,9 +43,9 @@ class Claims:
     """Decides for one mount or tool.
 
     Attributes:
-        client: how storage nodes know this mount; empty for who never holds a VDI.
-        ask: puts a question to some storage nodes; None where etcd alone is known.
-        is_used_here: tells whether this mount holds a VDI itself, whatever etcd knows.
+        client: this mount's id at the storage nodes; empty if it never holds a VDI.
+        ask: queries some storage nodes; None if only etcd is available.
+        is_used_here: returns whether this mount holds a VDI itself, whatever etcd knows.
     """
 
     def __init__(self, store: Store, keys: Keys) -> None:
@@ -58,7 +58,7 @@ class Claims:
     async def check(
         self, name: str, record: VdiRecord, lock: KeyValue | None, purpose: Purpose
     ) -> None:
-        """Refuse who must not take a VDI.
+        """Raise unless the VDI may be taken for this purpose.
 
         Args:
             record: as just read, before `lock`. The transaction that takes the VDI must require
@@ -77,15 +77,15 @@ class Claims:
             raise refusal
 
     async def _is_as_read(self, name: str, record: VdiRecord) -> bool:
-        """Return False if the holder let the VDI go in order just after its record was read."""
+        """Return False if the holder detached cleanly just after its record was read."""
         found = await self._store.get(self._keys.vdi(name))
         return found is not None and VdiRecord.decode(found.value) == record
 
     async def _refusal(self, name: str, record: VdiRecord) -> HeldElsewhereError | None:
-        """Return why a VDI that was not let go in order, and has no lock, is not free."""
+        """Return why an unclean VDI without a lock is not free, or None if it is."""
         last = await self._last_holder(record)
         if last is None:
-            # A mount of an older version held it: that one told the storage nodes alone.
+            # A mount of an older version held it, and those register only with the storage nodes.
             answers = await self._answers({"holder": record.id})
             if any(answer.get("holder") not in ("", None, self.client) for answer in answers):
                 return HeldElsewhereError(f"VDI {name!r} is in use by a mount without etcd")
@@ -111,7 +111,7 @@ class Claims:
         )
 
     async def holder(self, record: VdiRecord) -> str:
-        """Name who has a VDI and has not let it go, lock or not; empty: nobody.
+        """Return the VDI's holder, with or without a lock; empty if there is none.
 
         Raises: UnreachableError, ProtocolError.
         """
@@ -138,7 +138,7 @@ def _has_ended(answers: list[Answer]) -> bool:
 
 
 def asking(router: Router) -> Ask:
-    """Return what asks the nodes that a router is linked to."""
+    """Return a function that queries the nodes a router is linked to."""
 
     async def ask(question: dict[str, Any]) -> list[Answer]:
         answers: list[Answer] = []

@@ -1,4 +1,4 @@
-"""The points of the curves that etcd keeps: how busy and how full the cluster was."""
+"""Time series of the cluster's load and fullness, stored in etcd."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from sheepfs.metadata.transactions import Records
 
 
 class CurvePoints:
-    """Each span has a ring of places: a new point takes that of one that is too old."""
+    """Each span is a ring buffer: a new point overwrites an expired one."""
 
     def __init__(self, records: Records) -> None:
         self._records = records
@@ -33,7 +33,7 @@ class CurvePoints:
         }
 
     async def add(self, points: Mapping[str, CurvePoint]) -> None:
-        """Keep a point for each of these spans. Raises SheepError: perhaps it is not kept."""
+        """Store a point for each of these spans. After a SheepError they may not be stored."""
         keys = self._records.keys
         changes = [
             Put(keys.curve_point(span.name, span.place(points[span.name].at)), record)

@@ -1,8 +1,8 @@
-"""Folders and symbolic links: names in the mount that are no VDIs.
+"""Folders and symbolic links: names in the mount that are not VDIs.
 
 Always holds:
 - A folder that is removed had nothing in it: no VDI, no snapshot of a deleted one, no folder.
-- What is in a folder goes with it when it is renamed (sheepfs.metadata.folder_moves).
+- Renaming a folder moves its contents too (sheepfs.metadata.folder_moves).
 Source: docs/etcd.md.
 """
 
@@ -27,7 +27,7 @@ from sheepfs.metadata.transactions import Draft, Records
 from sheepfs.metadata.vdi_names import VdiNames
 
 ROOT = 1
-"""Id of the mount's own folder; those of all else start at 2."""
+"""Id of the mount's root folder; all other ids start at 2."""
 EntryChange = Callable[[EntryRecord], EntryRecord]
 
 
@@ -44,7 +44,7 @@ class EntryRecords:
     async def all(self) -> list[tuple[str, EntryRecord]]:
         """All folders and links by name; what cannot be read is left out (logged).
 
-        The one without a name is the mount's own folder. It is there once it was changed.
+        The empty name is the mount's root folder, which has a record only once it was changed.
         """
         return await self._followed.all()
 
@@ -65,7 +65,7 @@ class EntryRecords:
 
         Raises:
             VdiExistsError: the name is taken.
-            VdiNotFoundError, NotAFolderError: what is to have it is no folder.
+            VdiNotFoundError, NotAFolderError: the parent is missing or not a folder.
             UsageError: a bad name.
         """
         check_vdi_name(name)
@@ -82,14 +82,14 @@ class EntryRecords:
         return await self._records.commit(decide)
 
     async def make_way(self, name: str, uid: int = 0, gid: int = 0) -> None:
-        """Make the folders that a name is in, where they are not there (as `mkdir -p`).
+        """Create the missing parent folders of a name (like `mkdir -p`).
 
         Raises: see `create`.
         """
         await self.create_missing(folder_of(name), uid, gid)
 
     async def create_missing(self, folder: str, uid: int = 0, gid: int = 0) -> None:
-        """Make a folder, and those that it is in, if they are not there. Raises: see `create`."""
+        """Create a folder and its parents, if missing. Raises: see `create`."""
         if not folder or await self.get(folder) is not None:
             return
         await self.create_missing(folder_of(folder), uid, gid)
@@ -100,7 +100,7 @@ class EntryRecords:
                 raise
 
     async def update(self, name: str, edit: EntryChange) -> EntryRecord:
-        """Change a record; `edit` may be called more than once. Gives the new record.
+        """Change a record; `edit` may be called more than once. Returns the new record.
 
         Raises: VdiNotFoundError.
         """
@@ -121,7 +121,7 @@ class EntryRecords:
         return record
 
     async def rename(self, old: str, new: str, replace: bool = False) -> None:
-        """Give a folder or link another name, and all that is in it.
+        """Rename a link, or a folder with its contents.
 
         Args:
             replace: Remove the empty folder, or the link, that has the new name.
@@ -129,7 +129,7 @@ class EntryRecords:
         Raises:
             VdiNotFoundError: there is no `old`, or no folder for `new`.
             VdiExistsError: `new` is taken and `replace` is false, or it is a VDI's.
-            FolderNotEmptyError, NotAFolderError: what is to be replaced is not such.
+            FolderNotEmptyError, NotAFolderError: `new` is not empty, or of another kind.
             UsageError: a bad name, or one in the folder itself.
         """
         check_vdi_name(new)
@@ -151,7 +151,7 @@ class EntryRecords:
             move = MoveRecord(old, new)
             names = await self._moves.below(old)
             if len(names) > AT_ONCE:
-                # What cannot be read must stop it now, not half-way.
+                # An unreadable record must fail the rename now, not halfway through.
                 await self._moves.draft(names, move, Draft(self._records.store))
                 draft.put(keys.moving, move)
             else:

@@ -2,12 +2,12 @@
 
 Always holds:
 - Every call ends within the deadline, also when etcd is missing or silent.
-- A transaction is sent once: after it left, a failure means that its answer is lost, never a retry;
-  what became of it finds `outcomes.py`.
+- A transaction is sent only once. A failure after sending counts as a lost reply and is never
+  retried here; `outcomes.py` determines whether it committed.
 - Nothing is connected, and no thread runs, before the first call: the process may fork until then.
-- An etcd that went back (`history.py`) is noticed before anything is changed in it: it
-  was restarted, so that a watch broke, and the first request over a new connection is a read.
-  Where no watch runs, the first reply of any kind tells.
+- An etcd rollback (`history.py`) is detected before anything is written: the restart breaks a
+  watch, and the first request on a new connection is a read. If no watch is running, the first
+  reply of any kind reveals it.
 Concurrency: calls run in trio's worker threads (which never keep the process alive); a cancelled
 call is abandoned and ends by its deadline; a cancelled `commit` may still happen.
 Source: etcd v3 API, rpc.proto (https://etcd.io/docs/v3.4/learning/api/).
@@ -55,7 +55,7 @@ log = logging.getLogger(__name__)
 
 DEADLINE_S = 5.0
 ATTEMPTS = 2
-"""Times that each member is tried: a broken connection shows at the first."""
+"""Attempts per member: the first may only reveal a broken connection."""
 PAUSE_S = 0.2
 PAGE_KEYS = 1000
 """Keys of one Range request: bounds the size of a reply and the time to decode it."""
@@ -63,7 +63,7 @@ _READS = 100
 """Keys read in one transaction; etcd takes 128 operations."""
 MAX_BACKOFF_S = 3.0
 MOMENT_S = 0.5
-"""How long a start waits for members that hang, to compare them with the others."""
+"""How long startup waits for unresponsive members when comparing them."""
 
 _REFUSED = (grpc.StatusCode.INVALID_ARGUMENT, grpc.StatusCode.FAILED_PRECONDITION)
 _USERS_CHANGED = "revision of auth store is old"
@@ -75,7 +75,7 @@ _T = TypeVar("_T")
 class DeniedError(UnreachableError):
     """Etcd does not let this program do that; nothing was changed.
 
-    To who does his daily work it is as if etcd were away: it may let him in again.
+    Routine work treats this as an unreachable etcd, since access may be granted again.
     """
 
 
@@ -89,7 +89,7 @@ class Etcd:
         identity: directory with the certificate; None: as for all connections of this program.
 
     Raises:
-        UsageError: an address is none, or wants a certificate and there is none.
+        UsageError: an address is invalid, or needs a certificate and there is none.
     """
 
     def __init__(
@@ -145,7 +145,7 @@ class Etcd:
     async def list(self, prefix: str) -> tuple[list[KeyValue], int]:
         """Read all keys below `prefix` in one snapshot (see Store).
 
-        Each page has the whole deadline: very many keys take long, also while etcd answers.
+        Each page gets the full deadline: many keys take long even if etcd is healthy.
         """
         start, end = _range(prefix)
         found: list[KeyValue] = []
@@ -245,7 +245,7 @@ class Etcd:
             for reply in replies:
                 replies.cancel()
                 if reply.header.revision < known.revision:
-                    # Of a renewal it is this member's own, which may just be behind.
+                    # A renewal carries this member's own revision, which may simply lag.
                     member.look(client, timeout_s)
                 else:
                     member.guard.note(reply.header.revision, known)
@@ -386,7 +386,7 @@ class Etcd:
             except grpc.RpcError as error:
                 reason = f"{member.name}: {reason_of(error)}"
                 if was_sent and _USERS_CHANGED in reason:
-                    continue  # Just then; nothing was done.
+                    continue  # A transient race; nothing was done.
                 if error.code() == grpc.StatusCode.PERMISSION_DENIED:
                     member.forget()  # The next connection has this program's newest certificate.
                     _raise_refusal(error)
@@ -415,7 +415,7 @@ class Etcd:
         raise refused or self._unreachable(reason)
 
     def _connect(self, member: Member, timeout_s: float) -> Any:
-        """Connect to a member, and make sure that it is one of the etcd that is used.
+        """Connect to a member, and make sure that it belongs to the etcd cluster in use.
 
         Raises grpc.RpcError, ValueError, WentBackError, SeparateError.
         """
@@ -426,7 +426,7 @@ class Etcd:
             member.forget()
         client = member.client()
         if client is not member.compared and len(self._members) > 1:
-            member.reach(client, timeout_s)  # While it is away, nobody waits for the others.
+            member.reach(client, timeout_s)  # If it is down, fail before waiting for the others.
             with self._comparing:
                 if client is not member.compared:
                     self._compare(member)
@@ -438,7 +438,7 @@ class Etcd:
     def _compare(self, member: Member) -> None:
         """Compare a member with all others that answer soon. Raises WentBackError, SeparateError.
 
-        Whoever does not answer is compared when it is its turn.
+        A member that does not answer is compared when it is next used.
         """
         for pause_s in (PAUSE_S, 0):
             found = self._identify()
@@ -460,13 +460,13 @@ class Etcd:
             elif other in both:
                 member.guard.go_with(other.guard)
             elif not other.is_separate:
-                other.guard.check()  # They may be one: nobody can tell yet.
+                other.guard.check()  # They may be the same cluster; that is not known yet.
         known = member.guard.known.revision
         if any(not known or (other.is_used and found[other].revision >= known) for other in apart):
             raise SeparateError(_describe(found))
 
     def _identify(self) -> dict[Member, Identity]:
-        """Ask all members at the same time what they are; leave out who takes long."""
+        """Query the identity of all members concurrently, skipping slow ones."""
 
         def ask(members: Iterable[Member], send: Callable[[Any], Any]) -> dict[Member, Any]:
             answers = {}
@@ -482,7 +482,7 @@ class Etcd:
 
         read, members = etcdrpc.RangeRequest(key=b"\0"), etcdrpc.MemberListRequest()
         latest = ask(self._members, lambda client: client.kvstub.Range.future(read, MOMENT_S))
-        # Only after that read a member's own list surely has all who answered it.
+        # Only after that read is each member list sure to include all that answered it.
         lists = ask(latest, lambda client: client.clusterstub.MemberList.future(members, MOMENT_S))
         return {
             member: Identity(
@@ -495,12 +495,12 @@ class Etcd:
         }
 
     def _are_one(self, found: Mapping[Member, Identity], one: Member, other: Member) -> bool:
-        """Return whether two members are of one cluster, as far as they tell."""
+        """Return whether two members appear to belong to the same cluster."""
         if one is other:
             return True
         if found[one].member != found[other].member:
             return found[one].knows(found[other]) and found[other].knows(found[one])
-        # One member by two names, or two that Debian made alone: a lease tells.
+        # One member under two names, or two standalone Debian installs? Probe with a lease.
         lease = secrets.randbits(62) + 1
         try:
             request = etcdrpc.LeaseGrantRequest(ID=lease, TTL=1)
@@ -518,7 +518,7 @@ class Etcd:
 
 
 def _role(identity: Path | None) -> str:
-    """Return as what etcd knows who has a certificate."""
+    """Return the role in an identity's certificate; empty if there is none."""
     if identity is None:
         return ""
     # Imported late: programs without an identity start faster.
@@ -532,7 +532,7 @@ def _describe(found: Mapping[Member, Identity]) -> str:
 
 
 def _raise_refusal(error: grpc.RpcError) -> None:
-    """Raise what an answer of etcd means that no other member would give differently."""
+    """Raise for a definite refusal, which every other member would repeat."""
     details = reason_of(error)
     if error.code() == grpc.StatusCode.NOT_FOUND and "lease" in details:
         raise LeaseGoneError(f"etcd: {details}") from error

@@ -1,7 +1,7 @@
-"""What etcd members say they are: whether endpoints lead to one cluster or to several.
+"""Identities of etcd members, to detect endpoints that lead to separate clusters.
 
-Debian starts etcd at installation as a cluster of one. Three hosts then have three etcds, and all
-ids of these are equal: etcd derives them from settings, which were the same.
+Debian starts etcd at installation as a cluster of one. Three hosts then have three etcds, all with
+the same ids, because etcd derives them from identical settings.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class EtcdMember(NamedTuple):
     Attributes:
         hosts: where clients reach it: addresses or names.
         answers: whether it did just now.
-        is_asked: one that is in no endpoint is not, and counts as one that does not answer.
+        is_asked: False if it is not among the endpoints; it then counts as not answering.
     """
 
     name: str

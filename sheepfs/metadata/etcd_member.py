@@ -1,7 +1,7 @@
 """One member of etcd: its channel, and the only place that loads etcd3.
 
 Always holds:
-- The first thing over a new connection is a read: it tells whether etcd went back.
+- The first request on a new connection is a read, which detects an etcd rollback.
 """
 
 from __future__ import annotations
@@ -18,8 +18,9 @@ from sheepfs.identity.files import AUTHORITY, CERTIFICATE, KEY
 from sheepfs.metadata.history import History, RevisionGuard, base_of
 from sheepfs.metadata.store import Endpoint
 
-# etcd3's generated code is of 2019: current protobuf loads it in the pure Python implementation
-# only, and warns. Both are matters of this import alone, so the environment is put back after it.
+# etcd3's generated code dates from 2019: current protobuf loads it in the pure Python
+# implementation only, and warns. Both concern only this import, so the environment is restored
+# afterwards.
 _VARIABLE = "PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION"
 _before = os.environ.get(_VARIABLE)
 os.environ[_VARIABLE] = "python"
@@ -36,8 +37,8 @@ finally:
     else:
         os.environ[_VARIABLE] = _before
 
-# Each thread that waits for etcd would wake up ten times a second, to see whether a signal came:
-# half of what an idle daemon does. Signals come to the main thread, and that waits for trio.
+# Otherwise each thread that waits for etcd wakes ten times a second to check for signals: half the
+# work of an idle daemon. Signals go to the main thread anyway, which runs trio.
 with suppress(ImportError):  # This is private to grpc: its next version may do without it.
     from grpc import _common
 
@@ -64,10 +65,10 @@ class Member:
         self.name = f"{endpoint.host}:{endpoint.port}"
         self.guard = RevisionGuard(f"etcd at {self.name}", history)
         self.compared: Any = None
-        """The client by which it was found to be one with the others."""
+        """The client through which it was found to be in the same cluster as the others."""
         self.is_used = False
         self.is_separate = False
-        """It went back, and is known to be another etcd than the one that is used."""
+        """It seemed rolled back, and is known not to belong to the etcd in use."""
         self.fencing = b"\0"
         """The key that is read first over a new connection."""
         self._endpoint = endpoint
@@ -117,7 +118,7 @@ class Member:
         self.guard.look(base_of(reply.kvs), reply.header.revision, known)
 
     def reach(self, client: Any, timeout_s: float) -> Any:
-        """Read what vouches for an etcd, at its latest state. Raises grpc.RpcError."""
+        """Read the `fencing` record linearizably. Raises grpc.RpcError."""
         try:
             return client.kvstub.Range(etcdrpc.RangeRequest(key=self.fencing), timeout_s)
         except grpc.RpcError:
@@ -125,7 +126,7 @@ class Member:
             raise
 
     def linear(self, send: Callable[[Any, float], Any], request: Any, timeout_s: float) -> Any:
-        """Send what etcd answers at its latest state. Raises grpc.RpcError, WentBackError."""
+        """Send a linearizable request. Raises grpc.RpcError, WentBackError."""
         known = self.guard.known
         reply = send(request, timeout_s)
         self.guard.note(reply.header.revision, known)
@@ -134,7 +135,7 @@ class Member:
     def forget(self, client: Any = None) -> None:
         """Connect afresh next time (if `client` is still in use here); its calls go on.
 
-        A failed channel would wait out its backoff before it looks whether etcd is back.
+        A failed channel would wait out its backoff before it checks whether etcd is back.
         """
         with self._lock:
             if client is None or self._client is client:

@@ -1,4 +1,4 @@
-"""Etcd's own users: each identity is one, and may do there only what its role needs.
+"""Etcd's own users: one per identity, with only the permissions that its role needs.
 
 Always holds:
 - Etcd knows its users by the common names of their certificates; nobody knows their passwords.
@@ -17,33 +17,33 @@ from sheepfs.metadata.etcd import Etcd
 from sheepfs.metadata.outcomes import marks_of
 
 _ALL = "root"
-"""Etcd's name for the role that may do everything, and for the user that it wants to have."""
+"""Etcd's name for the superuser role, and for the user that it requires."""
 
 
 class EtcdUsers:
-    """The users of the etcd that a cluster has for itself."""
+    """The users of a cluster's dedicated etcd."""
 
     def __init__(self, etcd: Etcd, keys: Keys) -> None:
         self._etcd = etcd
         self._keys = keys
 
     async def make_roles(self) -> None:
-        """Make the roles, which users need. Again is fine."""
+        """Create the roles, which must exist before users. Idempotent."""
         await self._add(_ALL, _ALL)
         for role in (Role.MOUNT, Role.MONITOR):
             await self._make_role(role)
 
     async def require(self) -> None:
-        """Let in nobody from now on who is no user. Again is fine."""
+        """Enable authentication, so that only users get in. Idempotent."""
         await self._etcd.administer("AuthEnable")
 
     async def add(self, id_: str, role: Role) -> None:
-        """Let an identity in. Again is fine."""
+        """Grant an identity access. Idempotent."""
         is_limited = role in (Role.MOUNT, Role.MONITOR)
         await self._add(id_, self._name(role) if is_limited else _ALL)
 
     async def remove(self, id_: str) -> None:
-        """Let it in no more, from its next request on. Again is fine."""
+        """Deny an identity access, from its next request on. Idempotent."""
         with suppress(UsageError):
             await self._etcd.administer("UserDelete", name=id_)
 
@@ -52,7 +52,7 @@ class EtcdUsers:
 
     async def _make_role(self, role: Role) -> None:
         name = self._name(role)
-        with suppress(UsageError):  # It is there.
+        with suppress(UsageError):  # Already exists.
             await self._etcd.administer("RoleAdd", name=name)
         await self._allow(name, "READ", self._keys.root)
         # What programs read to see whether an etcd answers.
@@ -62,13 +62,13 @@ class EtcdUsers:
                 await self._allow(name, "READWRITE", key)
 
     async def _allow(self, role: str, what: str, key: str) -> None:
-        """Allow something with a key, or with all below one that ends with `/`."""
+        """Grant a permission on a key, or on a prefix that ends with `/`."""
         start = key.encode()
         end = start[:-1] + b"0" if key.endswith("/") else b""
         permission = {"permType": what, "key": start, "range_end": end}
         await self._etcd.administer("RoleGrantPermission", name=role, perm=permission)
 
     async def _add(self, user: str, role: str) -> None:
-        with suppress(UsageError):  # It is there.
+        with suppress(UsageError):  # Already exists.
             await self._etcd.administer("UserAdd", name=user, password=secrets.token_hex())
         await self._etcd.administer("UserGrantRole", user=user, role=role)

@@ -17,8 +17,8 @@ class WatchStream:
     """Watches on one etcd member. Build it in trio; `run` blocks in a thread.
 
     Args:
-        requests: What asks etcd for the watches.
-        hint: Called in trio once a watch stands and at each change.
+        requests: The watch requests to send.
+        hint: Called in trio once a watch is established and at each change.
     """
 
     def __init__(

@@ -1,9 +1,9 @@
-"""What happened to a cluster, for whoever asks the next morning (`sheepctl events`).
+"""The cluster's event log (`sheepctl events`).
 
 Always holds:
-- Programs tell it by their logs: a line whose field `event` is one of `KEPT`.
+- Events come from the programs' logs: any line whose `event` field is in `KEPT`.
 - etcd keeps the last `CAPACITY` events: each new one takes the place of the oldest.
-- Nobody waits for it. While etcd is away, a program remembers its last `WAITING` events.
+- Logging never waits for etcd. While it is unreachable, the last `WAITING` events are buffered.
 """
 
 from __future__ import annotations
@@ -36,9 +36,9 @@ KEPT = frozenset(
 )
 CAPACITY = 1000
 WAITING = 100
-"""Fewer than a transaction may have changes."""
+"""Below etcd's limit on changes in one transaction."""
 ALIKE = 10
-"""So many events of one kind are kept of those that come together."""
+"""Maximum number of events of one kind that are kept from a batch."""
 GATHER_S = 1.0
 RETRY_S = 5.0
 LAST_WORDS_S = 1.0
@@ -51,10 +51,10 @@ class EventRecords:
         self._records = records
 
     async def add(self, events: Sequence[EventRecord]) -> None:
-        """Keep some more, at most `WAITING`, in this order; they get their numbers here.
+        """Number and append up to `WAITING` events, in order.
 
         Raises:
-            SheepError: they are not kept, or nobody knows (`Store.commit`).
+            SheepError: they were not stored, or the outcome is unknown (`Store.commit`).
         """
         keys = self._records.keys
 
@@ -99,7 +99,7 @@ class EventLog(logging.Handler):
             self._token.run_sync_soon(lambda: self._arrived.set())
 
     async def run(self) -> None:
-        """Keep what is logged, until cancelled."""
+        """Store logged events until cancelled."""
         while True:
             await self._arrived.wait()
             await trio.sleep(GATHER_S)
@@ -112,7 +112,7 @@ class EventLog(logging.Handler):
                 self._arrived.set()
 
     async def store(self) -> None:
-        """Keep what waits. Raises SheepError: it waits on, and may be kept twice."""
+        """Store pending events. On SheepError they stay pending, and may be stored twice."""
         events = []
         while self._waiting:
             events.append(self._waiting.popleft())
@@ -127,7 +127,7 @@ class EventLog(logging.Handler):
 
 
 def _without_floods(events: Sequence[EventRecord]) -> list[EventRecord]:
-    """Leave out all but the first events of each kind; the last one that stays tells how many."""
+    """Keep the first `ALIKE` events of each kind; the last one says how many were dropped."""
     counts = Counter(event.event for event in events)
     seen: Counter[str] = Counter()
     kept = []
@@ -143,10 +143,10 @@ def _without_floods(events: Sequence[EventRecord]) -> list[EventRecord]:
 
 @asynccontextmanager
 async def events_kept(records: Records, source: str) -> AsyncIterator[None]:
-    """Keep the events that this program logs in the block, the last ones too if etcd answers.
+    """Store the events logged during the block, with a final flush if etcd answers.
 
     Args:
-        source: who tells them, `node 3` or the name of a mount.
+        source: their origin, `node 3` or the name of a mount.
     """
     handler = EventLog(records, source)
     root = logging.getLogger()

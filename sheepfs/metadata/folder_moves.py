@@ -1,9 +1,10 @@
-"""Giving everything in a folder its name in another, however much that is.
+"""Moving the contents of a renamed folder, however many there are.
 
 Always holds:
-- What fits into one transaction is moved by the one that renames the folder. For more, that one
-  puts `moving`, and the rest follows in steps; nobody adds a name to any folder, renames or removes
-  one before that is done (`settle`). If who began it dies, whoever comes next goes on.
+- Contents that fit are moved in the transaction that renames the folder. Otherwise that transaction
+  sets `moving` and the contents follow in batches. Until then no name is added to any folder, and
+  no folder is renamed or removed (`settle`). If the initiator dies, the next caller finishes the
+  move.
 - While `moving` is there, names in its source are to be read as names in its target.
 Source: docs/etcd.md.
 """
@@ -17,7 +18,7 @@ from sheepfs.core.records import MoveRecord, NameRecord, RetiredRecord, VdiRecor
 from sheepfs.metadata.transactions import Draft, Records
 
 AT_ONCE = 30
-"""Names in a transaction: three changes each, of which etcd takes 128."""
+"""Names per transaction: each takes three changes, and etcd allows 128."""
 
 
 class Below(NamedTuple):
@@ -35,13 +36,13 @@ class FolderMoves:
         self._keys = records.keys
 
     async def current(self) -> MoveRecord | None:
-        """Return what is being moved in steps."""
+        """Return the batched move in progress, if any."""
         return await self._records.get(self._keys.moving, MoveRecord)
 
     async def below(self, folder: str) -> list[Below]:
         """Return all that is in a folder and in those below it.
 
-        Deleting a VDI may turn its name into a retired one: looked for after VDIs, none is missed.
+        Deleting a VDI may retire its name. Retired names are listed after VDIs, so none is missed.
         """
         found = []
         for prefix in (self._keys.vdis, self._keys.retired, self._keys.entries):
@@ -68,13 +69,13 @@ class FolderMoves:
                 )
 
     async def settle(self, draft: Draft) -> None:
-        """Let a transaction happen only while nothing is being moved; end what is."""
+        """Finish any move in progress, and make a transaction require that there is none."""
         while await self.current() is not None:
             await self._records.commit(self._step)
         draft.unchanged(self._keys.moving, 0)
 
     async def finish(self) -> None:
-        """End what is being moved."""
+        """Finish any move in progress."""
         await self.settle(Draft(self._records.store))
 
     async def _step(self, draft: Draft) -> None:

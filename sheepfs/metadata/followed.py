@@ -1,8 +1,8 @@
-"""Records that are read again and again: only what has changed comes from etcd.
+"""A cache of frequently listed records that fetches only changes from etcd.
 
 Always holds:
-- What is given is all that there was at one moment after the call, as if all had been read.
-- Who asks once, or seldom, keeps nothing for the next time.
+- The result is a consistent snapshot from after the call began, as if everything had been read.
+- Nothing is cached for a caller that asks only once, or rarely.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from sheepfs.metadata.transactions import Records
 from sheepfs.turns import in_turns
 
 KEPT_S = 60.0
-"""After such a pause all are read anew: what has changed may be more than fits into an answer."""
+"""After a pause this long everything is reread: the changes might not fit into one reply."""
 
 _T = TypeVar("_T")
 
@@ -36,9 +36,9 @@ class Followed(Generic[_T]):
         self._items: dict[str, _T | None] = {}
         """By key, in etcd's order; None: it is left out."""
         self._revision = 0
-        """They are as of then; 0: nothing is known."""
+        """The revision of the cached items; 0: nothing is cached."""
         self._voucher = b""
-        """What vouched for etcd then (see `Store.trust`)."""
+        """The `fencing` record at that revision (see `Store.trust`)."""
         self._asked_at = float("-inf")
         self._turn = trio.Lock()
 
@@ -65,7 +65,7 @@ class Followed(Generic[_T]):
         self._voucher, self._revision = fencing.value if fencing else b"", revision
 
     async def _follow(self) -> bool:
-        """Read what has changed; False: that does not tell all."""
+        """Fetch the changes; return False if a full read is needed."""
         fencing = self._records.keys.fencing
         reading = await self._records.store.read([fencing], [self._prefix], self._revision)
         voucher = reading.found[0].value if reading.found else b""
@@ -73,7 +73,7 @@ class Followed(Generic[_T]):
             return False  # It was restored from older data.
         before = len(self._items)
         await self._take(reading.changed)
-        # All that is there has changed or was there before. So if it is as many, nothing has gone.
+        # Every existing key is cached by now, so equal counts mean that none was deleted.
         if len(self._items) != reading.total:
             return False
         if len(self._items) > before:

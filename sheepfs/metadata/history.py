@@ -1,6 +1,6 @@
-"""Noticing that etcd has forgotten changes: it was restored from older data, or replaced.
+"""Detecting an etcd rollback: it was restored from older data, or replaced.
 
-Always holds: an etcd that went back is not used until an operator vouches for it. It would give out
+Always holds: a rolled-back etcd is not used until an operator vouches for it. It would give out
 ids, tokens and epochs a second time. `sheepctl metadata import` and `accept` prevent that: both
 raise the base of `fencing` above all earlier revisions.
 """
@@ -25,7 +25,7 @@ REMIND_S = 300.0
 
 
 class WentBackError(UnreachableError):
-    """The store has forgotten changes: it counts as away until an operator acts."""
+    """The store has forgotten changes: it counts as unreachable until an operator acts."""
 
 
 class Known(NamedTuple):
@@ -36,7 +36,7 @@ class Known(NamedTuple):
 
 
 class History:
-    """The highest revision that a store has answered, whichever member it was."""
+    """The highest revision that any member of a store has reported."""
 
     def __init__(self) -> None:
         self.known = Known()
@@ -44,7 +44,7 @@ class History:
 
 
 class RevisionGuard:
-    """Notices when one member of etcd went back. Thread-safe.
+    """Detects the rollback of one etcd member. Thread-safe.
 
     A reply must not have a lower revision than any reply that came before its request was sent.
 
@@ -74,7 +74,7 @@ class RevisionGuard:
         return bool(self._reason)
 
     def may_look(self) -> bool:
-        """Return whether it is time to look again whether the member is vouched for."""
+        """Return whether it is time to recheck whether the member is vouched for."""
         with self._lock:
             now = time.monotonic()
             is_due = now >= self._looked + LOOK_EVERY_S
@@ -108,7 +108,7 @@ class RevisionGuard:
         self.check()
 
     def forgive(self) -> None:
-        """Use the member again: it has become one of those that are used."""
+        """Use the member again: it has joined the etcd cluster in use."""
         self._reason = ""
 
     def check(self) -> None:
@@ -163,7 +163,7 @@ class _HasValue(Protocol):
 
 
 def base_of(found: Iterable[_HasValue]) -> int:
-    """Return the base of `fencing`, of the record that was found; 0 if there is none to read."""
+    """Return the base of the `fencing` record in `found`; 0 if it is missing or unreadable."""
     for kv in found:
         with suppress(ProtocolError):
             return FencingRecord.decode(kv.value).base

@@ -1,9 +1,9 @@
-"""Who has a certificate of the cluster, and the authority that signs them; both are in etcd.
+"""The cluster's identities and the authority that signs their certificates, stored in etcd.
 
 Always holds:
-- Whoever got a certificate from here has a record, from before he has it until it has ended or was
-  revoked. Where etcd has users, he is one for as long.
-- What was revoked stays so until its certificates have ended by themselves.
+- Every certificate issued here has a record, from before it is handed out until it expires or is
+  revoked. If etcd has users, the identity is one for the same period.
+- A revocation is kept until the identity's certificates have expired.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class Identities:
         return Authority.unpack(json.loads(found.value))
 
     async def adopt(self, authority: Authority) -> None:
-        """Keep an authority, which signs from now on. Raises TerminalError: another one does."""
+        """Store the signing authority. Raises TerminalError if there is a different one."""
         content = json.dumps(authority.pack()).encode()
         key = self._keys.authority
         signs = (await self.security()).signs
@@ -60,7 +60,7 @@ class Identities:
             raise TerminalError("this cluster has another authority already")
 
     async def all(self) -> list[IdentityRecord]:
-        """Return who has a certificate, by name."""
+        """Return all identities, sorted by name."""
         found = await self._records.read_all(
             self._keys.identities, lambda kv: IdentityRecord.decode(kv.value)
         )
@@ -76,7 +76,7 @@ class Identities:
     ) -> None:
         """Write an identity into a directory; see `Authority.issue`. Raises as `certify`."""
         authority, security = await self.authority(), await self.security()
-        # An admin is a person, who may be one for a week. Hosts have to go on.
+        # A person may be an admin for just a week. Hosts must be able to renew.
         is_brief = days < DAYS and role_of(id_) is Role.ADMIN
         until = time.time() + days * DAY_S
         await self.register(id_, name, until, authority.id, security.trusted, is_brief=is_brief)
@@ -95,11 +95,11 @@ class Identities:
         """Return a certificate, in PEM; see `Authority.certify`.
 
         Args:
-            authority, trusts: see `IdentityRecord`. The certificate that is given here counts when
-                its owner comes with it: he may fail to keep it.
+            authority, trusts: see `IdentityRecord`. The new certificate counts only once its owner
+                presents it, since the owner may fail to store it.
 
         Raises:
-            UsageError: the name is too long, or the identity was revoked, or is to end.
+            UsageError: the name is too long, or the identity was revoked or is not renewable.
             TerminalError: the cluster keeps no authority.
         """
         signing = await self.authority()
@@ -117,12 +117,12 @@ class Identities:
         *,
         is_brief: bool = False,
     ) -> None:
-        """Know an identity from now on, or that it has a newer certificate.
+        """Record a new identity, or a newer certificate of a known one.
 
         Args:
             authority, trusts, is_brief: see `IdentityRecord`.
 
-        Raises UsageError: it was revoked, or is to end.
+        Raises UsageError: it was revoked, or is not renewable.
         """
         role = role_of(id_)
 
@@ -136,9 +136,9 @@ class Identities:
                     f"{name} has a certificate for a while only: `sheepctl identity issue` makes"
                     " another"
                 )
-            # A former certificate may last longer: if revoked, it is to stay so for all its time.
+            # An earlier certificate may expire later, and a revocation must cover it too.
             last = max(until, old.until if old else 0)
-            # What others say is kept only if it is what it should be: it may be of any length.
+            # This is peer input of any length, so store it only if it has the expected value.
             known = trusts if trusts == security.trusted else ""
             record = IdentityRecord(id_, role.value, name, last, is_brief, authority, known)
             draft.put(self._keys.identity(id_), record)
@@ -148,7 +148,7 @@ class Identities:
             await self._users.add(id_, role)
 
     async def revoke(self, who: IdentityRecord) -> None:
-        """Let somebody in no more: at once in etcd, within moments at storage daemons."""
+        """Revoke an identity: at once in etcd, within moments at storage daemons."""
 
         async def decide(draft: Draft) -> SecurityRecord:
             security = await self._security(draft)
@@ -160,26 +160,26 @@ class Identities:
 
         if (await self._records.commit(decide)).etcd_users:
             await self._users.remove(who.id)
-        # Last: by it he is found again, should this break off.
+        # Delete the record last, so that an interrupted revocation can be retried.
         await self._store.commit(Transaction([], [Delete(self._keys.identity(who.id))]))
 
     async def resign(self, id_: str) -> None:
-        """Let somebody in no more who wants it so himself. Again is fine."""
+        """Revoke an identity at its own request. Idempotent."""
         for who in await self.all():
             if who.id == id_:
                 await self.revoke(who)
 
     async def forget_ended(self) -> None:
-        """Remove whoever's last certificate has ended."""
+        """Remove identities whose last certificate has expired."""
         for who in await self.all():
             if who.until < time.time():
                 await self._store.commit(Transaction([], [Delete(self._keys.identity(who.id))]))
                 await self._users.remove(who.id)
 
     async def limit_etcd(self) -> None:
-        """Let everybody do in etcd only what his role needs, and nobody else anything.
+        """Restrict each identity in etcd to what its role needs, and deny all others.
 
-        Who asks is to be registered: else he is shut out himself.
+        The caller must be registered, or it locks itself out.
         """
 
         async def decide(draft: Draft) -> None:
@@ -187,19 +187,19 @@ class Identities:
             draft.put(self._keys.setting("security"), replace(security, etcd_users=True))
 
         await self._users.make_roles()
-        # First, so that who registers meanwhile becomes a user, too.
+        # First, so that an identity that registers meanwhile becomes a user, too.
         await self._records.commit(decide)
         for who in await self.all():
             await self._users.add(who.id, role_of(who.id))
         await self._users.require()
 
     async def follow_version(self) -> None:
-        """Let roles do in etcd what they need in this version, if they are limited at all."""
+        """Update etcd's role permissions for this version, if access is restricted."""
         if (await self.security()).etcd_users:
             await self._users.make_roles()
 
     async def security(self) -> SecurityRecord:
-        """Return whom the cluster lets in."""
+        """Return the cluster's access settings."""
         key = self._keys.setting("security")
         return await self._records.get(key, SecurityRecord) or SecurityRecord()
 

@@ -1,10 +1,10 @@
-"""Layers: their birth, the making of their maps, and their end.
+"""Layer records: creating layers, building their maps, and removing them.
 
 Always holds:
-- A layer in `building/` is alive: its map is being made by who holds the lease.
+- A layer in `building/` is alive: the owner of the lease is building its map.
 - Layer ids come from `counters/layer` and are never given out twice (I4).
-- What names an object of a frozen layer is copied only to a map in `building/`, from before the
-  copy until the map is stored (and known, if it is a new one).
+- A reference to an object of a frozen layer is copied only into a map that is in `building/` from
+  before the copy until the map is stored (and published, if it is new).
 Source: docs/snapshots.md.
 """
 
@@ -34,11 +34,11 @@ class LayerRecords:
     # -- birth ------------------------------------------------------------------------------
 
     async def add(self, vdi: int, family: int, copies: int, count: int, draft: Draft) -> list[int]:
-        """Let a transaction make new layers, and ask for their pool if they are the first of it.
+        """Create layers in a transaction, and request their pool if it is new.
 
         Args:
-            vdi: Whose they are, for people.
-            family: 0: each begins one of its own.
+            vdi: Their VDI; informational.
+            family: 0: each starts a new family.
             copies: Their pool.
 
         Raises:
@@ -58,7 +58,7 @@ class LayerRecords:
         return layers
 
     async def want_pool(self, copies: int) -> None:
-        """Ask the leader for placement groups of so many copies, if nobody did yet."""
+        """Ask the leader for a pool with this many copies. Idempotent."""
         check_copies(copies)
         await self._records.commit(lambda draft: self._add_pool(copies, draft))
 
@@ -69,10 +69,10 @@ class LayerRecords:
     # -- the making of maps -------------------------------------------------------------------
 
     async def begin(self, vdi: int, family: int, copies: int, count: int, lease: int) -> list[int]:
-        """Make layers that are being built until their keys go, or the lease ends (see `add`).
+        """Create layers that are in `building/` until finished or the lease ends (see `add`).
 
         Args:
-            lease: Of who builds them.
+            lease: The builder's.
 
         Raises:
             LeaseGoneError: the lease has ended.
@@ -93,7 +93,7 @@ class LayerRecords:
         """Return the key that says that a layer is being built.
 
         Raises:
-            LeaseGoneError: it is gone, as the lease has ended: what was built may be gone, too.
+            LeaseGoneError: its lease expired, so what was built may be gone too.
         """
         found = await self._records.store.get(self._keys.building_layer(layer))
         if found is None:
@@ -103,7 +103,7 @@ class LayerRecords:
         return found
 
     async def finish(self, layer: int, draft: Draft) -> None:
-        """Let a transaction say that a layer is built; it puts the record that names it.
+        """Mark a layer as built, in the transaction that writes the record naming it.
 
         Raises: LeaseGoneError (see `building`).
         """
@@ -112,7 +112,7 @@ class LayerRecords:
         draft.delete(building.key)
 
     async def abandon(self, layer: int) -> None:
-        """Say that a layer is not being built any more, and ask for its removal."""
+        """Stop building a layer, and request its removal."""
 
         async def decide(draft: Draft) -> None:
             key = self._keys.building_layer(layer)
@@ -124,7 +124,7 @@ class LayerRecords:
         await self._records.commit(decide)
 
     async def begin_sharing(self, layer: int, lease: int) -> None:
-        """Say that a known map is about to take over what other maps of its family name.
+        """Announce that an existing map will copy references from other maps of its family.
 
         Raises:
             LeaseGoneError: the lease has ended.
@@ -142,10 +142,10 @@ class LayerRecords:
         await self._records.commit(decide)
 
     async def end_sharing(self, layer: int) -> None:
-        """Say that the map is stored as it is now.
+        """Announce that the changed map is stored.
 
         Raises:
-            LeaseGoneError: reclaim may have taken meanwhile what only this map names.
+            LeaseGoneError: reclaim may have freed objects that only this map names.
         """
         await self._records.commit(lambda draft: self.finish(layer, draft))
 
@@ -160,7 +160,7 @@ class LayerRecords:
     # -- what there is ------------------------------------------------------------------------
 
     async def forget(self, layer: int) -> bool:
-        """Say that no object of a layer is left; False: it is being built."""
+        """Delete the record of a layer that has no objects left. False: it is being built."""
 
         async def decide(draft: Draft) -> bool:
             if await draft.read(self._keys.building_layer(layer)) is not None:
@@ -176,7 +176,7 @@ class LayerRecords:
         return None if found is None else found.family
 
     async def of_vdi(self, vdi: int) -> set[int]:
-        """Return the layers that were born for a VDI. Raises ProtocolError."""
+        """Return the layers that were created for a VDI. Raises ProtocolError."""
         return {
             layer async for layer, kv in self._known() if LayerRecord.decode(kv.value).vdi == vdi
         }
@@ -186,7 +186,7 @@ class LayerRecords:
         return {
             copies_of(layer)
             async for layer, kv in self._known()
-            # Of most families the ids tell, which is cheaper.
+            # The id rules out most families, which is cheaper than decoding.
             if tag_of(layer) == tag_of(family) and LayerRecord.decode(kv.value).family == family
         }
 

@@ -1,10 +1,10 @@
-"""Finding out whether a transaction happened when etcd's answer got lost.
+"""Determining whether a transaction committed when etcd's reply was lost.
 
 Always holds:
 - Each transaction creates a key of its own, its *mark*, on condition that the key does not exist.
   If no answer comes, the client tries to create the same key with another value. If that succeeds,
-  the transaction has not happened and never will, even if a delayed copy of it arrives. If it
-  fails, the transaction has happened, and the mark tells its revision.
+  the transaction has not committed and never will, even if a delayed copy of it arrives. If it
+  fails, the transaction has committed, and the mark carries its revision.
 - A mark is removed soon only if its transaction was answered. All others stay until their lease
   ends, long after any delayed copy could arrive.
 Cost: a key put and one removed with each transaction; a lease for each client every half hour.
@@ -27,7 +27,7 @@ from sheepfs.metadata.store import LeaseGoneError, Store
 log = logging.getLogger(__name__)
 
 MARKS = "/sheepfs-transactions/"
-"""Beside all clusters: whoever lists or watches one does not see marks."""
+"""Outside all clusters, so that listing or watching a cluster shows no marks."""
 HAPPENED, NEVER = b"happened", b"never"
 MARK_TTL_S = 3600
 ASK_AGAIN_S = 0.2
@@ -46,7 +46,7 @@ class _Mark(NamedTuple):
     lease: int
 
     def make(self, txn: Transaction, spent: list[str]) -> Transaction:
-        """Return the transaction with its mark; marks that nobody needs any more go."""
+        """Return the transaction with its mark added and the `spent` marks deleted."""
         return Transaction(
             [*txn.conditions, Unchanged(self.key, 0)],
             [*txn.changes, Put(self.key, HAPPENED, self.lease), *map(Delete, spent)],
@@ -54,9 +54,7 @@ class _Mark(NamedTuple):
 
 
 def marks_of(role: str) -> str:
-    """Return below what the marks of a role are: the client's lease, which no other has, then a
-    number.
-    """
+    """Return the key prefix of a role's marks. The client's unique lease and a number follow it."""
     return f"{MARKS}{role}/" if role else MARKS
 
 
@@ -64,7 +62,7 @@ class Outcomes:
     """Commits the transactions of one client.
 
     Args:
-        role: in its certificate, if it has one: etcd lets nobody make or change marks of others.
+        role: from the client's certificate, if any; etcd denies writes to other roles' marks.
     """
 
     def __init__(self, store: Store, send: Send, role: str = "") -> None:
@@ -91,7 +89,7 @@ class Outcomes:
             except LeaseGoneError:
                 if is_new_lease:
                     raise
-                # That of marks, if the host slept; or one that the transaction names itself.
+                # Either the marks' lease (the host slept) or one that the transaction names.
                 if self._lease == lease:
                     self._lease = 0
                 is_new_lease = True
@@ -109,10 +107,10 @@ class Outcomes:
             return revision
 
     async def _settle(self, mark: _Mark, give_up: float, lost: AnswerLostError) -> int:
-        """Return the revision in which a transaction has happened; 0: it never will.
+        """Return the revision in which a transaction committed; 0: it never will.
 
         Raises:
-            OutcomeUnknownError: etcd does not tell until `give_up`, or cannot tell any more.
+            OutcomeUnknownError: no answer before `give_up`, or the mark has expired.
         """
         never = Transaction([Unchanged(mark.key, 0)], [Put(mark.key, NEVER, mark.lease)])
         while True:
@@ -131,7 +129,7 @@ class Outcomes:
             await trio.sleep(ASK_AGAIN_S)
 
     async def _lease_of_marks(self) -> int:
-        """Return a lease that lasts for longer than any transaction may be under way."""
+        """Return a lease that outlasts any transaction in flight."""
         async with self._granting:
             now = trio.current_time()
             if not self._lease or now >= self._renew_at:

@@ -1,4 +1,4 @@
-"""Families of which something may be free to go: who deletes asks, the leader looks.
+"""Reclaim requests: a deletion queues its family, and the leader frees what is unused.
 
 A transaction asks with `draft.put(keys.reclaim_family(family))`.
 Source: docs/snapshots.md.
@@ -14,14 +14,14 @@ from sheepfs.metadata.transactions import Draft, Records
 
 
 class ReclaimRequests:
-    """Asks for a look at what a family does not use any more, and tells of who asked."""
+    """The queue of families to scan for unused objects."""
 
     def __init__(self, records: Records) -> None:
         self._records = records
         self._keys = records.keys
 
     async def add(self, family: int) -> None:
-        """Ask for a look."""
+        """Request a reclaim of a family."""
 
         async def decide(draft: Draft) -> None:
             draft.put(self._keys.reclaim_family(family))
@@ -33,7 +33,7 @@ class ReclaimRequests:
         return self._records.store.watch(self._keys.reclaim, poll_s=poll_s)
 
     async def all(self) -> list[tuple[int, int]]:
-        """Families to be looked at, as (family, mod_revision)."""
+        """Return the pending requests, as (family, mod_revision)."""
 
         def parse(kv: KeyValue) -> tuple[int, int]:
             return int(kv.key.removeprefix(self._keys.reclaim)), kv.mod_revision
@@ -41,7 +41,7 @@ class ReclaimRequests:
         return sorted(await self._records.read_all(self._keys.reclaim, parse))
 
     async def done(self, family: int, mod_revision: int) -> bool:
-        """Say that every node looked; False when it was wanted again meanwhile."""
+        """Remove a request that every node has handled. False: it was renewed meanwhile."""
         key = self._keys.reclaim_family(family)
         txn = Transaction([Unchanged(key, mod_revision)], [Delete(key)])
         return await self._records.store.commit(txn) is not None

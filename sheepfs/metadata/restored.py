@@ -1,11 +1,11 @@
-"""An etcd that was restored from older data: who has seen more than it knows tells.
+"""Detecting an etcd restored from older data by comparing it with what others have seen.
 
-Numbers (tokens, epochs, layers) would be given out twice by it, and what it does not know would be
-taken for free. A program that saw the higher revisions of the same etcd needs none of this
-(`history.py`); this is for one that starts, and for an etcd whose revisions were raised.
+Such an etcd would reissue numbers (tokens, epochs, layers), and data unknown to it would count as
+free. A running program notices the lower revisions (`history.py`). This check is for programs that
+are just starting, and for an etcd whose revisions were bumped.
 
 Always holds:
-- What was seen is read before etcd is asked: in between only etcd gets newer.
+- The witnesses are read before etcd, so the delay can only make etcd look newer.
 """
 
 from __future__ import annotations

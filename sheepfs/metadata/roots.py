@@ -1,10 +1,10 @@
-"""What keeps objects alive: the maps, open layers and layers being built of each family.
+"""The roots that keep objects alive: the maps, open layers and layers being built of each family.
 
 Always holds:
-- Roots are read all at one revision of etcd, and all of them or none: a record that cannot be
-  read stops whoever wants to remove something (I4).
-- Of one family only its own records are read. Which these are is kept from one time to the next;
-  what changed since then is read with them, in one snapshot, whoever changed it.
+- Roots are read all at one revision of etcd, and all of them or none: an unreadable record blocks
+  all removal (I4).
+- Reading one family fetches only its own records. The set of their keys is cached; all changes
+  since the last read, by anybody, are fetched with them in one snapshot.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ RECORDS_AT_ONCE = 100
 """Records decoded before other tasks get their turn: some milliseconds."""
 BUILDING_PATIENCE_S = 5.0
 BUILDING_POLL_S = 0.2
-"""How long, and how often, roots are read again while a map of the family is being made."""
+"""Timeout and poll interval for waiting on a map of the family that is being built."""
 _Record: TypeAlias = VdiRecord | SnapshotRecord | LayerRecord
 
 
@@ -41,11 +41,11 @@ class RootMap:
     maps: int
     """Bit i is set when map object i exists."""
     what: str
-    """Whose map it is, for people."""
+    """Whose map it is, for messages."""
     settled: bool = True
-    """Nobody changes it, and its replicas are equal: a snapshot's, or of a VDI let go cleanly."""
+    """Unchanging, with equal replicas: the map of a snapshot or a cleanly detached VDI."""
     touched: int = 0
-    """The revision in which its layer was born, or last began to take over from other maps."""
+    """The revision in which its layer was created, or last began to copy from other maps."""
 
 
 @dataclass(slots=True)
@@ -61,13 +61,13 @@ class Roots:
     building: set[int] = field(default_factory=set)
     """Layers whose map is being made."""
     layers: set[int] = field(default_factory=set)
-    """All layers that were born and are not forgotten."""
+    """All layers that still have a record."""
     held: set[int] = field(default_factory=set)
     """Open layers, and maps, of VDIs that are attached: what is stored there changes."""
 
     @property
     def frozen(self) -> set[int]:
-        """Layers of which nothing new can come: what no map names of them may go."""
+        """Layers that get no new objects; those of their objects that no map names may go."""
         return self.layers - self.open - self.building
 
 
@@ -85,11 +85,11 @@ class RootReader:
         self._store = store
         self._keys = keys
         self._revision = 0
-        """What is known of families is as of then, but for keys that are gone. 0: nothing is."""
+        """Revision of the cached families, not counting deletions; 0: nothing is cached."""
         self._voucher = b""
-        """What vouched for etcd then (see `Store.trust`)."""
+        """The `fencing` record at that revision (see `Store.trust`)."""
         self._families: dict[int, set[str]] = {}
-        """The keys of a family's records, and of what else is to be known of these."""
+        """The keys of each family's records, and of their locks and layers."""
         self._family: dict[str, int] = {}
         self._unreadable: set[str] = set()
         self._turn = trio.Lock()
@@ -114,7 +114,7 @@ class RootReader:
                     self._revision = 0
                     continue
                 await self._sort(changed)
-                # Only now: whoever is cancelled before has it all told again.
+                # Only now, so that after a cancellation the same changes are fetched again.
                 self._revision = revision
                 if wanted == self._wanted(family):
                     break
@@ -123,15 +123,15 @@ class RootReader:
         return (await self._gathered(found, revision)).get(family) or Roots(family, revision)
 
     async def read_maps(self, family: int, read: Callable[[RootMap], Awaitable[None]]) -> Roots:
-        """Have all maps of a family read; give the roots as they were before.
+        """Call `read` on every map of a family; return the roots from before the first call.
 
-        Maps change while they are read: a snapshot takes over what its VDI names, and the VDI
-        drops it. Who reads the VDI's map after that, and the roots before, sees it nowhere. So the
-        roots are read again behind the maps, until they tell of none that has come, or taken over
-        anything, since the roots were read before it: then what no map was seen to name is dead.
+        Maps change while they are read: a snapshot takes over a reference from its VDI, and the VDI
+        drops it. Reading the roots before that and the VDI's map after it would miss the object. So
+        the roots are reread after the maps, until no map is new or has taken over references since
+        it was read. Only then is an object that no map named known to be dead.
 
         Raises:
-            RetryableError: there is a map that is being made for long.
+            RetryableError: a map is taking too long to build.
             SheepError: of `read`.
             ProtocolError: see `of`.
         """
@@ -153,7 +153,7 @@ class RootReader:
             roots = await self.of(family)
 
     async def empty_pools(self, among: Collection[int]) -> EmptyPools:
-        """Return those of some pools in which no VDI or snapshot has anything, in the trash or not.
+        """Return the pools in `among` that no VDI or snapshot uses, not even in the trash.
 
         Raises:
             ProtocolError: a record cannot be read, so nobody knows what it uses.
@@ -266,7 +266,7 @@ class RootReader:
         return families
 
     def _what(self, kv: KeyValue) -> str:
-        """Return whose map a record speaks of, for people."""
+        """Describe the owner of a record's map, for messages."""
         keys = self._keys
         if kv.key.startswith(keys.trash):
             item = TrashRecord.decode(kv.value)

@@ -1,6 +1,6 @@
 """The snapshots of a cluster: their records in etcd. Taking one is up to the VDI's holder.
 
-Always holds: a snapshot that goes puts `vdi-names/<id>` again; why, says vdi_names.py.
+Always holds: deleting a snapshot rewrites `vdi-names/<id>`; vdi_names.py explains why.
 Source: docs/snapshots.md.
 """
 
@@ -85,7 +85,7 @@ class SnapshotRecords:
         return Snapshot("", tag, record, kv.mod_revision)
 
     async def _named(self, found: list[Snapshot], names: dict[int, str]) -> list[Snapshot]:
-        """Give snapshots the names of their VDIs, and the order of these; tags are in order."""
+        """Fill in the VDI names and sort by them; the tags are already sorted."""
         of: dict[int, list[Snapshot]] = {}
 
         def name(each: Snapshot) -> None:
@@ -115,7 +115,7 @@ class SnapshotRecords:
         return Snapshot(vdi_name, tag, SnapshotRecord.decode(found.value), found.mod_revision)
 
     async def update(self, vdi: int, tag: str, edit: SnapshotChange) -> SnapshotRecord:
-        """Change a snapshot's record; `edit` may be called more than once. Gives the new record.
+        """Change a snapshot's record; `edit` may be called more than once. Returns the new record.
 
         Raises:
             SnapshotNotFoundError: the VDI of that id has no such snapshot.
@@ -134,14 +134,14 @@ class SnapshotRecords:
         return await self._records.commit(decide)
 
     async def protect(self, vdi_name: str, tag: str, protected: bool) -> SnapshotRecord:
-        """Forbid, or allow again, to delete a snapshot. Raises SnapshotNotFoundError."""
+        """Set or clear a snapshot's deletion protection. Raises SnapshotNotFoundError."""
         record = (await self.get(vdi_name, tag)).record
         return await self.update(
             record.vdi, tag, lambda r: dataclasses.replace(r, protected=protected)
         )
 
     async def lock(self, vdi_name: str, tag: str, lock: SnapshotLock) -> SnapshotRecord:
-        """Forbid until a time to delete a snapshot; `UNLOCKED` ends that.
+        """Lock a snapshot against deletion until a given time; `UNLOCKED` unlocks it.
 
         Raises:
             SnapshotNotFoundError: there is none.
@@ -170,7 +170,7 @@ class SnapshotRecords:
         Raises:
             SnapshotNotFoundError: there is none.
             SnapshotExistsError: the new tag is taken.
-            UsageError: the new tag is no good name.
+            UsageError: the new tag is invalid.
         """
         check_tag(new_tag)
 
@@ -194,7 +194,7 @@ class SnapshotRecords:
 
         Args:
             keep_s: How long it can be restored; 0: not at all.
-            item: Its id, for who found it by that; 0: whichever has the name.
+            item: The expected id; 0: any.
 
         Raises:
             SnapshotNotFoundError: there is none, or another one.
@@ -239,7 +239,7 @@ class SnapshotRecords:
         return await self._records.commit(decide)
 
     async def add(self, tag: str, record: SnapshotRecord, draft: Draft) -> None:
-        """Let a transaction make another snapshot known of a VDI that has one.
+        """Add a snapshot, in a transaction, to a VDI that already has one.
 
         Raises:
             SnapshotExistsError: the tag is taken.
@@ -255,10 +255,10 @@ class SnapshotRecords:
         draft.put(keys.snapshot(record.vdi, tag), record)
 
     async def demand(self, record: SnapshotRecord, draft: Draft) -> None:
-        """Let a transaction happen only if everything that a snapshot's map names still exists.
+        """Make a transaction require that everything that a snapshot's map names still exists.
 
-        Needed where a copy of that map becomes known: reclaim then sees the snapshot or the new
-        record at every moment. One look at the end is enough, as a purged snapshot never comes
+        Needed where a copy of that map is published: reclaim then sees the snapshot or the new
+        record at every moment. One check at the end is enough, as a purged snapshot never comes
         back.
 
         Raises:

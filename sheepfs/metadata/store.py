@@ -1,12 +1,12 @@
-"""The metadata store as its users see it, and the keeper of a lease.
+"""The metadata store's interface, and the keeper of a lease.
 
-`sheepfs.metadata.etcd.Etcd` and the fake of the tests are such a `Store` and pass the same
-tests (tests/metadata/test_etcd_conformance.py).
+`sheepfs.metadata.etcd.Etcd` and the fake of the tests implement `Store` and pass the same tests
+(tests/metadata/test_etcd_conformance.py).
 
 Always holds:
 - Watches only hint (I9): a decision is a transaction, and every hint means "list again".
 - A lease that cannot be renewed is not yet lost: only the store says that it is gone (I10).
-- A store that forgot what it had answered (restored from older data) counts as away.
+- A store that forgot what it had answered (restored from older data) counts as unreachable.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ RETRY_S = 1.0
 """Pause between attempts while the store does not answer."""
 PATIENCE_S = 30.0
 NO_ANSWER = (UnreachableError, OutcomeUnknownError)
-"""For who reads all that it goes by again, whatever became of its last transaction."""
+"""Safe to catch for callers that reread all state, whatever their last transaction's outcome."""
 
 
 class LeaseGoneError(RetryableError):
@@ -40,7 +40,7 @@ class LeaseGoneError(RetryableError):
 
 
 class Reading(NamedTuple):
-    """What `Store.read` gives.
+    """The result of `Store.read`.
 
     Attributes:
         found: those of the keys that are there.
@@ -59,9 +59,8 @@ class Store(Protocol):
     """Keys with revisions, transactions, leases and watches; all errors are SheepError.
 
     Every method but `watch` raises UnreachableError within the deadline when the store does not
-    answer (`commit` may take longer). From when it was seen to have gone back to an older state
-    until it is vouched for, that is `sheepfs.metadata.history.WentBackError`; watches give hints by
-    time then.
+    answer (`commit` may take longer). From the detection of a rollback until the store is vouched
+    for, the error is `sheepfs.metadata.history.WentBackError`, and watches only poll.
     """
 
     def trust(self, key: str) -> None:
@@ -87,7 +86,7 @@ class Store(Protocol):
         """Do a transaction, once or not at all (`sheepfs.metadata.outcomes`).
 
         Args:
-            patience_s: How long to go on asking what became of it when its answer gets lost.
+            patience_s: How long to keep trying to learn the outcome if the reply is lost.
 
         Returns:
             The revision in which it happened, or None when a condition did not hold.
@@ -95,8 +94,8 @@ class Store(Protocol):
         Raises:
             UnreachableError: the store does not answer. Nothing was changed, and nothing will be.
             OutcomeUnknownError: it does not answer any more. The transaction **may have happened,
-                or may yet happen**. Who reads everything again before it decides anything catches
-                `NO_ANSWER`; all others must not go on as if they knew.
+                or may yet happen**. Callers that reread everything before deciding can catch
+                `NO_ANSWER`; all others must not assume an outcome.
             LeaseGoneError: a lease that a `Put` names has ended; nothing was changed.
             UsageError: the store refuses the transaction as such (a key put twice, too large).
 
@@ -105,7 +104,7 @@ class Store(Protocol):
         ...
 
     async def grant(self, ttl_s: int) -> int:
-        """Make a lease that ends `ttl_s` seconds after its last renewal; gives its id."""
+        """Make a lease that ends `ttl_s` seconds after its last renewal; return its id."""
         ...
 
     async def keep_alive(self, lease: int) -> bool:
@@ -126,7 +125,7 @@ class Store(Protocol):
         ...
 
     async def aclose(self) -> None:
-        """End; calls under way raise UnreachableError. Again is fine."""
+        """Close the store; calls in flight raise UnreachableError. Idempotent."""
         ...
 
 
@@ -154,7 +153,7 @@ def parse_endpoints(text: str) -> list[Endpoint]:
 async def hint_channel(
     poll_s: float, feed: Callable[[Callable[[], None]], Awaitable[None]]
 ) -> AsyncIterator[Hints]:
-    """Run `feed(hint)` beside the block; give the coalesced hints, and one every `poll_s`."""
+    """Run `feed(hint)` beside the block; yield the coalesced hints, and one every `poll_s`."""
     sender, hints = trio.open_memory_channel[None](1)
 
     def hint() -> None:
@@ -189,7 +188,7 @@ class LeaseKeeper:
     """
 
     def __init__(self, store: Store, ttl_s: int = 10, lease: int = 0) -> None:
-        """`lease`: one that is there; 0: `run` asks for one."""
+        """`lease`: an existing lease; 0: `run` requests one."""
         self.lost = trio.Event()
         """Set once the store said that the lease has ended, or `revoke` ended it."""
         self.ttl_s = ttl_s
@@ -215,9 +214,9 @@ class LeaseKeeper:
         )
 
     async def confirm(self) -> bool:
-        """Return whether the lease lives; the store is asked if its time may be over.
+        """Return whether the lease is alive, asking the store if it may have expired.
 
-        Whoever waited for the next renewal would find out only when a transaction fails.
+        Otherwise, until the next renewal, only a failed transaction would reveal an expiry.
 
         Raises:
             UnreachableError: the store does not answer.
@@ -269,9 +268,9 @@ class LeaseKeeper:
 
 @asynccontextmanager
 async def leased(store: Store, ttl_s: int = 10) -> AsyncIterator[int]:
-    """Have a lease while the block runs; at the latest `ttl_s` after it, its keys are gone.
+    """Hold a lease during the block; its keys are gone at most `ttl_s` afterwards.
 
-    For what is under way: whatever becomes of who does it, and of the store, it ends.
+    For work in progress: the lease ends whatever happens to the worker or the store.
 
     Raises:
         UnreachableError: the store does not answer.

@@ -25,7 +25,7 @@ from sheepfs.turns import in_turns
 log = logging.getLogger(__name__)
 
 FIRST_NUMBER = 2
-"""Of all counters. Inode 1 is the mount's root, and layer 0 means a hole."""
+"""Where every counter starts. Inode 1 is the mount's root, and layer 0 means a hole."""
 FIRST_BACKOFF_S = 0.002
 MAX_BACKOFF_S = 0.1
 AWAY_PATIENCE_S = 30.0
@@ -36,7 +36,7 @@ _T = TypeVar("_T")
 
 
 class Draft:
-    """A transaction in the making: what it was decided on, and what it changes."""
+    """A transaction being built: the reads that it depends on, and its changes."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
@@ -78,7 +78,7 @@ class Draft:
         self._changes.append(Delete(key))
 
     async def next_number(self, counter: str, count: int = 1) -> int:
-        """Take `count` numbers that nobody ever had; gives the first. Raises ProtocolError."""
+        """Allocate `count` fresh numbers and return the first. Raises ProtocolError."""
         found = await self.read(counter)
         try:
             last = 0 if found is None else int(found.value)
@@ -96,7 +96,7 @@ class Records:
     """Reads the records of one cluster, and changes them by compare-and-swap.
 
     Args:
-        clock: gives the time in seconds since 1970 for the records' times.
+        clock: returns Unix time in seconds, for timestamps.
     """
 
     def __init__(self, store: Store, keys: Keys, clock: Callable[[], float] = wall_clock) -> None:
@@ -117,7 +117,7 @@ class Records:
         return [item for item in items if item is not None]
 
     def parsed(self, kv: KeyValue, parse: Callable[[KeyValue], _T]) -> _T | None:
-        """Return what `parse` makes of a key; None: it refuses that, which is logged once."""
+        """Return `parse(kv)`, or None if that fails, which is logged once."""
         try:
             return parse(kv)
         except (UsageError, ProtocolError, ValueError) as error:
@@ -131,7 +131,7 @@ class Records:
             log.warning("etcd key %r is left out: %s", key, error)
 
     async def commit(self, decide: Decide[_T], patience_s: float = PATIENCE_S) -> _T:
-        """Have `decide` draft a transaction, again and again until one goes through (or is empty).
+        """Have `decide` draft a transaction, and retry until one commits or is empty.
 
         Args:
             patience_s: see `Store.commit`.
@@ -146,7 +146,7 @@ class Records:
 
 
 async def patiently(change: Callable[[], Awaitable[_T]]) -> _T:
-    """Repeat a change for up to half a minute while etcd does not answer.
+    """Retry a change for up to half a minute while etcd does not answer.
 
     For the last step of work that took long. UnreachableError means that nothing was changed.
     """

@@ -1,10 +1,11 @@
-"""Reading the etcd part of a cluster whole, putting it into an etcd that has none, accepting it.
+"""Exporting and importing a cluster's metadata, and accepting a restored etcd.
 
 Always holds:
-- A cluster is there when its `config` is: that comes last, with the end of `importing`. Until then
-  no daemon makes a cluster of that name, and none serves.
-- Accepting what an etcd holds is one transaction: all numbers go on as after an import, or none.
-- An import that ended half-way goes on only with the same file, and only on what it put itself.
+- A cluster exists once its `config` does. That key is written last, as `importing` is deleted.
+  Until then no daemon creates or serves a cluster of that name.
+- Accepting what an etcd holds is one transaction: either all counters advance as after an import,
+  or none does.
+- An interrupted import resumes only with the same file, and only over keys that it wrote itself.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from sheepfs.metadata.store import Store
 log = logging.getLogger(__name__)
 
 MAX_BATCH = 100
-"""Keys in a transaction, of which etcd takes 128 operations ..."""
+"""Keys per transaction; etcd allows 128 operations ..."""
 MAX_BATCH_BYTES = 512 << 10
 """... and 1.5 MiB."""
 _EVERYTHING = "/sheepfs/"
@@ -39,14 +40,14 @@ class Imported:
 
 
 async def export_metadata(store: Store, keys: Keys, created: float) -> Export:
-    """Read all keys of a cluster that hang on no lease, at one revision.
+    """Read all keys of a cluster that have no lease, at one revision.
 
     Args:
-        created: seconds since 1970, for people.
+        created: seconds since 1970; informational.
 
     Raises:
         UsageError: there is no such cluster.
-        ProtocolError: what all depends on cannot be read.
+        ProtocolError: an essential record cannot be read.
         UnreachableError: etcd does not answer.
     """
     return (await _read(store, keys, created))[0]
@@ -71,17 +72,17 @@ async def _read(store: Store, keys: Keys, created: float) -> tuple[Export, dict[
 async def import_metadata(
     store: Store, keys: Keys, export: Export, started: float, on_progress: Callable[[int], None]
 ) -> Imported:
-    """Make the exported cluster that of an etcd that has none of this name.
+    """Import a cluster into an etcd that has none of this name.
 
     Args:
-        started: seconds since 1970, for people.
+        started: seconds since 1970; informational.
         on_progress: called with the bytes of keys put since the last call.
 
-    Cancellation: what was put stays under `importing`; the same call goes on with it.
+    Cancellation: written keys stay, marked by `importing`; the same call resumes.
 
     Raises:
         UsageError: there is a cluster already, or it is still served; nothing was changed.
-        UnreachableError: etcd does not answer: to be called again.
+        UnreachableError: etcd does not answer; retry.
         SheepError: somebody else changes these keys.
     """
     wanted = {keys.root + key: value for key, value in imported(export).items()}
@@ -103,7 +104,7 @@ async def import_metadata(
 async def _begin(
     store: Store, keys: Keys, export: Export, wanted: Mapping[str, bytes], started: float
 ) -> tuple[int, set[str]]:
-    """Put the marker, or find that of an earlier attempt; give its revision and what is there."""
+    """Create the marker, or find an earlier one; return its revision and the existing keys."""
     found, _ = await store.list(_EVERYTHING)
     _refuse_twin(found, keys, export.cluster)
     there = {kv.key: kv for kv in found if kv.key.startswith(keys.root)}
@@ -195,7 +196,7 @@ class Acceptance:
 
     Attributes:
         export: what etcd holds.
-        change: lets all numbers go on beyond it, if it is as it was read and nobody leads.
+        change: advances all counters, provided that nothing changed and there is no leader.
     """
 
     export: Export
@@ -206,11 +207,11 @@ async def propose_acceptance(store: Store, keys: Keys, created: float) -> Accept
     """Read what etcd holds of a cluster that does not run; nothing is changed.
 
     Args:
-        created: seconds since 1970, for people.
+        created: seconds since 1970; informational.
 
     Raises:
         UsageError: there is no such cluster, it is still served, or numbers would run out.
-        ProtocolError: what all depends on cannot be read.
+        ProtocolError: an essential record cannot be read.
         UnreachableError: etcd does not answer.
     """
     export, there = await _read(store, keys, created)
@@ -223,7 +224,7 @@ async def propose_acceptance(store: Store, keys: Keys, created: float) -> Accept
     changed = {
         key: value for key, value in wanted.items() if key not in there or there[key].value != value
     }
-    # Who makes ids changes a counter; daemons that run soon have a leader.
+    # Allocating an id changes a counter, and running daemons soon elect a leader.
     conditions = [
         Unchanged(key, there[key].mod_revision if key in there else 0)
         for key in (*changed, keys.config)
@@ -237,13 +238,13 @@ async def accept(store: Store, acceptance: Acceptance) -> None:
 
     Raises:
         SheepError: it was changed since it was read; nothing was done.
-        UnreachableError: etcd does not answer: it may have happened. Again does no harm.
+        UnreachableError: etcd does not answer: it may have happened. Safe to retry.
     """
     if await store.commit(acceptance.change) is None:
         raise SheepError("etcd was changed meanwhile, and nothing was accepted: look again")
 
 
 async def refuse_half_done(store: Store, keys: Keys) -> None:
-    """Raise UsageError if an import has not come to its end."""
+    """Raise UsageError if an import is unfinished."""
     if await store.get(keys.importing) is not None:
         raise UsageError(_half_done(keys.root.split("/")[2]))

@@ -1,8 +1,8 @@
-"""The trash: what is deleted and can be restored until its time is over.
+"""The trash: deleted VDIs and snapshots, which can be restored until they expire.
 
 Always holds:
 - Whatever is in the trash is a root: none of its data goes before it is purged (I4).
-- Purging asks, in the same transaction, for a look at what the family does not use any more.
+- Purging requests a reclaim of the family in the same transaction.
 Source: docs/snapshots.md, docs/etcd.md.
 """
 
@@ -36,7 +36,7 @@ TRASH_KEEP_S = 3600
 
 
 class TrashRecords:
-    """What was deleted: kept, restored, purged."""
+    """Keeps, restores and purges deleted items."""
 
     def __init__(self, records: Records, names: VdiNames) -> None:
         self._records = records
@@ -66,7 +66,7 @@ class TrashRecords:
         keep_s: float,
         draft: Draft,
     ) -> None:
-        """Keep the record of what a transaction deletes; with `keep_s` 0 give it up at once.
+        """Move a record to the trash in a transaction; with `keep_s` 0, purge it at once.
 
         Args:
             name: the VDI's.
@@ -89,7 +89,7 @@ class TrashRecords:
         cloned and deleted.
 
         Args:
-            name: Another name than it had; for a snapshot `vm1@daily.raw`.
+            name: A new name; for a snapshot `vm1@daily.raw`.
 
         Returns:
             Its name in the mount.
@@ -196,7 +196,7 @@ class TrashRecords:
         return await self._records.commit(decide)
 
     async def keep(self, item: int) -> None:
-        """Let the time of something in the trash begin anew: a program still has it open."""
+        """Restart an item's retention period, because a program still has it open."""
 
         async def decide(draft: Draft) -> None:
             trashed = await draft.get(self._keys.trashed(item), TrashRecord)
@@ -212,7 +212,7 @@ class TrashRecords:
         await self._records.commit(decide)
 
     async def purge(self, item: int, revision: int | None = None) -> TrashRecord:
-        """Give up something for good; its space comes back when nothing else uses it.
+        """Delete an item permanently; its space comes back when nothing else uses it.
 
         Args:
             revision: Only if this is the mod_revision of its record.
@@ -249,7 +249,7 @@ class TrashRecords:
         return {} if found is None else found.seconds
 
     async def save_ages(self, seconds: dict[str, str]) -> None:
-        """Keep what `ages` gives."""
+        """Store the value that `ages` returns."""
 
         async def decide(draft: Draft) -> None:
             draft.put(self._keys.trash_ages, AgesRecord(seconds))

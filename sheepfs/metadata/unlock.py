@@ -3,7 +3,7 @@
 Always holds:
 - The lock goes only after every node that serves has refused the holder's token for good (I6); so
   whoever attaches next never meets a write of the old holder.
-- With the lock goes the generation: a holder that hung does not take its lock back when it wakes.
+- The generation changes too, so a hung holder cannot restore its lock when it wakes.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ async def force_unlock(
     """Take a VDI away from its holder, also one without a lock; the next one finds it unclean.
 
     Args:
-        seen: create revision of the lock that the decision was made by (0: there was none), so that
-            nobody else loses the VDI; None: whoever has it.
+        seen: create revision of the lock that the caller saw (0: there was none), so that nobody
+            else loses the VDI; None: whoever has it.
 
     Returns:
         Who held it; None when nobody did.
 
     Raises:
         VdiNotFoundError: it was deleted meanwhile.
-        HeldElsewhereError: another one holds it since.
+        HeldElsewhereError: it has a new holder by now.
         UnreachableError: etcd does not answer.
         SheepError: what `fence` raised; the lock stays.
     """
@@ -43,7 +43,7 @@ async def force_unlock(
         return None
     if seen is not None and lock is not None and lock.create_revision != seen:
         raise HeldElsewhereError(f"VDI {name!r} is held by {owner} since a moment ago", owner)
-    # Above the holder's, and below the next one's: what is changed below takes a revision, too.
+    # Between the holder's token and the next one's, as the commit below uses a revision too.
     attached = max(lock.create_revision if lock else 0, last.mod_revision if last else 0)
     fencing = await catalog.records.get(keys.fencing, FencingRecord) or FencingRecord()
     await fence(vdi, fencing.token(attached + 1))
@@ -54,7 +54,7 @@ async def force_unlock(
         fencing = await draft.get(keys.fencing, FencingRecord) or FencingRecord()
         now = await draft.read(keys.lock(vdi))
         if now is None and record.clean:
-            return owner  # It let go by itself.
+            return owner  # It detached by itself.
         if now is not None and (lock is None or now.mod_revision != lock.mod_revision):
             holder = await catalog.claims.holder(record)
             raise HeldElsewhereError(

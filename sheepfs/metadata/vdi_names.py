@@ -1,14 +1,14 @@
-"""Names of VDIs: to whom each belongs, and until when.
+"""VDI names: which VDI owns each, and for how long.
 
 Always holds:
 - A name belongs to one VDI: in `vdis/` while it lives, in `retired/` while only snapshots live.
-- Whoever adds a name to a folder puts the folder's record again: `rmdir` at the same time fails, or
-  comes first.
+- Adding a name to a folder rewrites the folder's record, so a concurrent `rmdir` fails or comes
+  first.
 - `vdi-names/<id>` gives the name of every VDI that lives or has snapshots. One that was deleted
   while in use lives as `.deleted/<id>`; its snapshots keep its former name.
-- Who adds or removes a snapshot puts `vdi-names/<id>` again (or, on taking one, the VDI's record);
-  who deletes a VDI makes both a condition. So the name of a deleted VDI is kept exactly as long as
-  it has snapshots, whatever happens at the same time.
+- Adding or removing a snapshot rewrites `vdi-names/<id>` (or, on taking one, the VDI's record);
+  deleting a VDI requires both to be unchanged. So the name of a deleted VDI is kept exactly as long
+  as it has snapshots, whatever happens concurrently.
 Source: docs/etcd.md.
 """
 
@@ -64,7 +64,7 @@ class VdiNames:
 
         Raises:
             VdiExistsError: the name is taken.
-            VdiNotFoundError, NotAFolderError: its folder is none.
+            VdiNotFoundError, NotAFolderError: its parent is missing or not a folder.
         """
         await self._join(folder_of(name), draft)
         if await draft.read(self._keys.vdi(name)) is not None:

@@ -53,7 +53,7 @@ class VdiRecords:
         self._followed = Followed(records, self._keys.vdis, self._parse)
 
     async def all(self) -> list[tuple[str, VdiRecord, int]]:
-        """All VDIs that have a name, by this, as (name, record, mod_revision).
+        """Return all named VDIs, sorted by name, as (name, record, mod_revision).
 
         What cannot be shown as a file (a hostile name, a record of a newer format) is left out,
         with one line in the log.
@@ -61,7 +61,7 @@ class VdiRecords:
         return [item for item in await self.all_alive() if not item[0].startswith(DELETED)]
 
     async def all_alive(self) -> list[tuple[str, VdiRecord, int]]:
-        """All as `all`, and those that were deleted but are still in use, as `.deleted/<id>`."""
+        """Like `all`, plus those that were deleted but are still in use, as `.deleted/<id>`."""
         return await self._followed.all()
 
     def _parse(self, kv: KeyValue) -> tuple[str, VdiRecord, int]:
@@ -105,7 +105,7 @@ class VdiRecords:
         while True:
             named = await self._names.name_of(which)
             name = "" if named is None else named.name
-            # The same wrong name twice is not a rename that came in between.
+            # Missing on the same name twice rules out a concurrent rename.
             if not name or name == missed:
                 raise VdiNotFoundError(f"there is no VDI with id {which}")
             missed = name
@@ -137,14 +137,14 @@ class VdiRecords:
         return {copies_of(layer) for layer in own} | await self._layers.pools_of(record.family)
 
     async def new_id(self) -> int:
-        """Take an id for a VDI or snapshot that is being made: no other gets it."""
+        """Allocate a unique id for a VDI or snapshot that is being created."""
         counter = self._keys.counter("vdi")
         return await self._records.commit(lambda draft: draft.next_number(counter))
 
     async def reserve_id(self, draft: Draft, lease: int) -> int:
         """Let a transaction take an id for one VDI or snapshot that is made later.
 
-        Whoever makes it, and however often it is tried: there is one of that id, or none.
+        At most one item ever gets this id, whoever creates it and however often they retry.
 
         Args:
             lease: when it ends, the id cannot be used any more.
@@ -154,7 +154,7 @@ class VdiRecords:
         return item
 
     async def use_reserved(self, item: int, draft: Draft) -> None:
-        """Let a transaction give a reserved id away. Raises VdiExistsError: it is not reserved."""
+        """Consume a reserved id in a transaction. Raises VdiExistsError: it is not reserved."""
         if await draft.read(self._keys.reserved_id(item)) is None:
             raise VdiExistsError(f"id {item} was used already, or nobody has reserved it")
         draft.delete(self._keys.reserved_id(item))
@@ -170,7 +170,7 @@ class VdiRecords:
         reserved: int = 0,
         attributes: Mapping[str, str] | None = None,
     ) -> VdiRecord:
-        """Make an empty VDI of `size` bytes, and ask for its pool if it is the first of it.
+        """Make an empty VDI of `size` bytes, and request its pool if that is new.
 
         Args:
             reserved: the id that it gets (`reserve_id`); 0: the next one.
@@ -201,13 +201,13 @@ class VdiRecords:
         return await self._records.commit(decide)
 
     async def add(self, name: str, record: VdiRecord, draft: Draft) -> None:
-        """Let a transaction make a VDI known. Raises VdiExistsError."""
+        """Publish a VDI in a transaction. Raises VdiExistsError."""
         await self._names.take(name, draft)
         draft.put(self._keys.vdi(name), record)
         draft.put(self._keys.vdi_name(record.id), NameRecord(name))
 
     async def update(self, which: str | int, edit: VdiChange) -> VdiRecord:
-        """Change a VDI's record; `edit` may be called more than once. Gives the new record.
+        """Change a VDI's record; `edit` may be called more than once. Returns the new record.
 
         Raises:
             VdiNotFoundError: no VDI has that name or id.
@@ -235,7 +235,7 @@ class VdiRecords:
         Raises:
             VdiNotFoundError: there is no `old`.
             VdiExistsError: `new` is taken and `replace` is false, or snapshots keep that name.
-            UsageError: `new` is no good name.
+            UsageError: `new` is not a valid name.
         """
         check_vdi_name(new)
         keys = self._keys
@@ -266,9 +266,9 @@ class VdiRecords:
 
         Args:
             keep_s: How long it can be restored; 0: not at all, its space is freed now.
-            lives_on: One that is in use loses its name alone, and comes into the trash when it is
-                let go (`bury`), as files do everywhere.
-            vdi: Its id, for who found it by that; 0: whichever has the name.
+            lives_on: A VDI in use only loses its name, like an unlinked open file, and moves to the
+                trash when it is released (`bury`).
+            vdi: The expected id; 0: any.
 
         Raises:
             VdiNotFoundError: no VDI has that name, or another one.
@@ -304,10 +304,10 @@ class VdiRecords:
         await self._records.commit(decide)
 
     async def bring_back(self, vdi: int, name: str | None = None) -> str:
-        """Give a VDI a name again that was deleted while in use, and still is.
+        """Undelete a VDI that was deleted while in use and is still in use.
 
         Args:
-            name: Another name than it had.
+            name: A new name.
 
         Returns:
             Its name.
@@ -337,7 +337,7 @@ class VdiRecords:
     async def _remove(
         self, name: str, record: VdiRecord, keep_s: float, draft: Draft, *, lives_on: bool
     ) -> bool:
-        """Draft the deletion of a VDI, all but that of its record's own key.
+        """Draft the deletion of a VDI, except for its record's own key.
 
         Returns:
             Whether snapshots keep its name.

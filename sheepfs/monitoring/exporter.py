@@ -1,10 +1,10 @@
 """A small HTTP server for a program's metrics: `/metrics` for Prometheus, `/healthz` for probes.
 
 Always holds:
-- What strangers send costs little: a request is a few KiB and comes within seconds, so many are
-  answered a second, and the text is made at most once a second, whoever asks.
-- Making the text gives way to other tasks after each piece, so that I/O never waits for it.
-- Whoever is new gets in: of too many connections the oldest is ended.
+- Untrusted clients cost little: a request is limited to a few KiB and seconds, replies are
+  rate-limited, and the text is rendered at most once a second.
+- Rendering yields to other tasks after each piece, so that I/O never waits for it.
+- A new connection is always accepted; if there are too many, the oldest is evicted.
 - Nothing that happens here ends the program.
 """
 
@@ -34,10 +34,10 @@ IDLE_TIMEOUT_S = 120.0
 """Prometheus keeps its connection between scrapes."""
 KEEP_TEXT_S = 1.0
 PAUSE_S = 0.02
-"""Between two answers, to whomever."""
+"""Minimum time between two replies, across all clients."""
 
 Pieces = Callable[[], Iterable[str]]
-"""Gives the metrics, piece by piece; other tasks run between two pieces."""
+"""Yields the metrics, piece by piece; other tasks run between two pieces."""
 
 
 class _Answer(NamedTuple):
@@ -49,7 +49,7 @@ class _Answer(NamedTuple):
 
 
 class Exporter:
-    """Serves what `pieces` gives."""
+    """Serves the metrics that `pieces` yields."""
 
     def __init__(self, pieces: Pieces) -> None:
         self._pieces = pieces
@@ -134,12 +134,12 @@ class Exporter:
 
 
 async def _receive(transport: Transport, http: h11.Connection) -> h11.Request | None:
-    """Return the next request, or None when there is none (any more, or in time).
+    """Return the next request, or None on close or timeout.
 
     Raises:
-        h11.RemoteProtocolError: what came is no HTTP, or too long.
+        h11.RemoteProtocolError: the request is not HTTP, or too long.
     """
-    # A first request must come as soon as any other one.
+    # The first request has the same idle timeout as later ones.
     deadline = trio.CancelScope(deadline=trio.current_time() + IDLE_TIMEOUT_S)
     buffer = bytearray(MAX_REQUEST_BYTES)
     with deadline:
@@ -189,7 +189,7 @@ async def _send(
 
 
 def _process_metrics() -> Iterator[str]:
-    """Yield some of what Prometheus' own clients say of a process."""
+    """Yield some of Prometheus' standard process metrics."""
     used = resource.getrusage(resource.RUSAGE_SELF)
     yield from family(
         "process_cpu_seconds_total", "counter", "CPU time of this process.",

@@ -18,7 +18,7 @@ _BOUNDS = [repr((1 << exponent) / 1e6) for exponent in range(_FIRST, _LAST + 1)]
 
 
 def labels(**values: object) -> str:
-    """Return labels as they stand in a sample, without braces; any text may be a value."""
+    """Return labels as they appear in a sample, without braces; any text may be a value."""
     return ",".join(f'{name}="{_escape(str(value))}"' for name, value in values.items())
 
 
@@ -30,9 +30,9 @@ def family(name: str, kind: str, about: str, samples: Iterable[tuple[str, float]
     """Yield the lines of one metric.
 
     Args:
-        name: of a counter it ends with `_total`.
+        name: ends with `_total` for a counter.
         kind: `counter` or `gauge`.
-        about: one line for people.
+        about: one line of help text.
         samples: (labels, value) of each series.
     """
     yield f"# HELP {name} {about}\n# TYPE {name} {kind}\n"

@@ -27,20 +27,20 @@ BURST = 50
 """Lines of one kind within `BURST_S`; those beyond are counted only."""
 BURST_S = 10.0
 COMPLAIN_S = 30.0
-"""What lasts, like a store that stays away, is logged this often (I12)."""
+"""A persistent problem, such as an unreachable store, is logged this often (I12)."""
 SLOW_EVERY_S = 10.0
 SLOW_EXPONENT = 20
-"""What takes 2^20 microseconds, a good second, is slow."""
+"""A request is slow from 2^20 microseconds, about a second."""
 
 
 class Complaint:
-    """A warning about something that lasts: it is due at once, then every `COMPLAIN_S`."""
+    """A rate-limited warning about a persistent problem: due at once, then every `COMPLAIN_S`."""
 
     def __init__(self) -> None:
         self._next = float("-inf")
 
     def due(self) -> bool:
-        """Return whether to warn now; who asks does so if it is."""
+        """Return whether the caller should warn now, and if so restart the interval."""
         now = trio.current_time()
         if now < self._next:
             return False
@@ -48,7 +48,7 @@ class Complaint:
         return True
 
     def end(self) -> None:
-        """It lasts no longer: the next one is due at once."""
+        """Note that the problem is over, so that the next warning is due at once."""
         self._next = float("-inf")
 
 
@@ -69,10 +69,15 @@ def add_log_options(parser: argparse.ArgumentParser) -> None:
         "--log-level",
         choices=LEVELS,
         default="info",
-        help="log this and what is more urgent (default: info)",
+        help="lowest severity to log (default: info)",
     )
     parser.add_argument(
-        "-v", "--verbose", action="store_const", const="debug", dest="log_level", help="log all"
+        "-v",
+        "--verbose",
+        action="store_const",
+        const="debug",
+        dest="log_level",
+        help="log everything",
     )
 
 
@@ -80,12 +85,12 @@ class TextFormatter(logging.Formatter):
     """`TIME LEVEL module: message key=value …`; a traceback follows on lines of its own."""
 
     def __init__(self, *, stamped: bool = True, level: bool = True) -> None:
-        """`stamped` and `level`: whether the line says when it was, and how urgent it is."""
+        """`stamped` and `level`: whether the line includes the time and the severity."""
         start = "%(asctime)s " if stamped else ""
         super().__init__(start + ("%(levelname)s " if level else "") + "%(name)s: %(message)s")
 
     def formatMessage(self, record: logging.LogRecord) -> str:
-        """Put the fields behind the message, and all into one line."""
+        """Append the fields to the message, all on one line."""
         values: dict[str, object] = getattr(record, "fields", {})
         line = super().formatMessage(record)
         for key, value in values.items():
@@ -118,7 +123,7 @@ class JsonFormatter(logging.Formatter):
 
 
 class NoFlood(logging.Filter):
-    """Lets through so many lines of one kind (module and text before its arguments)."""
+    """Limits the rate of lines of one kind (same module and format string)."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         super().__init__()
@@ -157,7 +162,7 @@ def log_to(handler: logging.Handler, log_format: str, level: str, text: TextForm
         root.removeHandler(old)
         old.close()
     root.addHandler(handler)
-    # Libraries speak at their own levels: their details are of no use to an operator.
+    # Keep libraries at INFO or above: their details are of no use to an operator.
     root.setLevel(max(logging.INFO, logging.getLevelName(level.upper())))
     for ours in ("sheepfs", "storaged", "__main__"):
         logging.getLogger(ours).setLevel(level.upper())
@@ -170,10 +175,10 @@ def log_to_stderr(log_format: str, level: str) -> None:
 
 
 async def watch_slow(rows: Callable[[], Iterable[tuple[str, Traffic]]]) -> None:
-    """Say every ten seconds of what slow requests have ended: a line for each name and kind.
+    """Every ten seconds, log the slow requests that completed: a line for each name and kind.
 
     Args:
-        rows: gives (name, figures).
+        rows: returns (name, statistics).
     """
     before: dict[tuple[str, str], int] = {}
     while True:

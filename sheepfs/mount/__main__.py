@@ -71,15 +71,15 @@ examples:
   127.0.0.1:2379 /mnt/vdis fuse.sheepfs _netdev 0 0        a line of /etc/fstab
 
 good to know:
-  One host writes to a VDI at a time. The first write, truncate or lock attaches it; where another
+  One host writes to a VDI at a time. The first write, truncate or lock attaches it; if another
   host holds it, writing fails at once with EBUSY, and QEMU says: Failed to get "write" lock.
-  Reading is always allowed; qemu-img convert wants -U for it.
+  Reading is always allowed; qemu-img convert needs -U for it.
   A file that is deleted while a program has it open lives until it is closed.
   fsync, close and O_SYNC return when the data is on stable storage of every current replica.
   SIGTERM flushes, then unmounts; a second one does not wait for flushes. While programs have files
-  open it only tells which; SIGQUIT does it all the same.
-  SIGUSR1 flushes and leaves the mount, with all open files, to the next `sheepfs MOUNTPOINT`; until
-  then programs wait. So they do if this process is killed (Linux 6.9 and later).
+  open, SIGTERM only logs which ones; SIGQUIT unmounts anyway.
+  SIGUSR1 flushes and hands the mount, with all open files, to the next `sheepfs MOUNTPOINT`; until
+  then programs wait. They also wait if this process is killed (Linux 6.9 and later).
   df and findmnt show the mount as sheepfs of type fuse.glusterfs: libvirt moves running VMs
   only between mounts of a type that it knows. -o subtype=sheepfs gives it a type of its own.
   A mount by root is for all users. New disks have mode 0600: chown or chmod a disk to share it.
@@ -90,7 +90,7 @@ environment:
   SHEEPFS_ETCD      address of etcd, as --etcd      (default: 127.0.0.1:2379)
   SHEEPFS_CLUSTER   name of the cluster, as --cluster   (default: default)
   SHEEPFS_IDENTITY  directory with a certificate, as --identity   (default: none)
-  Where SHEEPFS_ETCD is not set, /etc/default/sheepfs sets all of them.
+  If SHEEPFS_ETCD is not set, /etc/default/sheepfs sets all of them.
 
 exit status: 0 mounted (in the foreground: unmounted), 1 failed, 2 wrong usage or mount point
 """
@@ -173,7 +173,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--replace",
         action="store_true",
-        help="go on with a mount that another process serves, with all open files; mount, if there "
+        help="take over the mount from another process, with all open files; just mount if there "
         "is none",
     )
     parser.add_argument(
@@ -181,8 +181,8 @@ def _parser() -> argparse.ArgumentParser:
         type=int,
         metavar="SECONDS",
         default=0,
-        help="try for so long to reach the cluster: after a power cut its hosts come back one by "
-        "one (default: 0)",
+        help="how long to retry if the cluster is unreachable, as while its hosts boot after a "
+        "power cut (default: 0)",
     )
     parser.add_argument(
         "-o",
@@ -199,10 +199,10 @@ def _parser() -> argparse.ArgumentParser:
         "--cache",
         choices=CACHES,
         default=WRITEBACK,
-        help="writeback: as from a disk with a cache, a write is done before every node has it; "
-        "fsync waits for that (default). writethrough: it is done when every node has it",
+        help="writeback (default): like a disk cache, acknowledge a write before every node has "
+        "it; fsync waits for them. writethrough: acknowledge it when every node has it",
     )
-    parser.add_argument("--log-file", metavar="FILE", help="log there instead of to syslog")
+    parser.add_argument("--log-file", metavar="FILE", help="log to FILE instead of to syslog")
     add_metrics_option(parser)
     add_log_options(parser)
     add_version(parser)
@@ -291,7 +291,7 @@ def main(arguments: Sequence[str] | None = None, connect: Connect | None = None)
 
 
 def _find_place(settings: Settings) -> Place:
-    """Find the mount to go on with, or else make sure that one can be made (UsageError)."""
+    """Find the mount to take over, or check that a new one can be made (UsageError)."""
     path = mountpoints.resolve(settings.mountpoint)
     number = mountpoints.connection_at(path)
     kept = keeper.ask(number) if number else None
@@ -304,7 +304,7 @@ def _find_place(settings: Settings) -> Place:
 def _serve(
     settings: Settings, place: Place, connect: Connect | None, ready: Callable[[], None]
 ) -> int:
-    # Loaded first: it takes longer than all that a program waits for while the process changes.
+    # Import first: that takes longer than the whole handover, during which programs wait.
     connect = connect or _load_connect()
     with _plain_errors():
         poller.run(_mounted, settings, place, connect, ready)
@@ -349,7 +349,7 @@ async def _mounted(
 async def _connected(
     settings: Settings, connect: Connect, owner: str, journal: Journal
 ) -> AsyncIterator[Namespace]:
-    """Connect to the cluster, and try for as long as the command line says."""
+    """Connect to the cluster, retrying for as long as the command line says."""
     give_up = trio.current_time() + settings.wait_s
     is_told = False
     async with contextlib.AsyncExitStack() as stack:
@@ -374,7 +374,7 @@ async def _take_journal(settings: Settings, place: Place, connect: Connect) -> J
 
     Raises:
         UsageError: another one does, and is not to be replaced.
-        SheepError: it is, but the cluster cannot be reached: so it goes on.
+        SheepError: the cluster is unreachable, so the other process keeps serving.
     """
     owner = f"{socket.gethostname()}:{os.getpid()}:{place.path}"
     file = create_file() if place.kept is None else place.kept.journal
@@ -434,7 +434,7 @@ async def _stays_in_use(wishes: Wishes) -> bool:
 
 @contextlib.contextmanager
 def _plain_errors() -> Iterator[None]:
-    """Show the error inside of trio's exception groups."""
+    """Unwrap the error inside trio's exception groups."""
     try:
         yield
     except BaseExceptionGroup as group:

@@ -1,37 +1,37 @@
-"""Where to write what programs append (O_APPEND).
+"""Choosing the offset of O_APPEND writes.
 
-The kernel takes the place from the size that it knows, and asks nobody before it writes. Another
-host may have made the VDI longer since it was told.
+The kernel takes the offset from its cached size without asking. Another host may have grown the VDI
+since.
 
 Always holds:
-- Nothing that was in the VDI when this mount became its writer, or was appended since, is
-  overwritten by what is appended.
+- An append never overwrites data that was in the VDI when this mount attached it, or that was
+  appended since.
 """
 
 from __future__ import annotations
 
 
 class Appends:
-    """What was appended to one VDI since this mount is its writer.
+    """The appends to one VDI since this mount attached it.
 
     Args:
-        end: size of the VDI when it became that, in bytes.
+        end: size of the VDI at the attach, in bytes.
     """
 
     __slots__ = ("_end", "_next", "_shift")
 
     def __init__(self, end: int = 0) -> None:
         self._end = end
-        """What is appended next belongs behind this."""
+        """The next append must not start before this offset."""
         self._next = 0
-        """Where the kernel goes on, if it has not learned the size meanwhile."""
+        """The kernel's next offset, if it has not learned the size meanwhile."""
         self._shift = 0
 
     def place(self, offset: int, size: int, end: int) -> int:
         """Return where to write `size` bytes that the kernel has for `offset`.
 
-        One append may come in several requests, of which the first is not complete yet. No other
-        append comes before they are.
+        One append may arrive as several requests in flight at once. No other append arrives until
+        they are complete.
 
         Args:
             end: size of the VDI, in bytes.

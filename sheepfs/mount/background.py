@@ -1,4 +1,4 @@
-"""Being a daemon: into the background when the mount works, logs, and systemd's readiness.
+"""Daemonizing: going to the background once the mount works, logging, and notifying systemd.
 
 The fork comes before trio and etcd's threads start, for neither survives one.
 """
@@ -47,7 +47,7 @@ def log_to_file(path: str, log_format: str, level: str) -> None:
 
 
 def log_to_syslog(log_format: str, level: str) -> None:
-    """Log to syslog or the journal, which know the time and how urgent it is."""
+    """Log to syslog or the journal, which add the time and the severity."""
     syslog.openlog("sheepfs", syslog.LOG_PID, syslog.LOG_DAEMON)
     log_to(SyslogHandler(), log_format, level, TextFormatter(stamped=False, level=False))
 
@@ -127,7 +127,7 @@ def daemonized(log_file: str | None, log_format: str, level: str) -> Iterator[Ch
 
 
 def _wait_for(pid: int, pipe: int) -> int:
-    """Wait for the child's word; give the exit status."""
+    """Wait for the child's report; return the exit status."""
     try:
         with open(pipe, "rb") as reader:
             message = reader.read()

@@ -3,10 +3,11 @@
 Always holds:
 - Nothing is flushed and no lock of the mount is held meanwhile, so a copy within one VDI, or two
   in opposite directions, cannot block each other.
-- A request does what one call of the backend does, and replies with how far that came; the
-  program, or its C library, asks for the rest.
-- A signal ends a copy at once: what was done of that request is not told, and may be done again.
-- The kernel learns the target's new size from a reply; where that is an error, it is told to ask.
+- A request makes one backend call and replies with the bytes copied; the program, or its C library,
+  asks for the rest.
+- A signal ends a copy at once: that request's progress is not reported, and may be repeated.
+- The kernel learns the target's new size from a reply; after an error its cached size is
+  invalidated.
 """
 
 from __future__ import annotations
@@ -24,8 +25,8 @@ from sheepfs.mount.protocol import Op
 from sheepfs.mount.replies import Replies
 
 LEGACY_LIMIT = (1 << 32) - OBJECT_SIZE
-"""Where the source of a request may end whose reply has 32 bits for the length, counted from the
-start of its first object: a border of objects, so that the next request shares whole ones."""
+"""Limit for a request whose reply has a 32-bit length, counted from the start of its first source
+object. It is an object boundary, so that the next request can share whole objects."""
 
 
 class CopyRequests:

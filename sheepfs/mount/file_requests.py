@@ -34,7 +34,7 @@ from sheepfs.mount.replies import Replies
 log = logging.getLogger(__name__)
 
 SECTOR = 512
-"""Size and alignment of direct I/O that programs are told; any other works as well."""
+"""Size and alignment of direct I/O reported to programs; any other works as well."""
 _O_APPEND = os.O_APPEND
 _O_DSYNC = os.O_DSYNC
 _transfer = protocol.TRANSFER.unpack_from
@@ -152,7 +152,7 @@ class Requests:
         )
 
     def _append(self, node: Node, offset: int, data: bytes, done: Done) -> None:
-        """Write behind the end, which the kernel may not know (appends.py)."""
+        """Write at the real end, which the kernel may not know (appends.py)."""
 
         def write(code: int) -> None:
             if code:
@@ -185,7 +185,7 @@ class Requests:
             self._unattached_flush(unique, handle.node)
 
     def _unattached_flush(self, unique: int, node: Node) -> None:
-        """What was never attached has nothing to flush; a detach under way flushes: wait."""
+        """An unattached VDI has nothing to flush, but wait for a detach that is flushing."""
         if node.gate.locked():
             self._replies.start(unique, self._wait_gate, node.id.to_bytes(8, "little"))
         else:

@@ -2,13 +2,13 @@
 
 Always holds:
 - A `Node` exists exactly as long as one of its handles is open; all handles of a VDI share it.
-- `Node.attached` is False while an attach or detach is under way: a change that comes then waits
-  for `Node.gate`, so that none slips through to a volume that is being let go.
+- `Node.attached` is False while an attach or detach is in progress: a change that comes then waits
+  for `Node.gate`, so that none slips through to a volume that is being released.
 - A snapshot is opened for reading alone, so no change of it can come this far.
-- What the process after this one must know (files that programs have open, locks) is in the journal
-  before a program hears of it.
-- Opening never attaches; the first change, or lock that means writing, does. The VDI is let go when
-  the last such lock is dropped (live migration), or else with its last handle.
+- State that the next process needs (files that programs have open, locks) is in the journal before
+  the reply is sent.
+- Opening never attaches; the first change, or lock that means writing, does. The VDI is released
+  when the last such lock is dropped (live migration), or else with its last handle.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from sheepfs.mount.locks import MAX_OFFSET, Lock, LockTable, means_writing
 log = logging.getLogger(__name__)
 
 CLOSING_S = 1.0
-"""How long a program that opens a file waits for the end of the last one that had it open."""
+"""How long an open waits for the file's previous close to finish."""
 
 RETRY_S = 0.5
 
@@ -81,7 +81,7 @@ class Node:
         self.unlocked = trio.Event()
         """Set, and replaced by a fresh one, whenever a lock is dropped."""
         self.leaving = 0
-        """Tasks that let it go since a handle was closed that had the last lock of a writer."""
+        """Detach tasks that are running because a closed handle had the last writer's lock."""
         self.gate = trio.Lock()
         self.waiting: list[Callable[[int], None]] = []
         """Changes that came before the VDI was attached, in order."""
@@ -107,7 +107,7 @@ class Handle:
 
 
 def code_of(error: Exception, what: str) -> int:
-    """Return the errno for an error and log it; what is no expected error gets a traceback."""
+    """Return the errno for an error and log it; an unexpected error gets a traceback."""
     if not isinstance(error, SheepError | OSError):
         log.error("%s failed", what, exc_info=error)
     elif not isinstance(error, HeldElsewhereError):
@@ -132,7 +132,7 @@ class Handles:
         self.namespace = namespace
         self._nursery = nursery
         self._journal = journal
-        # No process that served this mount before has given these.
+        # Start above any number that an earlier process of this mount used.
         self._numbers = itertools.count(time.monotonic_ns())
         self._closing: dict[int, int] = {}
         """VDI id -> handles released whose volume has not finished closing."""
@@ -150,7 +150,7 @@ class Handles:
         if self.stopping:
             raise OSError(errno.ENOTCONN, "the mount is being stopped")
         if vdi not in self.nodes:
-            # Who had it open may have lost it, and gets errors until it is let go.
+            # The previous user may have been fenced; that volume fails all I/O until it is closed.
             with trio.move_on_after(CLOSING_S):
                 await self.wait_closed(vdi)
         volume = await self.namespace.open(vdi, again=again)
@@ -204,7 +204,7 @@ class Handles:
         return node
 
     def unlock(self, node: Node, owner: int, start: int = 0, end: int = MAX_OFFSET) -> bool:
-        """Drop an owner's locks in a range; tell whether no writer has locked the VDI any more."""
+        """Drop an owner's locks in a range; return whether the last writer's lock went too."""
         return self._unlock(node, partial(node.locks.release, owner, start, end))
 
     def _unlock(self, node: Node, release: Callable[[], bool]) -> bool:
@@ -234,10 +234,10 @@ class Handles:
         return vdi in self.nodes
 
     async def wait_closed(self, vdi: int) -> None:
-        """Wait until handles that were released have let the VDI go.
+        """Wait until the VDI's released handles have finished closing.
 
-        The kernel announces a close(2) without waiting for it: without this, `rm` right behind
-        the end of a program would find its file held.
+        The kernel announces a close(2) without waiting for it: without this, `rm` right after a
+        program exits would find its file held.
         """
         while vdi in self._closing:
             await self._closed.wait()
@@ -253,7 +253,7 @@ class Handles:
         self._journal.change({"locks": {str(vdi): list(locks) or None}})
 
     async def restore(self) -> None:
-        """Have open and locked what was so when the process before this one ended.
+        """Restore the open files and locks of the previous process.
 
         Raises: SheepError.
         """
@@ -275,11 +275,11 @@ class Handles:
                 self.release(int(fh))
 
     async def go_on(self, vdi: int) -> None:
-        """Hold a VDI again that the process before this one held, once that can be done.
+        """Reattach a VDI that the previous process held, as soon as possible.
 
-        If another host has taken it meanwhile, or it is gone, its files are closed here: who has
-        them open gets EBADF, and does not see what the other one writes. Whatever else fails is
-        tried again: a program would not get its files back.
+        If another host has taken it meanwhile, or it is gone, its files are closed here: programs
+        get EBADF, and do not see the other host's writes. Any other failure is retried, since a
+        program could never get its files back.
         """
         while not self.stopping:
             try:
@@ -299,7 +299,7 @@ class Handles:
         try:
             await self.attach(handle.node)
         finally:
-            # Who has no other file of it open has closed it: what was left is let go in order.
+            # If no program has it open any more, this flushes and detaches it cleanly.
             await self.close(handle)
 
     # -- attach ---------------------------------------------------------------------------------
@@ -308,13 +308,12 @@ class Handles:
         """Make this mount the VDI's one writer, if it is not yet.
 
         Raises:
-            HeldElsewhereError: another mount is.
+            HeldElsewhereError: another mount holds it.
             SheepError: the backend cannot tell or fence.
         """
         if node.attached:
             return
-        # A last handle may just be letting the VDI go: attached before that has ended, the
-        # volume would be let go under our feet.
+        # The last handle may still be closing, and its detach would undo our attach.
         await self.wait_closed(node.id)
         async with node.gate:
             if node.attached:
@@ -360,7 +359,7 @@ class Handles:
             self._nursery.start_soon(self._attach_for_waiting, node)
 
     async def attached(self, node: Node) -> int:
-        """Wait until the VDI is attached; give 0, or the errno why it cannot be.
+        """Wait until the VDI is attached; return 0, or the errno why it cannot be.
 
         Cancellation: ends the waiting only; the attach itself goes on in a task of its own.
         """
@@ -387,7 +386,7 @@ class Handles:
             then(code)
 
     def wake(self, node: Node) -> None:
-        """Let those who wait for a lock look again."""
+        """Wake the tasks that wait for a lock."""
         node.unlocked.set()
         node.unlocked = trio.Event()
 

@@ -1,9 +1,9 @@
-"""Requests that a signal has interrupted: nothing goes on behind the back of who was told EINTR.
+"""Requests interrupted by a signal: no work continues after a program was told EINTR.
 
-Else a truncation could cut off what the program has written since.
+Otherwise a truncation could cut off what the program has written since.
 
 Always holds:
-- Where a task works on a request, its program is told EINTR once that has ended, not before.
+- If a task is working on a request, EINTR is returned only after that work has stopped.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from contextlib import contextmanager
 import trio
 
 _LARGEST = (1 << 31) - 1
-"""Of the ids of processes, which are signed 32-bit numbers."""
+"""The largest process id; they are signed 32-bit numbers."""
 
 
 class _Work:
@@ -34,8 +34,8 @@ class _Work:
 class Interrupts:
     """The requests that tasks work on.
 
-    Each has a number besides the kernel's, since libfuse does not tell its handlers that one. It
-    does tell them the id of the process, which none of them needs: there the number is.
+    Each gets a number of our own, since libfuse does not pass the kernel's to its handlers. The
+    number travels in the process id field, which they do get and do not need.
     """
 
     def __init__(self) -> None:

@@ -1,17 +1,17 @@
-"""The keeper of a mount: a small process that has its descriptors, so that the mount can end.
+"""The keeper: a small process that holds a mount's descriptors, so that its server can exit.
 
-The kernel ends a mount when nobody has its `/dev/fuse` open any more. As long as somebody has, what
-programs ask for waits for the next process that answers: after an upgrade, or a crash.
+The kernel ends a mount when nobody has its `/dev/fuse` open any more. While somebody has, requests
+wait for the next server process, after an upgrade or a crash.
 
 Always holds:
-- It lives as long as the mount, and not longer: once that is out of the tree of directories, nobody
-  can go on with it.
-- The kernel gives the number of a mount that has ended to the next one. So a keeper answers for a
-  living mount alone; else it ends, whoever serves.
-- It gives the descriptors to processes of its own user and to root alone, and is believed by them
-  only if it is one of these. Other users of the host may take its address first, or knock at it.
+- It lives as long as the mount, and not longer: once the mount leaves the directory tree, nobody
+  can take it over.
+- The kernel reuses the number of a mount that has ended. So a keeper answers only for a live mount;
+  otherwise it exits, even if a server is still running.
+- It gives the descriptors to processes of its own user and to root alone, and they trust it only if
+  it is one of these. Other users of the host may take its address first, or flood it.
 - It is run as a script and imports nothing but the standard library, so it needs little memory, and
-  no upgrade concerns it.
+  no upgrade affects it.
 """
 
 from __future__ import annotations
@@ -32,11 +32,11 @@ from typing import NamedTuple
 
 ANSWER_S = 5.0
 FREE_S = 1.0
-"""How long to wait for an address that others have taken, or knock at."""
+"""How long to wait for an address that others have taken or are flooding."""
 POLL_S = 1.0
-"""How often a mount that nobody serves is looked at."""
+"""Poll interval while nobody serves the mount."""
 AGAIN_S = 1.0
-"""Before a mount that has died is started again."""
+"""Delay before restarting a server that has died."""
 _ASK, _END, _AGAIN = b"?", b".", b"+"
 MAX_COMMAND = 128 << 10
 """Bytes of a command line, as the kernel limits one argument."""
@@ -47,7 +47,7 @@ _FLOCK = struct.Struct("hhqqi4x")
 
 
 class Kept(NamedTuple):
-    """What a mount needs in order to go on: descriptors."""
+    """The descriptors needed to take over a mount."""
 
     device: int
     """/dev/fuse; not blocking."""
@@ -61,7 +61,7 @@ def _address(connection: str) -> str:
 
 
 def _addresses(connection: str) -> list[str]:
-    """Return all at which the keeper may be."""
+    """Return all addresses at which the keeper may be listening."""
     usual = _address(connection)
     with open("/proc/net/unix", errors="replace") as table:
         names = [line.rpartition(" ")[2].strip() for line in table]
@@ -113,7 +113,7 @@ def _talk(connection: str, message: bytes) -> list[int] | None:
                         if len(descriptors) == len(Kept._fields) or message != _ASK:
                             return descriptors
                 except BlockingIOError:
-                    is_busy = True  # Many others knock.
+                    is_busy = True  # Its backlog is full.
                 except OSError:
                     pass
         if not is_busy or time.monotonic() > give_up:
@@ -146,7 +146,7 @@ def _bind(listener: socket.socket, connection: str) -> None:
     while time.monotonic() < give_up:
         with suppress(OSError):
             return listener.bind(_address(connection))
-        # That of a mount that has ended notices it when it is asked.
+        # The keeper of a mount that has ended exits when it is contacted.
         ask(connection)
         time.sleep(0.01)
     listener.bind(f"{_address(connection)}/{secrets.token_hex(8)}")
@@ -163,10 +163,10 @@ def become_server(journal: int, *, wait: bool) -> bool:
     """Be the one process that serves the mount, until it ends or closes any file of the journal.
 
     Args:
-        wait: for the end of one that does.
+        wait: until the current server exits.
 
     Returns:
-        False: another one does.
+        False: another one serves it.
     """
     try:
         fcntl.lockf(journal, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB))
@@ -228,7 +228,7 @@ class Keeper:
                     os.close(descriptor)
 
     def _is_served(self) -> bool:
-        # Who asked may have left the mount to a child.
+        # The process that asked may have left the mount to a child.
         if not self._servers and (process := server(self._kept.journal)):
             self._watch(process)
         return bool(self._servers)

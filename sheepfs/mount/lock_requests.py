@@ -1,13 +1,13 @@
-"""GETLK, SETLK and SETLKW: byte-range locks, which also attach and let go of VDIs.
+"""GETLK, SETLK and SETLKW: byte-range locks, which also attach and detach VDIs.
 
 Always holds:
 - A lock that means writing (`locks.means_writing`) needs the VDI attached here; a VDI that another
   mount holds is locked by a foreign owner. All other locks are this mount's alone: they attach
-  nothing, and stay when the VDI is let go or held by another mount.
+  nothing, and stay when the VDI is released or held by another mount.
 - A snapshot is never attached: a lock of it that means writing fails (EROFS).
-- When the last lock that means writing is dropped, the VDI is let go before the reply, so that the
-  target of a live migration can attach it as soon as the source's unlock has returned.
-- Who asks for a lock attaches nothing, unless it has one that means writing.
+- When the last lock that means writing is dropped, the VDI is released before the reply, so that
+  the target of a live migration can attach it as soon as the source's unlock has returned.
+- Querying a lock (GETLK) attaches nothing, unless the owner holds a lock that means writing.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from sheepfs.mount.protocol import LockType, Op
 from sheepfs.mount.replies import Replies
 
 FOREIGN_LOCK_POLL_S = 0.5
-"""How often a waiting lock looks whether another mount has let the VDI go."""
+"""How often a waiting lock polls whether another mount has released the VDI."""
 
 
 class LockRequests:
@@ -58,7 +58,7 @@ class LockRequests:
             scope.cancel()
 
     async def detach_and_reply(self, unique: int, node: Node, code: int = 0) -> None:
-        """Let the VDI go, then reply with `code`, or the errno of a flush that failed."""
+        """Detach the VDI, then reply with `code`, or the errno of a flush that failed."""
         detached = await self._handles.detach(node)
         self._replies.fail(unique, code or detached)
 
@@ -102,8 +102,9 @@ class LockRequests:
         elif request.type == LockType.UNLOCK:
             node = handle.node
             gave_up = self._handles.unlock(node, request.owner, request.start, request.end)
-            # The reply waits: a migration's target attaches when this returns. QEMU may have opened
-            # the file anew, closed the handle with the locks, and unlock what it has no more.
+            # The reply waits: a migration's target attaches when this returns. QEMU may have
+            # reopened the file, closed the handle with the locks, and be unlocking what it no
+            # longer has.
             if gave_up or node.leaving:
                 self._nursery.start_soon(self.detach_and_reply, unique, node)
             else:
@@ -138,7 +139,7 @@ class LockRequests:
                 return errno.EROFS
             foreign = writes and await self._held_elsewhere(node)
             if writes and not foreign and not node.attached:
-                continue  # Another program has let it go since.
+                continue  # Another program has released it since.
             blocker = foreign_conflict(wanted, writable=handle.writable) if foreign else None
             if blocker is None:
                 blocker = node.locks.acquire(wanted)

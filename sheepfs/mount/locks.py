@@ -43,7 +43,7 @@ class LockTable:
     """Locks held on one file. Not thread-safe; no method waits.
 
     Args:
-        changed: told all of them whenever one was taken or dropped.
+        changed: called with all locks whenever one was taken or dropped.
     """
 
     def __init__(self, changed: Callable[[Sequence[Lock]], None] = lambda locks: None) -> None:
@@ -65,7 +65,7 @@ class LockTable:
         return min(blockers, key=lambda lock: lock.start, default=None)
 
     def acquire(self, wanted: Lock) -> Lock | None:
-        """Take a lock, replacing the owner's own in its range; give the conflict if it cannot."""
+        """Take a lock, replacing the owner's own in its range; if blocked, return the blocker."""
         blocker = self.conflict(wanted)
         if blocker is None:
             self.held = self._without(wanted.owner, wanted.start, wanted.end)
@@ -85,7 +85,7 @@ class LockTable:
         return lock
 
     def release(self, owner: int, start: int = 0, end: int = MAX_OFFSET) -> bool:
-        """Unlock the owner's part of a range; tell whether anything was locked there."""
+        """Unlock the owner's part of a range; return whether anything was locked there."""
         return self._keep(self._without(owner, start, end))
 
     def _without(self, owner: int, start: int, end: int) -> list[Lock]:
@@ -108,7 +108,7 @@ class LockTable:
         return changed
 
     def release_handle(self, handle: int) -> bool:
-        """Unlock all that was taken through a handle; tell whether there was anything."""
+        """Unlock all that was taken through a handle; return whether there was anything."""
         return self._keep([lock for lock in self.held if lock.handle != handle])
 
 
@@ -142,11 +142,11 @@ def _is_in_qemu_ranges(lock: Lock) -> bool:
 def foreign_conflict(wanted: Lock, *, writable: bool) -> Lock | None:
     """Return the lock in the way of `wanted` when another mount holds the VDI.
 
-    The other mount's locks are not known here. It is taken for a QEMU that writes: read locks on
-    the bytes of the permissions it has (write 101, resize 103) and of those it does not share
+    The other mount's locks are not known here. It is assumed to be a QEMU that writes: read locks
+    on the bytes of the permissions it has (write 101, resize 103) and of those it does not share
     (201, 203), so that a QEMU here finds what it finds beside one on the same host and prints
-    `Failed to get "write" lock`. To whoever else writes, everything is locked; who only reads is
-    this host's own matter.
+    `Failed to get "write" lock`. Any other writer finds everything locked; readers' locks are local
+    to this host.
 
     Source: QEMU block/file-posix.c, RAW_LOCK_PERM_BASE and RAW_LOCK_SHARED_BASE.
     """

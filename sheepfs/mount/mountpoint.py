@@ -29,10 +29,10 @@ SOURCE = "sheepfs"
 SUBTYPE = "glusterfs"
 """The mount's type is `fuse.` and this.
 
-libvirt takes disks for shared between hosts only in file systems that it knows, of those by FUSE
-`fuse.glusterfs` and `fuse.quobyte` (9.0 to 11.3). The first stands for what is true here as well:
-what one host writes the others read, whatever the disk's cache mode. systemd takes it for a type
-that needs the network, and unmounts it before that ends. Source: libvirt src/util/virfile.c.
+libvirt treats disks as shared between hosts only on file systems that it knows; for FUSE these are
+`fuse.glusterfs` and `fuse.quobyte` (9.0 to 11.3). The first has the same semantics as ours: what
+one host writes the others read, whatever the disk's cache mode. systemd treats it as a network file
+system, and unmounts it before the network goes down. Source: libvirt src/util/virfile.c.
 """
 FUSERMOUNT_TIMEOUT_S = 10.0
 _MS_RDONLY, _MS_NOSUID, _MS_NODEV = 1, 2, 4
@@ -70,7 +70,7 @@ def is_sheepfs(described: str) -> bool:
     """Return whether a mount is one of ours.
 
     Args:
-        described: what a line of /proc/self/mountinfo has behind ` - `.
+        described: the part of a /proc/self/mountinfo line after ` - `.
     """
     kind, source = described.split(" ", 2)[:2]
     return kind.startswith("fuse.") and source == SOURCE
@@ -109,7 +109,7 @@ def check(path: str) -> None:
 def is_dead(mountpoint: str) -> bool:
     """Return whether there is a mount whose process is gone or has lost the kernel."""
     try:
-        # Not stat(2), which for a second after the process's end gives what the kernel remembers.
+        # Not stat(2), which returns cached attributes for a second after the process exits.
         os.close(os.open(mountpoint, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
     except OSError as error:
         return error.errno in (errno.ENOTCONN, errno.ECONNABORTED)
@@ -159,7 +159,7 @@ def _mount_as_root(mountpoint: str, subtype: str, *, read_only: bool) -> int:
 
 
 def _run_fusermount(*arguments: str, commfd: int | None = None) -> str:
-    """Run fusermount3; give why it failed, or an empty string."""
+    """Run fusermount3; return why it failed, or an empty string."""
     program = shutil.which("fusermount3")
     if program is None:
         return "fusermount3 is not installed (package fuse3)"

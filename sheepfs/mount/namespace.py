@@ -35,7 +35,7 @@ from sheepfs.mount.handles import Handle, Handles, code_of
 log = logging.getLogger(__name__)
 
 TIMEOUT_S = 1.0
-"""How long the kernel believes names and attributes: another host may change them."""
+"""How long the kernel caches names and attributes: another host may change them."""
 FAMILY = b"sheepfs.family"
 """Extended attribute that is not listed: the number of the family of a VDI or snapshot, decimal.
 
@@ -46,11 +46,11 @@ _USER = b"user."
 STAT_BLOCK = 512
 STATFS_BLOCK = 4096
 _ANY, _OWN = 0o666, 0o600
-"""A new file's mode if its maker asks for the first: most programs do without a thought, and the
-disk of a machine is not for all users of the host. Who asks for less (tar -p) means it."""
+"""A new file requested with the first mode gets the second: most programs ask for it by default,
+and a VM's disk is not for all users of the host. A stricter request (tar -p) is honoured."""
 
 _ID_BITS = 32
-"""Of the ids of folders and all else."""
+"""Width of an inode number."""
 _LOW = (1 << 31) - 1
 
 P = ParamSpec("P")
@@ -84,7 +84,7 @@ def _by_inode(
 ) -> Callable[P, Coroutine[Any, Any, T]]:
     """Answer as `_replies` does, and ESTALE where a VDI is gone.
 
-    Only then the kernel looks its name up again: another host may have made a new one of that name.
+    Only ESTALE makes the kernel look the name up again, which another host may have reused.
     """
 
     @wraps(method)
@@ -98,7 +98,7 @@ def _by_inode(
 
 
 def _interruptible(arguments: Sequence[object]) -> AbstractContextManager[None]:
-    """Return the block for a handler's work, given its arguments."""
+    """Return the context manager for a handler's work, given its arguments."""
     directory, ctx = arguments[0], arguments[-1]
     if isinstance(directory, Directory) and isinstance(ctx, pyfuse3.RequestContext):
         return directory.handles.interrupts.ending(ctx.pid)
@@ -163,7 +163,7 @@ class Directory(pyfuse3.Operations):
         entry.st_gid = attributes.gid
         entry.st_size = attributes.size
         entry.st_blksize = OBJECT_SIZE
-        # ls, du and cp take a size above the blocks for a sparse file.
+        # ls, du and cp treat a file as sparse if its size exceeds its blocks.
         entry.st_blocks = -(-attributes.allocated // STAT_BLOCK)
         entry.st_mtime_ns = entry.st_atime_ns = int(attributes.modified * 1e9)
         entry.st_ctime_ns = int(max(attributes.changed, attributes.modified) * 1e9)
@@ -303,7 +303,7 @@ class Directory(pyfuse3.Operations):
     async def setxattr(
         self, inode: int, name: bytes, value: bytes, ctx: pyfuse3.RequestContext
     ) -> None:
-        """Set a `user.*` attribute; pyfuse3 has looked whether it may or must exist."""
+        """Set a `user.*` attribute; pyfuse3 has checked whether it may or must exist."""
         changed = _user_attribute(name)
         if len(value) > MAX_ATTRIBUTES_BYTES:
             raise _refuse(errno.E2BIG)
@@ -391,7 +391,7 @@ class Directory(pyfuse3.Operations):
 
     @_by_inode
     async def readlink(self, inode: int, ctx: pyfuse3.RequestContext) -> bytes:
-        """What a symbolic link stands for."""
+        """Return a symbolic link's target."""
         return os.fsencode((await self._namespace.get(inode)).target)
 
     async def link(
@@ -403,7 +403,7 @@ class Directory(pyfuse3.Operations):
     # -- rename and delete ----------------------------------------------------------------------
 
     async def _wait_closed(self, name: str) -> None:
-        """Wait until a file that was closed a moment ago is let go: then it is not in use."""
+        """Wait until a file that was just closed is released, so that it is not in use."""
         vdi = (await self._namespace.lookup(name)).id
         if not self.handles.is_open(vdi):
             await self.handles.wait_closed(vdi)
@@ -432,7 +432,7 @@ class Directory(pyfuse3.Operations):
     ) -> None:
         """Rename, also while open; two files cannot be exchanged.
 
-        A snapshot's tag is what can be changed of its name.
+        Only the tag of a snapshot's name can be changed.
         """
         if flags & ~pyfuse3.RENAME_NOREPLACE:
             raise _refuse(errno.EINVAL)
@@ -456,12 +456,12 @@ class Directory(pyfuse3.Operations):
 
     @_replies
     async def opendir(self, inode: int, ctx: pyfuse3.RequestContext) -> int:
-        """Give a listing a number, of which the next process of this mount knows the folder."""
+        """Return a handle that encodes the folder, so that the next process can use it too."""
         return (next(self._listing_numbers) & _LOW) << _ID_BITS | inode
 
     @_replies
     async def readdir(self, fh: int, start_id: int, token: pyfuse3.ReaddirToken) -> None:
-        """Give names with attributes; the listing is taken at its start and then stays."""
+        """List names with attributes; the listing is taken at its start and then stays."""
         if start_id == 0 or fh not in self._listings:
             folder = await self._namespace.get(fh & (1 << _ID_BITS) - 1)
             self._listings[fh] = await self._namespace.list(folder.name)

@@ -1,4 +1,4 @@
-"""Which programs have files of a mount open, for people."""
+"""Which programs have files of a mount open, for messages."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from contextlib import suppress
 def find(mountpoint: str) -> dict[str, list[str]]:
     """Return file name -> programs that have it open, as `qemu-system-x86 (4711)`.
 
-    Of processes that this one may not look at nothing is known. The mount itself is not touched.
+    Processes that this one may not inspect are skipped. The mount itself is not touched.
     """
     found: dict[str, list[str]] = defaultdict(list)
     for process in filter(str.isdigit, os.listdir("/proc")):
@@ -22,7 +22,7 @@ def find(mountpoint: str) -> dict[str, list[str]]:
 
 
 def describe(mountpoint: str) -> str:
-    """Return it as one sentence; empty if nothing is known."""
+    """Return the result of `find` as one sentence; empty if nothing is known."""
     return "; ".join(
         f"{name} by {', '.join(programs)}" for name, programs in sorted(find(mountpoint).items())
     )

@@ -18,8 +18,8 @@ from sheepfs.core.errors import ProtocolError
 from sheepfs.core.wire import Buffer
 
 MAX_WRITE = 1 << 20
-"""Bytes of one READ or WRITE request. It must never become less: a mount keeps what its first
-process agreed on with the kernel, whatever version goes on with it."""
+"""Bytes of one READ or WRITE request. It must never decrease: a mount keeps what its first process
+agreed on with the kernel, whatever version takes over."""
 MAX_PAGES = MAX_WRITE // 4096
 MAX_BACKGROUND = 128
 """Asynchronous requests in flight at most; the kernel's default of 12 starves queue depth 32."""
@@ -319,7 +319,7 @@ def encode_changed(node: int) -> bytes:
 
 
 def encode_resend() -> bytes:
-    """Return the notification that makes the kernel send again what it has no answer to (6.9)."""
+    """Return the notification that makes the kernel resend unanswered requests (6.9)."""
     return OUT_HEADER.pack(OUT_HEADER_SIZE, _NOTIFY_RESEND, 0)
 
 

@@ -41,7 +41,7 @@ class Replies:
         self._at_once = 0
 
     def send_soon(self, reply: bytes) -> None:
-        """Write a reply once the requests that came with its own are handled.
+        """Write a reply after the current batch of requests is handled.
 
         A reply wakes a program, which may take this processor, and the next request would find its
         caches cold. But a program that asks for one thing at a time is answered at once.
@@ -79,7 +79,7 @@ class Replies:
         return True
 
     def _refused(self, error: OSError) -> None:
-        """Tell a reply that came too late, which is normal, from one that was wrong."""
+        """Log a malformed reply, but not one that merely came too late."""
         # ENOENT: interrupted meanwhile, or a file that the kernel does not know. The others: the
         # mount is gone.
         if error.errno not in (errno.ENOENT, errno.ENODEV, errno.ECONNABORTED, errno.EPERM):
@@ -111,7 +111,7 @@ class Replies:
         self.fail(unique, code)
 
     def start(self, unique: int, work: Callable[[bytes], Awaitable[bytes]], raw: bytes) -> None:
-        """Answer with the payload that `work(raw)` gives, or the errno it raises."""
+        """Answer with the payload that `work(raw)` returns, or the errno it raises."""
         number = self._interrupts.expect(unique)
         self._nursery.start_soon(self._answer, unique, number, work, raw)
 

@@ -1,12 +1,12 @@
-"""One process's part of a mount: mount or go on, serve, then end the mount or leave it to the next.
+"""One process's session on a mount: mount or take over, serve, then unmount or hand over.
 
 Always holds:
 - Whatever ends the mount, every open volume is flushed and detached before the device is closed.
 - The mount leaves the tree while requests are still served, so that unmounting cannot hang on us.
-- Who leaves the mount to the next process has answered all it took from the kernel and flushed
-  every volume, unless that takes too long. Then it ends all the same, and the next one goes on as
-  after a crash: the kernel sends again what was not answered.
-- Nobody leaves a mount that has no keeper: it would end, and programs would lose their files.
+- Before a handover, the process answers every request it has read and flushes every volume. If that
+  takes too long it exits anyway, and the next one recovers as after a crash: the kernel resends
+  unanswered requests.
+- A mount without a keeper is never handed over: it would end, and programs would lose their files.
 """
 
 from __future__ import annotations
@@ -35,11 +35,10 @@ from sheepfs.mount.tap import Tap, socketpair
 log = logging.getLogger(__name__)
 
 KEEPER_S = 5.0
-"""How often to see whether the keeper lives."""
+"""How often to check that the keeper is alive."""
 RETRY_S = 1.0
 LEAVE_S = 10.0
-"""How long a process that takes no requests any more may flush before it ends: all programs wait
-for the next one."""
+"""Time limit for flushing during a handover, while all programs wait for the next process."""
 
 Keep = Callable[[], Awaitable[bool]]
 """See `Place.keep`."""
@@ -52,7 +51,7 @@ class Wishes:
     Attributes:
         stop: set to end the mount, also for programs that have files open.
         leave: set to leave it to the next process, with all open files.
-        is_in_use: tells whether programs have files open.
+        is_in_use: returns whether programs have files open.
     """
 
     stop: trio.Event = field(default_factory=trio.Event)
@@ -65,12 +64,12 @@ class Place:
     """Where and how to mount.
 
     Attributes:
-        path: an existing directory, checked by `mountpoint.check`; or a mount to go on with.
+        path: an existing directory, checked by `mountpoint.check`; or a mount to take over.
         allow_other: see `mountpoint.mount`.
         read_only: refuse every change.
         subtype: see `mountpoint.mount`.
         again: see `keeper.tell_again`.
-        kept: what the mount to go on with has; None: there is none yet.
+        kept: the descriptors of the mount to take over; None: there is none yet.
     """
 
     path: str
@@ -81,7 +80,7 @@ class Place:
     subtype: str = mountpoints.SUBTYPE
 
     def mount(self, journal: Journal) -> int:
-        """Mount, and start the keeper; or go on with what it kept.
+        """Mount and start the keeper, or take over the mount that it kept.
 
         Returns:
             The device, /dev/fuse.
@@ -101,7 +100,7 @@ class Place:
         return device
 
     def keep(self, device: int, journal: Journal, *, is_new: bool = False) -> bool:
-        """See to it that the mount has a keeper.
+        """Ensure that the mount has a keeper.
 
         Args:
             is_new: it has none yet. One that answers is that of a mount that has ended.
@@ -136,13 +135,13 @@ async def serve(
     ready: Callable[[], None],
     wishes: Wishes,
 ) -> None:
-    """Mount `namespace` and serve it until somebody wishes its end or unmounts it.
+    """Mount `namespace` and serve it until it is stopped, handed over or unmounted.
 
     Only one call at a time in a process: pyfuse3 has global state.
 
     Args:
-        journal: what the mount must remember for the process after this one, or of the former one.
-        namespace: what the directory shows; what it says has changed is forgotten by the kernel.
+        journal: state passed from each process of the mount to the next.
+        namespace: what the directory shows; its changes invalidate the kernel's cache.
         ready: called once when programs can use the mount.
 
     Raises:
@@ -196,8 +195,7 @@ async def _leave(tap: Tap, namespace: Namespace) -> None:
     log.info("flushing open VDIs; the next process goes on with them")
     await tap.finish()
     namespace.leave()
-    # By a thread: whatever hangs, tasks that cannot be cancelled included, one VDI must not keep
-    # those of all others away.
+    # A thread works even if a task cannot be cancelled: one hung VDI must not block all others.
     limit = threading.Timer(LEAVE_S, _end_at_once)
     limit.daemon = True
     limit.start()
@@ -209,7 +207,7 @@ def _end_at_once() -> None:
 
 
 async def _end(place: Place, handles: Handles, wishes: Wishes) -> None:
-    """Let go of everything, and unmount."""
+    """Detach everything, and unmount."""
     log.info("flushing and detaching open VDIs", extra=fields(event="unmounting"))
     await handles.shut_down()
     # Else the kernel ended it, and what is at the mount point now may not be ours.
@@ -223,7 +221,7 @@ async def _set_when_set(first: trio.Event, second: trio.Event) -> None:
 
 
 async def _watch_keeper(keep: Keep, leave: trio.Event, ended: trio.Event) -> None:
-    """Have a keeper as long as the mount is served, and above all when it is left."""
+    """Ensure that there is a keeper while the mount is served, and above all at a handover."""
     while not ended.is_set():
         with trio.move_on_after(KEEPER_S):
             await leave.wait()

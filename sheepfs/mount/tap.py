@@ -4,10 +4,10 @@
 
 Always holds:
 - A request is answered here or passed on, never both; its number is never reused by the kernel.
-- libfuse knows nothing of the process that served the mount before: it is greeted anew, with what
-  the kernel said to that one.
+- libfuse knows nothing of the process that served the mount before: the kernel's original INIT
+  request is replayed to it.
 - Nothing libfuse does can hold up the data path: what it is slow to take waits in a queue.
-- libfuse's socket never fills: its thread is ours, so a blocking write there would be the end.
+- libfuse's socket never fills: its thread is ours, so a blocking write there would deadlock.
   READDIR replies are therefore kept small and few at a time.
 """
 
@@ -45,21 +45,21 @@ LIBFUSE_BUFFER = 256 << 10
 """Bytes that hold any message of libfuse: the largest is a READDIR reply."""
 INTERRUPT_GRACE_S = 10.0
 """A request that a signal interrupted and that is still not done after this fails with EINTR, so
-that a stalled cluster leaves no process that cannot be killed. Nothing goes on with it then.
-Shorter than the stalls that are normal, and harmless signals would fail I/O."""
+that a stalled cluster leaves no process that cannot be killed. Its work is then cancelled. If this
+were shorter than normal stalls, harmless signals would fail I/O."""
 _NO_REPLY = frozenset({Op.FORGET, Op.BATCH_FORGET, Op.INTERRUPT, Op.DESTROY})
 _READDIRS = frozenset({Op.READDIR, Op.READDIRPLUS})
 _OPENS = frozenset({Op.OPEN, Op.CREATE})
 _REMOVALS = frozenset({Op.UNLINK, Op.RENAME, Op.RENAME2})
 """Fail with ENOENT when they are carried out a second time."""
 FINISH_S = 10.0
-"""For how long a process that leaves the mount waits for answers."""
+"""How long a handover waits for pending requests to be answered."""
 FINISH_POLL_S = 0.002
 _address = protocol.IN_ADDRESS.unpack_from
 
 
 class Pair(NamedTuple):
-    """The two ends between the tap and libfuse; messages keep their borders."""
+    """The two ends between the tap and libfuse; message boundaries are preserved."""
 
     ours: socket.socket
     libfuse: socket.socket
@@ -83,7 +83,7 @@ class Tap:
         libfuse: our end of the pair whose other end libfuse has.
         handles: the open files.
         nursery: for requests that must wait.
-        journal: tells the process after this one how the kernel greeted.
+        journal: keeps the kernel's INIT request for the next process.
         ready: called when the kernel has been greeted and the mount works.
     """
 
@@ -200,14 +200,14 @@ class Tap:
     # -- from one process to the next -----------------------------------------------------------
 
     async def go_on(self) -> None:
-        """Go on where another process has ended; to be called before `serve_kernel`.
+        """Take over from the previous process; call this before `serve_kernel`.
 
         Raises:
-            SheepError: the cluster cannot tell of the open files.
+            SheepError: the open files cannot be restored.
         """
         greeting = memoryview(bytes.fromhex(self._journal.document["init"]))
         self._take(Op.INIT, protocol.IN_HEADER.unpack_from(greeting)[2], greeting)
-        self._asked = 0  # The kernel has long had the answer, and takes no other.
+        self._asked = 0  # The kernel got its INIT reply long ago, and accepts no other.
         await self._handles.restore()
         for vdi in self._handles.namespace.held_before():
             self._later[vdi] = []
@@ -272,7 +272,8 @@ class Tap:
 
     async def _fail_if_stalled(self, unique: int) -> None:
         await trio.sleep(INTERRUPT_GRACE_S)
-        # Who works on it replies. Of all others the kernel knows whether they are still open.
+        # If a task is working on it, that task replies. Otherwise the kernel knows if it is
+        # pending.
         if self._handles.interrupts.end(unique) or self._replies.fail(unique, errno.EINTR):
             log.warning("a program was interrupted in a request that makes no progress")
 
@@ -297,7 +298,7 @@ class Tap:
             if op in _OPENS:
                 self._reply_open(op, unique, bytearray(view[:size]))
             elif op in _REMOVALS and unique & protocol.RESENT and code == -errno.ENOENT:
-                # The process before this one did it, and could not tell.
+                # The previous process did it, but died before replying.
                 self._replies.fail(unique, 0)
             elif op == Op.INIT:
                 reply = bytearray(view[:size])

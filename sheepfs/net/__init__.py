@@ -1,1 +1,1 @@
-"""Trio shells around the pure core: etcd, connections, the object client."""
+"""Talking to storage daemons: transports, connections, routing and fencing."""

@@ -3,7 +3,7 @@
 Always holds:
 - One reader (the task in `receive`) and one writer task for each connection; no task per request.
 - A frame is checked (its length, then its checksum) before anybody looks inside it.
-- The receive buffer grows with what came: a frame that is only declared takes no memory.
+- The receive buffer grows only as data arrives: a frame that is only declared takes no memory.
 - What `send` was given goes out in that order, and in one system call for all that is queued.
 - The payload given to the handler is a view into the receive buffer: valid during the call only.
 Source: docs/wire.md.
@@ -43,7 +43,7 @@ _FIRST_BUFFER = 8 << 10
 _BATCH_BUFFER = 512 << 10
 """The receive buffer starts small (pings come and go) and doubles up to this as reads fill it."""
 _TRUST = 32
-"""There is room for a whole frame once this part of it is there; before, for twice what came."""
+"""The buffer grows to a frame's full size once 1/_TRUST of it has arrived; before, it doubles."""
 _MAX_IOVECS = 512
 
 
@@ -60,16 +60,16 @@ class Connection:
         self.queued_bytes = 0
         """Bytes held for the peer: replies not yet sent, requests not yet answered."""
         self.received_bytes = 0
-        """In all; as long as it grows, the peer is not silent."""
+        """Total; as long as it grows, the peer is not silent."""
         self.pause_above_bytes = 1 << 62
         """Stop reading while more is held: bounds the memory that a peer can take."""
         self.closed = False
         self.is_over = False
-        """The peer has closed, or was reset: so does the kernel for a process that is killed."""
+        """The peer has closed, or was reset, as happens when its process is killed."""
         self.handling = False
         """Frames that came together are being handled; what is queued goes out behind them."""
         self.received_ns = 0
-        """When the frames that are being handled were there (`perf_counter_ns`)."""
+        """When the frames that are being handled arrived (`perf_counter_ns`)."""
         self.on_handled: Callable[[], None] | None = None
         """Called when all of them are handled."""
         self._poller = poller.current()
@@ -90,7 +90,7 @@ class Connection:
         self._read, self._write = transport.read, transport.write
 
     def put_back(self, data: bytes) -> None:
-        """Read these bytes, that were read before the first frame, once more."""
+        """Push back bytes that were read before the first frame."""
         self._buffer[: len(data)] = data
         self._end = len(data)
 
@@ -134,7 +134,7 @@ class Connection:
             self.send(op | REPLY, request, payload, flags=flags)
 
     def hold(self, size_bytes: int) -> None:
-        """Count memory held for the peer besides queued frames; negative when it is let go."""
+        """Count memory held for the peer besides queued frames; negative when it is freed."""
         self.queued_bytes += size_bytes
         if size_bytes < 0 and self._drained:
             self._drained.unpark_all()
@@ -145,7 +145,7 @@ class Connection:
 
     def _send_queued(self) -> None:
         """Send what is queued now; the writer task sends what the kernel does not take at once."""
-        # Who reads from a connection that broke meets the error, too.
+        # The reader sees the same error.
         with suppress(OSError):
             if not self.transmit():
                 self._wake.set()
@@ -163,7 +163,7 @@ class Connection:
             await self.flush()
 
     def transmit(self) -> bool:
-        """Send of the queue what is taken at once; tells whether that was all.
+        """Send as much as possible without blocking; return whether the queue is empty.
 
         Raises OSError: the connection broke.
         """
@@ -260,7 +260,7 @@ class Connection:
         """Handle the whole frames in the buffer, and send what that has queued.
 
         Returns:
-            False if stopped early: to drain, or to let others go on.
+            False if stopped early: to drain, or to yield to other tasks.
         """
         self.handling = True
         self.received_ns = self._arrived_ns

@@ -31,11 +31,11 @@ async def fence_everywhere(
     A node that was voted out serves nobody, and learns the tokens from a sync member before it
     serves again. One that is silent is waited for until it answers or is voted out. The last
     members of a group are never voted out, though they are down: they may be alive, cut off from
-    the leader but not from the former holder, and nobody could teach them when they come back.
-    They are waited for, until one of them is back and the others have to learn from it; but only
-    those of pools that the VDI uses: others have nothing of it.
+    the leader but not from the former holder, and would have nobody to learn from when they return.
+    So they are waited for until one of them is back, from which the others must learn. This applies
+    only to pools that the VDI uses.
 
-    The router's map is the newest one then, whatever the old holder did before.
+    On return the router has the newest map, whatever the old holder did before.
 
     Args:
         pools: read only if a last member is down; None: the VDI may use every pool.
@@ -45,7 +45,7 @@ async def fence_everywhere(
     Raises:
         UnreachableError: a node neither answered nor was voted out in time.
         FencedError: a newer holder than `token` is there already.
-        SheepError: what `pools` raised, unless trying again may help.
+        SheepError: what `pools` raised, unless it is retryable.
     """
     used: Collection[int] | None = None
     done: set[tuple[int, int]] = set()
@@ -89,10 +89,10 @@ async def _read(pools: Pools) -> Collection[int] | None:
 
 
 async def _is_newest(router: Router) -> bool:
-    """Return whether the map is the newest one, and take that, now that all nodes refuse.
+    """Refresh the map now that all nodes are fenced; return whether it was already current.
 
-    The old holder may have been told that a change is done by the members of a later epoch. A node
-    that was out of it, and does not know that yet, would give what it had before.
+    Members of a later epoch may have acknowledged a change to the old holder. A node that was voted
+    out in that epoch, and does not know it yet, would serve stale data.
     """
     epoch = router.map.epoch
     try:

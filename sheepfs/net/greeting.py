@@ -2,8 +2,8 @@
 
 Always holds:
 - Nothing else passes before both sides know that they belong to one cluster.
-- Two programs with certificates greet each other through TLS. What follows is encrypted, but on one
-  host.
+- Two programs with certificates greet each other through TLS. What follows is encrypted, except
+  within one host.
 Source: docs/wire.md.
 """
 
@@ -57,8 +57,8 @@ async def connect(
     """Connect to a daemon and greet it.
 
     Args:
-        address: as in the cluster map. Whether the daemon has a certificate stands there, so that
-            nobody on the way can make a program speak in clear.
+        address: as in the cluster map. It says whether the daemon has a certificate, so that an
+            attacker on the path cannot force cleartext.
         cluster: unique id of the cluster; another cluster's daemon refuses.
         client: unique id of this client; a daemon ends an older connection of the same client.
         maps: ask the daemon to send every new cluster map unasked.
@@ -116,7 +116,7 @@ async def _greet(connection: Connection, **about: Any) -> Greeting:
     try:
         greeting["seen"] = HighestSeen.parse(
             greeting.get("seen", HighestSeen())
-        )  # Older daemons do not tell.
+        )  # Older daemons omit it.
     except ValueError as error:
         raise ProtocolError(f"the daemon's greeting: {error}") from error
     return greeting

@@ -1,7 +1,7 @@
-"""Greeting through TLS: who is there, and with which keys the frames behind it are sealed.
+"""Greeting through TLS: authenticates the peer and exchanges the keys that seal later frames.
 
-Between two programs of one host frames go in clear: only root could read what passes there, and to
-encrypt it takes as long as all else that a large write costs.
+Frames within one host are not encrypted: only root could read them, and encryption would double the
+cost of a large write.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ async def greet_secretly(
     """Greet a daemon through TLS, and seal the connection to another host; return its answer.
 
     Args:
-        greet: greets on the connection, telling the `keys` that it is given.
+        greet: greets on the connection, sending the `keys` that it is given.
 
     Raises:
         OSError: no certificate of this cluster on either side, or the connection broke.
-        ProtocolError: whoever answers is no storage daemon.
+        ProtocolError: the peer is not a storage daemon.
     """
     raw = connection.transport
     tls = TlsTransport(raw, identity, is_server=False)
@@ -53,7 +53,7 @@ async def greet_secretly(
 
 @cache
 def host_id() -> str:
-    """Return a number that the kernel made when it started; empty: it does not tell.
+    """Return the kernel's boot id; empty if it is unavailable.
 
     Addresses alone do not tell whether two programs are on one host: a tunnel has local ends.
     """
@@ -67,7 +67,7 @@ def answer_keys(greeting: Mapping[str, Any]) -> tuple[Seal, dict[str, str]]:
     """Make the keys for a client that greeted through TLS.
 
     Returns:
-        the seal for its connection, and what `keys` in the answer are to be.
+        the seal for its connection, and the `keys` field of the reply.
 
     Raises:
         ProtocolError: the client has sent no key.

@@ -1,4 +1,4 @@
-"""Requests to one node: what was asked is remembered by number until it is answered.
+"""Requests to one node, tracked by number until they are answered.
 
 Always holds:
 - Every request is answered exactly once: by the reply, or by `None` when the link is lost.
@@ -133,9 +133,9 @@ class Link:
                 change.answer(self, None, None)
 
     def give_up(self) -> None:
-        """End the link though this process goes on; the node is told, should it hear that.
+        """Close the link, and try to tell the node that this process is still alive.
 
-        Else it would take the closed connection for the end of a mount, and of its hold on VDIs.
+        Otherwise it would conclude that the mount has died and no longer holds its VDIs.
         """
         if not self.lost:
             self.connection.send(Op.REPORT, next_request(), b'{"goes_on": true}')
@@ -188,8 +188,8 @@ class Link:
         if header is None:
             raise UnreachableError(f"the connection to node {self.node} was lost")
         if header.status == Status.IO_ERROR:
-            # It leaves, and is soon as one that does not answer. It is not the caller's own disk:
-            # a daemon that is asked to learn from it must not leave, too.
+            # That node is leaving, so treat it as unreachable. A DiskError would make a daemon that
+            # resyncs from it blame its own disk and leave too.
             raise UnreachableError(f"node {self.node} leaves: {describe(body)}")
         if header.status != Status.OK:
             raise with_version(error_for(header.status, describe(body)), header)

@@ -1,4 +1,4 @@
-"""What nodes have of a placement group, and whom they refuse: the answers to LIST, in pieces.
+"""Paged replies to LIST: a node's objects in a placement group, and its fences.
 
 Always holds:
 - No piece takes a node's event loop longer than a millisecond or two, however many objects it has,
@@ -63,7 +63,7 @@ async def list_piece(
         rows = [Listed(int(o), int(v), int(li), bool(s), int(size)) for o, v, li, s, size in answer]
     except MALFORMED as error:
         raise ProtocolError(f"node {link.node} sent a bad list: {error}") from error
-    # Former versions tell everything each time, in any order.
+    # Older versions send everything each time, in any order.
     rows = sorted(row for row in rows if row.oid >= least)
     end = rows[-1].oid + 1 if len(rows) == PIECE else None
     return [row for row in rows if layer in (0, layer_of(row.oid))], end
@@ -84,14 +84,14 @@ async def list_objects(
 async def learn_fences(
     link: Link, epoch: int, known: FenceTable, learn: Callable[[dict[int, int]], object]
 ) -> None:
-    """Learn whom a node refuses, once it knows the map of `epoch`.
+    """Fetch a node's fences, once it knows the map of `epoch`.
 
-    A fence that comes meanwhile may be missing: who made it has seen a map of that epoch, or is
-    shown it by the node.
+    A fence added meanwhile may be missed, but its creator has seen a map of that epoch, or gets one
+    from the node.
 
     Args:
-        known: what need not be told.
-        learn: is called with each piece that has something else.
+        known: fences that need not be sent.
+        learn: called with each piece that differs.
 
     Raises:
         ProtocolError: the answer is no such table.
@@ -109,7 +109,7 @@ async def learn_fences(
                 told = {int(vdi): int(token) for vdi, token in answer.items()}
             except MALFORMED as error:
                 raise ProtocolError(f"node {link.node} tells its fences badly: {error}") from error
-            # Former versions tell everything each time, in any order.
+            # Older versions send everything each time, in any order.
             piece = {vdi: token for vdi, token in told.items() if vdi >= least}
             learn(piece)
         least = max(piece) + 1 if len(piece) == FENCES_PIECE else None

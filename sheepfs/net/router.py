@@ -4,8 +4,8 @@ Always holds:
 - `map` only moves to higher epochs of the same cluster.
 - A link in `links` goes to the incarnation that the map names; to another one, nothing is sent.
 - A node that cannot be reached is reported to the leader, by way of every node that can be.
-- A connection over which nothing comes is given up for a new one: when a network is whole again
-  after a long cut, TCP repeats what was lost only after as long a time once more.
+- A silent connection is replaced: after a long network outage, TCP's backoff would delay the
+  retransmission by as long again.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class Router:
 
     Args:
         cluster: the cluster's unique id.
-        fetch_map: reads the map from etcd; asked when no daemon tells of a new one.
+        fetch_map: reads the map from etcd; used when no daemon pushes new maps.
         skip_node: a daemon does not link to itself.
     """
 
@@ -66,7 +66,7 @@ class Router:
         self.on_lost: list[Callable[[Link], None]] = []
         """Called when a link has ended."""
         self.on_end: list[Callable[[], None]] = []
-        """Called when no more links will be: what waits for a node would wait for ever."""
+        """Called when the router stops, so that nothing waits for a node forever."""
         self._fetch_map = fetch_map
         self._skip_node = skip_node
         self._network = network
@@ -111,7 +111,7 @@ class Router:
     def _give_up_on_lost(self, old: ClusterMap) -> None:
         """Break the links to nodes that were voted out: a hung one would never answer.
 
-        What waits for an answer goes to whoever is left. A node that lives is linked to again.
+        Pending requests go to the remaining members. A node that is alive is reconnected.
         """
         for node in self.map.nodes.values():
             former = old.nodes.get(node.id)
@@ -141,14 +141,14 @@ class Router:
         await self._link_event.wait()
 
     async def wait_pool(self, copies: int) -> None:
-        """Wait until the map has placement groups of so many copies; whoever uses any needs that.
+        """Wait until the map has the pool with this many copies; required before using it.
 
         Raises:
             UnreachableError: nobody has made them within 10 s.
         """
         with trio.move_on_after(POOL_TIMEOUT_S):
             while copies not in self.map.pools:
-                # That a daemon sends each new map is a hint only.
+                # Maps pushed by daemons are only hints.
                 with suppress(UnreachableError):
                     await self.refresh()
                 with trio.move_on_after(POOL_POLL_S):
@@ -270,7 +270,7 @@ class Router:
                     log.warning("node %d does not answer", link.node)
                     self.report(node)
                     if link.connection.received_bytes == received_bytes:
-                        # Not merely slow: else all that is under way would be sent anew.
+                        # Only if silent, not merely slow: this resends everything in flight.
                         link.give_up()
 
     def report(self, node: Node) -> None:
@@ -281,7 +281,7 @@ class Router:
                 link.request(Op.REPORT, next_request(), _ignore, body)
 
     async def _poll_map(self) -> None:
-        """Ask etcd when no link tells of new maps; while links are up, only now and then."""
+        """Poll etcd for the map: often without links, rarely while links are up."""
         quiet = 0
         while True:
             quiet += 1

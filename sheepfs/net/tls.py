@@ -3,7 +3,7 @@
 TLS ends with the greeting: for each write that goes to three nodes it would take three times the
 work of a sealed payload (`sheepfs.identity.sealing`).
 
-Always holds: no byte is read that comes behind the last TLS record of the greeting.
+Always holds: nothing is read beyond the last TLS record of the greeting.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from sheepfs.net.transport import Transport
 
 Turn = Callable[[], AbstractAsyncContextManager[None]]
 _ACCEPTED, _MADE = trio.CapacityLimiter(1), trio.CapacityLimiter(1)
-"""Threads in which keys are exchanged. One step takes some ms of a processor, and needs no proof of
-who asks for it: in the event loop it would stall whoever is connected. Strangers get one processor
-at most, and do not keep this program from connecting to others."""
+"""Threads for handshakes. A step takes a few ms of CPU and needs no authentication, so in the event
+loop it would stall connected peers. Incoming handshakes get one CPU at most, and do not block
+outgoing ones."""
 _RECORD_HEADER = 5
 _LONGEST_RECORD = _RECORD_HEADER + (1 << 14) + 256
 
@@ -31,7 +31,7 @@ class TlsTransport:
     """TLS over another transport, for as long as the greeting lasts.
 
     Args:
-        begun: bytes that were read of it already, of the first record.
+        begun: bytes of the first record that were already read.
     """
 
     def __init__(
@@ -50,7 +50,7 @@ class TlsTransport:
         """Find out who the other side is.
 
         Args:
-            turn: is waited for before the first answer, which costs most.
+            turn: acquired before the first reply, which is the most expensive.
 
         Raises:
             OSError: the connection broke, or the other side has no certificate of this cluster

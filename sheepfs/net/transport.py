@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 _SOCKET_BUFFER = 2 << 20
 _BACKLOG = 128
-"""Connections that wait to be accepted. Who had to stand behind thousands would give up before."""
+"""Listen backlog. A client queued behind thousands would time out anyway."""
 
 
 class Transport(Protocol):
@@ -39,7 +39,7 @@ class Transport(Protocol):
         """Read what is there; 0 at the end of the stream. Raises BlockingIOError, OSError."""
 
     def write(self, buffers: Sequence[Buffer]) -> int:
-        """Write what is taken at once. Raises BlockingIOError if nothing is, OSError."""
+        """Write as much as fits at once. Raises BlockingIOError if nothing does, OSError."""
 
     async def wait_readable(self) -> None:
         """Wait until `read` would not raise BlockingIOError."""
@@ -51,11 +51,11 @@ class Transport(Protocol):
         """Wait until `write` would not raise BlockingIOError."""
 
     def close(self) -> None:
-        """End the stream at once; again is fine."""
+        """Close the stream at once. Idempotent."""
 
 
 RECOGNIZED_BY = 3
-"""So many first bytes tell a greeting through TLS from one without."""
+"""Leading bytes needed to distinguish a TLS greeting from a plain one."""
 
 
 async def read_first(transport: Transport, size: int) -> bytes:
@@ -78,7 +78,7 @@ async def read_first(transport: Transport, size: int) -> bytes:
 def is_tls(begun: bytes) -> bool:
     """Return whether a greeting with these first bytes goes through TLS.
 
-    A frame would be longer than a greeting may be.
+    Read as a frame length, they would exceed the limit for a greeting.
     """
     return len(begun) == RECOGNIZED_BY and begun[0] == 0x16 and begun[2] != 0
 
@@ -87,7 +87,7 @@ Serve = Callable[[Transport], Awaitable[None]]
 
 
 class Listener(Protocol):
-    """A port that is listened at."""
+    """A listening port."""
 
     port: int
 
@@ -96,7 +96,7 @@ class Listener(Protocol):
 
 
 class Network(Protocol):
-    """What a program reaches others by.
+    """A program's access to the network.
 
     Attributes:
         identity: who it is; None: it greets without TLS, and nothing is encrypted.
@@ -123,8 +123,9 @@ _KEEP_ALIVE = {
     stdlib_socket.TCP_KEEPINTVL: 30,
     stdlib_socket.TCP_KEEPCNT: 120,
 }
-"""Seconds, and how often: a host that lost power resets the connection when it is back. So its
-peers learn that what ran there has ended, and do not give up before."""
+"""Idle time and interval in seconds, and probe count. A host that lost power resets the connection
+when it is back, which tells its peers that its processes have died; they keep probing until
+then."""
 
 
 class TcpTransport:
@@ -202,7 +203,7 @@ class Tcp:
         self.identity = identity
 
     def use_identity(self, directory: Path | None) -> None:
-        """Greet as whom a directory tells, on all later connections; None: without a certificate.
+        """Use the identity in a directory for all later connections; None: no certificate.
 
         Raises UsageError: there is no identity in it.
         """
@@ -232,7 +233,7 @@ class Tcp:
                 int(port), host=host.strip("[]") or None, backlog=_BACKLOG
             )
         except (OSError, ValueError, stdlib_socket.gaierror) as error:
-            # At boot an address may come later, and after a restart the former process may go late.
+            # The address may appear late at boot, or the previous process may still have it.
             comes = getattr(error, "errno", None) in (errno.EADDRNOTAVAIL, errno.EADDRINUSE)
             kind = RetryableError if comes else UsageError
             raise kind(f"cannot listen at {address}: {error}") from error

@@ -1,1 +1,1 @@
-"""Objects as their holder sees them: changes to all replicas, reads from any, making them equal."""
+"""Objects as their holder sees them: changes to all replicas, reads from any, and resync."""

@@ -19,13 +19,13 @@ from sheepfs.net.router import Router
 
 CALL_TIMEOUT_S = 30.0
 PIECE = 1024
-"""Records that are looked at in one turn of the event loop: 1 to 2 ms."""
+"""Records processed in one turn of the event loop: 1 to 2 ms."""
 
 _LAYER = struct.Struct("<Q")
 
 
 class Replica(NamedTuple):
-    """One node's copy of an object. Bytes in its own file, and bytes that are no holes."""
+    """One node's copy of an object. Bytes in its own file, and bytes that are not holes."""
 
     node: int
     own: int

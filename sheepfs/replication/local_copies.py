@@ -1,16 +1,16 @@
-"""Reading objects that a storage daemon of this host has, without asking the daemon.
+"""Reading objects directly from the files of a storage daemon on this host.
 
 The holder of a VDI knows what each block must be: it got the object's table of checksums from a
-member, and has changed it with each write since. So it reads a block straight from a member's file.
+member, and has updated it with each write since. So it reads a block straight from a member's file.
 
 Always holds:
-- A block is taken only if it has the checksum that the holder expects. So nothing depends on what
-  that daemon is just doing, or on whether it is still a member: what differs is asked for as usual.
+- A block is accepted only if it has the expected checksum; otherwise a member is asked as usual. So
+  it does not matter what that daemon is doing, or whether it is still a member.
 - The event loop never waits for that disk, which may hang: what is not in memory is asked for as
   usual, and files are opened and closed in threads.
-- Files are open only as long as their node can be reached: who takes a disk out of this host need
-  not know of any mount.
-- An object's table is forgotten whenever its replicas may differ, and with the attach.
+- Files are open only as long as their node can be reached, so a disk can be removed from this host
+  without regard to mounts.
+- An object's table is forgotten whenever its replicas may differ, and at detach.
 """
 
 from __future__ import annotations
@@ -42,17 +42,16 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 READS_BEFORE = 4
-"""An object is opened after so many reads: that takes as long as two of them."""
+"""An object's file is opened after this many reads; opening costs about two reads."""
 READS_BETWEEN = 1000
-"""After so many reads it is tried again, if it did not work."""
+"""A failed open is retried after this many reads."""
 MOST_COUNTED = 1 << 16
 MOST_OPEN = 4096
-"""Objects of all VDIs, at most a quarter of the files that this process may open. Each takes
-8 KiB."""
+"""Open objects of all VDIs, 8 KiB each; also capped at a quarter of the descriptor limit."""
 MISSES = 64
-"""After so many blocks that were not as expected, the table is got anew."""
+"""The table is fetched again after this many checksum mismatches."""
 LOOK_EVERY_S = 5.0
-"""Files that were removed since are closed then: until that is done, they take space."""
+"""Interval for closing deleted files, which take up space while they are open."""
 _WRITE = int(Op.WRITE)
 _UNKNOWN = 0
 _ZEROS = xxh3_64_intdigest(bytes(BLOCK_SIZE))
@@ -71,7 +70,7 @@ class LocalCopy:
         """Checksums of blocks that changed before there was a table."""
 
     def begin(self, file: int, sums: bytes) -> None:
-        """Take an open file, and the table as a member had it since this was made."""
+        """Start using an open file, with a table fetched after this copy was created."""
         # In a table 0 is a block of zeros, and 1 a checksum of 0 or 1.
         table = array(
             "Q", [_ZEROS if s == 0 else _UNKNOWN if s == 1 else s for s in array("Q", sums)]
@@ -95,7 +94,7 @@ class LocalCopy:
                 known[block] = expected
 
     def read(self, offset: int, length: int) -> Buffer | None:
-        """Return the bytes; None if they are not in memory, or not as they must be.
+        """Return the bytes; None if they are not in memory or fail the checksum.
 
         The kernel begins to read what is not in memory, so the daemon soon finds it there.
         """
@@ -144,14 +143,14 @@ class LocalCopies:
         self._open: dict[int, tuple[ObjectState, LocalCopy, Link]] = {}
         self._is_over = False
         self._opening = trio.CapacityLimiter(1)
-        """Of its own: a disk that hangs must not take the threads that others need."""
+        """A separate limiter: a disk that hangs must not take the threads that others need."""
         self._router.on_lost.append(self._close_all_of)
         _in_use.add(self)
         soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         self._most = min(MOST_OPEN, soft // 4)
 
     def asked(self, oid: int, copy: LocalCopy | None) -> None:
-        """A member was asked for bytes of an object, which has this copy so far."""
+        """Count a read that went to a member; `copy` is the object's local copy, if any."""
         if copy is not None:
             if copy.misses > MISSES and oid in self._open:
                 self._drop(oid)
@@ -166,7 +165,7 @@ class LocalCopies:
         _close((self._forget(oid),))
 
     def _forget(self, oid: int) -> int:
-        """Use a file no more; it is to be closed."""
+        """Stop using an object's file, and return it for the caller to close."""
         state, copy, _ = self._open.pop(oid)
         if state.local is copy:
             state.local = None
@@ -193,7 +192,7 @@ class LocalCopies:
         link, path = member
         state = self._holder.state(oid)
         copy = state.local = LocalCopy()
-        # Those under way may or may not be in the table that comes.
+        # The fetched table may or may not include the writes in flight.
         for write in (*state.writes, *state.queue):
             copy.change(write)
         try:
@@ -242,7 +241,7 @@ class LocalCopies:
 
 
 _in_use: WeakSet[LocalCopies] = WeakSet()
-"""Those of all VDIs that this process holds: they share `MOST_OPEN`."""
+"""The instances of all VDIs that this process holds: they share `MOST_OPEN`."""
 
 
 def _is_removed(file: int) -> bool:
@@ -253,7 +252,7 @@ def _is_removed(file: int) -> bool:
 
 
 def _open(path: str) -> int:
-    # Without a time of access to note, reading never has to write.
+    # With O_NOATIME a read never causes a write.
     return os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NOATIME | os.O_NOFOLLOW | os.O_NONBLOCK)
 
 

@@ -4,7 +4,7 @@ Always holds:
 - Only `sync` members are asked; the request carries the epoch, so a member that was voted out
   and does not know it yet is never believed by a holder that does.
 - Missing is never zeros (I3): an object that no member can give is an error.
-- What a program was told is written is read: if members may not have it yet, the read waits.
+- Reads see every acknowledged write: if the members may not have one yet, the read waits.
 """
 
 from __future__ import annotations
@@ -51,13 +51,12 @@ class ObjectReader:
     """Reads the objects of one VDI.
 
     Args:
-        holder: of the mount that holds the VDI. It makes replicas equal that may differ, before
-            they are read. None for all others.
+        holder: the replicator if this mount holds the VDI, else None. It resyncs replicas that may
+            differ before they are read.
 
     Attributes:
-        compares: members may differ, and nobody makes them equal: the newest copy is read each
-            time.
-        local: reads what members on this host have; None: they are asked as all others.
+        compares: members may differ, and nobody resyncs them: the newest copy is read each time.
+        local: reads what members on this host have; None: they are asked like all others.
     """
 
     def __init__(self, router: Router, vdi: int, holder: Replicator | None = None) -> None:
@@ -67,13 +66,13 @@ class ObjectReader:
         self._router = router
         self.vdi = vdi
         self._waiting: dict[object, int] = {}
-        """One key for each read that waits -> its object, in their order."""
+        """A key for each pending read -> its object, oldest first."""
 
     def _fields(self, oid: int) -> dict[str, int]:
         return {
             **self._router.map.address(oid),
             "vdi": self.vdi,
-            # Who has let the VDI go reads on like any other mount.
+            # After a detach, read like any other mount.
             "token": 0 if self.holder is None or self.holder.is_over else self.holder.token,
         }
 
@@ -127,7 +126,7 @@ class ObjectReader:
 
         def answer(link: Link, header: Header | None, payload: memoryview | None) -> None:
             if header is None or header.status or payload is None or len(payload) != length:
-                # Asked again, this member is also told to repair its copy.
+                # Retry this member first, so that it is told to repair a bad copy.
                 first = 0 if header is None else link.node
                 later(lambda: self._read_slowly(oid, offset, length, done, first), _failed(done))
             else:
@@ -173,11 +172,11 @@ class ObjectReader:
 
     @property
     def oldest(self) -> object:
-        """Return what stands for the read that has waited longest; None if none does."""
+        """Return the key of the oldest pending read; None if there is none."""
         return next(iter(self._waiting), None)
 
     def why_stalled(self) -> str:
-        """Tell why nobody answers the oldest read."""
+        """Return why nobody answers the oldest read."""
         oid = next(iter(self._waiting.values()))
         return f"a read waits: {why_silent(self._router, self._router.map.place(oid))}"
 
@@ -251,7 +250,7 @@ class ObjectReader:
                 await self._router.wait_map()
 
     async def _newest_first(self, nodes: list[int], fields: dict[str, int]) -> list[int]:
-        """Put first whose copy a resync would choose, so that the next reader gets the same."""
+        """Sort first the copy that a resync would choose, so later readers see the same data."""
         found = dict.fromkeys(nodes, (0, 0))
         for node in nodes:
             if link := self._router.link(node):

@@ -1,4 +1,4 @@
-"""What a holder knows of an object, and a write to an object that is under way."""
+"""A holder's state of an object, and of a write in flight."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class Replicas(Enum):
 
 
 EQUAL = Replicas.EQUAL
-"""For the data path: one look-up less than by the name of the enum."""
+"""For the data path: saves an attribute lookup."""
 
 
 class ObjectState:
@@ -51,18 +51,18 @@ class ObjectState:
         self.version = 0
         self.replicas = Replicas.UNKNOWN
         self.opening = False
-        """A task is making the replicas equal."""
+        """A task is resyncing the replicas."""
         self.flush = -1
         """How many flushes had begun when it was last changed: the next one covers that."""
         self.used = False
-        """It was written since the holder last considered forgetting it."""
+        """It was written since it was last considered for eviction."""
         self.writes: list[ObjectWrite] = []
-        """Under way, by version."""
+        """Writes in flight, by version."""
         self.queue: list[ObjectWrite] = []
         """Waiting until the object is open."""
         self.waiters: list[Callable[[SheepError | None], None]] = []
         self.early: dict[int, tuple[int, int]] = {}
-        """Writes under way that programs were told are done: number -> (start, end), in order."""
+        """Early acknowledged writes in flight: number -> (start, end), in order."""
         self.later: list[Callable[[], None]] = []
         """Reads that wait for these."""
         self.local: LocalCopy | None = None
@@ -74,14 +74,14 @@ class ObjectState:
         return self.replicas in (Replicas.DIFFERENT, Replicas.OVERFULL)
 
     def is_early_in(self, start: int, end: int) -> bool:
-        """Return whether a program was told of bytes in a range that members do not have yet."""
+        """Return whether an early acknowledged write to this range is still in flight."""
         for first, last in self.early.values():  # noqa: SIM110 (a generator takes much longer)
             if start < last and first < end:
                 return True
         return False
 
     async def wait_early(self) -> None:
-        """Wait until members have all that programs were told is written until now."""
+        """Wait until the members have every write that was acknowledged so far."""
         last = next(reversed(self.early), 0)
         while self.early and next(iter(self.early)) <= last:
             changed = trio.Event()
@@ -104,13 +104,13 @@ class ObjectState:
         self.replicas = EQUAL
 
     def make_anew(self) -> None:
-        """The next write makes the object, whatever replicas have of that name."""
+        """The next write creates the object, replacing whatever the replicas have."""
         self.local = None
         if not self.opening:
             self.replicas = EQUAL
 
     def distrust(self, *, overfull: bool = False) -> None:
-        """The replicas may differ: they are made equal before the next read or write."""
+        """The replicas may differ: they are resynced before the next read or write."""
         self.local = None
         if overfull:
             self.replicas = Replicas.OVERFULL
@@ -119,7 +119,7 @@ class ObjectState:
 
 
 class ObjectWrite:
-    """One write, punch or delete of one object, under way.
+    """One write, punch or delete of one object, in flight.
 
     Attributes:
         base: the open object that this one is made a copy of (`FLAG_COPY`); else None.
@@ -156,7 +156,7 @@ class ObjectWrite:
         self.request = self.epoch = self.left = 0
 
     def answer(self, link: Link, header: Header | None, payload: memoryview | None) -> None:
-        """Take one member's answer; answers to a former sending of this write are ignored."""
+        """Handle one member's reply; replies to an earlier attempt are ignored."""
         if header is None:
             self.owner.sender.park(self)
         elif header.status:
@@ -166,7 +166,7 @@ class ObjectWrite:
             self.accepted(header.request)
 
     def accepted(self, request: int) -> None:
-        """Count one member's acceptance of the sending numbered `request`."""
+        """Count one member's acceptance of the attempt numbered `request`."""
         if request == self.request:
             self.left -= 1
             if not self.left:

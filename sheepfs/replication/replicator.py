@@ -7,7 +7,7 @@ Always holds:
 - Versions are unique for ever: the attach's generation in the high bits, a sequence below.
 - Writes of one object complete in the order of their versions.
 - After a disagreement (`STALE_OBJECT`, a failed write) an object is opened again: its replicas are
-  made equal before the next write or read.
+  resynced before the next write or read.
 """
 
 from __future__ import annotations
@@ -40,9 +40,9 @@ from sheepfs.tasks import sleep_about
 log = logging.getLogger(__name__)
 
 KNOWN_OBJECTS = 16_384
-"""How many objects are remembered, besides those written since the last flush. Here 64 GiB."""
+"""Object states that are cached (64 GiB of data), besides those with unflushed writes."""
 _LOOKS = 4
-"""For each new object, so many others are considered for forgetting."""
+"""Eviction candidates examined for each new object."""
 SEQUENCE_BITS = 40
 
 _DISAGREE = (Status.STALE_OBJECT, Status.NOT_FOUND, Status.CORRUPT)
@@ -65,7 +65,7 @@ class Replicator:
         self.objects: dict[int, ObjectState] = {}
         """What is not here is equal on all members, once `is_resynced`."""
         self._turn: deque[int] = deque()
-        """Objects, in the order in which they are considered for forgetting."""
+        """Objects, in the order in which they are considered for eviction."""
         self.fenced = False
         self.is_over = False
         """Fenced or closed: every further write fails."""
@@ -83,16 +83,16 @@ class Replicator:
 
     @property
     def busy(self) -> bool:
-        """Whether writes are under way, or wait until their object is open."""
+        """Whether writes are in flight, or wait until their object is open."""
         return bool(self.sender.under_way) or any(s.queue for s in self.objects.values())
 
     @property
     def stalled(self) -> str:
-        """Why reads, writes or a flush do not move, or an empty string (I12)."""
+        """Why reads, writes or a flush are stalled, or an empty string (I12)."""
         return next((watch.reason for watch in self._watches if watch.reason), "")
 
     def watch(self, waits: Waits) -> None:
-        """Say so from now on if one of these things waits for too long."""
+        """Watch `waits` for stalls from now on."""
         self._watches.append(StallWatch(self.vdi, waits))
 
     @property
@@ -112,7 +112,7 @@ class Replicator:
         return any(state.is_uneven for state in self.objects.values())
 
     def close(self) -> None:
-        """Forget the router; writes under way fail with EIO, and so do those that still come."""
+        """Forget the router; writes in flight fail with EIO, and so do later ones."""
         self.router.on_map.remove(self._map_changed)
         self.router.on_link.remove(self._link_up)
         self.router.on_end.remove(self._links_end)
@@ -124,7 +124,7 @@ class Replicator:
         self.unflushed.end()
 
     def fail_groups(self, groups: AbstractSet[Group]) -> None:
-        """Fail what is under way in these groups (EIO): it builds on writes that were lost."""
+        """Fail the writes in flight in these groups (EIO): they build on lost writes."""
         self._fail_all([write for write in self._unanswered() if write.state.group in groups])
 
     def _unanswered(self) -> list[ObjectWrite]:
@@ -151,16 +151,16 @@ class Replicator:
         """Return the state of an object; a new one if the object is not known yet."""
         state = self.objects.get(oid)
         if state is None:
-            # Before the new one is there: what is looked at may be a former one of the same id.
+            # Evict first: the queue may hold a stale entry with the new object's id.
             self._forget_some()
             state = self.objects[oid] = ObjectState(oid, self.router.map.place(oid))
             self._turn.append(oid)
         return state
 
     def _forget_some(self) -> None:
-        """If many objects are known, forget equal and durable ones that were not used lately.
+        """If the cache is full, evict equal, durable objects that were not used recently.
 
-        Who wants one again asks the members for its version.
+        The next use of such an object asks the members for its version.
         """
         for _ in range(min(_LOOKS, len(self._turn) - KNOWN_OBJECTS)):
             oid = self._turn.popleft()
@@ -211,7 +211,7 @@ class Replicator:
         """Make a new object as a copy of an open one of the same group, and change it at once.
 
         Nothing else may be sent for the object until `done`, which gets ESTALE when a member has
-        another version of `base`: that is to be opened again.
+        another version of `base`: reopen `base` then.
         """
         if self.is_over:
             done(errno.EIO)
@@ -320,7 +320,7 @@ class Replicator:
         return bool(state.opening or state.queue or state.writes)
 
     def fence(self, reason: str) -> None:
-        """Another holder took over: everything under way fails, and all that comes."""
+        """Another holder took over: fail all pending and future writes."""
         if not self.is_over:
             log.error(
                 "VDI %d: %s; its I/O fails from now on", self.vdi, reason,
@@ -332,7 +332,7 @@ class Replicator:
     # -- what happens to the cluster ----------------------------------------------------------
 
     async def run(self) -> None:
-        """Send again what did not arrive, and log what stalls, until cancelled."""
+        """Resend undelivered writes, and log stalls, until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.sender.run)
             while True:
@@ -348,7 +348,7 @@ class Replicator:
         self.sender.send_stale(new)
 
     def _renew(self, groups: AbstractSet[Group]) -> None:
-        """Resend the writes under way, as new ones, in groups that lost all their members.
+        """Resend the writes in flight, as new ones, in groups that lost all their members.
 
         After a power cut a member may have a version without all of its data, because unflushed
         data is torn. So the version does not prove that it has the write.
@@ -392,10 +392,10 @@ class Replicator:
         await self._resyncer.open(state)
 
     def _reopen(self, state: ObjectState, failed: Collection[ObjectWrite] = ()) -> None:
-        """Replicas disagree: take back what is under way, make them equal, then go on.
+        """Replicas disagree: withdraw the writes in flight, resync, then resend them.
 
         Args:
-            failed: of what is under way, writes that are not to be sent again.
+            failed: writes in flight that must not be resent.
         """
         state.distrust()
         again = list(state.writes)
@@ -443,12 +443,12 @@ class Replicator:
             await state.wait_early()
 
     async def settle(self) -> None:
-        """Wait until no write is under way."""
+        """Wait until no write is in flight."""
         while self.busy:
             await self._wait_idle()
 
     async def settle_all(self) -> None:
-        """Wait until no write is under way, and no object is being opened, for a read say."""
+        """Wait until no write is in flight and no object is being opened, even for a read."""
         while self.busy or any(s.opening for s in self.objects.values()):
             await self._wait_idle()
 

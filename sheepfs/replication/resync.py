@@ -44,7 +44,7 @@ class Resyncer:
     """Opens the objects of one holder.
 
     Attributes:
-        failed: an object could not be made equal on all members.
+        failed: an object could not be resynced on all members.
     """
 
     def __init__(self, replicator: Replicator, nursery: trio.Nursery) -> None:
@@ -81,7 +81,7 @@ class Resyncer:
             raise CorruptError(f"{describe_oid(state.oid)}: no replica can give it")
 
     def open_soon(self, state: ObjectState) -> None:
-        """Open in a task; what is queued on the object goes on when it is open."""
+        """Open in a task; the object's queued writes proceed once it is open."""
         if not state.opening:
             state.opening = True
             self._opening[state] = None
@@ -93,7 +93,7 @@ class Resyncer:
         return next((state for state in self._opening if state.queue), None)
 
     def why_stalled(self) -> str:
-        """Tell why that object is not open yet."""
+        """Return why that object is not open yet."""
         state = next(state for state in self._opening if state.queue)
         return why_silent(self._replicator.router, state.group)
 
@@ -119,10 +119,10 @@ class Resyncer:
         self._replicator.opened(state, failure)
 
     async def _resync(self, state: ObjectState, damaged: set[int]) -> bool:
-        """Ask all sync members for the version, repair those that differ; True when all agree.
+        """Ask all sync members for the version, resync those that differ; True when all agree.
 
         Args:
-            damaged: nodes whose copy turned out not to be readable; may become more.
+            damaged: nodes whose copy turned out to be unreadable; this call may add to it.
         """
         router = self._replicator.router
         cluster_map = router.map
@@ -195,7 +195,7 @@ class Resyncer:
         """Have a node take over the copy of `source`, which may turn out damaged.
 
         Returns:
-            False: it could not. True: it did; or it joins, and knows now that it lacks this copy.
+            True if it did, or if it is joining and now knows that it lacks this copy.
         """
         link = self._replicator.router.link(node)
         if link is None:

@@ -3,8 +3,8 @@
 Always holds:
 - A write goes to all members of its group or to none: while the group takes no writes, or one of
   them is not linked, it is parked, and sent again as soon as that may have changed.
-- When a group changes, what is under way is sent again to all its members, in the order of the
-  versions; answers to the former sending are ignored.
+- When a group changes, writes in flight are resent to all its members, in the order of the
+  versions; replies to the earlier attempt are ignored.
 - Writes are first sent in the order of their versions, whether they were gathered or not.
 """
 
@@ -36,7 +36,7 @@ class Sender:
     """Sends the writes of one attach.
 
     Attributes:
-        under_way: what was submitted and is not complete, in the order of the versions.
+        under_way: the writes in flight, in the order of the versions.
         takes_batches: whether all linked nodes know WRITES; older versions do not.
     """
 
@@ -72,7 +72,7 @@ class Sender:
             self.send_gathered()
 
     def send_gathered(self) -> None:
-        """Send the writes that wait for others now, in one frame for each node."""
+        """Send the gathered writes now, in one frame for each node."""
         writes, self._gathered = self._gathered, {}
         self._gathered_bytes = 0
         if len(writes) > 1 and self.takes_batches:
@@ -159,12 +159,12 @@ class Sender:
         return True
 
     def forget_routes(self) -> None:
-        """Look for the members' links anew."""
+        """Invalidate the cached links of all groups."""
         self._routes.clear()
         self.takes_batches = all(link.takes_batches for link in self._router.links.values())
 
     def take_back(self, write: ObjectWrite) -> None:
-        """Answers to a write are ignored from now on."""
+        """Withdraw a write; replies to it are ignored from now on."""
         write.request = 0
         if write in self.under_way:
             del self.under_way[write]
@@ -180,12 +180,12 @@ class Sender:
             self._retry.set()
 
     def send_parked(self) -> None:
-        """Send again what waits for links."""
+        """Resend the parked writes."""
         self.forget_routes()
         self._send_again(list(self._parked))
 
     def send_stale(self, new: ClusterMap) -> None:
-        """Send again what was not sent in the group's current epoch, or is not known to arrive."""
+        """Resend writes that predate their group's last change, or may not have arrived."""
         pools = new.pools
 
         def is_stale(write: ObjectWrite) -> bool:
@@ -202,7 +202,7 @@ class Sender:
                 self._send_one(write)
 
     async def run(self) -> None:
-        """Send parked and gathered writes in their time, until cancelled."""
+        """Send parked and gathered writes when they are due, until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._retry_parked)
             while True:
@@ -221,9 +221,9 @@ class Sender:
 
     @property
     def oldest(self) -> ObjectWrite | None:
-        """Return the write that has been under way for longest; None if there is none."""
+        """Return the oldest write in flight; None if there is none."""
         return next(iter(self.under_way), None)
 
     def why_stalled(self) -> str:
-        """Tell why the oldest write does not move; at least one is under way."""
+        """Return why the oldest write is stalled; at least one must be in flight."""
         return why_silent(self._router, next(iter(self.under_way)).state.group)

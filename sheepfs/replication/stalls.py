@@ -1,4 +1,4 @@
-"""Saying that something does not move, and why (I12)."""
+"""Detecting stalled operations, and reporting the reason (I12)."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ STALL_LOG_S = 5.0
 
 
 class Waits(Protocol):
-    """Things of one kind that a holder waits for."""
+    """A holder's pending operations of one kind."""
 
     @property
     def oldest(self) -> object:
@@ -26,15 +26,15 @@ class Waits(Protocol):
         ...
 
     def why_stalled(self) -> str:
-        """Tell why the oldest does not move."""
+        """Return why the oldest operation is stalled."""
         ...
 
 
 class StallWatch:
-    """Watches the oldest of the things of one kind that a holder waits for.
+    """Watches the oldest of a holder's pending operations of one kind.
 
     Attributes:
-        reason: why it does not move, or empty.
+        reason: why it is stalled, or empty.
     """
 
     def __init__(self, vdi: int, waits: Waits) -> None:
@@ -45,7 +45,7 @@ class StallWatch:
         self._since = 0.0
 
     def look(self) -> None:
-        """Note what has waited longest, and say so if that is too long."""
+        """Poll the oldest operation, and log a stall if it has waited too long."""
         oldest, now = self._waits.oldest, trio.current_time()
         if oldest != self._oldest:
             self._oldest, self._since = oldest, now
@@ -66,7 +66,7 @@ class StallWatch:
 
 
 def why_silent(router: Router, group: Group) -> str:
-    """Tell why the members of a group do not do what a holder waits for."""
+    """Return why a group's members are not completing a request."""
     pool, pg = group
     cluster_map = router.map
     found = cluster_map.pools[pool][pg]

@@ -4,7 +4,7 @@ Always holds:
 - A group is in `groups` from the completion of a write until a later flush has succeeded on all
   its members. So a flush covers exactly what was complete before it (I1).
 - A flush may be sent right behind writes, to save a round trip. It covers such a write only if all
-  members accept that very sending: they refuse the flush if they have not applied it by then.
+  members accept that same attempt: they refuse the flush if they have not applied it by then.
 - If all members that had accepted unflushed writes are lost at once, the next flush reports it. No
   flush succeeds before the map names only what is left (sheepfs.volume.losses).
 """
@@ -42,7 +42,7 @@ class Unflushed:
         layers: layers of their objects; `ALL_LAYERS` stands for any.
         losses: how often every member that had accepted unflushed changes of a group was lost.
         lost: the groups of losses that are not repaired yet.
-        is_losing: writes were lost, and the map does not tell yet what is left.
+        is_losing: writes were lost, and the map is not repaired yet.
         turned: set when `is_losing` changes; another event takes its place.
         on_turn: called then, too.
     """
@@ -61,13 +61,13 @@ class Unflushed:
         self._told = 0
         self._is_over = False
         self.on_intact: Callable[[int], None] = lambda epoch: None
-        """Told of each epoch up to which nothing was lost."""
+        """Called with each epoch up to which nothing was lost."""
         self._replicator = replicator
         self._flushing: set[Group] = set()
         self._unanswered: set[int] = set()
-        """Nodes that it waits for."""
+        """Nodes that the running flush waits for."""
         self._ahead: dict[ObjectWrite, int] = {}
-        """Incomplete writes that were sent ahead of it -> the numbers of these requests."""
+        """Incomplete writes that were sent ahead of the running flush -> their request numbers."""
 
     def completed(self, write: ObjectWrite) -> None:
         """Every member has accepted a write."""
@@ -90,18 +90,18 @@ class Unflushed:
         return state.flush < self._covered
 
     def add_everything(self, pools: set[int]) -> None:
-        """Flush all groups of these pools: what a former holder had acknowledged, too."""
+        """Flush all groups of these pools next time, to cover a previous holder's writes."""
         known = self._replicator.router.map.pools
         self.groups.update((pool, pg) for pool in pools for pg in range(len(known.get(pool, ()))))
         self.layers.add(ALL_LAYERS)
 
     def watch_losses(self, since: int, intact: Callable[[int], None]) -> None:
-        """Begin as the holder.
+        """Start watching for lost writes, as the new holder.
 
         Args:
-            since: the last epoch up to which nothing was lost, if what the process of this mount
-                that died had acknowledged is this one's to flush; else 0.
-            intact: told of each such epoch from now on.
+            since: the last epoch up to which nothing was lost, if this process inherits unflushed
+                writes from a predecessor that died; else 0.
+            intact: called with each such epoch from now on.
         """
         self.on_intact = intact
         now = self._replicator.router.map
@@ -140,7 +140,7 @@ class Unflushed:
             self._turn(is_losing=False)
 
     def end(self) -> None:
-        """The VDI was taken over or let go: no loss is repaired any more."""
+        """The VDI was taken over or released: no loss is repaired any more."""
         self._is_over = True
         self._turn(is_losing=False)
 
@@ -227,7 +227,7 @@ class Unflushed:
             behind: writes that are sent and not complete. They are made durable, too.
 
         Returns:
-            False: it is not that simple now; nothing was started. Else `done` is called once,
+            False: the fast path does not apply; nothing was started. Else `done` is called once,
             with False if `make_durable` must do it after all, once these writes are complete.
         """
         if not (self.groups or behind) or self._replicator.fenced or not self._intact:
@@ -265,11 +265,11 @@ class Unflushed:
 
     @property
     def oldest(self) -> int | None:
-        """The number of the flush under way, if there is one."""
+        """The number of the flush in flight, if there is one."""
         return self._begun if self._flushing else None
 
     def why_stalled(self) -> str:
-        """Tell why the flush under way does not end."""
+        """Return why the flush in flight is stalled."""
         router = self._replicator.router
         away = {node for node in self._members(self._flushing) if router.link(node) is None}
         if nodes := ", ".join(map(str, sorted(self._unanswered | away))):

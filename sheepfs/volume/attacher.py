@@ -16,7 +16,7 @@ class Attacher(Protocol):
         ...
 
     async def is_kept_in_order(self, vdi: int) -> bool:
-        """Return whether a mount holds the VDI that sees to its replicas."""
+        """Return whether the VDI is locked for any purpose other than a resync."""
         ...
 
     async def is_used_elsewhere(self, vdi: int) -> bool:
@@ -51,5 +51,5 @@ class Attacher(Protocol):
         ...
 
     async def want_reclaim(self, family: int) -> None:
-        """Ask for a look at what a family does not use any more."""
+        """Request a reclaim of a family's unused objects."""
         ...

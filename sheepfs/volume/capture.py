@@ -1,8 +1,8 @@
 """Freezing an attached VDI: a copy of its map that names what was written so far.
 
 Always holds:
-- Changes are held up only until those under way are complete (one round trip); not for a flush
-  and not for etcd.
+- Changes are held up only until those in flight are complete (one round trip); not for a flush and
+  not for etcd.
 - What the copy names is durable before anybody learns of it.
 - When it fails at any point nothing is lost: the holder goes on with the next open layer.
 Source: docs/snapshots.md.
@@ -56,27 +56,27 @@ async def capture(held: Attached, begin: Begin, commit: Commit, together: Togeth
     """Freeze what is written so far under a map of its own (docs/snapshots.md).
 
     Args:
-        begin: gives the ids of two new layers: the next open one, and that of the map.
-        commit: makes it known in etcd.
+        begin: returns the ids of two new layers: the next open one, and that of the map.
+        commit: publishes the result in etcd.
         together: with the other VDIs that are to be frozen as of the same moment.
 
     Durability: what was complete before the call is durable when `commit` is called.
-    Ordering: of two writes of which one was complete before the other was issued, it has both, the
-    first, or none.
+    Ordering: if one write completed before another was issued, the capture has both, only the
+    first, or neither.
 
     Raises:
         SheepError: what `begin` or `commit` raised; or the data could not be made durable.
     """
     async with held.whole_map(after=held.crash_resync.ended):
-        # The more is flushed now, the shorter flushes have to wait below. And `begin` lets reclaim
-        # into what a snapshot that failed had frozen: the stored map has to name that first.
+        # Flushing now shortens the pause below. Also, `begin` exposes to reclaim what a failed
+        # snapshot had frozen, so the stored map must name that first.
         await completion(held.flusher.flush)
         upcoming, target = await begin(held.open_layer)
-        # Whoever takes longest is waited for here, where that holds up nobody's changes.
+        # Wait for the slowest VDI here, where that blocks no writes.
         await together.meet()
         async with held.flusher.paused():
             async with held.gate.held():
-                # Nothing is under way in any of them now, and none goes on before it is frozen.
+                # No VDI of the group has a change in flight, and none resumes before it is frozen.
                 await together.meet()
                 held.open_layer = upcoming
                 size, allocated = held.live.size, max(held.live.allocated, 0)

@@ -1,4 +1,4 @@
-"""The first change of an object that a frozen layer owns: a copy in the open layer is changed.
+"""Copy-on-write: the first change to a frozen object goes to a copy in the open layer.
 
 Always holds:
 - Until all members have the whole copy, reads go to the old object, and later changes of the same
@@ -33,7 +33,7 @@ class CopyOnWrite:
     """Copies objects for one holder.
 
     Args:
-        failed: told of an object that some members may have made, and of its version.
+        failed: called with the id and version of an object that only some members may have.
     """
 
     def __init__(
@@ -46,7 +46,7 @@ class CopyOnWrite:
         failed: Callable[[int, int], None],
     ) -> None:
         self.copied = 0
-        """Frozen objects that this VDI's map does not name any more since it was attached."""
+        """Number of frozen objects dropped from this VDI's map since the attach."""
         self._replicator = replicator
         self._reader = reader
         self._map = vdi_map
@@ -76,7 +76,7 @@ class CopyOnWrite:
     ) -> None:  # fmt: skip
         """Copy the object of `index` to layer `target` and change the copy.
 
-        The map's page is loaded, and the object not being copied (`wait_for`).
+        The map's page must be loaded, and the object not already being copied (`wait_for`).
         """
         self._waiting[index] = []
         self._gate.enter()

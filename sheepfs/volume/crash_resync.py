@@ -1,10 +1,10 @@
-"""After a holder's unclean end: making all replicas of its VDI equal, behind the first reads.
+"""Background resync of a VDI's replicas after its holder ended uncleanly.
 
 Always holds:
-- Until this is complete, the replicas of each object are made equal before its first read (I2).
+- Until this is complete, the replicas of each object are resynced before its first read (I2).
 - An object that no replica has is equal on all of them: it is lost, and holds up nothing else.
-- A holder that lets the VDI go before this is complete marks it as unclean, and the next holder
-  begins again.
+- A holder that detaches before this is complete marks it as unclean, and the next holder begins
+  again.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ AGAIN_S = 1.0
 
 
 class CrashResync:
-    """What one holder does, once, about the unclean end of the holder before it.
+    """A holder's one-time recovery from the unclean end of its predecessor.
 
     Attributes:
-        end_is_clear: set when nothing lies beyond the VDI's end. Something may, since the former
-            holder had not saved its size: the VDI does not grow over it.
-        ended: set when all replicas are equal, and when the holder lets the VDI go before that.
+        end_is_clear: set when nothing lies beyond the VDI's end. The previous holder may have
+            written there without saving the size, so the VDI must not grow until then.
+        ended: set when all replicas are equal, or when the holder detaches first.
     """
 
     def __init__(self, replicator: Replicator) -> None:
@@ -52,11 +52,11 @@ class CrashResync:
         clear_end: Callable[[], Awaitable[None]],
         sweep: Callable[[], Awaitable[None]],
     ) -> None:
-        """Work until all is done, `stop` or another holder; what fails is tried again.
+        """Run until done, stopped or fenced; failures are retried.
 
         Args:
             clear_end: makes holes of what is beyond the VDI's end (SheepError).
-            sweep: has removed what no map names; called when all replicas are equal.
+            sweep: removes what no map names; called when all replicas are equal.
         """
         replicator = self._replicator
         try:
@@ -85,7 +85,7 @@ class CrashResync:
             self.ended.set()
 
     def stop(self) -> None:
-        """End it; whoever waits goes on."""
+        """Cancel the resync and wake all waiters."""
         self._scope.cancel()
         self.end_is_clear.set()
         self.ended.set()
@@ -96,7 +96,7 @@ async def resync_all(vdi_map: VdiMap, replicator: Replicator) -> bool:
 
     Objects created meanwhile are equal from the start.
 
-    Durability: what was made equal is in the next flush. Cancellation: safe at any point.
+    Durability: what was resynced is in the next flush. Cancellation: safe at any point.
     """
     good = True
 
@@ -133,6 +133,6 @@ async def _open(replicator: Replicator, oid: int) -> bool:
         log.error("VDI %d: %s", replicator.vdi, error)
         return False
     if not known and not replicator.in_use(state):
-        # Who wants it asks for its version again; a large VDI's states would fill the memory.
+        # Evict it: a large VDI's states would fill memory, and the version can be fetched again.
         replicator.objects.pop(oid, None)
     return True

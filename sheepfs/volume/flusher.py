@@ -5,8 +5,8 @@ Always holds:
 - An object is deleted only if the map does not name it, both when the map is stored and when the
   deletion begins. In between the object may have been made again (losses.py).
 - Flushes asked for while one runs share the next one.
-- If a flush fails and nobody waited for it, the next one who asks is told.
-- Once writes were lost, every flush reports an error until the VDI is let go, though it does its
+- If a flush fails and nobody waited for it, the next caller gets the error.
+- Once writes were lost, every flush reports an error until the VDI is released, though it does its
   work. A guest has many programs that flush, and nobody here knows which of them lost something.
 """
 
@@ -48,7 +48,7 @@ class Flusher:
 
     Args:
         save: puts size and map objects in etcd if they changed.
-        is_saved: tells whether that has nothing to do.
+        is_saved: returns whether `save` has nothing to do.
     """
 
     def __init__(
@@ -66,11 +66,11 @@ class Flusher:
         self._is_saved = is_saved
         self._waiters: list[Completed] = []
         self._served: list[Completed] = []
-        """Who asked before the flush under way began."""
+        """The callers that the running flush will answer."""
         self._closed = False
         self._wanted = trio.Event()
         self._busy = False
-        """A flush is under way: who asks now waits for the next one."""
+        """A flush is running: new callers wait for the next one."""
         self._pausing = 0
         self._freed = trio.Event()
         self._unreported = 0
@@ -102,7 +102,7 @@ class Flusher:
         """Flush without waking a task, if there is only data to flush. That is the usual case.
 
         Args:
-            instead: called in place of `done` if it turns out not to be that simple.
+            instead: called in place of `done` if the fast path fails.
             behind: writes that are sent and not complete. They are made durable, too.
 
         Returns:
@@ -132,7 +132,7 @@ class Flusher:
 
     @asynccontextmanager
     async def paused(self) -> AsyncIterator[None]:
-        """Let no flush begin inside of the block, which begins when none is under way."""
+        """Wait for the running flush, and block new ones during the block."""
         self._pausing += 1
         try:
             while self._busy:
@@ -151,7 +151,7 @@ class Flusher:
         return bool(self._waiters or self._served or self._busy)
 
     def fail_waiting(self) -> None:
-        """Answer everybody with EIO, now and from now on: the VDI is being let go."""
+        """Answer everybody with EIO, now and from now on: the VDI is being released."""
         self._closed = True
         waiters = self._served + self._waiters
         self._served, self._waiters = [], []
@@ -159,7 +159,7 @@ class Flusher:
             done(errno.EIO)
 
     async def run(self) -> None:
-        """Flush for everyone who asked before it began, until cancelled; then nobody waits."""
+        """Serve flush requests until cancelled, then fail the remaining ones."""
         try:
             while True:
                 with trio.move_on_after(FLUSH_EVERY_S):
@@ -201,7 +201,7 @@ class Flusher:
             done(code)
 
     def lose(self) -> None:
-        """A write failed that a program was told is done."""
+        """Note that an already acknowledged write has failed."""
         if not self._lost and not self._replicator.is_over:
             log.error("%s: an acknowledged write failed: flushes fail from now on", self._name)
             self._lost = errno.EIO
@@ -213,7 +213,7 @@ class Flusher:
         return Taken(self._map.take_dirty(), unnamed)
 
     async def store(self, taken: Taken) -> None:
-        """Make data durable, then what was taken. Raises SheepError: it is taken back."""
+        """Make data durable, then store `taken`. On SheepError, `taken` is dirty again."""
         unflushed = self._replicator.unflushed
         self.is_stored = False
         try:
@@ -256,7 +256,7 @@ class Flusher:
         def deleted(code: int) -> None:
             self._deleting -= 1
             if code == errno.EIO:
-                # The VDI may have been let go or taken over. The next flush tries the rest.
+                # The VDI may have been released or taken over. The next flush tries the rest.
                 self.discarded = {**self._unneeded, **self.discarded}
                 self._unneeded = {}
             if code:

@@ -38,7 +38,7 @@ class FrozenVolume:
         vdi_map = VdiMap(record.map, record.maps, objects)
         self._reads = MapReader(name, nursery, vdi_map, objects)
         self._looked_at = 0, b""
-        """The object in which data or a hole was looked for last, and where it has data."""
+        """The object of the last seek, and its extents."""
 
     @property
     def size(self) -> int:
@@ -51,7 +51,7 @@ class FrozenVolume:
         return self._reads.stalled
 
     def attributes(self) -> Attributes:
-        """What a file shows."""
+        """Return the file attributes."""
         return snapshot_attributes(self.name, self.record)
 
     async def entries(self, first: int, last: int) -> dict[int, int]:
@@ -83,7 +83,7 @@ class FrozenVolume:
         raise ReadOnlyError(f"{self.name} is a snapshot: it cannot be changed")
 
     async def detach(self) -> None:
-        """Nothing to let go."""
+        """Nothing to release."""
 
     async def is_used_elsewhere(self) -> bool:
         """Return False: nobody writes to a snapshot."""
@@ -110,20 +110,20 @@ class FrozenVolume:
         return await seek(self._reads.map, self._extents, self.size, offset, data=data)
 
     async def _extents(self, oid: int) -> bytes:
-        """Ask once: a backup looks for data and holes in turn, mostly in the same object."""
+        """Cached: a backup looks for data and holes in turn, mostly in the same object."""
         if self._looked_at[0] != oid:
             self._looked_at = oid, await self._reads.objects.extents(oid)
         return self._looked_at[1]
 
     async def close(self) -> None:
-        """One file handle less."""
+        """Close one file handle."""
         self.handles -= 1
         if not self.handles:
             self.on_idle(self)
 
 
 def snapshot_attributes(name: str, record: SnapshotRecord) -> Attributes:
-    """Return what a file shows of a snapshot."""
+    """Return a snapshot's file attributes."""
     return Attributes(
         record.id, name, record.size, record.allocated, record.mode & ~0o222, record.uid,
         record.gid, record.created, record.created, True, record.family,

@@ -1,18 +1,18 @@
-"""What a holder does when every copy of something that it had not flushed is lost.
+"""Repairing a holder's map after every copy of some unflushed data was lost.
 
 Always holds:
 - The map names nothing that is gone. If no replica has an object, its entry goes back to what the
   stored map says. So does the entry of an object that had been deleted, and that the crash brought
   back as it was then. All other objects read as they were at the last flush, or later.
-- What took the place of a stored object is given up: the bytes of a new copy may be neither the old
-  nor the new ones. It makes no difference whether a snapshot has begun since: what that freezes is
-  durable only once the map that names it is stored.
+- A new copy that replaced a stored object is dropped, since its bytes may be neither the old nor
+  the new ones. This applies even if a snapshot has begun since: frozen data is durable only once
+  the map that names it is stored.
 - Other objects that survived stay. Nodes that merely restarted at the same time have lost nothing.
 - Groups that lost nothing keep all that they have, new copies too.
-- Writes under way in a group that lost something fail at once: they build on what may be gone.
-  Later ones wait until the map is repaired, or they would be given up as well.
+- Writes in flight in a group that lost something fail at once: they build on what may be gone.
+  Later ones wait until the map is repaired, or they would be dropped as well.
 - No flush runs before the map is repaired, so no stored map ever names what is gone. From then on
-  every flush reports the loss, until the VDI is let go (sheepfs.volume.flusher).
+  every flush reports the loss, until the VDI is released (sheepfs.volume.flusher).
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ log = logging.getLogger(__name__)
 
 
 async def repair_map(name: str, vdi_map: VdiMap, stored_maps: int, replicator: Replicator) -> int:
-    """Let go of what is gone; no change is under way, and none begins meanwhile.
+    """Remove lost objects from the map. No change may be in flight or begin meanwhile.
 
     Args:
         stored_maps: bit i is set when map object i was made durable.
@@ -36,10 +36,10 @@ async def repair_map(name: str, vdi_map: VdiMap, stored_maps: int, replicator: R
     Returns:
         How many indexes are holes now.
 
-    Durability: with the next flush. Cancellation: safe at any point, to be done again.
+    Durability: with the next flush. Cancellation: safe at any point; call it again.
 
     Raises:
-        SheepError: not all could be looked at.
+        SheepError: some objects could not be checked.
     """
     replicator.distrust_all()
     gone = holes = 0

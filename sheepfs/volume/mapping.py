@@ -1,9 +1,9 @@
-"""Operations on the whole map of an attached VDI: sharing, taking over, writing anew.
+"""Operations on the whole map of an attached VDI: sharing, replacing, rewriting.
 
 Always holds:
-- Only entries of frozen layers come in; what they replace is let go after the map is stored.
+- Only entries of frozen layers are shared; what they replace is freed after the map is stored.
 
-All are done by `Volume.as_holder`, and raise LetGoError if the VDI was let go before they began.
+All run through `Volume.as_holder`, and raise LetGoError if the VDI was released before they began.
 """
 
 from __future__ import annotations
@@ -30,20 +30,20 @@ from sheepfs.volume.vdimap import VdiMap
 Make = Callable[[Replicator], Awaitable[None]]
 CommitMap = Callable[[], Awaitable[VdiRecord]]
 Progress = Callable[[int, int], None]
-"""Told (objects done, objects in all) now and then."""
+"""Called periodically with (objects done, total objects)."""
 
 PARALLEL_COPIES = 8
 
 
 async def replace_map(held: Attached, make: Make, commit: CommitMap) -> None:
-    """Go on with another map; what only the former one names is gone.
+    """Switch to another map; what only the former one names is gone.
 
     Args:
         make: stores the map, durably.
-        commit: makes it the VDI's in etcd; gives the record.
+        commit: makes it the VDI's in etcd; returns the record.
 
     Raises:
-        OutcomeUnknownError: of `commit`; the VDI's I/O fails until it is let go.
+        OutcomeUnknownError: of `commit`; the VDI's I/O fails until it is released.
         SheepError: of `make` or `commit`; the VDI is as it was.
     """
     async with _between_changes(held):
@@ -65,7 +65,7 @@ async def move_map(
     """Store the map under another layer id; the VDI's content is the same.
 
     Args:
-        commit: makes it the VDI's in etcd, given which map objects exist; gives the record.
+        commit: makes it the VDI's in etcd, given which map objects exist; returns the record.
 
     Raises: as `replace_map`.
     """
@@ -76,7 +76,7 @@ async def move_map(
         moved = VdiMap(layer, 0, held.objects)
         await store_pages(held.replicator, moved, pages)
         await held.replicator.unflushed.make_durable()
-        # What is not saved yet, a size for one, is saved by the next flush.
+        # Anything not saved yet, such as the size, is saved by the next flush.
         record = await _surely(held, lambda: commit(moved.existing))
         vdi_map.layer, vdi_map.existing = record.map, record.maps
         held.unstored.moved(record.map)
@@ -90,10 +90,9 @@ async def _between_changes(held: Attached) -> AsyncIterator[None]:
 
 
 async def _surely(held: Attached, commit: CommitMap) -> VdiRecord:
-    """Have another map made the VDI's, and go on only if it is known whether that happened.
+    """Commit a switch of maps, and fence this holder if the outcome is unknown.
 
-    Who went on with the wrong one would write what no stored map names, and tell that it is
-    durable.
+    With the wrong map it would write data that no stored map names, and report it as durable.
     """
     held.live.waits = "it waits for etcd, which is to take another map"
     try:
@@ -136,11 +135,11 @@ def _copy_up(held: Attached, index: int, done: Completed) -> None:
 
 
 async def share(held: Attached, entries: dict[int, int], size: int) -> dict[int, int]:
-    """Take over what a map of the same family names, in frozen layers; gives what was there.
+    """Adopt frozen entries from another map of the family; return the entries they replace.
 
     Args:
         entries: index -> layer, 0 for a hole.
-        size: the VDI has at least so many bytes afterwards.
+        size: the VDI has at least this many bytes afterwards.
 
     Durability: with the next flush.
     """
@@ -163,7 +162,7 @@ async def share(held: Attached, entries: dict[int, int], size: int) -> dict[int,
 
 
 async def drop(held: Attached, replaced: dict[int, int]) -> None:
-    """Let go of what `share` replaced: the map that does not name it is stored."""
+    """Free what `share` replaced; the new map must already be stored."""
     for index, layer in replaced.items():
         if layer == held.open_layer:
             state = held.replicator.state(data_object(layer, index))

@@ -27,14 +27,13 @@ from sheepfs.turns import Turn
 from sheepfs.volume.vdimap import VdiMap
 
 _UNTOLD = 0xFFFF
-"""Stands for the blocks of an object that no node has told of."""
+"""Placeholder block count for an object that no node has reported."""
 
 
 async def data_named(vdi_map: VdiMap, router: Router) -> int:
     """Return the bytes of data in all objects that the loaded pages name.
 
-    What no node tells of may be full, and is counted as such. Where replicas differ, the largest
-    counts.
+    An object that no node reports counts as full. Where replicas differ, the largest counts.
     """
     turn = Turn()
     pages: dict[int, array[int]] = {}
@@ -47,7 +46,7 @@ async def data_named(vdi_map: VdiMap, router: Router) -> int:
     blocks = {number: array("H", [_UNTOLD]) * MAP_ENTRIES_PER_BLOCK for number in pages}
     for node in list(router.map.nodes.values()) if pages else ():
         if node.state is not NodeState.DOWN:
-            # The others tell of most that one cannot be asked for.
+            # Other replicas cover most objects of a node that cannot be asked.
             with suppress(SheepError):
                 async for records in usage_of(router, node.id, layers - {0}):
                     _take(records, pages, blocks)

@@ -3,8 +3,8 @@
 Always holds:
 - Reads are plain callbacks; a task is started only for what must wait (a map page, an object
   whose replicas are not known to be equal, a member that cannot answer).
-- A read that meets a loss of unflushed writes waits, and gives what is left. An error would pass,
-  and whoever gets it may not be ready for that.
+- A read that meets a loss of unflushed writes waits, then returns what is left. An error would be
+  transient, and the reader may not be prepared for that.
 - A hole is zeros because the map says so (I3); so is an object that is being created.
 """
 
@@ -49,16 +49,16 @@ class MapReader:
         self.use(vdi_map, objects)
 
     def use(self, vdi_map: VdiMap, objects: ObjectReader) -> None:
-        """Go on with another map; what waits since before goes on with it, too."""
+        """Switch to another map, for pending reads too."""
         self.map = vdi_map
         self.objects = objects
         self._watch = StallWatch(objects.vdi, objects)
 
     @property
     def stalled(self) -> str:
-        """Why reads get no answer, or an empty string. To be asked now and then: it learns by that.
+        """Why reads are stalled, or an empty string. Must be polled to detect a stall.
 
-        Who holds a VDI watches more than its reads (`Replicator.stalled`).
+        A holder watches more than its reads (`Replicator.stalled`).
         """
         self._watch.look()
         return self._watch.reason

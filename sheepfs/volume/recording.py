@@ -1,7 +1,7 @@
-"""What etcd knows of an attached VDI, and what it does not know yet: size, space in use.
+"""An attached VDI's current size and space usage, and saving them to etcd.
 
 Always holds:
-- While etcd is away a flush waits; it does not fail (I10).
+- While etcd is unreachable a flush waits; it does not fail (I10).
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ log = logging.getLogger(__name__)
 
 MEASURE_EVERY_S = 10.0
 MEASURE_REST = 100
-"""Counting a disk of many TB takes seconds: the next time comes after so many times as long."""
+"""Pause between counts, as a multiple of their duration: a disk of many TB takes seconds."""
 MEASURE_AT_LEAST_EVERY_S = 600.0
-"""However long it took: a node that hangs may have been waited for."""
+"""Cap on that pause, since a count may have waited for a hung node."""
 SAVE_RETRY_S = 0.5
 LOCK_BACK_S = 5.0
-"""A lock that ended with its lease is put again within that time, if nobody took the VDI."""
+"""An expired lock is restored within this time, unless the VDI was taken over."""
 
 
 class LiveRecord:
@@ -66,7 +66,7 @@ class LiveRecord:
         """Time of the last change that `allocated` has counted exactly."""
         self._saving = trio.Lock()
         self._is_unsure = False
-        """Nobody can tell what became of the last save, which was interrupted, say."""
+        """The outcome of the last save is unknown, for example because it was interrupted."""
         self._is_over = False
 
     def take(self, record: VdiRecord) -> None:
@@ -76,18 +76,18 @@ class LiveRecord:
         self.modified = record.modified
 
     def grow(self, size: int) -> None:
-        """The VDI has at least so many bytes."""
+        """Raise the size to at least `size` bytes."""
         self.resize(max(self.size, size))
 
     def resize(self, size: int) -> None:
-        """The VDI has just so many bytes.
+        """Set the size in bytes.
 
-        Noted also if etcd has that size: what was noted before may be another one.
+        It is journaled even if etcd has that size, since the journal may hold another one.
         """
         self.size = self._unstored.size = size
 
     def current(self, *, durable: bool) -> VdiRecord:
-        """Return the record as it is now; `durable`: all map objects are, as of the last flush."""
+        """Return the current record. `durable`: the last flush made all map objects durable."""
         stored = self._attachment.record
         return dataclasses.replace(
             stored,
@@ -108,14 +108,14 @@ class LiveRecord:
     async def save_if_changed(self) -> None:
         """Keep size and map objects in etcd; while it is away, the flush waits (I10).
 
-        An error would be for good: file systems in guests then write no more.
+        An error would be permanent: guest file systems stop writing after one.
         """
         try:
             while not self.is_saved():
                 try:
                     await self.save(durable=True)
                 except (RetryableError, OutcomeUnknownError) as error:
-                    # Saving again does no harm.
+                    # Saving is idempotent.
                     if not self._may_wait(error):
                         raise
                     if not self.waits:
@@ -128,12 +128,12 @@ class LiveRecord:
             self.waits = ""
 
     def hurry(self) -> None:
-        """The VDI is being let go: what cannot be saved now is given up."""
+        """Stop waiting for etcd, because the VDI is being released."""
         self._hurried_at = trio.current_time()
 
     def _may_wait(self, error: SheepError) -> bool:
         hurried_s = trio.current_time() - self._hurried_at
-        # Etcd is back, and the lock that ended meanwhile will be in a moment.
+        # Etcd is back, so the expired lock will be restored in a moment.
         return hurried_s < (LOCK_BACK_S if isinstance(error, LockGoneError) else 0)
 
     async def save(self, *, durable: bool) -> None:
@@ -147,7 +147,7 @@ class LiveRecord:
                 self._unstored.size = None if self.size == record.size else self.size
 
     def end(self) -> None:
-        """The VDI is let go: that saves what is new."""
+        """Stop saving: the detach writes the final record."""
         self._is_over = True
 
     # -- space in use -----------------------------------------------------------------------

@@ -2,12 +2,12 @@
 
 Always holds:
 - Missing is never zeros (I3): only the map, and the bitmap of its map objects, make a hole.
-- Memory is bounded whatever the size: map pages are taken run by run and forgotten.
+- Memory is bounded whatever the size: map pages are read run by run and forgotten.
 - `changes` may name a range that is equal, and leaves out none that differs: two blocks count as
   equal when their 64-bit checksums are.
 
-A snapshot's objects are frozen. Of a VDI, objects of its open layer change below the reader while
-somebody writes: who needs one moment takes a snapshot first.
+A snapshot's objects are frozen. A VDI's open layer can change during the read, so take a snapshot
+first for a consistent view.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ _Place = TypeVar("_Place")
 
 
 class SummedObjects(Objects, Protocol):
-    """Also tells checksums (`ObjectReader`)."""
+    """Also provides checksums (`ObjectReader`)."""
 
     async def sums(self, oid: int) -> bytes:
         """Return the checksums of the object's 1,024 blocks, u64 little-endian; 0 is zeros."""

@@ -1,4 +1,4 @@
-"""Removing objects that a former holder made, and that did not get into the map before it died.
+"""Removing orphans: objects that a previous holder created but died before adding to the map.
 
 Always holds:
 - Only objects of this VDI's open layer and of its map, made before this attach, are removed; in
@@ -23,13 +23,13 @@ PARALLEL_LISTS = 8
 
 
 async def find_orphans(replicator: Replicator, vdi_map: VdiMap, layer: int) -> dict[int, int]:
-    """Return object id -> version of objects that the map, all of which is loaded, does not name.
+    """Return object id -> version of objects that the fully loaded map does not name.
 
-    Their replicas are made equal, since a deletion is of one version: not all members may have got
+    Their replicas are resynced, since a deletion targets one version: not all members may have got
     the object, or all that was written to it.
 
     Raises:
-        SheepError: a group's members cannot be asked, or do not become equal.
+        SheepError: a group's members cannot be asked or resynced.
     """
     found: dict[int, int] = {}
     pools = replicator.router.map.pools
@@ -74,7 +74,7 @@ async def _list(replicator: Replicator, layer: int, pool: int, pg: int) -> dict[
     What the former holder was about to make may be on one of them alone.
 
     Raises:
-        SheepError: none of them tells (the last one's reason).
+        SheepError: none of them answers (the last one's reason).
     """
     found: dict[int, int] = {}
     told = 0

@@ -1,8 +1,8 @@
-"""Limits of one disk: how many reads and writes begin in a second, and how much they move.
+"""Throttling one disk's requests and bytes per second.
 
 Always holds:
 - Requests begin in the order in which they came.
-- Over any time, no more begin than the limits allow in that time and `BURST_S`.
+- In any interval, no more begin than the limits allow for its length plus `BURST_S`.
 """
 
 from __future__ import annotations
@@ -13,17 +13,17 @@ from collections.abc import Callable
 import trio
 
 BURST_S = 0.05
-"""What was not used in so long may be used at once: timers are no more exact than that."""
+"""Unused allowance of up to this long may be spent in a burst: timers are no more precise."""
 LOOK_AGAIN_S = 1.0
-"""Who waits for long sees within this time that the limits were changed."""
+"""A waiting request notices changed limits within this time."""
 
 
 class Throttle:
     """Lets requests begin when it is their turn.
 
     Args:
-        iops: requests a second; 0: any number.
-        bandwidth: bytes a second; 0: any number.
+        iops: requests per second; 0: unlimited.
+        bandwidth: bytes per second; 0: unlimited.
     """
 
     def __init__(self, nursery: trio.Nursery, iops: int, bandwidth: int) -> None:
@@ -36,7 +36,7 @@ class Throttle:
         self.set(iops, bandwidth)
 
     def set(self, iops: int, bandwidth: int) -> None:
-        """Go by these limits from now on."""
+        """Apply these limits from now on."""
         if (iops, bandwidth) == self._limits:
             return
         self._limits = (iops, bandwidth)
@@ -65,5 +65,5 @@ class Throttle:
                 size_bytes, start = self._waiting[0]
                 self._count(size_bytes)
                 start()
-                # Only now: who comes while it begins waits behind it.
+                # Pop last, so that a request that arrives during `start` queues behind it.
                 self._waiting.popleft()

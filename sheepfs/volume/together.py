@@ -1,4 +1,4 @@
-"""A moment that several VDIs have in common."""
+"""A barrier for freezing several VDIs at the same instant."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ import trio
 
 
 class Together:
-    """Tasks that go on only when all of them have come to the same place, again and again.
+    """A reusable barrier: tasks continue only when all of them have reached it.
 
-    One that fails must end all others: they would wait for ever.
+    If one task fails it must cancel the others, or they would wait forever.
     """
 
     def __init__(self, count: int) -> None:
@@ -28,4 +28,4 @@ class Together:
 
 
 ALONE = Together(1)
-"""For who waits for nobody."""
+"""A barrier for a single task, which never waits."""

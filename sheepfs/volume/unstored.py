@@ -1,13 +1,13 @@
-"""What a VDI's holder has acknowledged and neither the stored map nor etcd tells yet.
+"""Changes that a holder has acknowledged but that are not yet in the stored map or in etcd.
 
 If a mount's process dies, the programs that wrote live on: for them nothing is lost. So this is in
 the mount's journal until it is stored, and the next process of the mount begins with it. Data
 itself is on all members when it is acknowledged (I7).
 
 Always holds:
-- Names of objects are noted before a write to them is acknowledged, and forgotten only once the map
-  that has them is durable. To apply one again that the map has does no harm.
-- It is of one map: who goes on with another one (a rollback) forgets it.
+- Map entries are journaled before a write to their objects is acknowledged, and dropped only once
+  the map that has them is durable. Replaying them is idempotent.
+- The entries belong to one map, and are dropped on a switch to another (a rollback).
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ class Unstored:
         self._vdi = str(vdi)
 
     def end(self) -> None:
-        """The VDI is let go: nothing is noted any more."""
+        """Stop journaling: the VDI is released."""
         self._journal = Journal()
 
     def _change(self, change: dict[str, Any]) -> None:
@@ -38,7 +38,7 @@ class Unstored:
         return content
 
     def begin(self, map_layer: int) -> None:
-        """Go on with a map; forget what was noted of another one."""
+        """Start journaling for a map; drop the entries of any other."""
         if self._content().get("map") != map_layer:
             self._change({"map": map_layer, "size": None, "pages": None})
 
@@ -49,7 +49,7 @@ class Unstored:
     # -- the map --------------------------------------------------------------------------------
 
     def named(self, entries: Mapping[int, int]) -> None:
-        """The objects of these indexes are those of other layers now, 0 for a hole."""
+        """Journal new map entries: index -> layer, 0 for a hole."""
         pages: dict[str, dict[str, int]] = {}
         for index, layer in entries.items():
             pages.setdefault(str(index // MAP_ENTRIES_PER_BLOCK), {})[str(index)] = layer

@@ -2,7 +2,7 @@
 
 Always holds:
 - Pages (a 4 KiB block of a map object: 512 entries, 2 GiB of VDI) are loaded when asked for.
-- What `take_dirty` gives names only objects whose creation is complete, so that once the data is
+- What `take_dirty` returns names only objects whose creation is complete, so that once the data is
   durable the map may be made durable too, and never the other way round (I3).
 """
 
@@ -53,20 +53,20 @@ class VdiMap:
     Attributes:
         layer: the layer id under which the map objects are stored.
         existing: bit i is set when map object i exists in the cluster.
-        creating: objects whose creation is not complete: nothing in them is, they read as zeros
-            (members may not have them yet, and may never get them).
+        creating: objects whose creation is not complete: no write to them is complete either, so
+            they read as zeros (members may not have them yet, and may never get them).
     """
 
     def __init__(self, layer: int, existing: int, objects: Objects) -> None:
         self._objects = objects
         self.on_change: Callable[[Mapping[int, int]], None] = lambda entries: None
-        """Told (index -> layer) what the stored map does not name yet, or names and should not."""
+        """Called with the entries (index -> layer) that now differ from the stored map."""
         self.on_stored: Callable[[int], None] = lambda number: None
-        """Told of pages that are stored as they are."""
+        """Called with the number of each page whose current content is stored."""
         self.restart(layer, existing)
 
     def restart(self, layer: int, existing: int) -> None:
-        """Go on with another stored map, of which nothing is loaded yet."""
+        """Switch to another stored map, of which nothing is loaded yet."""
         self.layer = layer
         self.existing = existing
         self.pages: dict[int, array[int]] = {}
@@ -82,7 +82,7 @@ class VdiMap:
         return None if page is None else page[index % MAP_ENTRIES_PER_BLOCK]
 
     def names(self, oid: int) -> bool:
-        """Whether a data object is what its index is now; its page is loaded."""
+        """Return whether the map names this data object; its page must be loaded."""
         return not is_map_object(oid) and self.get(index_of(oid)) == layer_of(oid)
 
     def skip_holes(self, index: int, end: int) -> int:
@@ -116,7 +116,7 @@ class VdiMap:
         Raises:
             SheepError: no replica can give the map object.
         """
-        pages = self.pages  # Those of another map do not get what was read for this one.
+        pages = self.pages  # After a `restart`, this read must not fill the new map.
         number = index // MAP_ENTRIES_PER_BLOCK
         map_index, page = divmod(number, PAGES_PER_OBJECT)
         first = page - page % PAGES_PER_LOAD
@@ -155,7 +155,7 @@ class VdiMap:
         """Load all pages that are stored.
 
         Args:
-            objects: pages that only tell of later objects are left out.
+            objects: skip the pages beyond this many objects.
 
         Raises:
             SheepError: no replica can give a map object.
@@ -197,7 +197,7 @@ class VdiMap:
         """The object is being created: writes go to it, but the map on disk does not name it.
 
         Args:
-            after: an earlier version than that of the creation; `born_after` tells it.
+            after: an earlier version than that of the creation; `born_after` returns it.
         """
         self._set(index, layer)
         self._born.setdefault(index // MAP_ENTRIES_PER_BLOCK, {})[index] = after
@@ -212,7 +212,7 @@ class VdiMap:
             self._set(index, 0)
 
     def replace(self, index: int, layer: int) -> None:
-        """The object of `index` is that of another layer now; it exists on all members."""
+        """Point `index` at another layer's object, which exists on all members."""
         self.replace_all({index: layer})
 
     def replace_all(self, entries: Mapping[int, int]) -> None:
@@ -223,9 +223,9 @@ class VdiMap:
         self.on_change(entries)
 
     def born_after(self, index: int) -> int:
-        """Return a version that is earlier than all of an object that no stored map names yet.
+        """Return a version older than any version of an object that no stored map names yet.
 
-        A copy that is not later was deleted, and a crash has brought it back.
+        A copy that is no newer than this had been deleted, and a crash brought it back.
         """
         return self._born.get(index // MAP_ENTRIES_PER_BLOCK, {}).get(index, 0)
 
@@ -267,7 +267,7 @@ class VdiMap:
         return pages
 
     async def lost(self, existing: int) -> dict[int, tuple[int, int]]:
-        """Compare with the stored map; of the map objects, only the stored ones exist from now on.
+        """Compare with the stored map; from now on only the stored map objects count as existing.
 
         Args:
             existing: bit i is set when map object i was made durable.

@@ -2,10 +2,10 @@
 
 Always holds:
 - What exists only while this mount holds the VDI is in `attached`; nothing is changed without it.
-- Whoever does not hold the VDI reads what is stored. After its holder's death all replicas are made
-  equal first (I2), but a reader takes it from no holder that may live (I6).
-- Reads go on while etcd does not answer (I10), with what is known.
-- A record that was read before what is known here is not taken.
+- A mount that does not hold the VDI reads what is stored. If the holder died, the replicas are
+  resynced first (I2), but a reader never takes the VDI from a holder that may be alive (I6).
+- Reads continue while etcd does not answer (I10), with the cached record.
+- A record older than the cached one is ignored.
 """
 
 from __future__ import annotations
@@ -41,11 +41,11 @@ from sheepfs.volume.write_gate import LetGoError
 log = logging.getLogger(__name__)
 
 READER_MAP_S = 1.0
-"""A reader that does not hold the VDI looks at the map again after this."""
+"""A reader that does not hold the VDI refreshes the map after this long."""
 LOOK_S = 2.0
-"""For how long it waits for etcd then. After that it reads by what it knows, until etcd answers."""
+"""How long that refresh waits for etcd. Reads then use the cached record until etcd answers."""
 HEAD_START_S = 1.0
-"""Work on a VDI that was given to another mount goes on after this: there, if that one has it."""
+"""Delay before work reattaches a VDI that was yielded, so that the other mount gets it first."""
 
 Result = TypeVar("Result")
 
@@ -57,8 +57,8 @@ class Volume:
         attached: while this mount holds the VDI, else None.
         handles: how many files are open.
         on_idle: called when the last one was closed, and no visitor is there.
-        on_attached: called when this mount has become the holder: what others were told of the size
-            may be older than that of the former one.
+        on_attached: called when this mount has become the holder, since the previous holder may
+            have changed the size after it was last reported.
     """
 
     read_only = False
@@ -88,13 +88,13 @@ class Volume:
         self._reads = MapReader(name, nursery, *self._stored())
         self._map_read = 0.0
         self._looking = trio.Lock()
-        """Held by whoever looks at the map again for all that read."""
+        """Held while one task refreshes the map for all readers."""
         self._is_cut_off = False
         """Etcd does not answer: nobody waits for it."""
         self._attaching = trio.Lock()
-        """Held while the VDI is attached or let go; its record is not taken from etcd then."""
+        """Held during attach and detach; the record is not refreshed from etcd then."""
         self._map_lock = trio.Lock()
-        """Held by whoever works on the whole map, and while the VDI is let go."""
+        """Held during work on the whole map, and during detach."""
 
     def _stored(self) -> tuple[VdiMap, ObjectReader]:
         """Return the map as it is stored, and what reads its objects without holding the VDI."""
@@ -125,7 +125,7 @@ class Volume:
 
     @property
     def stalled(self) -> str:
-        """Why I/O does not move, or an empty string."""
+        """Why I/O is stalled, or an empty string."""
         return self._reads.stalled if self.attached is None else self.attached.stalled
 
     @property
@@ -154,7 +154,7 @@ class Volume:
         self.name = name
         known = self.record
         if record.generation < known.generation:
-            return  # Read before what is known here, and only now taken.
+            return  # A stale record.
         if self.attached is None and not self._attaching.locked():
             self._record = record
             self.follow_limits()
@@ -174,7 +174,7 @@ class Volume:
             self.attached.attachment.record = record
 
     def follow_limits(self) -> None:
-        """Go by the limits that the record has now."""
+        """Apply the record's current limits."""
         iops, bandwidth = self.record.iops, self.record.bandwidth
         if self.throttle is not None:
             self.throttle.set(iops, bandwidth)
@@ -202,11 +202,11 @@ class Volume:
         await self._attach(purpose)
 
     async def give_back(self) -> None:
-        """Let the VDI go if nobody needs it for longer than `borrow` says."""
+        """Undo `borrow`: detach, unless a program has started using the VDI."""
         await self._detach_if(lambda held: held.purpose is not Purpose.USE)
 
     async def resync(self) -> None:
-        """Make all replicas equal, as a holder does first, unless another wants the VDI meanwhile.
+        """Attach and resync all replicas, yielding if another mount wants the VDI.
 
         Raises: HeldElsewhereError, SheepError.
         """
@@ -220,12 +220,12 @@ class Volume:
         return self.attached is None and await self._attacher.is_used_elsewhere(self._record.id)
 
     async def settled(self) -> None:
-        """Wait for an attach or detach that is under way."""
+        """Wait for an attach or detach that is in progress."""
         async with self._attaching:
             pass
 
     async def give_way(self) -> None:
-        """Let another have the VDI, if nothing is done here but making its replicas equal.
+        """Yield the VDI to another mount, if it is only being resynced here.
 
         Raises:
             HeldElsewhereError: it is in use here.
@@ -236,11 +236,11 @@ class Volume:
             try:
                 await self._detach_if(lambda held: held.gives_way)
             except SheepError as error:
-                # It is let go all the same, and the next holder begins again.
+                # It is released anyway, and the next holder begins again.
                 log.warning("%s is given away: %s", self.name, error)
             is_done.set()
 
-        # Who asked may give up: half a detach would leave a lock that nobody removes.
+        # The caller may be cancelled, and half a detach would leave a lock that nobody removes.
         self._nursery.start_soon(let_go)
         await is_done.wait()
         if self.attached is not None:
@@ -248,10 +248,10 @@ class Volume:
         self._gave_way = trio.current_time()
 
     async def _attach(self, purpose: Purpose = Purpose.USE) -> Attached:
-        """Return the attach that there is, or a new one.
+        """Return the current attach, or a new one.
 
         Raises:
-            LetGoError: nobody has the VDI open any more, so nobody would let it go again.
+            LetGoError: nobody has the VDI open any more, so nobody would detach it.
         """
         async with self._attaching:
             if self.attached is not None:
@@ -288,8 +288,8 @@ class Volume:
         """Flush everything and let other mounts attach.
 
         Raises:
-            SheepError: not everything could be made durable; the VDI is let go all the same,
-                marked so that the next holder compares its replicas.
+            SheepError: not everything could be made durable; the VDI is released anyway, marked so
+                that the next holder compares its replicas.
         """
         await self._detach_if(lambda held: True)
 
@@ -310,7 +310,7 @@ class Volume:
             clean = durable and replicator.left_all_equal
             record = attachment.record
             if not replicator.fenced:
-                # If only etcd did not answer, it hears of new map objects when it does.
+                # If only etcd failed, it learns of the new map objects once it answers.
                 is_stored = durable or attached.flusher.is_stored
                 record = attached.live.current(durable=is_stored)
                 record = dataclasses.replace(record, layer=attached.open_layer, next=0)
@@ -318,7 +318,7 @@ class Volume:
             self._reads.use(*self._stored())
             await self._attacher.detach(
                 attachment,
-                # Who may change nothing any more leaves the record as whoever is killed does.
+                # A fenced holder leaves the record untouched, as a killed one would.
                 None if replicator.fenced else record,
                 clean=clean,
                 dropped=not attachment.was_clean or attached.copies.copied > 0,
@@ -336,7 +336,7 @@ class Volume:
             self.attached.replicator.fence(reason)
 
     async def close(self) -> None:
-        """One file handle less; the last one flushes and detaches."""
+        """Close one file handle; the last one flushes and detaches."""
         self.handles -= 1
         if not self.handles:
             with self.visited():
@@ -344,9 +344,9 @@ class Volume:
 
     @contextmanager
     def visited(self) -> Iterator[None]:
-        """Have the volume stay open in the block, but not held: the last program lets the VDI go.
+        """Keep the volume open during the block; the last close still detaches it.
 
-        What the block does then raises LetGoError.
+        Work in the block then raises LetGoError.
         """
         self._visitors += 1
         try:
@@ -374,7 +374,7 @@ class Volume:
             self._reads.read(offset, length, done)
 
     def _read_stored(self, offset: int, length: int, done: ReadDone) -> None:
-        """Read what is stored: the map anew, if what is known of it is old."""
+        """Read what is stored, refreshing the map first if it is stale."""
         if self._is_map_usable():
             self._read_to_end(offset, length, done)
             return
@@ -411,18 +411,18 @@ class Volume:
         return bool(self._map_read) and trio.current_time() - self._map_read < READER_MAP_S
 
     def _is_map_usable(self) -> bool:
-        """Return whether to read by what is known of the map."""
+        """Return whether reads may use the cached map."""
         return self._is_cut_off or self._is_map_new()
 
     async def _look_together(self) -> None:
-        """Look again, once for all who read; raises as `look_again`."""
+        """Refresh the map once for all readers. Raises like `look_again`."""
         async with self._looking:
             if not self._is_map_usable() and not await self.look_again(LOOK_S):
                 self._is_cut_off = True
                 in_task(self._nursery, self.name, self._wait_for_etcd, lambda code: None)
 
     async def _wait_for_etcd(self) -> None:
-        """Let all read by what is known until etcd answers; what nodes have of the map is newer."""
+        """Use the cached record until etcd answers, but keep rereading the map from the nodes."""
         try:
             while self.handles and await self._ask_etcd() is None:
                 if self.attached is None:
@@ -434,10 +434,10 @@ class Volume:
             self._map_read = 0.0
 
     async def look_again(self, patience_s: float = math.inf) -> bool:
-        """Without holding the VDI: see what is stored now; after a crash first converge (I2).
+        """Refresh the record and map of a VDI not held here; after a crash, resync first (I2).
 
-        Beside a holder that has lost etcd, or may have died, nothing can be made equal: then each
-        read compares. So it does if etcd cannot say whether somebody sees to the replicas.
+        No resync is possible while the holder has lost etcd or may be dead, so each read compares
+        the replicas. The same applies if etcd cannot say whether anybody keeps them in sync.
 
         Args:
             patience_s: for how long to wait for etcd.
@@ -461,7 +461,7 @@ class Volume:
         return is_in_order is not None
 
     async def _ask_etcd(self, patience_s: float = math.inf) -> bool | None:
-        """Take the record as it is now, and return whether the VDI's replicas are seen to.
+        """Refresh the record; return whether the VDI is clean or its holder keeps it in sync.
 
         None: etcd does not answer.
         """
@@ -475,9 +475,9 @@ class Volume:
         return None
 
     async def _see_to_replicas(self) -> bool:
-        """Make the VDI's replicas equal, if nobody else may; return whether somebody does."""
+        """Start a resync if needed; return False if the VDI cannot be attached for it."""
         try:
-            # Its holder may have let it go after the record was read.
+            # Its holder may have detached after the record was read.
             self.refresh(*await self._attacher.read_record(self._record.id))
             if not self.record.clean:
                 await self._attach(Purpose.RESYNC)
@@ -503,7 +503,7 @@ class Volume:
     # -- changes ----------------------------------------------------------------------------
 
     def write(self, offset: int, data: Buffer, done: Done) -> None:
-        """Write; `done` when that can be told. Grows the VDI."""
+        """Write, growing the VDI if needed; `done` is called once it can be acknowledged."""
         if self.attached is not None:
             self.attached.write(offset, data, done)
             return
@@ -525,7 +525,7 @@ class Volume:
         await self.as_holder(lambda held: held.punch(offset, length), Purpose.USE)
 
     async def resize(self, size: int) -> None:
-        """Cut or grow; what is cut is gone."""
+        """Shrink or grow; truncated data is gone."""
         check_vdi_size(size)
         await self.as_holder(lambda held: held.resize(size), Purpose.USE)
 
@@ -534,7 +534,7 @@ class Volume:
     async def as_holder(
         self, work: Callable[[Attached], Awaitable[Result]], purpose: Purpose = Purpose.WORK
     ) -> Result:
-        """Attach if need be, and do `work`; again if the VDI is let go before that can begin.
+        """Attach if needed and do `work`; retry if the VDI is released before it begins.
 
         Raises:
             HeldElsewhereError: another mount holds the VDI.

@@ -1,9 +1,9 @@
 """The gate that every change of an attached VDI passes.
 
 Always holds:
-- While the gate is not open no change begins. So what somebody was told is complete stays the last
-  one, for as long as a snapshot needs that.
-- What comes meanwhile goes on afterwards, in the order in which it came.
+- While the gate is not open no change begins. So the last acknowledged change remains the last for
+  as long as a snapshot needs.
+- Changes that arrive meanwhile run afterwards, in order of arrival.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ class GateState(Enum):
 
 
 OPEN = GateState.OPEN
-"""For the data path: one look-up less than by the name of the enum."""
+"""For the data path: saves an attribute lookup."""
 
 
 class LetGoError(RetryableError):
-    """The VDI was let go meanwhile: it is to be attached again, and the work done again."""
+    """The VDI was released meanwhile: attach it again and retry."""
 
 
 class WriteGate:
@@ -50,7 +50,7 @@ class WriteGate:
         replicator.unflushed.on_turn = self._turn
 
     def _turn(self) -> None:
-        """Take the state that follows from what is the case now."""
+        """Recompute the state, and run the deferred changes if it allows."""
         if self._is_over:
             self.state = GateState.LET_GO
         elif self._replicator.unflushed.is_losing:
@@ -68,7 +68,7 @@ class WriteGate:
         self._turned = trio.Event()
 
     def keep(self, change: Callable[[], None]) -> None:
-        """Have a change begun once the gate is open, or the VDI let go."""
+        """Defer a change until the gate opens or the VDI is released."""
         self._kept.append(change)
 
     def enter(self) -> None:
@@ -86,7 +86,7 @@ class WriteGate:
         """Change the VDI in the block, which begins once the gate is open.
 
         Raises:
-            LetGoError: the VDI was let go before.
+            LetGoError: the VDI was released first.
         """
         while self.state is not OPEN:
             self.check()
@@ -98,17 +98,17 @@ class WriteGate:
             self.leave()
 
     def check(self) -> None:
-        """Raise LetGoError if the VDI was let go."""
+        """Raise LetGoError if the VDI was released."""
         if self._is_over:
             raise LetGoError("the VDI was let go meanwhile")
 
     @property
     def is_busy(self) -> bool:
-        """Whether changes are under way."""
+        """Whether changes are in flight."""
         return bool(self._passing or self._replicator.busy)
 
     async def settle(self) -> None:
-        """Wait until no change is under way."""
+        """Wait until no change is in flight."""
         while self.is_busy:
             await self._replicator.settle()
             if self._passing:
@@ -116,7 +116,7 @@ class WriteGate:
 
     @asynccontextmanager
     async def held(self) -> AsyncIterator[None]:
-        """Let no change begin in the block, which begins when none is under way."""
+        """Close the gate for the block, which begins once no change is in flight."""
         self._is_held = True
         self._turn()
         try:
@@ -127,6 +127,6 @@ class WriteGate:
             self._turn()
 
     def end(self) -> None:
-        """The VDI was let go: what was kept is to attach it again."""
+        """The VDI was released: run the deferred changes, which attach it again."""
         self._is_over = True
         self._turn()
