@@ -73,37 +73,37 @@ class Reporter:
         self._mount = mount
         self._rows = rows
         self._link: Link | None = None
-        self._told: dict[int, tuple[str, int]] = {}
+        self._reported: dict[int, tuple[str, int]] = {}
 
     async def run(self) -> None:
         """Report until cancelled."""
         while True:
             await sleep_about(REPORT_S)
-            link = self._whose_turn()
+            link = self._pick_link()
             if link is None:
                 continue
             if link is not self._link:
                 self._link = link
-                self._told.clear()
+                self._reported.clear()
             at = trio.current_time()
-            changed = [row for row in self._rows() if self._is_news(row)]
+            changed = [row for row in self._rows() if self._has_changed(row)]
             for first in range(0, max(1, len(changed)), ROWS_AT_ONCE):
                 body = self._encode(at, changed[first : first + ROWS_AT_ONCE])
                 link.request(Op.REPORT, next_request(), ignore_answer, body)
                 await trio.lowlevel.checkpoint()
 
-    def _whose_turn(self) -> Link | None:
+    def _pick_link(self) -> Link | None:
         links = self._router.links
         if not links:
             return None
         nodes = sorted(links)
         return links[nodes[int(self._router.client, 16) % len(nodes)]]
 
-    def _is_news(self, row: Account) -> bool:
+    def _has_changed(self, row: Account) -> bool:
         state = (row.name, row.traffic.total)
-        if self._told.get(row.item) == state:
+        if self._reported.get(row.item) == state:
             return False
-        self._told[row.item] = state
+        self._reported[row.item] = state
         return True
 
     def _encode(self, at: float, rows: list[Account]) -> bytes:

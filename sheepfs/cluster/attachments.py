@@ -83,7 +83,7 @@ class Attachments:
         self.is_leaving = False
         self._keeper: LeaseKeeper | None = None
         self._keeper_lock = trio.Lock()
-        self._untold: dict[int, Callable[[], Awaitable[None]]] = {}
+        self._pending_detaches: dict[int, Callable[[], Awaitable[None]]] = {}
         """VDI -> its pending detach, deferred because etcd did not answer."""
 
     def held_before(self) -> list[int]:
@@ -129,7 +129,7 @@ class Attachments:
             try:
                 return await attach(
                     self._catalog, vdi, self._owner, keeper, self._fence, purpose, goes_on,
-                    on_left=lambda vdi: self._once_answered(partial(self._free, vdi)),
+                    on_left=lambda vdi: self._retry_in_background(partial(self._free, vdi)),
                 )  # fmt: skip
             except VdiNotFoundError:
                 # Deleted, while a program here has it open: it lives on.
@@ -252,31 +252,31 @@ class Attachments:
         except NO_ANSWER as error:
             # The lock is on the mount's shared lease, so it would never expire.
             log.warning("VDI %d is let go once etcd answers: %s", attachment.vdi, error)
-            self._tell_later(attachment.vdi, let_go)
+            self._defer_detach(attachment.vdi, let_go)
 
-    def _tell_later(self, vdi: int, let_go: Callable[[], Awaitable[None]]) -> None:
+    def _defer_detach(self, vdi: int, let_go: Callable[[], Awaitable[None]]) -> None:
         turn = trio.Lock()
 
         async def once() -> None:
             async with turn:
-                if self._untold.get(vdi) is once:
+                if self._pending_detaches.get(vdi) is once:
                     try:
                         await let_go()
                     except NO_ANSWER:
                         raise
                     except SheepError as error:
                         log.error("the lock of VDI %d may stay: %s", vdi, error)
-                    del self._untold[vdi]
+                    del self._pending_detaches[vdi]
 
-        self._untold[vdi] = once
-        self._once_answered(once)
+        self._pending_detaches[vdi] = once
+        self._retry_in_background(once)
 
     async def tell(self, vdi: int) -> None:
         """Complete a VDI's pending detach, if any. Raises UnreachableError."""
-        if vdi in self._untold:
-            await self._untold[vdi]()
+        if vdi in self._pending_detaches:
+            await self._pending_detaches[vdi]()
 
-    def _once_answered(self, work: Callable[[], Awaitable[None]]) -> None:
+    def _retry_in_background(self, work: Callable[[], Awaitable[None]]) -> None:
         """Retry a change in the background until etcd answers."""
 
         async def again() -> None:
@@ -335,7 +335,7 @@ class Attachments:
             if self._keeper is None or not await self._keeper.confirm():
                 lease = await self._former_lease()
                 if lease:
-                    self._once_answered(partial(self._free_unknown, lease))
+                    self._retry_in_background(partial(self._free_unknown, lease))
                 keeper = LeaseKeeper(self._catalog.store, LEASE_TTL_S, lease)
                 self._journal.change({"lease": await self._nursery.start(keeper.run)})
                 self._nursery.start_soon(self._watch_lease, keeper)

@@ -28,7 +28,7 @@ from sheepfs.cluster.group_snapshots import GroupSnapshots, Wanted, encode_group
 from sheepfs.cluster.holder_operations import HolderOperations
 from sheepfs.cluster.holder_requests import OnProgress, ignore_progress
 from sheepfs.cluster.layer_transactions import LayerTransactions
-from sheepfs.cluster.listing import Entry, Item, Listing, Named
+from sheepfs.cluster.listing import Entry, Item, ListedFile, NameCache
 from sheepfs.cluster.mount_metrics import mount_metrics
 from sheepfs.cluster.open_volumes import AnyVolume, OpenVolumes
 from sheepfs.cluster.range_copy import RangeCopies
@@ -72,7 +72,7 @@ class Cluster:
         self._tending = trio.CancelScope()
         self._tended = trio.Event()
         self._tended.set()
-        self._listing = Listing(catalog, lambda found: self.volumes.refresh(found))
+        self._listing = NameCache(catalog, lambda found: self.volumes.refresh(found))
         self.volumes = OpenVolumes(catalog, router, owner, nursery, journal, self._listing.forget)
         self.attachments = self.volumes.attachments
         self.on_change = self.volumes.on_change
@@ -127,7 +127,7 @@ class Cluster:
         """Make an empty VDI of three copies. Raises VdiExistsError, UsageError."""
         record = await self.catalog.vdis.create(name, 0, DEFAULT_COPIES, mode, uid, gid)
         self._listing.forget()
-        return self._attributes(Named(name, record, name))
+        return self._attributes(ListedFile(name, record, name))
 
     async def make_folder(self, name: str, mode: int, uid: int, gid: int) -> Attributes:
         """Make an empty folder. Raises VdiExistsError, UsageError."""
@@ -237,7 +237,7 @@ class Cluster:
         volume.handles += 1
         return volume
 
-    async def _find(self, item: int, *, again: bool = False) -> Named:
+    async def _find(self, item: int, *, again: bool = False) -> ListedFile:
         """Find a VDI or snapshot by its id as it is now, not as it was listed.
 
         Args:
@@ -250,14 +250,14 @@ class Cluster:
         except VdiNotFoundError:
             if again and (trashed := await self.catalog.trash.find(item)) is not None:
                 name, tag, kept = trashed
-                return Named(snapshot_file(name, tag) if tag else name, kept, name, tag)
+                return ListedFile(snapshot_file(name, tag) if tag else name, kept, name, tag)
             found = await self._listing.by_id(item)
-            if isinstance(found, Named) and isinstance(found.record, SnapshotRecord):
+            if isinstance(found, ListedFile) and isinstance(found.record, SnapshotRecord):
                 return found
             # Deleted since it was listed. Invalidate, as the caller will look up its name next.
             self._listing.forget()
             raise
-        return Named(name, record, name)
+        return ListedFile(name, record, name)
 
     @asynccontextmanager
     async def opened(self, vdi: int, *, again: bool = False) -> AsyncIterator[AnyVolume]:
@@ -285,7 +285,7 @@ class Cluster:
                     try:
                         if volume.attachment is None:
                             name, record, _ = await self.catalog.vdis.find(volume.record.id)
-                            self.volumes.refresh([Named(name, record, name)])
+                            self.volumes.refresh([ListedFile(name, record, name)])
                     except SheepError as error:
                         log.debug("the record of %s cannot be read: %s", volume.name, error)
 
@@ -374,7 +374,7 @@ class Cluster:
             await self._at_holder(vdi, what, {"name": name, **birth.encode()})
         self._listing.forget()
         record, _ = await self.catalog.vdis.get(name)
-        return self._attributes(Named(name, record, name))
+        return self._attributes(ListedFile(name, record, name))
 
     async def rollback(self, vdi: int, snapshot: SnapshotRecord) -> None:
         """Roll a VDI back to a snapshot of its family. Raises HeldElsewhereError."""

@@ -28,7 +28,7 @@ LIST_FRESH_S = 1.0
 AnyRecord: TypeAlias = VdiRecord | SnapshotRecord
 
 
-class Named(NamedTuple):
+class ListedFile(NamedTuple):
     """A file of the mount and its record; of a snapshot, the VDI's name and the tag too."""
 
     name: str
@@ -44,7 +44,7 @@ class Entry(NamedTuple):
     record: EntryRecord
 
 
-Item: TypeAlias = Named | Entry
+Item: TypeAlias = ListedFile | Entry
 
 
 class _Index:
@@ -89,7 +89,7 @@ class _Found(NamedTuple):
     async def items(self) -> list[Item]:
         """Return all items, with those of a folder being moved under their new names."""
         items: list[Item] = []
-        items += await in_turns(lambda vdi: Named(vdi[0], vdi[1], vdi[0]), self.vdis)
+        items += await in_turns(lambda vdi: ListedFile(vdi[0], vdi[1], vdi[0]), self.vdis)
         items += await in_turns(_named, self.snapshots)
         entries = {"": EntryRecord(ROOT, 0o755, 0, 0), **dict(self.entries)}
         items += [Entry(name, record) for name, record in entries.items()]
@@ -104,18 +104,18 @@ class _Found(NamedTuple):
         return items
 
 
-def _named(snapshot: Snapshot) -> Named:
-    return Named(snapshot.file, snapshot.record, snapshot.vdi_name, snapshot.tag)
+def _named(snapshot: Snapshot) -> ListedFile:
+    return ListedFile(snapshot.file, snapshot.record, snapshot.vdi_name, snapshot.tag)
 
 
-class Listing:
+class NameCache:
     """Names and ids, cached.
 
     Args:
         on_read: called with all files whenever they were read.
     """
 
-    def __init__(self, catalog: Catalog, on_read: Callable[[list[Named]], None]) -> None:
+    def __init__(self, catalog: Catalog, on_read: Callable[[list[ListedFile]], None]) -> None:
         self._catalog = catalog
         self._on_read = on_read
         self._index = _Index()
@@ -141,7 +141,7 @@ class Listing:
                 if changes == self._changes:  # Else what was read may be older than a change.
                     self._read_at = asked_at
                 named = self._index.by_name.values()
-                self._on_read([item for item in named if isinstance(item, Named)])
+                self._on_read([item for item in named if isinstance(item, ListedFile)])
             return self._index.by_name
 
     async def _read(self) -> _Index:

@@ -10,7 +10,7 @@ import trio
 
 from sheepfs.cluster.accounts import Account, Accounts
 from sheepfs.cluster.attachments import Attachments
-from sheepfs.cluster.listing import Named
+from sheepfs.cluster.listing import ListedFile
 from sheepfs.core.backend import OnChange
 from sheepfs.core.errors import SheepError
 from sheepfs.core.records import SnapshotRecord, VdiRecord
@@ -83,7 +83,7 @@ class OpenVolumes:
         volume = self._volumes.get(vdi)
         return isinstance(volume, Volume) and volume.attachment is not None
 
-    def open(self, item: Named) -> AnyVolume:
+    def open(self, item: ListedFile) -> AnyVolume:
         """Return a VDI or snapshot, which is open from then on until its last handle is closed."""
         vdi = item.record.id
         if vdi not in self._volumes:
@@ -105,7 +105,7 @@ class OpenVolumes:
         self._accounts.renamed(volume.record.id, volume.name)
         self._on_record()
 
-    def refresh(self, found: Iterable[Named]) -> None:
+    def refresh(self, found: Iterable[ListedFile]) -> None:
         """Update open volumes with their current records."""
         for name, record, *_ in found:
             volume = self._volumes.get(record.id)

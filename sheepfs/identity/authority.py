@@ -31,7 +31,7 @@ from sheepfs.identity.roles import Role
 AUTHORITY_DAYS = 3650
 DAYS = 365
 """Certificates are renewed when a third of this is left."""
-_CLOCKS_DIFFER = timedelta(hours=1)
+_CLOCK_SKEW = timedelta(hours=1)
 """Certificates are backdated by this much, since a host's clock may be behind."""
 
 
@@ -205,6 +205,6 @@ def _builder(
         .issuer_name(issuer)
         .public_key(key)
         .serial_number(x509.random_serial_number())
-        .not_valid_before(now - _CLOCKS_DIFFER)
+        .not_valid_before(now - _CLOCK_SKEW)
         .not_valid_after(now + timedelta(days=days))
     )

@@ -32,7 +32,7 @@ from sheepfs.metadata.store import parse_endpoints
 from sheepfs.metadata.transactions import Draft, Records
 
 _Decide = Callable[[Draft, SecurityRecord], Awaitable[SecurityRecord]]
-_TOLD = {
+_EVENT_TEXTS = {
     Rotation.TRUST: "the authority {new} is to take over from {old}: all hosts are to trust it",
     Rotation.RENEW: "the authority {new} signs certificates now: all hosts are to renew theirs",
     Rotation.FORGET: "certificates of the authority before {new} are refused: all hosts forget it",
@@ -119,7 +119,7 @@ class AuthorityRotation:
         changed = await self._records.commit(change)
         if changed is None:
             return False
-        text = _TOLD[changed.rotation].format(new=[*changed.authorities][-1], old=old)
+        text = _EVENT_TEXTS[changed.rotation].format(new=[*changed.authorities][-1], old=old)
         event = EventRecord(0, time.time(), self._name(), "authority", "info", text)
         with suppress(SheepError):
             await EventRecords(self._records).add([event])

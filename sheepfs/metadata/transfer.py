@@ -31,7 +31,7 @@ _EVERYTHING = "/sheepfs/"
 
 
 @dataclass(frozen=True, slots=True)
-class Imported:
+class ImportResult:
     """Outcome of an import."""
 
     keys: int
@@ -71,7 +71,7 @@ async def _read(store: Store, keys: Keys, created: float) -> tuple[Export, dict[
 
 async def import_metadata(
     store: Store, keys: Keys, export: Export, started: float, on_progress: Callable[[int], None]
-) -> Imported:
+) -> ImportResult:
     """Import a cluster into an etcd that has none of this name.
 
     Args:
@@ -98,7 +98,7 @@ async def import_metadata(
     last: list[Put | Delete] = [Delete(keys.importing), Put(keys.config, config)]
     if await store.commit(Transaction(conditions, last)) is None:
         raise SheepError(_meddled(keys))
-    return Imported(len(wanted) + 1, bool(present))
+    return ImportResult(len(wanted) + 1, bool(present))
 
 
 async def _begin(

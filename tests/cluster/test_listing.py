@@ -7,7 +7,7 @@ import trio
 
 from fakes.memory_etcd import FakeEtcd
 from sheepfs import turns
-from sheepfs.cluster.listing import Listing
+from sheepfs.cluster.listing import NameCache
 from sheepfs.core.keys import Keys
 from sheepfs.core.records import EntryRecord
 from sheepfs.metadata.catalog import Catalog
@@ -19,7 +19,7 @@ async def test_who_asks_after_a_change_sees_it_though_a_reading_was_under_way(
     fake_etcd: FakeEtcd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     catalog = Catalog(fake_etcd, KEYS)
-    listing = Listing(catalog, lambda found: None)
+    listing = NameCache(catalog, lambda found: None)
     read, go_on = trio.Event(), trio.Event()
     read_all = catalog.entries.all
 
@@ -57,7 +57,7 @@ async def test_other_tasks_go_on_while_names_are_read(
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(others)
-        assert len(await Listing(catalog, lambda found: None).names()) == count + 1
+        assert len(await NameCache(catalog, lambda found: None).names()) == count + 1
         nursery.cancel_scope.cancel()
     # Each name is read, named and put into its folder.
     assert their_turns > 3 * count

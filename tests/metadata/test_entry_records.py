@@ -9,7 +9,7 @@ import trio
 from trio.testing import MockClock
 
 from fakes.memory_etcd import FakeEtcd
-from sheepfs.cluster.listing import Listing
+from sheepfs.cluster.listing import NameCache
 from sheepfs.core.errors import FolderNotEmptyError, ProtocolError, SheepError, VdiNotFoundError
 from sheepfs.core.keys import Keys
 from sheepfs.core.kv import Delete, Put, Transaction
@@ -28,7 +28,7 @@ def catalog(fake_etcd: FakeEtcd) -> Catalog:
 
 async def names(catalog: Catalog) -> set[str]:
     """All names as a mount shows them."""
-    return (await Listing(catalog, lambda found: None).names()).keys() - {""}
+    return (await NameCache(catalog, lambda found: None).names()).keys() - {""}
 
 
 async def fill(catalog: Catalog, folder: str, count: int) -> set[str]:

@@ -26,7 +26,7 @@ from sheepfs.metadata.attach import attach
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.store import PATIENCE_S, LeaseKeeper
 from sheepfs.metadata.transfer import (
-    Imported,
+    ImportResult,
     accept,
     export_metadata,
     import_metadata,
@@ -82,7 +82,7 @@ def kept(etcd: FakeEtcd) -> dict[str, bytes]:
     return {key: kv.value for key, kv in etcd.server.keys.items() if not kv.lease}
 
 
-async def into(etcd: FakeEtcd, export: Export) -> Imported:
+async def into(etcd: FakeEtcd, export: Export) -> ImportResult:
     return await import_metadata(etcd, KEYS, export, 2e9, lambda count: None)
 
 
@@ -95,7 +95,7 @@ async def test_an_imported_cluster_has_all_that_hangs_on_no_lease(
     done = await into(new, export)
     before = {kv.key: kv.value for kv in (await old.list("/"))[0] if not kv.lease}
     after = {kv.key: kv.value for kv in (await new.list("/"))[0] if not kv.lease}
-    assert done == Imported(len(after), False)
+    assert done == ImportResult(len(after), False)
     changed = {key for key in before | after if before.get(key) != after.get(key)}
     counters = {KEYS.counter(what) for what in ("node", "vdi", "layer")}
     assert changed == counters | {KEYS.map, KEYS.fencing}
