@@ -15,6 +15,7 @@ import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from functools import partial
+from itertools import takewhile
 
 import trio
 
@@ -205,12 +206,7 @@ class RangeCopies:
 
 def _before(entries: dict[int, int], layers: set[int]) -> dict[int, int]:
     """Return the entries, in order, up to the first that belongs to one of these layers."""
-    result = {}
-    for index, layer in entries.items():
-        if layer in layers:
-            break
-        result[index] = layer
-    return result
+    return dict(takewhile(lambda entry: entry[1] not in layers, entries.items()))
 
 
 async def _copy(

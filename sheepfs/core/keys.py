@@ -10,6 +10,7 @@ class Keys:
 
     def __init__(self, cluster: str) -> None:
         check_cluster_name(cluster)
+        self.cluster_name = cluster
         self.root = f"/sheepfs/{cluster}/"
         self.config = self.root + "config"
         self.map = self.root + "map"

@@ -13,6 +13,7 @@ from __future__ import annotations
 import dataclasses
 import json
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
@@ -258,10 +259,8 @@ def _records(export: Export, prefix: str, kind: type[_R]) -> list[tuple[str, _R]
     found = []
     for key, value in export.keys.items():
         if key.startswith(prefix):
-            try:
+            with suppress(SheepError):
                 found.append((key, kind.decode(value)))
-            except SheepError:
-                continue
     return found
 
 

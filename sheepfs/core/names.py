@@ -68,7 +68,7 @@ def folder_of(name: str) -> str:
 
 def check_tag(tag: str) -> None:
     """Refuse snapshot tags that cannot be part of a file name in the mount (UsageError)."""
-    size = len(tag.encode(errors="surrogateescape"))
+    size = size_of(tag)
     if not 1 <= size <= MAX_TAG_BYTES:
         raise UsageError(f"snapshot tag of {size} bytes: use 1 to {MAX_TAG_BYTES}")
     if tag.startswith((".", "-")) or "@" in tag or "/" in tag or not tag.isprintable():
@@ -85,7 +85,7 @@ def check_attributes(attributes: Mapping[str, str]) -> None:
     for name in attributes:
         if not name or len(name) > 200 or not name.isprintable():
             raise UsageError(f"attribute name {name!r}: use 1 to 200 printable characters")
-    size = sum(len(k.encode(errors="surrogateescape")) for pair in attributes.items() for k in pair)
+    size = sum(size_of(name) + size_of(text) for name, text in attributes.items())
     if size > MAX_ATTRIBUTES_BYTES:
         raise UsageError(
             f"attributes of {size} bytes: all together may have {MAX_ATTRIBUTES_BYTES}"

@@ -72,9 +72,8 @@ class Catalog:
         found = await self.records.get(self.keys.config, ClusterConfig)
         if found is None:
             await refuse_half_done(self.store, self.keys)
-            cluster = self.keys.root.split("/")[2]
             raise UsageError(
-                f"there is no cluster called {cluster!r} in this etcd: "
+                f"there is no cluster called {self.keys.cluster_name!r} in this etcd: "
                 "start a storage daemon first (sheepfs-storaged DATA_DIR)"
             )
         return found

@@ -36,9 +36,8 @@ class CurvePoints:
         """Store a point for each of these spans. After a SheepError they may not be stored."""
         keys = self._records.keys
         changes = [
-            Put(keys.curve_point(span.name, span.place(points[span.name].at)), record)
+            Put(keys.curve_point(span.name, span.place(point.at)), point.encode())
             for span in SPANS
-            if span.name in points
-            for record in [points[span.name].encode()]
+            if (point := points.get(span.name)) is not None
         ]
         await self._records.store.commit(Transaction([], changes))

@@ -56,7 +56,7 @@ async def export_metadata(store: Store, keys: Keys, created: float) -> Export:
 async def _read(store: Store, keys: Keys, created: float) -> tuple[Export, dict[str, KeyValue]]:
     """Return the export, and all keys as they are."""
     found, revision = await store.list(keys.root)
-    name = keys.root.split("/")[2]
+    name = keys.cluster_name
     values = {kv.key: kv.value for kv in found if not kv.lease}
     if keys.importing in values:
         raise UsageError(_half_done(name))
@@ -157,7 +157,7 @@ def _refuse_twin(found: list[KeyValue], keys: Keys, cluster: str) -> None:
 
 
 def _occupied(there: Mapping[str, KeyValue], keys: Keys) -> str:
-    name = keys.root.split("/")[2]
+    name = keys.cluster_name
     if running := _running(there, keys):
         return f"{running}: stop all of them, then import, then start them"
     vdis = sum(key.startswith(keys.vdis) for key in there)
@@ -171,7 +171,7 @@ def _occupied(there: Mapping[str, KeyValue], keys: Keys) -> str:
 def _running(there: Mapping[str, KeyValue], keys: Keys) -> str:
     """Say which daemons run; empty if none does."""
     running = sorted(key.removeprefix(keys.alive) for key in there if key.startswith(keys.alive))
-    name = keys.root.split("/")[2]
+    name = keys.cluster_name
     nodes = ", ".join(running)
     return f"storage daemons of cluster {name!r} run (node {nodes})" if running else ""
 
@@ -247,4 +247,4 @@ async def accept(store: Store, acceptance: Acceptance) -> None:
 async def refuse_half_done(store: Store, keys: Keys) -> None:
     """Raise UsageError if an import is unfinished."""
     if await store.get(keys.importing) is not None:
-        raise UsageError(_half_done(keys.root.split("/")[2]))
+        raise UsageError(_half_done(keys.cluster_name))
