@@ -1,8 +1,8 @@
-"""The names of a mount: all that etcd has, read at most once a second.
+"""A mount's cache of all names in etcd, refreshed at most once a second.
 
 Always holds:
-- Who asks after a change that was made here, or that etcd has told of, sees it.
-- However many names there are, the mount's other tasks go on while they are read.
+- A lookup sees every earlier change that was made here or that etcd has reported.
+- However many names there are, the mount's other tasks keep running while they are read.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ LIST_FRESH_S = 1.0
 AnyRecord: TypeAlias = VdiRecord | SnapshotRecord
 
 
-class Named(NamedTuple):
+class ListedFile(NamedTuple):
     """A file of the mount and its record; of a snapshot, the VDI's name and the tag too."""
 
     name: str
@@ -44,7 +44,7 @@ class Entry(NamedTuple):
     record: EntryRecord
 
 
-Item: TypeAlias = Named | Entry
+Item: TypeAlias = ListedFile | Entry
 
 
 class _Index:
@@ -69,7 +69,7 @@ class _Index:
         self.by_folder.setdefault(folder_of(name), []).append(self.by_name[name])
 
     def lost(self) -> set[str]:
-        """Return the names in folders that are not there."""
+        """Return the names whose folder is missing."""
         return {
             item.name
             for folder, items in self.by_folder.items()
@@ -87,9 +87,9 @@ class _Found(NamedTuple):
     move: MoveRecord | None
 
     async def items(self) -> list[Item]:
-        """Return all of it by the names that are valid while a folder moves."""
+        """Return all items, with those of a folder being moved under their new names."""
         items: list[Item] = []
-        items += await in_turns(lambda vdi: Named(vdi[0], vdi[1], vdi[0]), self.vdis)
+        items += await in_turns(lambda vdi: ListedFile(vdi[0], vdi[1], vdi[0]), self.vdis)
         items += await in_turns(_named, self.snapshots)
         entries = {"": EntryRecord(ROOT, 0o755, 0, 0), **dict(self.entries)}
         items += [Entry(name, record) for name, record in entries.items()]
@@ -104,36 +104,36 @@ class _Found(NamedTuple):
         return items
 
 
-def _named(snapshot: Snapshot) -> Named:
-    return Named(snapshot.file, snapshot.record, snapshot.vdi_name, snapshot.tag)
+def _named(snapshot: Snapshot) -> ListedFile:
+    return ListedFile(snapshot.file, snapshot.record, snapshot.vdi_name, snapshot.tag)
 
 
-class Listing:
+class NameCache:
     """Names and ids, cached.
 
     Args:
         on_read: called with all files whenever they were read.
     """
 
-    def __init__(self, catalog: Catalog, on_read: Callable[[list[Named]], None]) -> None:
+    def __init__(self, catalog: Catalog, on_read: Callable[[list[ListedFile]], None]) -> None:
         self._catalog = catalog
         self._on_read = on_read
         self._index = _Index()
         self._found: _Found | None = None
         """What the index was made of."""
         self._lost: set[str] = set()
-        """Names in folders that are not there."""
+        """Names whose folder is missing."""
         self._read_at = float("-inf")
         self._changes = 0
         self._reading = trio.Lock()
 
     def forget(self) -> None:
-        """Something was changed: read again before the next answer."""
+        """Invalidate the cache."""
         self._read_at = float("-inf")
         self._changes += 1
 
     async def names(self) -> dict[str, Item]:
-        """All names; one reading for all who ask at the same time."""
+        """Return all items by name; concurrent callers share one read."""
         async with self._reading:
             if trio.current_time() - self._read_at > LIST_FRESH_S:
                 asked_at, changes = trio.current_time(), self._changes
@@ -141,7 +141,7 @@ class Listing:
                 if changes == self._changes:  # Else what was read may be older than a change.
                     self._read_at = asked_at
                 named = self._index.by_name.values()
-                self._on_read([item for item in named if isinstance(item, Named)])
+                self._on_read([item for item in named if isinstance(item, ListedFile)])
             return self._index.by_name
 
     async def _read(self) -> _Index:
