@@ -254,11 +254,9 @@ class Leader:
         self._liveness.begin_to_lead()
         try:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(
-                    *(self._hint, LEAD_POLL_S),
-                    *(self._keys.alive, self._keys.pools, self._keys.leader),
-                    *(self._keys.wishes, self._keys.accepted_loss, self._keys.settings),
-                )
+                keys = self._keys
+                wanted = keys.pools, keys.wishes, keys.accepted_loss, keys.settings
+                nursery.start_soon(self._hint, LEAD_POLL_S, keys.leader, keys.alive, *wanted)
                 await nursery.start(self._liveness.run)
                 nursery.start_soon(self._ping_reported)
                 while await self._look_and_decide():
