@@ -124,7 +124,18 @@ def plain_errors() -> Iterator[None]:
         yield
     except BaseExceptionGroup as group:
         error = first_error(group)
+        if notes := notes_of(group):
+            error.__notes__ = notes
         raise error from error.__cause__
+
+
+def notes_of(error: BaseException) -> list[str]:
+    """Return the notes of an error, of its causes and of the errors it groups, each once."""
+    errors = [error]
+    for each in errors:
+        members = each.exceptions if isinstance(each, BaseExceptionGroup) else ()
+        errors += [e for e in (*members, each.__cause__) if e is not None and e not in errors]
+    return list(dict.fromkeys(note for each in errors for note in getattr(each, "__notes__", ())))
 
 
 def first_error(error: BaseException) -> BaseException:

@@ -243,3 +243,18 @@ async def test_junk_instead_of_an_answer_is_told(path: Path) -> None:
         with pytest.raises(GuestAgentError, match="no answer of a guest agent"):
             await freeze(path)
         assert not agent.frozen
+
+
+def test_ctrl_c_during_a_thaw_that_fails_keeps_the_warning(monkeypatch: pytest.MonkeyPatch) -> None:
+    def connect(_: str) -> None:
+        signal.raise_signal(signal.SIGINT)
+        raise GuestAgentError("gone")
+
+    monkeypatch.setattr(guest_agent, "_connect", connect)
+    monkeypatch.setattr(guest_agent, "THAW_S", 0.01)
+    before = signal.signal(signal.SIGINT, signal.default_int_handler)
+    try:
+        with pytest.raises(KeyboardInterrupt, match="MAY STILL BE FROZEN"):
+            trio.run(guest_agent._thaw_shielded, "agent", None)
+    finally:
+        signal.signal(signal.SIGINT, before)

@@ -19,6 +19,8 @@ from sheepctl import commands as commands_package
 from sheepctl.__main__ import main
 from sheepctl.commandline.completion import script
 from sheepctl.commandline.parser import build_parser
+from sheepfs.core.errors import SheepError
+from sheepfs.tasks import plain_errors
 
 NOWHERE = ("--etcd", "127.0.0.1:1")
 
@@ -204,3 +206,28 @@ __main__.run()
         assert it.stdout.readline() == "begun\n"
         it.send_signal(number)
         assert it.stdout.read() == "cleaned up\n"
+
+
+@pytest.mark.parametrize(("kind", "code"), [(SheepError, 1), (KeyboardInterrupt, 130)])
+def test_notes_of_an_error_its_cause_and_its_groups_are_printed(
+    kind: type[BaseException],
+    code: int,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    def noted(error: BaseException, note: str) -> BaseException:
+        error.add_note(note)
+        return error
+
+    async def fail(_: argparse.Namespace) -> int:
+        error = noted(kind(), "own")
+        error.__cause__ = noted(OSError(), "cause")
+        with pytest.raises(kind), plain_errors():
+            raise noted(BaseExceptionGroup("", [error]), "unwrapped")
+        raise noted(BaseExceptionGroup("", [error]), "group")
+
+    monkeypatch.setattr("sheepctl.commands.node.node_drain", fail)
+    assert main(["node", "drain", "1", *NOWHERE]) == code
+    lines = capsys.readouterr().err.splitlines()
+    for note in ("own", "cause", "unwrapped", "group"):
+        assert lines.count(f"sheepctl: {note}") == 1

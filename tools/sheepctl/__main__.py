@@ -28,7 +28,7 @@ def _run(arguments: argparse.Namespace) -> int:
         VdiExistsError,
         VdiNotFoundError,
     )
-    from sheepfs.tasks import first_error
+    from sheepfs.tasks import first_error, notes_of
 
     logging.basicConfig(level=logging.CRITICAL)
     HIDDEN.set(arguments.json)
@@ -46,6 +46,9 @@ def _run(arguments: argparse.Namespace) -> int:
         error = first_error(raised)
         if isinstance(error, SheepError):
             print(f"sheepctl: {error}", file=sys.stderr)
+        for note in notes_of(raised):
+            print(f"sheepctl: {note}", file=sys.stderr)
+        if isinstance(error, SheepError):
             failed = isinstance(error, VdiNotFoundError | VdiExistsError | SnapshotProtectedError)
             return 2 if isinstance(error, UsageError) and not failed else 1
         if isinstance(error, KeyboardInterrupt):

@@ -176,9 +176,14 @@ async def frozen(path: str) -> AsyncIterator[Frozen]:
 async def _thaw_shielded(path: str, because: BaseException | None) -> int:
     """Thaw in a shielded task: Ctrl-C is then raised only in the main task, afterwards."""
     results: list[int | GuestAgentError] = []
-    with plain_errors():
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(_thaw, path, results)
+    try:
+        with plain_errors():
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(_thaw, path, results)
+    except KeyboardInterrupt as interrupt:
+        if results and isinstance(results[0], GuestAgentError):
+            interrupt.add_note(str(results[0]))
+        raise
     result = results[0]
     if isinstance(result, GuestAgentError):
         if because is None:
