@@ -122,3 +122,9 @@ def test_damage_is_told_for_each_map() -> None:
         "VDI b": Damage(old=1, maps_lost=1),
     }
     assert found.waits_for == [1]
+
+
+def test_a_draining_node_is_no_destination() -> None:
+    before = map_of((), PlacementGroup(1, (1, 2)), nodes=2)
+    nodes = {**before.nodes, 3: Node(3, NodeState.DRAINING, "h3:1", 30, "z3", 1.0)}
+    assert "nowhere to go" in nowhere_to_go(ClusterMap(10, "c" * 32, nodes, before.pools), [1])

@@ -116,7 +116,9 @@ def removal_problem(cluster_map: ClusterMap, node: int) -> str:
 def nowhere_to_go(cluster_map: ClusterMap, leaving: Collection[int]) -> str:
     """Return why these nodes cannot be drained; empty if they can."""
     places = sum(
-        node.id not in leaving and node.weight > 0 and node.state is not NodeState.DOWN
+        node.id not in leaving
+        and node.weight > 0
+        and node.state not in (NodeState.DOWN, NodeState.DRAINING)
         for node in cluster_map.nodes.values()
     )
     nodes = set(leaving)
