@@ -14,7 +14,7 @@ from sheepctl.analysis.hosts import Host
 from sheepctl.analysis.leaving import objections
 from sheepctl.cluster_session import Answers, Session
 from sheepctl.commands import leave
-from sheepctl.setup import host_etcd
+from sheepctl.setup import departure, host_etcd
 from sheepctl.setup.host_etcd import MARK, HostEtcd
 from sheepctl.setup.steps import Step
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
@@ -256,3 +256,9 @@ def test_a_cluster_that_was_only_begun_is_taken_back(
     monkeypatch.setattr(leave, "open_session", None)
     assert "what it made is taken back" in sheepctl.good("leave").err
     assert done == ["end_mounts", "end_services", "forget_cluster"]
+
+
+def test_every_unit_that_can_be_enabled_is_stopped() -> None:
+    units = (Path(__file__).parents[2] / "systemd").iterdir()
+    enabled = {unit.name.replace("@", "@*") for unit in units if "[Install]" in unit.read_text()}
+    assert enabled == {*departure.USERS, *departure.KEEPERS}
