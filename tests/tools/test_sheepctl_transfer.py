@@ -18,6 +18,7 @@ from hypothesis import strategies as st
 from fakes.memory_access import MemoryAccess
 from fakes.memory_backend import MemoryCluster, MemoryVolume, memory_namespace
 from sheepctl.transfer.access import incoming_name, without_zeros
+from sheepctl.transfer.foreign_files import write_file
 from sheepctl.transfer.images import diff, export_image, import_image
 from sheepfs.core.backend import Done
 from sheepfs.core.errors import (
@@ -298,3 +299,17 @@ async def test_diff_tells_changed_ranges_and_totals(image_file: Path) -> None:
     assert found.changes == [Change(8192, 12288, True), Change(3 * MIB, 4 * MIB, False)]
     assert (found.data, found.zeros) == (4096, MIB)
     assert (found.older, found.newer) == ("vm1.raw@a", "vm1.raw@b")
+
+
+def test_a_replacement_that_cannot_get_the_old_owner_stays_private(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse(*_: int) -> None:
+        raise PermissionError(errno.EPERM, "Operation not permitted")
+
+    file = tmp_path / "theirs.raw"
+    file.write_bytes(b"old")
+    file.chmod(0o664)
+    monkeypatch.setattr(os, "chown", refuse)
+    trio.run(write_file, str(file), b"new")
+    assert (file.read_bytes(), file.stat().st_mode & 0o777) == (b"new", 0o600)
