@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import itertools
 import logging
 import re
 import sys
 import time
 from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 import trio
 
 from console import users
 from console.__main__ import main
+from console.logins import FREE_GUESSES, LONGEST_PAUSE_S, Logins, RefusedError
 from console.users import delete_user
 from fakes.memory_console import MAP, PASSWORD, MemoryConsole, memory_console, status
 from fakes.snapshot_taker import KEYS, put, take_snapshot
@@ -375,3 +378,26 @@ def test_what_cannot_be_served_is_refused(
     monkeypatch.setattr(sys, "argv", ["sheepfs-console", *options.split()])
     assert main() == 2
     assert reason in capsys.readouterr().err
+
+
+async def test_the_pause_does_not_overflow_after_days_of_guessing() -> None:
+    times = itertools.count(0.0, LONGEST_PAUSE_S)
+    logins = Logins(Mock(find=lambda _: None), lambda: next(times))
+    for _ in range(1100):
+        with pytest.raises(RefusedError, match="not the name and password"):
+            await logins.log_in("alice", "wrong", "10.0.0.9")
+
+
+async def test_ipv4_senders_on_an_ipv6_socket_are_limited_separately() -> None:
+    logins = Logins(Mock(find=lambda _: None), lambda: 0.0)
+    for sender in ["::ffff:10.0.0.8"] * (FREE_GUESSES + 1) + ["::ffff:10.0.0.9"]:
+        with pytest.raises(RefusedError, match="not the name and password"):
+            await logins.log_in("alice", "wrong", sender)
+    with pytest.raises(RefusedError, match="Too many wrong"):
+        await logins.log_in("alice", "wrong", "10.0.0.8")
+
+
+async def test_a_logout_from_another_site_is_refused(console: MemoryConsole) -> None:
+    alice = await console.user()
+    assert (await alice.post("/logout", {}, origin="http://elsewhere")).status == 422
+    assert (await alice.get("/")).status == 200

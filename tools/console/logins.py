@@ -86,7 +86,8 @@ class Logins:
         return ident
 
     def _remember(self, sender: str, wrong: int) -> None:
-        pause_s = min(2.0 ** (wrong - FREE_GUESSES), LONGEST_PAUSE_S) if wrong > FREE_GUESSES else 0
+        # An integer power: a float would overflow after about a thousand guesses.
+        pause_s = min(2 ** (wrong - FREE_GUESSES), LONGEST_PAUSE_S) if wrong > FREE_GUESSES else 0
         self._guesses[sender] = (wrong, self._clock() + pause_s)
         self._guesses.move_to_end(sender)
         while len(self._guesses) > MOST_GUESSERS:
@@ -113,4 +114,6 @@ def _neighbourhood(address: str) -> str:
         found = ip_address(address)
     except ValueError:
         return address
+    if found.version == 6 and found.ipv4_mapped:
+        return str(found.ipv4_mapped)
     return found.exploded[:19] if found.version == 6 else address

@@ -236,7 +236,11 @@ class Web:
         return response
 
     async def _log_out(self, request: Request, login: Login) -> Response:
-        if is_own((await read_form(request)).get("token", ""), login):
+        try:
+            form = await read_form(request)
+        except UsageError as error:
+            return Response(f"You are still logged in: {error}.", 422)
+        if is_own(form.get("token", ""), login):
             self._logins.log_out(request.cookies[self._cookie])
         response = RedirectResponse("/login", 303)
         response.delete_cookie(self._cookie, secure=self._is_secure, httponly=True)
