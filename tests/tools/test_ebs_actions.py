@@ -594,3 +594,15 @@ def test_a_bug_ends_one_request_and_is_in_the_log(
         assert 'requests_total{action="DescribeVolumes",code="InternalError"} 1' in text
 
     in_shop(story)
+
+
+def test_fast_restores_keep_the_descriptions_of_snapshots_made_outside_the_api() -> None:
+    async def story(shop: Shop) -> None:
+        for tag in ("a", "b"):
+            await shop.two.one.snapshot(shop.two.vdi, tag)
+        ids = [each["SnapshotId"] for each in (await shop("DescribeSnapshots"))["Snapshots"]]
+        await shop("EnableFastSnapshotRestores", SourceSnapshotIds=ids, AvailabilityZones=[ZONE])
+        after = (await shop("DescribeSnapshots"))["Snapshots"]
+        assert {each["Description"] for each in after} == {"v1@a.raw", "v1@b.raw"}
+
+    in_shop(story)

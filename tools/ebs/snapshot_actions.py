@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from ebs.api_errors import ApiError, invalid, missing, unsupported
@@ -267,15 +268,16 @@ async def _change_fast(service: Service, call: Call, change: Any) -> dict[str, A
     if not zones:
         raise missing("AvailabilityZone")
     idents = call.get("SourceSnapshotIds")
-    items = [(await service.snapshot(ident)).record.id for ident in idents]
+    snapshots = [await service.snapshot(ident) for ident in idents]
     call.checked()
 
-    def edit(attributes: dict[str, str]) -> Mapping[str, str]:
-        facts = facts_of(attributes, SnapshotFacts) or SnapshotFacts()
+    def edit(snapshot: Snapshot, attributes: dict[str, str]) -> Mapping[str, str]:
+        facts = facts_of(attributes, SnapshotFacts) or SnapshotFacts(description(snapshot))
         changed = replace(facts, fast_restores=change(facts.fast_restores, zones))
         return with_facts(attributes, changed)
 
-    await service.catalog.edit_attributes(items, edit)
+    for snapshot in snapshots:
+        await service.catalog.edit_attributes([snapshot.record.id], partial(edit, snapshot))
     state = "enabled" if call.action.startswith("Enable") else "disabled"
     done = [
         {"SnapshotId": ident, "AvailabilityZone": zone, "State": state}
