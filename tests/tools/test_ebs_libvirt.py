@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from pathlib import Path
+from unittest.mock import Mock
 from xml.etree import ElementTree
 
 import pytest
 
 from ebs import libvirt
 from ebs.libvirt import Domain, disk_xml, drives, state_of
+from ebs.local_machines import LocalMachines
 
 VOLUME = "vol-00123456700000007"
 
@@ -103,3 +105,18 @@ def test_names_of_disks_go_on_behind_sdz() -> None:
 )
 def test_a_machine_that_moved_is_told_of_where_it_runs(said: str, state: str) -> None:
     assert state_of(said) == state
+
+
+async def test_a_paused_machine_is_not_switched_off() -> None:
+    async def find(_: str) -> int:
+        return 7
+
+    devices = "<devices><disk><source file='/a.raw'/><target dev='sda'/></disk></devices>"
+    domain = Domain("", "6f0c2c1e-0000-4000-8000-000000000001", find)
+    domain.is_kept = True
+    here = LocalMachines("host1", Mock(), Mock(), Path(), Path())
+    here._domains[domain.uuid] = domain
+    await domain.take(f"paused (user)\n<domain id='1'>{devices}</domain>")
+    assert not here.switched_off()
+    await domain.take(f"shut off (destroyed)\n<domain>{devices}</domain>")
+    assert here.switched_off() == {domain.ident}

@@ -123,6 +123,11 @@ class Domain:
         """Counts refreshes, so that a poll that started before one is discarded as stale."""
         self.disks: Mapping[int, AttachedDisk] = {}
 
+    @property
+    def is_off(self) -> bool:
+        """Whether it is switched off. A paused machine is "stopped" too, but holds its disks."""
+        return self.state == "stopped" and not self._xml.get("id")
+
     async def _look(self) -> None:
         self.changes += 1
         await self.take(await virsh(self._uri, asking(self.uuid)))

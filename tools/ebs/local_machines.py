@@ -84,11 +84,11 @@ class LocalMachines:
         }
 
     def switched_off(self) -> set[str]:
-        """Return the ids of libvirt's persistent machines that are stopped and have disks."""
+        """Return the ids of libvirt's persistent machines that are off and have disks."""
         return {
             domain.ident
             for domain in self._domains.values()
-            if domain.is_kept and domain.state == "stopped" and domain.disks
+            if domain.is_kept and domain.is_off and domain.disks
         }
 
     async def ready(self) -> None:
