@@ -327,7 +327,9 @@ class VdiRecords:
             check_vdi_name(wanted)
             await self._names.take(wanted, draft, vdi)
             draft.delete(keys.deleted(vdi))
-            draft.delete(keys.retired_name(named.shown))
+            retired = await draft.get(keys.retired_name(named.shown), RetiredRecord)
+            if retired is not None and retired.vdi == vdi:
+                draft.delete(keys.retired_name(named.shown))
             draft.put(keys.vdi(wanted), record)
             draft.put(keys.vdi_name(vdi), NameRecord(wanted))
             return wanted

@@ -381,3 +381,16 @@ async def test_a_snapshot_found_by_its_id_is_not_another_one_when_it_is_deleted(
     with pytest.raises(SnapshotNotFoundError, match="another snapshot by now"):
         await catalog.snapshots.delete("vm1.raw", "a", item=made.id)
     assert await catalog.snapshots.delete("vm1.raw", "b", item=made.id) == made
+
+
+async def test_bringing_a_vdi_back_leaves_its_former_name_to_snapshots_of_another(
+    catalog: Catalog, fake_etcd: FakeEtcd
+) -> None:
+    first = await catalog.vdis.create("v.raw", 0)
+    await put(fake_etcd, KEYS.lock(first.id), LockRecord(first.id, 1, "other").encode())
+    await catalog.vdis.delete("v.raw", lives_on=True)
+    second = await catalog.vdis.create("v.raw", 0)
+    await take_snapshot(catalog, fake_etcd, "v.raw", "a")
+    await catalog.vdis.delete("v.raw")
+    await catalog.vdis.bring_back(first.id, "w.raw")
+    assert (await catalog.snapshots.get("v.raw", "a")).record.vdi == second.id
