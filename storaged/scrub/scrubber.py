@@ -14,6 +14,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
 from typing import Any
 
 import trio
@@ -51,6 +52,15 @@ SHOWN = 100
 """Problems in one answer to SCRUB."""
 
 
+@dataclass(slots=True)
+class _Skipped:
+    """What light pass `number` has skipped so far; it outlasts interruptions, but not a restart."""
+
+    number: int
+    groups: list[tuple[int, int]] = field(default_factory=list)
+    objects: set[int] = field(default_factory=set)
+
+
 class Scrubber:
     """All scrubbing of one daemon."""
 
@@ -61,6 +71,7 @@ class Scrubber:
         self._schedule = Schedule.fresh(replica.gate.node, trio.current_time(), self._policy())
         self._selfcheck = SelfCheck(replica, self._findings)
         self._agreement = Agreement(replica, catalog, self._findings, self._pace)
+        self._skipped = _Skipped(0)
         self._activity = ClientLoad()
         self._wanted = trio.Event()
         self._compare_again_at = trio.current_time()
@@ -156,8 +167,9 @@ class Scrubber:
     async def _compare(self, work: Pass) -> None:
         """Continue a light pass."""
         number = work.number
-        left_out: list[tuple[int, int]] = []
-        left_to_holders: set[int] = set()
+        if self._skipped.number != number:
+            self._skipped = _Skipped(number)
+        left_out, left_to_holders = self._skipped.groups, self._skipped.objects
 
         async def compare(group: tuple[int, int]) -> bool:
             result = await self._agreement.compare(*group)
@@ -241,13 +253,15 @@ class Scrubber:
     async def _save(self) -> None:
         """Save the state if it has changed. Raises DiskError."""
         now = trio.current_time()
-        state = encode(self._schedule, self._findings, now, time.time())
         self._saved_at = now
-        if state == self._saved:
+        # Compare in monotonic time: converting to the wall clock rarely gives the same digits.
+        comparable = encode(self._schedule, self._findings, 0.0, 0.0)
+        if comparable == self._saved:
             return
+        state = encode(self._schedule, self._findings, now, time.time())
         try:
             await trio.to_thread.run_sync(self._replica.store.directory.write_note, NOTE, state)
-            self._saved = state
+            self._saved = comparable
         except NoSpaceError as error:
             log.debug("%s is not kept: %s", NOTE, error)
 

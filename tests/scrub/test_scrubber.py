@@ -440,3 +440,34 @@ async def test_the_request_begins_passes_and_tells_how_things_stand(tmp_path: Pa
             with pytest.raises(UsageError):
                 whole.scrubbers[1].handle(asker, header, wrong)
         assert len(asker.answers) == 2
+
+
+async def test_an_interrupted_light_pass_remembers_what_it_skipped(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def compare(*_: object) -> agreement.Compared:
+        return result
+
+    monkeypatch.setattr(agreement.Agreement, "compare", compare)
+    monkeypatch.setattr(Scrubber, "_is_interrupted", lambda *_: True)
+    result = agreement.Compared(is_complete=False, left_to_holders={OID})
+    async with scrubbed(tmp_path) as whole:
+        await whole.run(Kind.LIGHT)
+        assert whole.total("left_out") >= PG_COUNT
+        assert whole.total("left_to_holders")
+        result = agreement.Compared()
+        await whole.run(Kind.LIGHT)
+        assert whole.total("left_out") == whole.total("left_to_holders") == 0
+
+
+async def test_unchanged_state_is_not_written_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with scrubbed(tmp_path) as whole:
+        scrubber, directory = whole.scrubbers[1], whole.nodes[1].store.directory
+        await wait_until(lambda: bool(scrubber._saved))
+        written: list[str] = []
+        monkeypatch.setattr(directory, "write_note", lambda name, _: written.append(name))
+        for _ in range(20):
+            await scrubber._save()
+        assert scrub.NOTE not in written
