@@ -30,3 +30,10 @@ def test_every_invariant_that_is_cited_is_told() -> None:
     ]
     cited = {name for p in (*sources, *PAGES) for name in re.findall(r"\bI\d+\b", p.read_text())}
     assert cited <= told
+
+
+def test_modules_named_without_their_folder_exist() -> None:
+    tops = ("sheepfs", "storaged", "tools", "tests")
+    modules = {path.name for top in tops for path in (REPOSITORY / top).rglob("*.py")}
+    named = {name for page in PAGES for name in re.findall(r"`(\w+\.py)`", page.read_text())}
+    assert not named - modules
