@@ -232,6 +232,16 @@ class FileDisk:
         return fd
 
 
+@contextmanager
+def closed_on_error(disk: Disk, fd: int) -> Iterator[None]:
+    """Close a descriptor that has no owner yet if the block raises."""
+    try:
+        yield
+    except BaseException:
+        disk.close(fd)
+        raise
+
+
 def write_all(disk: Disk, fd: int, data: Buffer, offset: int) -> None:
     """Write all of `data`, however many calls it takes (OSError)."""
     done = 0

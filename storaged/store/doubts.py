@@ -18,6 +18,7 @@ from sheepfs.core.errors import CorruptError, ProtocolError
 from sheepfs.core.geometry import BLOCKS_PER_OBJECT
 from sheepfs.core.wire import Buffer
 from storaged.store.directory import DataDirectory
+from storaged.store.disk import closed_on_error
 from storaged.store.entry import SUSPECT, OpenFile, StoredObject
 from storaged.store.format import EMPTY_TABLE, SUMS, TABLE_SIZE, UNKNOWN_SUM, block_sum
 from storaged.store.patch import Difference
@@ -174,7 +175,8 @@ class Doubter:
         except CorruptError:
             try:
                 fd = self._disk.open(entry.path)
-                overlay = self._files.overlay_of(entry, fd)
+                with closed_on_error(self._disk, fd):
+                    overlay = self._files.overlay_of(entry, fd)
             except OSError as error:
                 raise self._reader.failed(entry.oid, error) from error
             return OpenFile(fd, bytearray(EMPTY_TABLE), self._disk.close, overlay)

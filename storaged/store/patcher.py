@@ -20,7 +20,7 @@ from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, format_oid
 from sheepfs.core.runs import runs
 from sheepfs.core.wire import Buffer
 from storaged.store.directory import DataDirectory
-from storaged.store.disk import Disk, read_error, write_all
+from storaged.store.disk import Disk, closed_on_error, read_error, write_all
 from storaged.store.entry import CORRUPT, OK, SUSPECT, OpenFile, Overlay, StoredObject
 from storaged.store.format import (
     EMPTY_TABLE,
@@ -235,12 +235,13 @@ class Patcher:
         """Return the open file; a fresh one where the header is damaged or the name is gone."""
         try:
             fd = self._disk.open(entry.path, create=True)
-            try:
-                overlay = self._files.overlay_of(entry, fd)
-            except SourcesLostError:
-                # `digests` returned only zeros, so the patch has all the data.
-                self._disk.truncate(fd, 0)
-                overlay = None
+            with closed_on_error(self._disk, fd):
+                try:
+                    overlay = self._files.overlay_of(entry, fd)
+                except SourcesLostError:
+                    # `digests` returned only zeros, so the patch has all the data.
+                    self._disk.truncate(fd, 0)
+                    overlay = None
         except OSError as error:
             raise self._health.refuse(error, f"open of {format_oid(entry.oid)}") from error
         # Changes through the former descriptor are in the page cache of the same file; if its
@@ -285,11 +286,13 @@ class Patcher:
             fd = self._disk.open(entry.path)
             # A plain object without a header still has its data. An overlay without its sources is
             # lost: the blocks that it inherited are not zeros (I3).
-            overlay = self._files.overlay_of(entry, fd)
+            with closed_on_error(self._disk, fd):
+                overlay = self._files.overlay_of(entry, fd)
         except OSError as error:
             raise read_error(error, f"object {format_oid(oid)}") from error
         if better is not None:
-            self._put(entry, fd, overlay, better)
+            with closed_on_error(self._disk, fd):
+                self._put(entry, fd, overlay, better)
             entry.version = better.version
         self._files.drop(entry)
         file = self._files.adopt(entry, fd, bytearray(TABLE_SIZE), overlay)

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import errno
+import gc
 import itertools
 import random
 import threading
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
 from fakes.faulty_disk import FaultyDisk
-from sheepfs.core.errors import CorruptError, ObjectNotFoundError, RetryableError
+from sheepfs.core.errors import CorruptError, NoSpaceError, ObjectNotFoundError, RetryableError
 from sheepfs.core.geometry import data_object, make_layer, map_object
 from storaged.store.directory import DataDirectory
 from storaged.store.format import Sources
@@ -517,3 +520,30 @@ def test_threads_unshare_beside_readers_and_flushes(tmp_path: Path) -> None:
     for oid in oids[-3:]:
         assert bad_blocks(store, oid) == []
     store.close()
+
+
+@pytest.mark.parametrize("action", ["doubt", "accept", "patch", "accept with a patch"])
+def test_a_repair_that_fails_leaks_no_descriptor(
+    disk: FaultyDisk, store: ObjectStore, action: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("CRITICAL")  # Captured errors would keep files open through their tracebacks.
+    put(store, A, 0, _DATA, create=True)
+    copy(store, A, B, 0, b"x")
+    patch = level(store, A, C, 9)
+    flush(store)
+    disk.kill()
+    disk.rot(_file(B), (4 << 20) + 600)
+    store = open_store(disk)
+    store.mark([B, C])
+    actions: dict[str, Callable[[], object]] = {
+        "doubt": lambda: store.doubts(B),
+        "accept": lambda: store.accept_unverified(B, 1),
+        "patch": lambda: apply(store, B, patch),
+        "accept with a patch": lambda: store.accept_unverified(C, 1, patch),
+    }
+    disk.faults.update(truncate=errno.ENOSPC, pwrite=errno.ENOSPC)
+    before = set(disk._fds)
+    with pytest.raises((CorruptError, NoSpaceError)):
+        actions[action]()
+    gc.collect()
+    assert set(disk._fds) <= before
