@@ -26,7 +26,8 @@ MIB = 1 << 20
 EPILOG = (
     "`tools/bench recovery` measures recovery, on a cluster of its own, `tools/bench growth` what"
     " very many objects cost, `tools/bench programs` qemu-img, PostgreSQL and several disks at"
-    " once: see their --help."
+    " once, `tools/bench footprint` idle processor time and peak memory, `tools/bench limits` what"
+    " FUSE and the disk allow: see their --help."
 )
 
 
@@ -152,7 +153,7 @@ def table(results: Sequence[Result]) -> str:
 
 def main() -> int:
     """Entry point."""
-    if sys.argv[1:2] in (["recovery"], ["growth"], ["programs"]):
+    if sys.argv[1:2] in (["recovery"], ["growth"], ["programs"], ["limits"], ["footprint"]):
         return int(import_module(f"benchmarks.bench_{sys.argv.pop(1)}").main())
     parser = argparse.ArgumentParser(prog="tools/bench", description=__doc__, epilog=EPILOG)
     parser.add_argument("file", type=Path, help="the file to measure; ITS CONTENT IS OVERWRITTEN")
