@@ -74,7 +74,7 @@ def find_endpoint(args: argparse.Namespace) -> Endpoint:
     try:
         is_local = ipaddress.ip_address(host.strip("[]")).is_loopback
     except ValueError as error:
-        raise UsageError(f"--listen {args.listen}: this is no address") from error
+        raise UsageError(f"--listen {args.listen}: not a valid address") from error
     if not is_local and args.tls_cert is None and not args.no_tls:
         raise UsageError(
             f"--listen {args.listen} serves other hosts: give --tls-cert and --tls-key, or --no-tls"

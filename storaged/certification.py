@@ -33,7 +33,7 @@ class Certification:
     async def _certify(self, client: Client, header: Header, asked: dict[str, Any]) -> None:
         peer = client.certificate
         if peer is None:
-            raise UsageError("only who has a certificate, or a token, gets one")
+            raise UsageError("this request needs a certificate or a token")
         if asked.get("revoke"):
             await self._identities.resign(peer.id)
             client.reply_json(header, {})

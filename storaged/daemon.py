@@ -207,7 +207,7 @@ class Daemon:
         log.info("stopping: leaving the cluster", extra=fields(event="stopping"))
         if parts.disk_watch.hangs_s:
             log.warning(
-                "the disk hangs: this daemon ends once it gets on, or when it is killed;"
+                "the disk hangs: this daemon exits once the disk responds, or when it is killed;"
                 " nobody waits for it"
             )
         await announcer.withdraw()

@@ -64,7 +64,7 @@ class DiskWatch:
             self._unreadable_told = count
             log.error(
                 "the disk could not read blocks %d times since the start: they count as damaged,"
-                " and are written anew if another node has them. If this goes on, replace the disk",
+                " and are rewritten if another node has them. If this goes on, replace the disk",
                 count, extra=fields(event="disk-read-errors", count=count),
             )  # fmt: skip
 
@@ -80,8 +80,8 @@ class DiskWatch:
             if still_s < self._limit_s() * (UNSEEN if activity is None else 1):
                 return
             log.critical(
-                "the disk hangs: it has done nothing for %.0f s of what waits for it. The cluster"
-                " goes on without this node, which comes back when the disk gets on. The kernel's"
+                "the disk hangs: pending I/O has made no progress for %.0f s. The cluster"
+                " goes on without this node, which comes back when the disk responds. The kernel's"
                 " log may say why; a broken disk must be replaced", still_s,
                 extra=fields(event="disk-hangs", directory=self._objects.directory.path),
             )  # fmt: skip
@@ -91,7 +91,7 @@ class DiskWatch:
 
     def _come_back(self) -> None:
         log.warning(
-            "the disk gets on after %.0f s: this node comes back", self.hangs_s,
+            "the disk responds again after %.0f s: rejoining", self.hangs_s,
             extra=fields(event="disk-gets-on", directory=self._objects.directory.path),
         )  # fmt: skip
         self.hangs_s = 0.0

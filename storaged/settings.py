@@ -72,4 +72,4 @@ async def follow(store: Store, key: str, read: Callable[[], Awaitable[None]]) ->
             except (UnreachableError, ProtocolError) as error:
                 retry_s = RETRY_S
                 if complaint.due():
-                    log.warning("cannot read %s, going by the last: %s", key, error)
+                    log.warning("cannot read %s, keeping the last value: %s", key, error)

@@ -57,7 +57,7 @@ class Standstill:
             else:
                 if looks >= LIMIT_LOOKS:
                     log.warning(
-                        "this daemon goes on after %.0f s", looks * LOOK_EVERY_S,
+                        "this daemon resumed after %.0f s", looks * LOOK_EVERY_S,
                         extra=fields(event="goes-on", directory=self._directory),
                     )  # fmt: skip
                 looks = 0
@@ -74,8 +74,8 @@ class Standstill:
     def _complain(self) -> None:
         frame = sys._current_frames()[self._thread]
         log.critical(
-            "this daemon stands still: a call has not returned for %.0f s. If it waits for the"
-            " disk, that hangs, and the kernel's log may say why. The cluster goes on without this"
+            "this daemon is blocked: a call has not returned for %.0f s. The disk may be "
+            "hanging; the kernel's log may say why. The cluster goes on without this"
             " node, which comes back when the call returns; a broken disk must be replaced",
             LIMIT_LOOKS * LOOK_EVERY_S,
             extra=fields(

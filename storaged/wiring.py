@@ -228,7 +228,7 @@ class Services:
             # A group may have changed since the report: the node will report it again.
             confirmed = groups if known is None else [group for group in groups if group in known]
             if groups and not confirmed:
-                reason = f"node {node} has not caught up with what it is said to have"
+                reason = f"node {node} has not resynced the groups reported for it"
                 self.refusals.note(Refused.JOINED, client.peer, reason)
                 raise UsageError(reason)
             self.leader.joined(node, incarnation, confirmed)
@@ -276,7 +276,7 @@ class Services:
                 await link.call(Op.JOINED, body, timeout_s=1)
                 return
             except SheepError as error:
-                log.debug("node %d does not take the report: %s", link.node, error)
+                log.debug("node %d did not accept the report: %s", link.node, error)
 
     def _tell_traffic(self, client: Client, header: Header, payload: Buffer) -> None:
         record = self._announcer.record

@@ -251,7 +251,7 @@ class Attachments:
             await let_go()
         except NO_ANSWER as error:
             # The lock is on the mount's shared lease, so it would never expire.
-            log.warning("VDI %d is let go once etcd answers: %s", attachment.vdi, error)
+            log.warning("VDI %d will be detached once etcd answers: %s", attachment.vdi, error)
             self._defer_detach(attachment.vdi, let_go)
 
     def _defer_detach(self, vdi: int, let_go: Callable[[], Awaitable[None]]) -> None:
@@ -265,7 +265,7 @@ class Attachments:
                     except NO_ANSWER:
                         raise
                     except SheepError as error:
-                        log.error("the lock of VDI %d may stay: %s", vdi, error)
+                        log.error("cannot release the lock of VDI %d: %s", vdi, error)
                     del self._pending_detaches[vdi]
 
         self._pending_detaches[vdi] = once
@@ -287,7 +287,7 @@ class Attachments:
                 except NO_ANSWER as error:
                     log.debug("etcd does not answer yet: %s", error)
                 except SheepError as error:
-                    log.error("a lock may stay: %s", error)
+                    log.error("cannot release a lock: %s", error)
                     return None
 
         self._nursery.start_soon(again)
@@ -304,7 +304,7 @@ class Attachments:
         for lock in (await self._catalog.store.list(locks))[0]:
             vdi = lock.key.removeprefix(locks)
             if lock.lease == lease and vdi not in self._journaled():
-                log.info("VDI %s was let go by a process that died meanwhile", vdi)
+                log.info("VDI %s was detached by a process that has since died", vdi)
                 await self._free(int(vdi))
 
     async def _bury(self, vdi: int) -> None:
@@ -355,7 +355,7 @@ class Attachments:
         held = [volume for volume in self._volumes() if volume.attachment is not None]
         if not held:
             return
-        log.warning("the lease in etcd has ended; taking %d VDIs back", len(held))
+        log.warning("the lease in etcd has expired; reattaching %d VDIs", len(held))
         new = await self.lease()
         for volume in held:
             if volume.attachment is None:

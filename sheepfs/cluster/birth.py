@@ -39,7 +39,7 @@ class Birth(NamedTuple):
         if attributes is not None and not (
             isinstance(attributes, dict) and all(isinstance(v, str) for v in attributes.values())
         ):
-            raise ValueError("attributes are texts by name")
+            raise ValueError("attributes must map names to strings")
         return cls(int(arguments.get("reserved", 0)), attributes)
 
 

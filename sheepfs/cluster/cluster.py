@@ -157,7 +157,7 @@ class Cluster:
         elif not tag and not new_tag:
             await self.catalog.vdis.rename(old, new, replace)
         elif not tag or not new_tag or vdi != new_vdi:
-            raise UsageError(f"{old} to {new}: of a snapshot's name only the tag can be changed")
+            raise UsageError(f"{old} to {new}: only the tag of a snapshot can be changed")
         elif tag != new_tag:
             if replace and new in await self._listing.names():
                 await self.catalog.snapshots.delete(vdi, new_tag)
@@ -299,7 +299,7 @@ class Cluster:
                 for item in self.volumes.ids() - alive:
                     await self.catalog.trash.keep(item)
             except SheepError as error:
-                log.info("what is deleted and open is not kept yet: %s", error)
+                log.info("deleted files that are open are not pinned yet: %s", error)
 
     async def tend(self, work: Callable[[Cluster], Awaitable[None]]) -> None:
         """Run background work until `close`."""

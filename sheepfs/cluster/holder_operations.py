@@ -102,7 +102,7 @@ class HolderOperations:
                 except RetryableError as error:
                     # The holder let it go meanwhile, or another took it.
                     log.info("%s of %s: %s", what, volume.name, error)
-        raise UnreachableError(f"{volume.name} goes from mount to mount: try again")
+        raise UnreachableError(f"{volume.name} keeps moving between mounts: try again")
 
     async def serve(self, volume: Volume, request: RequestRecord, on_progress: OnProgress) -> bool:
         """Serve another host's request; return False if the volume is not (still) held here.

@@ -126,7 +126,7 @@ async def ask(
                     if request.outcome:
                         raise RefusedByHolderError(request.outcome.removeprefix(ERROR))
                     if await is_free():
-                        raise RetryableError("it was let go before there was an answer")
+                        raise RetryableError("it was detached before the holder answered")
             raise NoAnswerError(f"its host did not answer within {ANSWER_TIMEOUT_S:g} s")
         finally:
             with trio.move_on_after(RELEASE_S, shield=True):
@@ -246,7 +246,7 @@ class RequestServer:
                         return
                     outcome = DONE
                 except SheepError as error:
-                    log.warning("%s of %s asked by another: %s", request.what, of, error)
+                    log.warning("%s of %s requested remotely: %s", request.what, of, error)
                     outcome = ERROR + str(error)
                 await self._tell(key, dataclasses.replace(latest, outcome=outcome))
         except SheepError as error:
@@ -273,7 +273,7 @@ class RequestServer:
                 if await self._put(key, request):
                     return
             except NO_ANSWER as error:
-                log.info("the outcome of request %s is not told yet: %s", key, error)
+                log.info("cannot report the outcome of request %s yet: %s", key, error)
             await trio.sleep(RETRY_S)
 
     async def _put(self, key: str, request: RequestRecord) -> bool:

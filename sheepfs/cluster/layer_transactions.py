@@ -62,7 +62,7 @@ class NewLayers:
             try:
                 await self._catalog.layers.abandon(layer)
             except NO_ANSWER as error:
-                log.info("layer %#x goes with its lease: %s", layer, error)
+                log.info("layer %#x stays until its lease ends: %s", layer, error)
 
 
 class LayerTransactions:
@@ -135,5 +135,5 @@ class LayerTransactions:
 def attachment_of(volume: Volume) -> Attachment:
     """Return a VDI's attachment. Raises SheepError: it is not held here."""
     if volume.attachment is None:
-        raise SheepError(f"{volume.name} was let go meanwhile")
+        raise SheepError(f"{volume.name} was detached meanwhile")
     return volume.attachment

@@ -45,7 +45,7 @@ async def capacity_of(router: Router, copies: int) -> Capacity:
         try:
             rooms[node] = room_of(await link.call_json(Op.STATUS, timeout_s=CAPACITY_TIMEOUT_S))
         except (SheepError, *MALFORMED) as error:
-            log.info("node %d tells no capacity: %s", node, error)
+            log.info("node %d did not report its capacity: %s", node, error)
 
     async with trio.open_nursery() as nursery:
         for node in router.map.nodes:

@@ -27,13 +27,13 @@ def parse_pages(data: Buffer) -> array[int]:
         ProtocolError: these are not whole pages, or they name a layer that cannot exist.
     """
     if not data or len(data) % BLOCK_SIZE:
-        raise ProtocolError(f"{len(data)} bytes are no pages of a map")
+        raise ProtocolError(f"{len(data)} bytes are not whole map pages")
     owners = array("Q")
     owners.frombytes(data)
     if sys.byteorder == "big":
         owners.byteswap()
     if max(owners) > MAX_LAYER:
-        raise ProtocolError("a map page holds a layer that cannot be")
+        raise ProtocolError("a map page holds an invalid layer")
     return owners
 
 

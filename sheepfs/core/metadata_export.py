@@ -115,7 +115,7 @@ class Export:
         try:
             body = json.loads(data)
             if body.get("what") != WHAT:
-                raise ProtocolError("this is no export of sheepfs metadata")
+                raise ProtocolError("this is not an export of sheepfs metadata")
             if body["format"] != FORMAT:
                 raise ProtocolError(
                     f"the export has format {body['format']}; this version knows {FORMAT}"
@@ -131,7 +131,7 @@ class Export:
             )
         except MALFORMED as error:
             raise ProtocolError(
-                f"this is no export of sheepfs metadata, or not all of it: {error!r}"
+                f"this is not an export of sheepfs metadata, or not all of it: {error!r}"
             ) from error
         export.check()
         return export

@@ -116,15 +116,15 @@ class Meter:
     def decode(cls, content: object) -> Self:
         """Validate and parse `encode`'s result. Raises ProtocolError."""
         if not isinstance(content, Mapping):
-            raise ProtocolError("a meter that is no JSON object")
+            raise ProtocolError("a meter that is not a JSON object")
         buckets = content.get("buckets")
         rest = [content.get(key) for key in ("bytes", "ns", "errors")]
         if not isinstance(buckets, list) or len(buckets) > BUCKETS:
-            raise ProtocolError("a meter whose buckets are no list of at most 64 numbers")
+            raise ProtocolError("a meter whose buckets are not a list of at most 64 numbers")
         for number in (*buckets, *rest):
             # JSON's true is an int, too.
             if type(number) is not int or not 0 <= number < _LIMIT:
-                raise ProtocolError("a meter with something else than counts")
+                raise ProtocolError("a meter with values that are not counts")
         return cls(buckets, *rest)  # type: ignore[arg-type]
 
 
@@ -167,5 +167,5 @@ class Traffic:
     def decode(cls, content: object) -> Self:
         """Validate and parse `encode`'s result, ignoring other keys. Raises ProtocolError."""
         if not isinstance(content, Mapping):
-            raise ProtocolError("traffic that is no JSON object")
+            raise ProtocolError("traffic that is not a JSON object")
         return cls(*(Meter.decode(content.get(kind)) for kind in KINDS))

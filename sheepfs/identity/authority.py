@@ -98,7 +98,7 @@ class Authority:
             certificate = x509.load_pem_x509_certificate(content["certificate"].encode())
             key = load_private(content["key"].encode())
         except (ValueError, TypeError, LookupError) as error:
-            raise UsageError(f"this is no authority: {error}") from error
+            raise UsageError(f"this is not an authority: {error}") from error
         return cls(certificate, key)
 
     def save(self, directory: Path) -> None:
@@ -150,7 +150,7 @@ class Authority:
         try:
             return self._sign(id_, name, key, days, addresses)
         except (ValueError, TypeError) as error:
-            raise UsageError(f"no certificate can say this: {error}") from error
+            raise UsageError(f"not valid in a certificate: {error}") from error
 
     def _sign(
         self, id_: str, name: str, key: PublicKey, days: int, addresses: Sequence[str]

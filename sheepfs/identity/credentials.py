@@ -96,7 +96,7 @@ class Identity:
             try:
                 self._read()
             except UsageError as error:
-                log.warning("going on with the former certificate: %s", error)
+                log.warning("keeping the previous certificate: %s", error)
 
     def _changed(self) -> list[int]:
         with suppress(OSError):

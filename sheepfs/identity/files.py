@@ -58,6 +58,6 @@ def write(path: Path, content: bytes, mode: int) -> None:
             path.unlink()  # A partial file would be mistaken for a key.
             raise
     except FileExistsError as error:
-        raise UsageError(f"{path} is there already; remove it first if it is to go") from error
+        raise UsageError(f"{path} is there already; remove it first to replace it") from error
     except OSError as error:
         raise UsageError(f"cannot write {path}: {error.strerror}") from error

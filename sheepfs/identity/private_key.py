@@ -39,9 +39,9 @@ def load_private(pem: bytes) -> PrivateKey:
     try:
         key = load_pem_private_key(pem, None)
     except (ValueError, TypeError, UnsupportedAlgorithm) as error:
-        raise UsageError(f"this is no private key: {error}") from error
+        raise UsageError(f"this is not a private key: {error}") from error
     if not isinstance(key, PrivateKey):
-        raise UsageError("this is no key that sheepfs has made")
+        raise UsageError("this key was not made by sheepfs")
     return key
 
 
@@ -50,7 +50,7 @@ def load_public(pem: str) -> PublicKey:
     try:
         key = load_pem_public_key(pem.encode())
     except (ValueError, UnsupportedAlgorithm) as error:
-        raise UsageError(f"this is no public key: {error}") from error
+        raise UsageError(f"this is not a public key: {error}") from error
     if not isinstance(key, PublicKey):
-        raise UsageError("this is no key that sheepfs has made")
+        raise UsageError("this key was not made by sheepfs")
     return key

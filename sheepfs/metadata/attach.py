@@ -188,12 +188,12 @@ class Attachment:
                 try:
                     record = await self.catalog.records.commit(decide)
                 except NO_ANSWER as error:
-                    log.info("VDI %d: lock not put again yet: %s", self.vdi, error)
+                    log.info("VDI %d: lock not reacquired yet: %s", self.vdi, error)
                     await trio.sleep(RETRY_S)
                     continue
                 if record is not None:
                     self.record = record
-                    log.info("VDI %d: lock put again after the lease had ended", self.vdi)
+                    log.info("VDI %d: lock reacquired after the lease expired", self.vdi)
                 return
 
     async def is_locked(self) -> bool:
@@ -381,7 +381,7 @@ async def _give_back(held: Attachment, *, keep: bool) -> bool:
             )
             return True
         except SheepError as error:
-            log.info("VDI %d is not given back yet: %s", held.vdi, error)
+            log.info("VDI %d is not released yet: %s", held.vdi, error)
     return False
 
 

@@ -33,8 +33,8 @@ from sheepfs.metadata.transactions import Draft, Records
 
 _Decide = Callable[[Draft, SecurityRecord], Awaitable[SecurityRecord]]
 _EVENT_TEXTS = {
-    Rotation.TRUST: "the authority {new} is to take over from {old}: all hosts are to trust it",
-    Rotation.RENEW: "the authority {new} signs certificates now: all hosts are to renew theirs",
+    Rotation.TRUST: "the authority {new} is to take over from {old}: all hosts must trust it",
+    Rotation.RENEW: "the authority {new} signs certificates now: all hosts must renew theirs",
     Rotation.FORGET: "certificates of the authority before {new} are refused: all hosts forget it",
     "": "the authority {new} has taken over: nobody trusts the one before it",
 }

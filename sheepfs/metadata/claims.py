@@ -146,7 +146,7 @@ def asking(router: Router) -> Ask:
             try:
                 answer = await link.call_json(Op.STATUS, question, timeout_s=ASK_TIMEOUT_S)
             except SheepError as error:
-                log.debug("node %d does not tell of %s: %s", link.node, question, error)
+                log.debug("node %d did not report on %s: %s", link.node, question, error)
                 continue
             if isinstance(answer, dict):
                 answers.append(answer)

@@ -456,7 +456,7 @@ class Etcd:
                 continue
             if other in apart:
                 if not other.is_separate:
-                    log.error("%s is used no more: %s", other.name, _describe(found))
+                    log.error("%s is no longer used: %s", other.name, _describe(found))
                 other.is_separate, other.is_used = True, False
             elif other in both and other.is_separate:
                 other.is_separate = False
@@ -542,8 +542,8 @@ def _raise_refusal(error: grpc.RpcError) -> None:
         raise LeaseGoneError(f"etcd: {details}") from error
     if error.code() == grpc.StatusCode.PERMISSION_DENIED:
         raise DeniedError(
-            "etcd does not let this program do that: its certificate was revoked, or has a role"
-            " for less"
+            "etcd does not let this program do that: its certificate was revoked, or its role "
+            "does not allow it"
         ) from error
     if error.code() in _REFUSED:
         raise UsageError(f"etcd refuses the request: {details}") from error

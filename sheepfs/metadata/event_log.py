@@ -107,7 +107,7 @@ class EventLog(logging.Handler):
             try:
                 await self.store()
             except SheepError as error:
-                log.debug("events are kept later: %s", error)
+                log.debug("cannot store events yet: %s", error)
                 await trio.sleep(RETRY_S)
                 self._arrived.set()
 

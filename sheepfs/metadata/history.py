@@ -93,7 +93,7 @@ class RevisionGuard:
             if base > latest.base and base + revision >= sum(latest):
                 self._history.known = latest = Known(base, revision)
             if self._reason and base == latest.base > self._lost_at:
-                log.warning("%s went back and is vouched for: it is used again", self._what)
+                log.warning("%s went back and was accepted: using it again", self._what)
                 self._reason = ""
         self.note(revision, known)
 
@@ -148,8 +148,8 @@ def _reason(what: str, revision: int, seen: int) -> str:
     return (
         f"{what} went back from revision {seen} to {revision}: it was restored from older data, and"
         " nothing is changed in it any more. Bring the newer data back, or stop all storage"
-        " daemons, accept the older one with: sheepctl metadata accept, and start daemons and"
-        " mounts anew"
+        " daemons, accept the older one with: sheepctl metadata accept, and restart daemons "
+        "and mounts"
     )
 
 

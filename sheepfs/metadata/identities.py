@@ -133,7 +133,7 @@ class Identities:
             old = await draft.get(self._keys.identity(id_), IdentityRecord)
             if old is not None and old.is_brief:
                 raise UsageError(
-                    f"{name} has a certificate for a while only: `sheepctl identity issue` makes"
+                    f"{name} has only a temporary certificate: `sheepctl identity issue` makes"
                     " another"
                 )
             # An earlier certificate may expire later, and a revocation must cover it too.

@@ -119,7 +119,7 @@ class Outcomes:
                     return 0
                 found = await self._store.get(mark.key)
                 if found is None:
-                    raise LeaseGoneError("etcd has removed what would tell")
+                    raise LeaseGoneError("etcd no longer has that history")
                 return found.mod_revision if found.value == HAPPENED else 0
             except LeaseGoneError as error:
                 raise _unknown(lost) from error

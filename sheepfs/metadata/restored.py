@@ -35,7 +35,7 @@ async def numbers_of(store: Store, keys: Keys) -> HighestSeen:
     try:
         layer = 0 if counter is None else int(counter.value)
     except ValueError as error:
-        raise ProtocolError(f"{keys.counter('layer')} in etcd is no number") from error
+        raise ProtocolError(f"{keys.counter('layer')} in etcd is not a number") from error
     return HighestSeen(max(epochs, default=0), fencing.token(revision), layer)
 
 
@@ -60,5 +60,5 @@ async def refuse_restored(
                     f"etcd knows less than {who}: the last {kind} there is {there}, here {here}. It"
                     " was restored from older data, or is another's. Bring newer data back, or stop"
                     " all storage daemons, accept what there is with: sheepctl metadata accept, and"
-                    " start daemons and mounts anew"
+                    " restart daemons and mounts"
                 )

@@ -148,7 +148,7 @@ class RootReader:
                 return first
             if not unread:
                 if trio.current_time() > give_up:
-                    raise RetryableError("a snapshot, clone or copy is being made for long")
+                    raise RetryableError("a snapshot, clone or copy is taking a long time")
                 await trio.sleep(BUILDING_POLL_S)
             roots = await self.of(family)
 

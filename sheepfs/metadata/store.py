@@ -248,7 +248,7 @@ class LeaseKeeper:
                     return
             except UnreachableError as error:
                 if complaint.due():
-                    log.warning("lease not renewed, trying on: %s", error)
+                    log.warning("lease not renewed, retrying: %s", error)
                 await trio.sleep(min(RETRY_S, self.ttl_s / 3))
                 continue
             self._renewed = sent

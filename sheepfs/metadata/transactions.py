@@ -157,7 +157,7 @@ async def patiently(change: Callable[[], Awaitable[_T]]) -> _T:
         except UnreachableError as error:
             if trio.current_time() > give_up:
                 raise
-            log.info("trying on: %s", error)
+            log.info("retrying: %s", error)
         await trio.sleep(AWAY_POLL_S)
 
 

@@ -121,7 +121,7 @@ async def _begin(
         return revision, set()
     if ImportRecord.decode(marker.value).checksum != export.checksum:
         raise UsageError(
-            "another file was being imported here, and not to its end: complete that one, or give"
+            "another file was being imported here, and did not finish: complete that one, or give"
             f" it up with: etcdctl del --prefix {keys.root}"
         )
     if any(kv.lease or wanted.get(key) != kv.value for key, kv in there.items()):
@@ -178,7 +178,7 @@ def _running(there: Mapping[str, KeyValue], keys: Keys) -> str:
 
 def _half_done(name: str) -> str:
     return (
-        f"an import into cluster {name!r} has not come to its end: complete it with"
+        f"an import into cluster {name!r} has not finished: complete it with"
         " sheepctl metadata import and the same file"
     )
 

@@ -145,7 +145,7 @@ class TrashRecords:
         vdi_name = trashed.name if named is None else named.name
         wanted_name, tag = (vdi_name, trashed.tag) if wanted is None else split_name(wanted)
         if not tag:
-            raise UsageError(f"{wanted!r} is no name of a snapshot: use VDI@TAG")
+            raise UsageError(f"{wanted!r} is not a snapshot name: use VDI@TAG")
         check_vdi_name(wanted_name)
         check_tag(tag)
         if named is None:

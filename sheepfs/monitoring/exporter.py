@@ -123,7 +123,7 @@ class Exporter:
             await trio.sleep(PAUSE_S)
         path = request.target.partition(b"?")[0]
         if not is_whole:
-            return _Answer(413, b"no request has a body here\n", keep=False)
+            return _Answer(413, b"requests must not have a body\n", keep=False)
         if request.method not in (b"GET", b"HEAD"):
             return _Answer(405, b"only GET and HEAD\n")
         if path == b"/metrics":

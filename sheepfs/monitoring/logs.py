@@ -142,7 +142,9 @@ class NoFlood(logging.Filter):
         kind = (record.name, str(record.msg))
         count = self._seen[kind] = self._seen.get(kind, 0) + 1
         if count == BURST:
-            record.msg = f"{record.getMessage()} (more like this is left out for {BURST_S:g} s)"
+            record.msg = (
+                f"{record.getMessage()} (similar messages are suppressed for {BURST_S:g} s)"
+            )
             record.args = None
         return count <= BURST
 

@@ -413,7 +413,7 @@ async def _watch_signals(
             elif number != signal.SIGQUIT and await _stays_in_use(wishes):
                 users = await trio.to_thread.run_sync(describe_users, place.path)
                 log.error(
-                    "%s: %s is in use, and not ended: %s. SIGQUIT ends it all the same",
+                    "%s: %s is in use and stays mounted: %s. SIGQUIT unmounts it anyway",
                     name, place.path, users or "nobody knows by whom",
                 )  # fmt: skip
             else:

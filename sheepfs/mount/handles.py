@@ -290,7 +290,7 @@ class Handles:
                     self.release(handle.fh)
                 return None
             except SheepError as error:
-                log.warning("VDI %d waits to be held again: %s", vdi, error)
+                log.warning("VDI %d is waiting to be reattached: %s", vdi, error)
             await trio.sleep(RETRY_S)
         return None
 

@@ -193,7 +193,7 @@ async def serve(
 
 async def _leave(tap: Tap, namespace: Namespace) -> None:
     """Leave the mount to the next process."""
-    log.info("flushing open VDIs; the next process goes on with them")
+    log.info("flushing open VDIs; the next process takes them over")
     await tap.finish()
     namespace.leave()
     # A thread works even if a task cannot be cancelled: one hung VDI must not block all others.
@@ -203,7 +203,7 @@ async def _leave(tap: Tap, namespace: Namespace) -> None:
 
 
 def _end_at_once() -> None:
-    log.error("flushing takes too long; the next process goes on as after a crash")
+    log.error("flushing takes too long; the next process recovers as after a crash")
     os._exit(0)
 
 

@@ -214,8 +214,8 @@ class Tap:
             self._nursery.start_soon(self._hold_again, vdi)
         if not self._replies.notify(protocol.encode_resend()):
             log.warning(
-                "this kernel (older than 6.9) does not send again what was not answered: where the "
-                "process before this one was killed, programs may wait for ever"
+                "this kernel (older than 6.9) does not resend unanswered requests: if the previous "
+                "process was killed, programs may wait for ever"
             )
 
     async def _hold_again(self, vdi: int) -> None:

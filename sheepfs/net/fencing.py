@@ -69,7 +69,7 @@ async def fence_everywhere(
                     await router.wait_map()
     silent = ", ".join(str(node) for node, _ in _missing(router, done, used))
     if not silent:
-        raise UnreachableError(f"VDI {vdi} cannot be taken: etcd does not tell the cluster map")
+        raise UnreachableError(f"VDI {vdi} cannot be taken: cannot read the cluster map from etcd")
     raise UnreachableError(
         f"VDI {vdi} cannot be taken: node {silent} does not answer, and has not been voted out or "
         "is among the last that hold a group of it: bring it back (sheepctl cluster status)"
@@ -84,7 +84,7 @@ async def _read(pools: Pools) -> Collection[int] | None:
     try:
         return await pools()
     except RetryableError as error:
-        log.info("fencing: it cannot be read which pools the VDI uses: %s", error)
+        log.info("fencing: cannot read which pools the VDI uses: %s", error)
         return None
 
 

@@ -100,7 +100,7 @@ class Link:
     def _handle(self, header: Header, payload: memoryview) -> None:
         if header.op == _ACKS:
             if len(payload) % 4:
-                raise ProtocolError("acknowledgements that are no list of numbers")
+                raise ProtocolError("acknowledgements that are not a list of numbers")
             self.has_room = bool(header.flags & FLAG_ROOM)
             changes = self.changes
             for (number,) in _NUMBER.iter_unpack(payload):

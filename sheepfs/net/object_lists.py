@@ -108,7 +108,9 @@ async def learn_fences(
             try:
                 told = {int(vdi): int(token) for vdi, token in answer.items()}
             except MALFORMED as error:
-                raise ProtocolError(f"node {link.node} tells its fences badly: {error}") from error
+                raise ProtocolError(
+                    f"node {link.node} sent a bad list of fences: {error}"
+                ) from error
             # Older versions send everything each time, in any order.
             piece = {vdi: token for vdi, token in told.items() if vdi >= least}
             learn(piece)

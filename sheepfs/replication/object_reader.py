@@ -244,7 +244,7 @@ class ObjectReader:
                         self._repair_soon(other, fields)
                     return body
             if len(bad) == len(sync) and sync:
-                log.error("%s: no replica can give it: %s", describe_oid(oid), bad)
+                log.error("%s: no replica can serve it: %s", describe_oid(oid), bad)
                 raise bad[sync[0]]
             with trio.move_on_after(RETRY_S):
                 await self._router.wait_map()
@@ -263,7 +263,7 @@ class ObjectReader:
         link = self._router.link(node)
         if link is not None:
             log.warning(
-                "%s: node %d cannot give it; it repairs its copy", describe_oid(fields["oid"]), node
+                "%s: node %d cannot serve it; repairing its copy", describe_oid(fields["oid"]), node
             )
             link.request(Op.REPAIR, next_request(), ignore_answer, b"", **fields)
 

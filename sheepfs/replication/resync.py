@@ -78,7 +78,7 @@ class Resyncer:
         if isinstance(outcome[0], FencedError):
             raise FencedError(str(outcome[0]))
         if outcome[0]:
-            raise CorruptError(f"{describe_oid(state.oid)}: no replica can give it")
+            raise CorruptError(f"{describe_oid(state.oid)}: no replica can serve it")
 
     def open_soon(self, state: ObjectState) -> None:
         """Open in a task; the object's queued writes proceed once it is open."""

@@ -274,7 +274,7 @@ class Unflushed:
         away = {node for node in self._members(self._flushing) if router.link(node) is None}
         if nodes := ", ".join(map(str, sorted(self._unanswered | away))):
             return f"a flush waits for node {nodes}"
-        return "a flush waits for the cluster to settle"
+        return "a flush waits for a stable cluster map"
 
     def _flush_nodes(self, nodes: set[int], layer: int, done: Callable[[bool], None]) -> bool:
         """Send FLUSH to all `nodes`, if all are linked; `done` is told whether all did it."""

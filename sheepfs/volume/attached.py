@@ -160,7 +160,7 @@ class Attached:
         for write in writes:
             for index, _, _ in split(write.offset, len(write.data)):
                 await self._load_surely(index)
-        log.info("%s: %d writes of the process before this one go on", self.name, len(writes))
+        log.info("%s: replaying %d writes of the previous process", self.name, len(writes))
 
         def again(done: Completed) -> None:
             # All at once, so in their order.
@@ -555,7 +555,7 @@ class Attached:
                 async with self._map_lock, self.flusher.paused(), self.gate.held():
                     await self._repair_map()
             except SheepError as error:
-                log.error("%s: what is left is not known yet: %s", self.name, error)
+                log.error("%s: cannot repair the map after a loss yet: %s", self.name, error)
                 await trio.sleep(REPAIR_AGAIN_S)
 
     async def _repair_map(self) -> None:
@@ -579,7 +579,7 @@ class Attached:
                     if self.attachment.record.next == self.open_layer:
                         await self._attacher.freeze_former(self.attachment)
             except SheepError as error:
-                log.info("%s has two open layers yet: %s", self.name, error)
+                log.info("%s still has two open layers: %s", self.name, error)
                 await trio.sleep(RETRY_S)
 
     async def _reclaim_now_and_then(self) -> None:
@@ -595,4 +595,4 @@ class Attached:
                 await self._attacher.want_reclaim(self.attachment.record.family)
                 asked = copied
             except SheepError as error:
-                log.info("%s: no reclaim can be asked for now: %s", self.name, error)
+                log.info("%s: cannot request reclaim now: %s", self.name, error)

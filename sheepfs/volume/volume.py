@@ -237,7 +237,7 @@ class Volume:
                 await self._detach_if(lambda held: held.gives_way)
             except SheepError as error:
                 # It is released anyway, and the next holder begins again.
-                log.warning("%s is given away: %s", self.name, error)
+                log.warning("%s is handed over: %s", self.name, error)
             is_done.set()
 
         # The caller may be cancelled, and half a detach would leave a lock that nobody removes.

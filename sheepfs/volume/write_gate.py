@@ -100,7 +100,7 @@ class WriteGate:
     def check(self) -> None:
         """Raise LetGoError if the VDI was released."""
         if self._is_over:
-            raise LetGoError("the VDI was let go meanwhile")
+            raise LetGoError("the VDI was detached meanwhile")
 
     @property
     def is_busy(self) -> bool:

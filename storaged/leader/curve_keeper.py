@@ -66,7 +66,7 @@ class CurveKeeper:
                     at = self._wall() // HOUR.step_s * HOUR.step_s
                     await self._keep(point(at, asked_at - former_at, former, before))
             except (SheepError, *MALFORMED) as error:
-                log.debug("no point for the curves: %s", error)
+                log.debug("cannot record a history sample: %s", error)
                 self._known = None
 
     async def _keep(self, latest: CurvePoint) -> None:

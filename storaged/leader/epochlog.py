@@ -55,7 +55,7 @@ def log_losses(seen: EtcdState, after: ClusterMap) -> None:
         groups = seen.map.pools.get(pool, ())
         if pg < len(groups) and node in after.pools[pool][pg].sync and node not in groups[pg].sync:
             log.warning(
-                "group %d of pool %d goes on with what node %d has, on an operator's word:"
+                "group %d of pool %d goes on with what node %d has, by operator request:"
                 " nodes %s are not waited for",
                 pg, pool, node, ", ".join(map(str, groups[pg].sync)),
                 extra=fields(event="accepted-loss", epoch=after.epoch, node=node),

@@ -269,7 +269,7 @@ class Leader:
             self._joined.clear()
             self._empty = None
             self._liveness.forget()
-        log.warning("node %d leads no longer", self._announcer.node)
+        log.warning("node %d is no longer the leader", self._announcer.node)
 
     async def _look_and_decide(self) -> bool:
         """Do one round; return whether this daemon still leads."""
@@ -385,7 +385,7 @@ class Leader:
     async def _give_up(self) -> None:
         """Resign, so that a better connected node can lead."""
         log.warning(
-            "node %d does not reach most of the nodes that etcd hears of: another one is to lead."
+            "node %d does not reach most of the nodes that are alive in etcd: stepping down."
             " Is its network to them broken?", self._announcer.node,
         )  # fmt: skip
         unchanged = Unchanged(self._keys.leader, self._revision)
@@ -405,7 +405,7 @@ class Leader:
                         self._liveness.forget()
                         return
             except (UnreachableError, ProtocolError) as error:
-                self._complain("cannot see who is there: %s", error)
+                self._complain("cannot read the membership: %s", error)
             await trio.sleep(DECIDE_EVERY_S)
 
     # --- hints and reports ---------------------------------------------------------------------

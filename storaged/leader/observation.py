@@ -25,7 +25,7 @@ _POOLS = frozenset("12345")
 _NodeRecord = TypeVar("_NodeRecord", AliveRecord, NodeWish)
 _UNREADABLE = {
     AliveRecord: "a daemon of another version wants to join: %s",
-    NodeWish: "what is wanted of a node cannot be read: %s",
+    NodeWish: "cannot read a node's settings: %s",
 }
 
 
@@ -83,7 +83,7 @@ async def look(
         if (setting := there.get(keys.setting("patience"))) is not None:
             patience = Patience.decode(setting.value)
     except ProtocolError as error:
-        complain("what operators said cannot be read: %s", error)
+        complain("cannot read operator settings: %s", error)
     found = there.get(keys.map)
     revision = found.mod_revision if found else 0
     if found is None:

@@ -28,7 +28,7 @@ async def ask_others(router: Router, me: int) -> dict[int, dict[str, Any]]:
         try:
             found[node] = dict(await link.call_json(Op.STATUS, timeout_s=CALL_TIMEOUT_S))
         except (SheepError, *MALFORMED) as error:
-            log.debug("node %d does not tell how it is: %s", node, error)
+            log.debug("node %d did not report its status: %s", node, error)
 
     async with trio.open_nursery() as nursery:
         for node in router.map.nodes.values():

@@ -90,7 +90,7 @@ class EpochMemory:
             except NoSpaceError as error:
                 self._news.set()
                 if complaint.due():
-                    log.warning("the epoch is not written down, trying on: %s", error)
+                    log.warning("cannot save the epoch, retrying: %s", error)
             except SheepError as error:
                 self._on_disk_error(error)
                 return

@@ -81,7 +81,7 @@ class Lookout:
                 await self._look()
                 current.succeeded = True
             except (UnreachableError, ProtocolError) as error:
-                log.debug("what was told cannot be checked: %s", error)
+                log.debug("cannot verify a peer's claim: %s", error)
             current.over.set()
             await trio.sleep(PAUSE_S)
 
@@ -148,7 +148,7 @@ class Hearsay:
             raise UsageError(reason)
         await self._others_fences.ask()
         if self._fences.tokens.get(vdi, 0) < token:
-            raise UnreachableError(f"nobody tells whether etcd has given out token {token}")
+            raise UnreachableError(f"cannot verify that etcd has given out token {token}")
 
     @property
     def last_layer(self) -> int:
@@ -186,7 +186,7 @@ class Hearsay:
         if epoch <= self._router.map.epoch:
             return
         if not is_certain:
-            raise UnreachableError(f"nobody tells whether etcd has a cluster map of epoch {epoch}")
+            raise UnreachableError(f"cannot verify that etcd has a cluster map of epoch {epoch}")
         reason = f"etcd has no cluster map of epoch {epoch}"
         self._refusals.note(Refused.MAP, peer, reason)
         raise UsageError(reason)
@@ -201,7 +201,7 @@ class Hearsay:
         try:
             last = {kv.key: int(kv.value) for kv in counters}
         except ValueError as error:
-            raise ProtocolError(f"a counter in etcd is no number: {error}") from error
+            raise ProtocolError(f"a counter in etcd is not a number: {error}") from error
         vdi, layer = (last.get(keys.counter(what), 0) for what in ("vdi", "layer"))
         # A forced takeover fences the holder with that holder's token plus one.
         self._given = _Given(fencing.token(revision) + 1, vdi, layer)
@@ -213,7 +213,7 @@ class Hearsay:
             try:
                 await learn(link)
             except SheepError as error:
-                log.debug("node %d does not tell: %s", link.node, error)
+                log.debug("node %d did not answer: %s", link.node, error)
 
         with trio.move_on_after(NODES_PATIENCE_S):
             async with trio.open_nursery() as nursery:

@@ -233,7 +233,7 @@ class Announcer:
                     )
             except SheepError as error:
                 if complaint.due():
-                    log.warning("cannot announce this node, trying on: %s", error)
+                    log.warning("cannot announce this node, retrying: %s", error)
             await trio.sleep(RETRY_S)
 
     async def _announce(self, lease: int) -> None:
@@ -251,7 +251,7 @@ class Announcer:
                 await trio.sleep(RETRY_S)
             except NO_ANSWER as error:
                 if complaint.due():
-                    log.warning("cannot announce this node, trying on: %s", error)
+                    log.warning("cannot announce this node, retrying: %s", error)
                 await trio.sleep(RETRY_S)
             else:
                 await self._again.wait()
@@ -292,7 +292,7 @@ def refuse_older_map(found: int, known: int) -> None:
         raise WentBackError(
             f"the cluster map in etcd has epoch {found}, this daemon serves by {known}: etcd was"
             " restored from older data. Bring newer data back, or stop all storage daemons, accept"
-            " what there is with: sheepctl metadata accept, and start daemons and mounts anew"
+            " what there is with: sheepctl metadata accept, and restart daemons and mounts"
         )
 
 

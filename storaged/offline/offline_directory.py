@@ -122,7 +122,7 @@ class OfflineDirectory:
                 except (WrongClusterError, CorruptError) as error:
                     raise type(error)(f"{path}: {error}") from error
                 if block is None:
-                    raise WrongClusterError(f"{path} is no data directory of sheepfs")
+                    raise WrongClusterError(f"{path} is not a sheepfs data directory")
                 directory = cls(path, disk, block)
             except OSError as error:
                 raise disk_error(error, str(path)) from error

@@ -82,4 +82,4 @@ class ReadOnlyDisk(FileDisk):
 
 
 def _refuse() -> NoReturn:
-    raise OSError(errno.EROFS, "this directory is only looked at")
+    raise OSError(errno.EROFS, "this directory is opened read-only")

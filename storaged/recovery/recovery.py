@@ -322,7 +322,7 @@ class Recovery:
             fences = self._replica.fences
             await learn_fences(source, self._replica.gate.map.epoch, fences.table, fences.learn)
         except SheepError as error:
-            log.info("node %d does not tell its fences: %s", source.node, error)
+            log.info("node %d did not send its fences: %s", source.node, error)
             return
         for join in joins:
             join.knows_fences = True
@@ -412,7 +412,7 @@ class Recovery:
             while oid not in join.in_sync and self._joins.is_current(join):
                 await self._try_to_resync(oid, join)
         except ObjectNotFoundError:
-            log.debug("%s: is not there any more", describe_oid(oid))
+            log.debug("%s: no longer exists", describe_oid(oid))
         except SheepError as error:
             log.debug("%s: cannot be resynced yet: %s", describe_oid(oid), error)
         finally:

@@ -120,7 +120,7 @@ class Comparing:
         self._gate.check_sync(header)
         end = header.offset + (header.span or OBJECT_SIZE)
         if (header.offset | end) % BLOCK_SIZE or end > OBJECT_SIZE:
-            raise Refusal(Status.BAD_REQUEST, "a pull of no range of blocks")
+            raise Refusal(Status.BAD_REQUEST, "a pull with an invalid block range")
         if len(payload) != TABLE_SIZE:
             raise Refusal(Status.BAD_REQUEST, "a pull carries 8192 bytes of block hashes")
         entry = self._entry(header.oid)

@@ -102,7 +102,7 @@ class Gate:
     def check_sync(self, header: Header) -> None:
         """Like `check`, and only a member that has everything passes."""
         if self.check(header) is not Role.SYNC:
-            raise Refusal(Status.NOT_MEMBER, "this node has not caught up yet")
+            raise Refusal(Status.NOT_MEMBER, "this node has not resynced yet")
 
     def check_object(self, header: Header) -> None:
         """Refuse an object that is not of the group that the request names."""

@@ -112,7 +112,7 @@ class Resyncer:
             return await self._repair_last_copy(own)
         others = [node for node in group.sync if node != self._gate.node]
         if source is not None and source not in others:
-            return UnreachableError(f"node {source} is no sync member of the group")
+            return UnreachableError(f"node {source} is not a sync member of the group")
         problem: SheepError = ObjectNotFoundError("the group has no other sync member")
         damaged: list[int] = []
         doubtful: list[int] = []
@@ -139,7 +139,7 @@ class Resyncer:
         except SheepError as error:
             return error
         log.error(
-            "%s: no copy is whole; took what is good of one", describe_oid(oid),
+            "%s: no copy is whole; kept the good blocks of one", describe_oid(oid),
             extra=fields(event="salvaged", object=describe_oid(oid), node=damaged[0]),
         )  # fmt: skip
         return None
@@ -199,7 +199,9 @@ class Resyncer:
         await local.disk.read(local.store.accept_unverified, oid, self._gate.map.epoch, better)
         if better is None:
             local.counters.unverified_objects += 1
-            log.info("%s: was written when the node stopped; taken as it is", describe_oid(oid))
+            log.info(
+                "%s: was written when the node stopped; accepted unverified", describe_oid(oid)
+            )
 
     async def note_missed(self, oid: int, version: int) -> None:
         """Confirm that a sync member has a change that this node will miss, and record the miss.
@@ -218,7 +220,7 @@ class Resyncer:
             if not self._local.joins.is_current(join):
                 raise RecoveringError("the group changed meanwhile")
             if join.is_complete:
-                raise RecoveringError("this node has caught up meanwhile: it may miss nothing")
+                raise RecoveringError("this node is in sync by now and must not miss a write")
             if found >= version:
                 join.miss(oid, found)
                 return
@@ -249,8 +251,8 @@ class LastCopy:
         }
         counts = Counter(node for _, nodes in self._waiting.values() for node in nodes)
         return [
-            f"objects ({count}) have blocks at node {self._local.gate.node} that are not what their"
-            f" checksums say, and node {node} may have them: start it, or remove it if it never"
+            f"objects ({count}) have blocks at node {self._local.gate.node} that do not match "
+            f"their checksums, and node {node} may have them: start it, or remove it if it never"
             " comes back"
             for node, count in sorted(counts.items())
         ]
@@ -275,11 +277,14 @@ class LastCopy:
         patch = builder.patch(doubts.version if doubts.has_header else newest, doubts.lineage)
         if entry.state != SUSPECT:
             if bad := sorted(doubts.blocks - patch.differs):
-                raise CorruptError(f"{describe_oid(oid)}: no node has what is damaged of it", bad)
+                raise CorruptError(
+                    f"{describe_oid(oid)}: no node has a good copy of the damaged blocks", bad
+                )
         elif not _changes(patch, doubts.table):
             return None
         log.warning(
-            "%s: what is not as it was flushed last is taken from other nodes", describe_oid(oid),
+            "%s: blocks that differ from the last flush are taken from other nodes",
+            describe_oid(oid),
             extra=fields(event="settled", object=describe_oid(oid)),
         )  # fmt: skip
         return patch
@@ -308,7 +313,7 @@ class LastCopy:
             if trio.current_time() > give_up:
                 self._waiting[oid] = (trio.current_time(), missing)
                 raise RecoveringError(
-                    f"{describe_oid(oid)}: blocks are not what their checksums say, and node"
+                    f"{describe_oid(oid)}: blocks do not match their checksums, and node"
                     f" {', '.join(map(str, missing))} may have them: it is waited for until it is"
                     " back, given up or removed"
                 )
@@ -500,5 +505,5 @@ def decode_layout(body: Buffer) -> Sources:
         raise ProtocolError(f"not a layout: {error}") from error
     sources = bytes(memoryview(body)[_COUNT.size + 8 * count :])
     if len(sources) != BLOCKS_PER_OBJECT or max(sources) > count:
-        raise ProtocolError("a layout whose sources are none of its parents")
+        raise ProtocolError("a layout whose sources are not its parents")
     return Sources(sources, layers)

@@ -186,15 +186,13 @@ class Agreement:
         try:
             await self._resync(group, oid, verdict)
         except (CorruptError, ObjectNotFoundError) as error:
-            self._report(oid, f"node {verdict.source} cannot give its copy: {error}")
+            self._report(oid, f"node {verdict.source} cannot serve its copy: {error}")
             return
         if are_equal(await self._members.look(group, oid)):
             self.findings.solved(oid, UNEQUAL)
             if is_damage:
                 self.findings.repaired += len(verdict.behind)
-                log.warning(
-                    "%s: made equal to the copy of node %d", describe_oid(oid), verdict.source
-                )
+                log.warning("%s: resynced from node %d", describe_oid(oid), verdict.source)
 
     async def _resync(self, group: Group, oid: int, verdict: Resync) -> None:
         for node in verdict.behind:

@@ -126,7 +126,7 @@ class Members:
             try:
                 version, digest = header.version, str(json.loads(body)["digest"])
             except MALFORMED as error:
-                raise ProtocolError(f"node {node} answered STAT badly: {error!r}") from error
+                raise ProtocolError(f"node {node} sent a bad STAT reply: {error!r}") from error
         if version != copy.version:
             raise RecoveringError(f"{describe_oid(oid)} is being changed")
         return copy._replace(is_good=digest.encode() == copy.table)

@@ -228,7 +228,7 @@ class Scrubber:
         try:
             schedule, found = decode(data, trio.current_time(), time.time())
         except ProtocolError as error:
-            log.warning("%s is damaged, all passes begin anew: %s", NOTE, error)
+            log.warning("%s is damaged, all passes restart: %s", NOTE, error)
             return
         self._schedule.passes = schedule.passes
         for name in ("checked_objects", "checked_bytes", "found", "repaired", "problems"):
@@ -249,7 +249,7 @@ class Scrubber:
             await trio.to_thread.run_sync(self._replica.store.directory.write_note, NOTE, state)
             self._saved = state
         except NoSpaceError as error:
-            log.debug("%s is not kept: %s", NOTE, error)
+            log.debug("cannot save %s: %s", NOTE, error)
 
     # -- reporting --------------------------------------------------------------------------
 

@@ -66,7 +66,7 @@ class Leftovers:
                 await self._clear(copies, pg, group)
             except SheepError as error:
                 done = False
-                log.debug("what is left of group %d of pool %d stays: %s", pg, copies, error)
+                log.debug("keeping the leftovers of group %d of pool %d: %s", pg, copies, error)
         return done
 
     def _left(self, cluster_map: ClusterMap) -> Iterator[tuple[int, int]]:

@@ -78,7 +78,7 @@ class Quarantine:
                 await self.look()
             except SheepError as error:
                 if complaint.due():
-                    log.warning("what is in quarantine stays for now: %s", error)
+                    log.warning("cannot clean up the quarantine yet: %s", error)
 
     async def look(self) -> None:
         """Remove what may go. Raises SheepError: the rest stays for the next time."""
@@ -100,7 +100,7 @@ class Quarantine:
         removed |= await self._remove([item for item in rest if await self._is_spare(item)])
         self._asked |= {item.name: now for item in due if item.name not in removed}
         if removed:
-            log.info("%d objects in quarantine were of no use any more: removed", len(removed))
+            log.info("%d objects in quarantine are no longer needed: removed", len(removed))
 
     async def _found(self) -> list[PutAside]:
         """List the quarantine, and update the ages."""
@@ -134,7 +134,7 @@ class Quarantine:
             try:
                 seen = await self._families.read(family)
             except SheepError as error:
-                log.warning("what is in quarantine of family %d stays for now: %s", family, error)
+                log.warning("cannot clean up the quarantine of family %d yet: %s", family, error)
                 continue
             unnamed += [i for i in items if layer_of(i.oid) in of_it and not seen.may_name(i.oid)]
         return unnamed

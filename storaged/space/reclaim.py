@@ -191,4 +191,4 @@ async def tell(link: Link, order: Order) -> RemovalCounts:
         told = json.loads(answer)
         return RemovalCounts(int(told["removed"]), int(told["left"]))
     except MALFORMED as error:
-        raise ProtocolError(f"node {link.node} answered RECLAIM badly: {answer!r}") from error
+        raise ProtocolError(f"node {link.node} sent a bad RECLAIM reply: {answer!r}") from error

@@ -124,7 +124,7 @@ class DataDirectory:
                 lock_fd = _lock(disk, path, create)
             except BlockingIOError as error:
                 raise UsageError(
-                    f"{path} is in use by another daemon, or being looked at offline"
+                    f"{path} is in use by another daemon, or being inspected offline"
                 ) from error
             try:
                 block = superblock.read(disk)
@@ -307,7 +307,7 @@ def _lock(disk: Disk, path: Path, create: bool) -> int:
     """Take the directory's lock, without leaving a lock file in an unrelated directory."""
     if superblock.NAME not in disk.listdir(""):
         if not create:
-            raise WrongClusterError(f"{path} is no data directory of sheepfs")
+            raise WrongClusterError(f"{path} is not a sheepfs data directory")
         superblock.check_vacant(disk)
     return disk.lock(superblock.LOCK)
 

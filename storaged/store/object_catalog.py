@@ -250,7 +250,7 @@ class ObjectCatalog:
                 f"object {format_oid(oid)}: header or table is damaged", range(BLOCKS_PER_OBJECT)
             )
         # The loop made the object usable after a thread had found it unusable.
-        return RetryableError(f"object {format_oid(oid)} was made anew just now")
+        return RetryableError(f"object {format_oid(oid)} was just recreated")
 
     # -- loading and eviction ---------------------------------------------------------------
 

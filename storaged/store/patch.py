@@ -124,7 +124,7 @@ class PatchBuilder:
         data = memoryview(found.blocks[0])
         for i, value in zip(filled, block_sums(data), strict=True):
             if not value:
-                raise CorruptError("a patch with a block of zeros that is not said to be one")
+                raise CorruptError("a patch with an undeclared block of zeros")
             sums[i] = value
         position = 0
         for start, end in ranges(filled):

@@ -76,7 +76,7 @@ class SpaceGuard:
                 self._removed.free(1)
                 available = self._disk.space().free - self._reserve - need_bytes
         except OSError as error:
-            raise NoSpaceError(f"the disk does not say how full it is: {error}") from error
+            raise NoSpaceError(f"cannot read the disk's free space: {error}") from error
         self.has_room = available > self._early_room
         if available < least:
             raise NoSpaceError("only the reserve is left on the disk")

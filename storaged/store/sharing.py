@@ -232,7 +232,7 @@ class Sharing:
             self._tracker.changing(entry)
             file = self._open(entry)
             if file is None or file.overlay is None:
-                raise RecoveringError(f"object {format_oid(entry.oid)} went while it was copied to")
+                raise RecoveringError(f"object {format_oid(entry.oid)} was deleted during a copy")
             self._take_over(entry, file, file.overlay, wanted)
         if blocks is None:
             overlay = file.overlay
@@ -249,7 +249,7 @@ class Sharing:
                 return self._without_table(entry)
             except ObjectNotFoundError:
                 return None
-        raise RecoveringError(f"object {format_oid(entry.oid)} is not what it was a moment ago")
+        raise RecoveringError(f"object {format_oid(entry.oid)} changed meanwhile")
 
     def _without_table(self, entry: StoredObject) -> OpenFile | None:
         """Open an object whose table is damaged; peers may yet tell which blocks are good."""

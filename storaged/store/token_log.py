@@ -58,7 +58,7 @@ class TokenLog:
         """
         self._tokens, damaged = self.read()
         if damaged:
-            raise CorruptError("tokens.log is damaged: make the data directory anew")
+            raise CorruptError("tokens.log is damaged: recreate the data directory")
         self._rewrite()
 
     def all(self) -> dict[int, int]:
@@ -105,7 +105,7 @@ class TokenLog:
             self._health.check()
             try:
                 if not all([records.is_intact() for records in self._logs]):
-                    log.error("tokens.log or its second is damaged: both are written anew")
+                    log.error("tokens.log or its copy is damaged: both are rewritten")
                     self._rewrite()
             except OSError as error:
                 refused = self._health.refuse(error, "tokens.log")

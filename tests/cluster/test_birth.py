@@ -80,7 +80,7 @@ def test_a_snapshot_can_be_copied_and_outlives_what_it_is_a_copy_of() -> None:
 def test_a_request_to_a_holder_says_what_was_decided() -> None:
     for birth in (AS_USUAL, Birth(7), Birth(0, {}), Birth(9, {"a": "ä"})):
         assert Birth.decode(birth.encode()) == birth
-    with pytest.raises(ValueError, match="texts by name"):
+    with pytest.raises(ValueError, match="names to strings"):
         Birth.decode({"attributes": "[1]"})
     with pytest.raises(UsageError):
         Birth(attributes={"": "x"}).attributes_after({})

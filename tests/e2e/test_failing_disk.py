@@ -205,7 +205,7 @@ def test_a_daemon_that_hangs_in_a_write_or_at_its_start_says_so_and_stops_nobody
     mounted, daemon = site.mounted, site.cluster.nodes[VICTIM]
 
     def said(times: int) -> Callable[[], bool]:
-        return lambda: daemon.log.read_text().count("this daemon stands still") == times
+        return lambda: daemon.log.read_text().count("this daemon is blocked") == times
 
     path, log = mounted.create("frozen", "32M"), tmp_path / "writer"
     mounted.wait_healthy()

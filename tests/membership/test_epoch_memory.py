@@ -96,7 +96,7 @@ async def test_an_etcd_that_lost_map_and_counter_knows_less() -> None:
         await refuse_restored(FakeEtcd(), KEYS, Known(last_layer=1))
     etcd = await etcd_of()
     await put(etcd, KEYS.counter("layer"), b"many")
-    with pytest.raises(ProtocolError, match="no number"):
+    with pytest.raises(ProtocolError, match="not a number"):
         await refuse_restored(etcd, KEYS, Known())
 
 

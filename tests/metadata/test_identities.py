@@ -33,7 +33,7 @@ async def test_who_is_admin_for_a_week_stays_it_for_a_week(
         new = read_certificate(await identities.certify(key, me.id, me.name))
         assert (new.id, new.until > time.time() + 300 * 86400) == (me.id, True)
     else:
-        with pytest.raises(UsageError, match="for a while only"):
+        with pytest.raises(UsageError, match="temporary certificate"):
             await identities.certify(key, me.id, me.name)
 
 

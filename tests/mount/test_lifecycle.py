@@ -61,7 +61,7 @@ def test_mount_in_use_ends_by_force_alone(unmounted: MountProcess) -> None:
     assert unmounted.process is not None
     unmounted.process.send_signal(signal.SIGTERM)
     deadline = time.monotonic() + TIMEOUT_S
-    while "not ended" not in unmounted.log:
+    while "stays mounted" not in unmounted.log:
         assert time.monotonic() < deadline
     assert f"a.raw by python ({writer.pid})" in unmounted.log
     unmounted.ok("ls")

@@ -88,7 +88,7 @@ async def test_without_the_newest_map_no_vdi_is_taken(
 
     router, _ = routed(cluster_map(3, 1, 2), fetch, monkeypatch)
     began = trio.current_time()
-    with pytest.raises(UnreachableError, match="etcd does not tell the cluster map"):
+    with pytest.raises(UnreachableError, match="cannot read the cluster map"):
         await fence_everywhere(router, 7, 5)
     assert trio.current_time() - began == pytest.approx(FENCE_TIMEOUT_S)
 

@@ -132,7 +132,7 @@ def test_what_is_no_data_directory_is_refused_with_a_reason(place: Path, tmp_pat
     assert "not a directory" in refusal(tmp_path / "file", UsageError)
     (tmp_path / "home").mkdir()
     (tmp_path / "home" / "letter").write_text("x")
-    assert "no data directory" in refusal(tmp_path / "home", WrongClusterError)
+    assert "not a sheepfs data directory" in refusal(tmp_path / "home", WrongClusterError)
     superblock = place / "sheepfs.json"
     good = superblock.read_text()
     superblock.write_text(json.dumps(json.loads(good) | {"format": 9}))

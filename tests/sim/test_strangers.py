@@ -109,9 +109,9 @@ def test_a_node_that_has_lost_etcd_learns_who_is_fenced_from_others(silent: bool
         with trio.fail_after(3):  # Its lease lasts longer, so the node is not voted out yet.
             await change(cluster, "v1.raw", 0, b"b" * 4096)
         async with stranger(world, cluster, "n1") as link:
-            with pytest.raises(SheepError, match="nobody tells"):
+            with pytest.raises(SheepError, match="cannot verify that"):
                 await link.call(Op.FENCE, vdi=1, token=HIGHEST_TOKEN)
-            with pytest.raises(SheepError, match="nobody tells"):
+            with pytest.raises(SheepError, match="cannot verify that"):
                 await link.call(Op.MAP, forged(cluster).encoded)
         world.clients["n1"].heal()
 
@@ -132,7 +132,7 @@ def test_nobody_can_say_that_another_node_has_caught_up() -> None:
         victim = known[f"{other.name}:{PORT}"]
         content = {"node": victim.id, "incarnation": victim.incarnation, "groups": [[3, 0, 1]]}
         async with stranger(world, cluster, leader.name) as link:
-            with pytest.raises(UsageError, match="has not caught up"):
+            with pytest.raises(UsageError, match="has not resynced"):
                 await link.call_json(Op.JOINED, content)
             assert (await link.call_json(Op.STATUS))["refused"]["joined"] == 1
 

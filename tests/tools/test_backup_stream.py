@@ -162,7 +162,7 @@ def test_a_length_that_cannot_be_is_refused_before_its_bytes_are_awaited() -> No
     list(reader.feed(start))
     record = struct.pack("<BBHIQQ", 1, 0, 0, MAX_DATA + 1, 0, MAX_DATA + 1)
     chain = struct.unpack("<Q", start[-8:])[0]
-    with pytest.raises(AlteredError, match="cannot be"):
+    with pytest.raises(AlteredError, match="invalid record"):
         list(reader.feed(record + struct.pack("<Q", xxh3_64_intdigest(record, chain))))
 
 

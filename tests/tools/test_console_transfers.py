@@ -118,7 +118,7 @@ async def test_a_qcow2_image_becomes_a_disk(
     number = (await begin(alice, data, "b.img", name="vm2"))["upload"]
     await send(alice, number, 0, data)
     with trio.fail_after(10):
-        while "looks like qcow2: give it a name that ends so" not in (await alice.get("/")).text:
+        while "looks like qcow2: give it that extension" not in (await alice.get("/")).text:
             await trio.sleep(0.01)
 
 

@@ -238,7 +238,7 @@ def test_regions_are_added_listed_and_removed(
     add(0, f"office https://10.1.0.1:8773 --key {KEY}")
     add(0, f"eu-central-1 --key {KEY}")
     assert "own region" in add(2, f"us-east-1 --key {KEY}")
-    assert "no address" in add(2, f"x ftp://host --key {KEY}")
+    assert "not an address" in add(2, f"x ftp://host --key {KEY}")
     assert "secret" in add(2, f"x --key {KEY}", secret="")
     (tmp_path / "ca").write_text("nothing")
     assert "no certificate" in add(2, f"x https://h --key {KEY} --ca {tmp_path / 'ca'}")

@@ -248,7 +248,7 @@ def test_what_is_no_good_block_is_refused_and_changes_nothing() -> None:
         for changes, code, reason in (
             (short, "ValidationException", "has 524288 bytes"),
             ({"DataLength": 5}, "ValidationException", "has 524288 bytes"),
-            ({"BlockIndex": 2048}, "ValidationException", "behind the end"),
+            ({"BlockIndex": 2048}, "ValidationException", "beyond the end"),
             ({"SnapshotId": "snap-0123"}, "ValidationException", "no pending snapshot"),
             # Over plain HTTP the signature covers the block, too.
             ({"BlockData": block(b"b")}, "InvalidSignatureException", "x-amz-Checksum"),

@@ -81,7 +81,7 @@ async def test_what_is_no_qemu_keeps_nobody_from_the_others(
         (found,) = host.instances().values()
         assert (found.uuid, found.name, found.state) == (UUID, "vm1", "running")
         nursery.cancel_scope.cancel()
-    for expected in ("is no monitor", "does not answer", "-uuid $(uuidgen)", "no QEMU listens"):
+    for expected in ("QEMU monitor", "does not answer", "-uuid $(uuidgen)", "no QEMU listens"):
         assert expected in caplog.text
 
 

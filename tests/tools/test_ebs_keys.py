@@ -73,11 +73,11 @@ async def test_services_of_a_cluster_tell_the_same(fake_etcd: FakeEtcd) -> None:
     [
         ("--listen 0.0.0.0:1", "--no-tls"),
         ("--listen 8773", "ADDR:PORT"),
-        ("--listen host1:8773", "no address"),
+        ("--listen host1:8773", "not a valid address"),
         ("--tls-cert x", "belong together"),
         ("--region Mars", "Mars"),
         ("--zones a,,b", "region or zone"),
-        ("", "no mount of sheepfs"),
+        ("", "not a sheepfs mount"),
     ],
 )
 def test_what_cannot_be_served_is_refused(

@@ -240,6 +240,6 @@ async def test_junk_instead_of_an_answer_is_told(path: Path) -> None:
 
     async with running(path) as agent:
         agent.misfortunes["freeze"] = junk
-        with pytest.raises(GuestAgentError, match="no answer of a guest agent"):
+        with pytest.raises(GuestAgentError, match="not a guest agent's answer"):
             await freeze(path)
         assert not agent.frozen

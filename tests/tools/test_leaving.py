@@ -254,5 +254,5 @@ def test_a_cluster_that_was_only_begun_is_taken_back(
     assert "nowhere to go" in sheepctl.bad(1, "leave"), "it is in use, though a step is missing"
     monkeypatch.setattr(leave, "left_data", lambda: [])
     monkeypatch.setattr(leave, "open_session", None)
-    assert "what it made is taken back" in sheepctl.good("leave").err
+    assert "undoing its changes" in sheepctl.good("leave").err
     assert done == ["end_mounts", "end_services", "forget_cluster"]

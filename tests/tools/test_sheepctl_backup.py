@@ -304,7 +304,7 @@ async def test_what_cannot_be_backed_up_is_refused(
             await backup(source, "vm1", str(file))
         with pytest.raises(VdiNotFoundError):
             await backup(source, "vm1@none", str(file))
-        with pytest.raises(UsageError, match="no other snapshot"):
+        with pytest.raises(UsageError, match="not another snapshot"):
             await backup(source, "vm1@a", str(file), since="vm1@a")
         file.write_bytes(b"precious")
         with pytest.raises(UsageError, match="--force"):

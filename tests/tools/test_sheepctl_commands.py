@@ -308,7 +308,7 @@ def test_limits_of_recovery_are_set_one_by_one_and_shown(sheepctl: Bench) -> Non
         assert part in shown
     setting = sheepctl.good("cluster recovery --resume --bandwidth unlimited --json").json
     assert setting == {"parallel": 8, "bandwidth": 0, "paused": False, "out_after_s": 5400.0}
-    assert "nothing is to be recovered" in sheepctl.good("cluster recovery --watch").out
+    assert "nothing to recover" in sheepctl.good("cluster recovery --watch").out
 
 
 @pytest.mark.parametrize(

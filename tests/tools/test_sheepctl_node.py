@@ -85,7 +85,7 @@ def test_a_host_that_will_be_switched_off_is_waited_for(
     monkeypatch.setattr(Session, "statuses", statuses)
     out = sheepctl.good("host maintenance host4").out
     assert "yes: all goes on without host4" in out
-    assert "not copied elsewhere before it is away for 2 h" in out
+    assert "not copied elsewhere until it has been away for 2 h" in out
     assert wish(sheepctl, 4) == NodeWish(4, maintenance_s=7200.0, maintenance_of=14)
     assert "in maintenance, for 2 h at most" in sheepctl.good("host list").out
     done = sheepctl("host maintenance 10.0.0.3 --for 1d --json")
@@ -178,5 +178,5 @@ def test_ids_are_listed_for_completion(sheepctl: Bench) -> None:
 def test_recover_has_nothing_to_do_while_every_group_has_a_member_that_is_up(
     sheepctl: Bench,
 ) -> None:
-    assert "nothing is to be given up" in sheepctl.good("cluster recover").out
+    assert "nothing to give up" in sheepctl.good("cluster recover").out
     assert sheepctl.good("cluster recover --accept-loss --yes --json").json["done"] is False

@@ -274,7 +274,7 @@ def test_the_name_may_stand_behind_the_directories(place: Place) -> None:
         (("--data", "ONE", "--out", "x.img"), 2, "--list"),
         (("--list", "--data", "/nowhere"), 2, "/nowhere"),
         (("--list", "--data", "ONE", "--metadata", "ONE"), 2, "directory"),
-        (("--list", "--data", "ONE", "--metadata", "OBJECT"), 1, "no export"),
+        (("--list", "--data", "ONE", "--metadata", "OBJECT"), 1, "not an export"),
     ],
 )
 def test_bad_requests_get_a_reason(

@@ -99,7 +99,7 @@ def explain(raised: Exception) -> str:
     """Return an error message for the user, without a final period."""
     error = first_error(raised)
     if isinstance(error, trio.TooSlowError):
-        return "there was no answer in time. Look whether it was done"
+        return "there was no answer in time. Check whether it was done"
     if isinstance(error, SheepError):
         return str(error)
     log.error("a change failed", exc_info=raised)
@@ -117,7 +117,7 @@ def number_in(form: Form, field: str) -> int:
     """Parse a numeric form field (UsageError)."""
     text = form.get(field, "")
     if not (text.isascii() and text.isdigit() and len(text) < 20):
-        raise UsageError(f"{field} {text[:50]!r} is no number")
+        raise UsageError(f"{field} {text[:50]!r} is not a number")
     return int(text)
 
 

@@ -71,7 +71,7 @@ class Logins:
         if (left_s := until - self._clock()) > 0:
             raise RefusedError(f"Too many wrong passwords. Try again in {left_s + 1:.0f} s.")
         if self._checks.statistics().tasks_waiting >= MOST_CHECKS:
-            raise RefusedError("Too many people log in just now. Try again in a few seconds.")
+            raise RefusedError("Too many logins at once. Try again in a few seconds.")
         # Count the attempt before checking it, so that concurrent guesses are not free.
         self._remember(sender, wrong + 1)
         user = self._users.find(name)

@@ -74,7 +74,7 @@ class Upload:
         try:
             async for chunk in chunks:
                 if self.at + len(chunk) > self.size:
-                    raise UsageError("more came than the file has")
+                    raise UsageError("the upload is larger than the file")
                 if chunk:
                     await self._sender.send(chunk)
                     self.at += len(chunk)
@@ -82,7 +82,7 @@ class Upload:
             if self.at == self.size:
                 self._sender.close()
         except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
-            raise UsageError("the image is given up") from error
+            raise UsageError("the upload was abandoned") from error
         finally:
             self._is_fed = False
 
@@ -98,7 +98,7 @@ class Upload:
             if patience.cancelled_caught:
                 raise SheepError(f"nothing more came for {SILENT_S / 60:g} minutes")
             if not offset and self.format == "raw" and (looks := format_of(bytes(waiting[:64]))):
-                raise UsageError(f"{self.file} looks like {looks}: give it a name that ends so")
+                raise UsageError(f"{self.file} looks like {looks}: give it that extension")
             while len(waiting) >= CHUNK:
                 yield offset, bytes(waiting[:CHUNK])
                 offset += CHUNK
@@ -165,7 +165,7 @@ class Uploads:
         """Return a user's upload (UsageError)."""
         upload = self._uploads.get(number)
         if upload is None or upload.user != user:
-            raise UsageError("this image is given up, or was never expected")
+            raise UsageError("this upload was abandoned, or never started")
         return upload
 
     def waiting(self, user: str) -> dict[int, Upload]:

@@ -108,9 +108,9 @@ def _check(args: argparse.Namespace) -> None:
         for name in (args.region or "x", *(args.zones or "x").split(",")):
             check_name(name)
     except ValueError as error:
-        raise UsageError(f"no name of a region or zone: {error}") from error
+        raise UsageError(f"invalid region or zone name: {error}") from error
     if connection_at(resolve(str(args.mountpoint))) is None:
-        raise UsageError(f"{args.mountpoint} is no mount of sheepfs: sheepfs {args.mountpoint}")
+        raise UsageError(f"{args.mountpoint} is not a sheepfs mount: sheepfs {args.mountpoint}")
 
 
 async def _main(args: argparse.Namespace) -> None:

@@ -105,5 +105,5 @@ class KeyRing:
     def find(self, ident: str) -> KeyRecord | None:
         """Return a key. Raises ApiError if etcd has been unreachable for a minute."""
         if trio.current_time() - self._read_at > KNOWN_FOR_S:
-            raise ApiError("Unavailable", "etcd does not answer, so nobody knows who may do this")
+            raise ApiError("Unavailable", "etcd does not answer, so the key cannot be checked")
         return self._keys.get(ident)

@@ -92,7 +92,7 @@ class AllMachines:
                     complaint.end()
                 except SheepError as error:
                     if complaint.due():
-                        log.warning("other hosts do not hear of our virtual machines: %s", error)
+                        log.warning("cannot publish this host's virtual machines: %s", error)
                 await sleep_about(PUBLISH_S)
 
     async def instances(self) -> Mapping[str, InstanceRecord]:

@@ -165,7 +165,7 @@ class Api:
             log.warning("request %s: %s", request_id, error)
             return from_sheepfs(error)
         log.error("request %s failed", request_id, exc_info=raised)
-        return ApiError("InternalError", f"This is a bug: the log tells more of {request_id}")
+        return ApiError("InternalError", f"This is a bug: see the log for {request_id}")
 
     def metrics(self) -> Iterator[str]:
         """Return the metrics in pieces."""

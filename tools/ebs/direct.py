@@ -268,7 +268,7 @@ async def put_snapshot_block(service: Service, call: Call) -> dict[str, Any]:
         raise ApiError("InvalidBlock", "x-amz-Checksum is not the SHA-256 of the block")
     async with service.turns.take(service.ids.parse(ident, SNAPSHOT)) as turn:
         if index >= turn.pending.facts.size // BLOCK:
-            raise ApiError("InvalidBlock", f"Block {index} is behind the end of {ident}")
+            raise ApiError("InvalidBlock", f"Block {index} is beyond the end of {ident}")
         await turn.put(index, data, digest)
     return checksum
 

@@ -61,7 +61,7 @@ async def _body(request: HttpRequest, most: int) -> bytes:
     if limit.cancelled_caught:
         raise ApiError("RequestExpired", f"The request did not come within {REQUEST_S} s")
     if size > most:
-        raise ApiError("RequestEntityTooLarge", f"This request has up to {most} bytes")
+        raise ApiError("RequestEntityTooLarge", f"This request is limited to {most} bytes")
     return b"".join(chunks)
 
 

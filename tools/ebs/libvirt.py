@@ -146,7 +146,7 @@ class Domain:
         try:
             return ElementTree.fromstring(xml)
         except ElementTree.ParseError as error:
-            raise MonitorError(f"libvirt tells of {self.uuid} what is no XML: {error}") from error
+            raise MonitorError(f"libvirt describes {self.uuid} in invalid XML: {error}") from error
 
     async def _stored(self) -> Element:
         """Return the XML of the next start, which may differ from what runs. Raises SheepError."""

@@ -61,7 +61,7 @@ async def make_once(
         not is_new
         and await service.catalog.store.get(service.catalog.keys.reserved_id(item)) is None
     ):
-        raise _mismatch("what it has made is deleted")
+        raise _mismatch("its resource was deleted")
     raise failed or ApiError("InternalError", "It was deleted just when it was made")
 
 

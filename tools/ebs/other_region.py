@@ -80,7 +80,7 @@ class OtherRegion:
             return await self._ask(service, action, parameters)
         except RegionRefusedError as error:
             if error.code in _MISSING:
-                text = f"{self._name} does not have the snapshot any more, or what it is compared"
+                text = f"{self._name} no longer has the snapshot, or the one it is compared"
                 raise ApiError("InvalidSnapshot.NotFound", f"{text} with ({error})") from error
             if error.code in _NOT_LET_IN:
                 raise RetryableError(
@@ -135,7 +135,7 @@ class OtherRegion:
         data: bytes = answer["BlockData"]
         digest = await trio.to_thread.run_sync(lambda: hashlib.sha256(data).digest())
         if answer["Checksum"] != b64encode(digest).decode():
-            raise RetryableError(f"Block {block.number} of {snapshot} did not come whole")
+            raise RetryableError(f"Block {block.number} of {snapshot} arrived damaged")
         return data
 
 

@@ -210,7 +210,7 @@ class PendingSnapshots:
         except VdiNotFoundError:
             pass
         except HeldElsewhereError as error:
-            log.info("%s is deleted a little later: %s", pending.name, error)
+            log.info("%s will be deleted later: %s", pending.name, error)
         self._cluster.names_changed()
 
     async def run(self) -> None:
@@ -220,14 +220,14 @@ class PendingSnapshots:
             try:
                 found = await self._catalog.vdis.all()
             except SheepError as error:
-                log.info("pending snapshots are looked after later: %s", error)
+                log.info("pending snapshots will be checked later: %s", error)
                 continue
             for name, record, _ in found:
                 if facts := facts_of(record.attributes, PendingFacts, PENDING):
                     try:
                         await self._tend(Pending(name, record, facts))
                     except SheepError as error:
-                        log.info("%s is looked after later: %s", name, error)
+                        log.info("%s will be retried later: %s", name, error)
 
     async def _tend(self, pending: Pending) -> None:
         now, limit_s = time.time(), pending.facts.timeout_s

@@ -65,7 +65,7 @@ class Pulls:
                 try:
                     found = await self._pending.all()
                 except SheepError as error:
-                    log.info("copies of other regions go on later: %s", error)
+                    log.info("copies from other regions will resume later: %s", error)
                     found = []
                 for pending in found:
                     vdi = pending.record.id
@@ -110,7 +110,7 @@ class Pulls:
             log.warning("%s %s: %s", pending.name, "failed" if is_over else "is copied later", text)
             await self._pending.note(now, state=state, message=text)
         except SheepError as problem:
-            log.info("%s is looked after later: %s", pending.name, problem)
+            log.info("%s will be retried later: %s", pending.name, problem)
 
     async def _pull(self, pending: Pending) -> Pending | None:
         """Fetch the missing blocks.

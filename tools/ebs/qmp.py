@@ -52,7 +52,7 @@ class Monitor:
         with self._within(ANSWER_S):
             greeting = await self._receive()
         if "QMP" not in greeting:
-            raise MonitorError(f"{self._path} is no monitor of QEMU (QMP)")
+            raise MonitorError(f"{self._path} is not a QEMU monitor (QMP)")
         await self.execute("qmp_capabilities")
 
     async def execute(self, command: str, arguments: Mapping[str, Any] | None = None) -> Any:
@@ -115,7 +115,7 @@ class Monitor:
         except ValueError:
             message = None
         if not isinstance(message, dict):
-            raise MonitorError(f"{self._path} is no monitor of QEMU (QMP)")
+            raise MonitorError(f"{self._path} is not a QEMU monitor (QMP)")
         if "event" in message:
             self._events.append(message)
         return message

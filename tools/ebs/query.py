@@ -28,11 +28,11 @@ Tree: TypeAlias = "dict[str, Tree | str]"
 def parse_form(text: str) -> dict[str, str]:
     """Return the fields of a form. Raises ApiError if it is malformed or repeats a field."""
     if not text.isascii():
-        raise ApiError("MalformedQueryString", "The request is no form: it is not all ASCII")
+        raise ApiError("MalformedQueryString", "The request is not a form: it is not all ASCII")
     try:
         pairs = parse_qsl(text, keep_blank_values=True, strict_parsing=bool(text), errors="strict")
     except ValueError as error:
-        raise ApiError("MalformedQueryString", f"The request is no form: {error}") from error
+        raise ApiError("MalformedQueryString", f"The request is not a form: {error}") from error
     fields = dict(pairs)
     if len(fields) != len(pairs):
         raise ApiError("MalformedQueryString", "A parameter comes more than once")
@@ -102,7 +102,9 @@ def _read_scalar(text: str, shape: Shape, name: str) -> Any:
         try:
             return datetime.fromisoformat(text).astimezone(UTC).timestamp()
         except (ValueError, OverflowError) as error:
-            raise invalid(f"Value ({text[:200]}) for parameter {name} is no time") from error
+            raise invalid(
+                f"Value ({text[:200]}) for parameter {name} is not a valid time"
+            ) from error
     if not is_xml(text):
         raise invalid(f"The value of parameter {name} has a control character")
     if shape.enum and text not in shape.enum:

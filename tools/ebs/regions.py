@@ -22,14 +22,16 @@ async def add_region(catalog: Catalog, name: str, region: RegionRecord) -> None:
     except ValueError:
         raise UsageError(f"name of a region {name!r}: use a-z, 0-9 and '-'") from None
     if region.url and not re.fullmatch(r"https?://[^\s/]+/?", region.url):
-        raise UsageError(f"{region.url!r} is no address like https://10.1.0.1:8773")
+        raise UsageError(f"{region.url!r} is not an address like https://10.1.0.1:8773")
     if not region.key or not region.secret:
         raise UsageError("a region needs an access key id and its secret")
 
     async def decide(draft: Draft) -> None:
         here = await draft.get(catalog.keys.setting(SETTINGS), EbsSettings)
         if name == (here or EbsSettings()).region:
-            raise UsageError(f"{name} is this cluster's own region: call the other one differently")
+            raise UsageError(
+                f"{name} is this cluster's own region: give the other one a different name"
+            )
         draft.put(catalog.keys.ebs_regions + name, region)
 
     await catalog.records.commit(decide)

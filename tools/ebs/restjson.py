@@ -90,7 +90,7 @@ def _read_body(body: bytes, shape: Shape) -> dict[str, Any]:
     try:
         found = json.loads(body or b"{}", object_pairs_hook=_without_repeats)
     except MALFORMED as error:
-        raise invalid(f"The body is no JSON: {str(error)[:200]}") from error
+        raise invalid(f"The body is not JSON: {str(error)[:200]}") from error
     inside = {name: each for name, each in shape.members.items() if not each.place}
     result: dict[str, Any] = _checked(found, shape._replace(members=inside, required=()), "body")
     return result
@@ -123,7 +123,7 @@ def _checked(value: Any, shape: Shape, name: str) -> Any:
             return _within(value, value, shape, name)
     elif shape.kind == "string" and isinstance(value, str) and is_xml(value):
         if shape.enum and value not in shape.enum:
-            raise invalid(f"Value ({value[:200]}) for parameter {name} is none of its values")
+            raise invalid(f"Value ({value[:200]}) for parameter {name} is not allowed")
         return _within(value, len(value), shape, name)
     raise invalid(f"The value of parameter {name} is no {shape.kind}")
 

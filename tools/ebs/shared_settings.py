@@ -45,7 +45,7 @@ async def agree(
             if getattr(there, name) != value:
                 raise UsageError(
                     f"{name} is {value} here, and {getattr(there, name)} for the cluster, as its"
-                    " first sheepfs-ebs was told. To begin anew, stop all of them and remove the"
+                    " first sheepfs-ebs was told. To start over, stop all of them and remove the"
                     f" key {key} from etcd"
                 )
         return there

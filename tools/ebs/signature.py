@@ -79,10 +79,10 @@ def claim_of(request: Request) -> Claim:
     if authorization is None:
         return _presigned(request)
     if not authorization.startswith(ALGORITHM + " "):
-        raise _malformed(f"the only algorithm that is taken is {ALGORITHM}")
+        raise _malformed(f"the only supported algorithm is {ALGORITHM}")
     match = _HEADER.fullmatch(authorization)
     if match is None:
-        raise _malformed("the header Authorization is not as Signature Version 4 has it")
+        raise _malformed("the header Authorization does not follow Signature Version 4")
     names, stamp = match["headers"].split(";"), request.header("x-amz-date")
     return _checked(match, names, match["signature"], stamp, 0, request.query)
 
@@ -103,7 +103,7 @@ def _presigned(request: Request) -> Claim:
         or not re.fullmatch(r"[0-9]{1,6}", expires)
         or not 1 <= int(expires) <= LONGEST_EXPIRES_S
     ):
-        raise _malformed("the query is not as Signature Version 4 has it for a GET")
+        raise _malformed("the query does not follow Signature Version 4 for a GET")
     signed = "&".join(
         pair for pair in request.query.split("&") if not pair.startswith("X-Amz-Signature=")
     )
@@ -124,7 +124,7 @@ def _checked(
     if stamp is None or not re.fullmatch(r"\d{8}T\d{6}Z", stamp, re.ASCII):
         raise _malformed("X-Amz-Date must say when the request was signed, like 20261224T180000Z")
     if stamp[:8] != match["date"]:
-        raise _malformed("the credential is of another day than X-Amz-Date")
+        raise _malformed("the credential's date differs from X-Amz-Date")
     if match["service"] not in SERVICES:
         raise _malformed(f"signed for {match['service']}: here are {', '.join(SERVICES)}")
     return Claim(
@@ -187,7 +187,7 @@ def verify(
     try:
         signed_at = datetime.strptime(claim.stamp, _STAMP).replace(tzinfo=UTC).timestamp()
     except ValueError:
-        raise _malformed(f"X-Amz-Date is no time: {claim.stamp}") from None
+        raise _malformed(f"X-Amz-Date is not a valid time: {claim.stamp}") from None
     if not -CLOCK_S <= now - signed_at <= (claim.expires_s or CLOCK_S):
         here = datetime.fromtimestamp(now, UTC).strftime(_STAMP)
         raise ApiError(

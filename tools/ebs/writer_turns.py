@@ -43,7 +43,7 @@ TABLE_PIECE = 256 << 10
 PROGRAM = "sheepfs-ebs"
 NOT_FOR_CLIENTS = ("copying", "failed", "removed")
 """States in which clients may not upload blocks."""
-COMPLETING = "Another request completes the snapshot just now"
+COMPLETING = "Another request is completing the snapshot"
 
 
 class WriterTurn:
@@ -216,7 +216,7 @@ class WriterTurns:
             if isinstance(turn.failed, VdiNotFoundError):
                 turn.failed = _not_pending()  # Another service completed it while this one waited.
             if turn.ready.is_set():
-                log.warning("a pending snapshot was not let go in order", exc_info=raised)
+                log.warning("a pending snapshot was not closed cleanly", exc_info=raised)
         finally:
             del self._turns[snapshot]
             turn.is_over = True

@@ -92,9 +92,9 @@ class _Agent:
         try:
             answer = json.loads(line)
         except ValueError as error:
-            raise GuestAgentError(f"{self._path}: no answer of a guest agent: {error}") from error
+            raise GuestAgentError(f"{self._path}: not a guest agent's answer: {error}") from error
         if not isinstance(answer, dict):
-            raise GuestAgentError(f"{self._path}: no answer of a guest agent: {answer!r}")
+            raise GuestAgentError(f"{self._path}: not a guest agent's answer: {answer!r}")
         return answer
 
     async def _until(self, end: bytes) -> bytes:
@@ -108,7 +108,7 @@ class _Agent:
                     " -device virtserialport,chardev=qga0,name=org.qemu.guest_agent.0"
                 )
             if len(self._buffer) > _MAX_ANSWER:
-                raise GuestAgentError(f"{self._path}: an answer without end")
+                raise GuestAgentError(f"{self._path}: the answer is too long")
             try:
                 data = await self._stream.receive_some()
             except (trio.BrokenResourceError, trio.ClosedResourceError):

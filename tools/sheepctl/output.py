@@ -59,7 +59,7 @@ def confirm(question: str, otherwise: str) -> None:
         TerminalError: the answer was no.
     """
     if not sys.stdin.isatty():
-        raise UsageError(f"{otherwise}: add --yes where nobody can answer")
+        raise UsageError(f"{otherwise}: add --yes to run without a terminal")
     print(f"\n{question}")
     if input("Type yes to do it: ").strip() != "yes":
         raise TerminalError(otherwise)

@@ -105,7 +105,7 @@ class Copier:
         if stat.S_ISDIR(old.st_mode):
             raise CopyError(f"cannot overwrite directory {quote(target)} with non-directory")
         if not stat.S_ISREG(old.st_mode):
-            raise CopyError(f"{quote(target)} is no regular file")
+            raise CopyError(f"{quote(target)} is not a regular file")
         if (old.st_dev, old.st_ino) in self._made:
             raise CopyError(f"will not overwrite just-created {quote(target)} with {quote(source)}")
         options = self._options

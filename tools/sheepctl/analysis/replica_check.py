@@ -240,7 +240,7 @@ class Checker:
         try:
             return header.version, str(json.loads(body)["digest"]) if flags else ""
         except MALFORMED as error:
-            raise ProtocolError(f"node {link.node} answered STAT badly: {error!r}") from error
+            raise ProtocolError(f"node {link.node} sent a bad STAT reply: {error!r}") from error
 
     async def _pause(self) -> None:
         await trio.sleep(PAUSE_S)

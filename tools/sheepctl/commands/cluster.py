@@ -40,7 +40,7 @@ async def cluster_security(arguments: Namespace) -> int:
         if arguments.require and strangers and not arguments.force:
             raise TerminalError(
                 f"not required, as these would be shut out: {'; '.join(strangers)}."
-                " --force does it all the same"
+                " --force does it anyway"
             )
         if arguments.limit_etcd:
             await _limit_etcd(session, statuses, is_forced=arguments.force)
@@ -201,7 +201,7 @@ def _print_findings(findings: CheckFindings) -> None:
         *_rows("named, and no node has it", findings.dangling),
         *_rows("missing on nodes", findings.missing),
         *_rows("named by no map, on nodes", findings.orphans),
-        *_rows("on nodes that are no members", findings.misplaced),
+        *_rows("on nodes that are not members", findings.misplaced),
     ]
     if rows:
         print_table(("WHAT", "OBJECT", "WHERE"), rows)
@@ -298,7 +298,7 @@ async def _show_recovery(session: Session, as_json: bool) -> bool:
         in_all = None if whole is None else asdict(whole)
         print_json({"setting": setting.content(), "recovery": in_all, "nodes": rows})
         return whole is not None
-    print("nothing is to be recovered" if whole is None else sentence(whole))
+    print("nothing to recover" if whole is None else sentence(whole))
     _print_limits(setting)
     if whole is not None:
         print()

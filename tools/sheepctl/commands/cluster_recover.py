@@ -56,7 +56,7 @@ async def cluster_recover(arguments: Namespace) -> int:
         return answer(
             arguments,
             {**asdict(Assessment()), "done": False},
-            "no group waits for nodes that are down: nothing is to be given up",
+            "no group waits for nodes that are down: nothing to give up",
         )
     async with open_cluster(arguments) as cluster:
         losses = await _scan(cluster, cluster_map)
@@ -117,8 +117,8 @@ async def _scan(cluster: Cluster, cluster_map: ClusterMap) -> Assessment:
     for node in cluster_map.nodes.values():
         if node.state is not NodeState.DOWN and node.id in found.unanswered:
             raise UnreachableError(
-                f"node {node.id} does not tell what it has ({found.unanswered[node.id]}): nothing"
-                " can be said of what is lost"
+                f"node {node.id} did not list its objects ({found.unanswered[node.id]}): cannot "
+                "assess the loss"
             )
     named: list[tuple[str, int]] = []
     unreadable: set[str] = set()

@@ -67,12 +67,12 @@ async def host_maintenance(arguments: Namespace) -> int:
         await maintain(session, host, expected_s)
         content = {"host": host.name, "maintenance_s": expected_s}
         if arguments.end:
-            return answer(arguments, content, f"{host.name} is in maintenance no longer")
+            return answer(arguments, content, f"{host.name} is no longer in maintenance")
         after, problems = await _judge(session, host, wait=arguments.wait)
     lines = _verdict(host, after, problems)
     if host.nodes:
         length = format_duration(expected_s)
-        lines.append(f"what it keeps is not copied elsewhere before it is away for {length}")
+        lines.append(f"its data is not copied elsewhere until it has been away for {length}")
     answer(arguments, {**content, "ok": not problems, "problems": problems}, *lines)
     return 1 if problems else 0
 
@@ -136,7 +136,7 @@ async def host_upkeep(arguments: Namespace) -> int:
     return answer(
         arguments,
         {"renewed": is_renewed, "metadata": hosts},
-        "this host's certificate is renewed" if is_renewed else "no certificate is to be renewed",
+        "this host's certificate is renewed" if is_renewed else "no certificate needs renewal",
         *([f"metadata is on {', '.join(hosts)} now"] if has_moved else []),
     )
 

@@ -22,9 +22,9 @@ from sheepfs.net.transport import TCP
 
 MOST_DAYS = 3650
 _STEPS = {
-    Rotation.TRUST: "all are to trust the new authority, too",
-    Rotation.RENEW: "all are to get certificates of the new authority",
-    Rotation.FORGET: "certificates of the old authority are refused; all are to trust it no more",
+    Rotation.TRUST: "all must trust the new authority, too",
+    Rotation.RENEW: "all must get certificates of the new authority",
+    Rotation.FORGET: "certificates of the old authority are refused; all must stop trusting it",
 }
 _HOW_TO_GO_ON = """
 Hosts do it by themselves within a day, at once by `sheepctl host upkeep` there. Others do it by
@@ -37,7 +37,7 @@ async def identity_authority(arguments: Namespace) -> int:
     return answer(
         arguments,
         {"directory": str(directory)},
-        f"{directory} has the authority now. Whoever reads the key there can be anybody.",
+        f"{directory} has the authority now. Its key can impersonate anyone.",
     )
 
 
@@ -63,7 +63,7 @@ async def identity_save(arguments: Namespace) -> int:
     return answer(
         arguments,
         {"directory": str(directory)},
-        f"{directory} has a copy of the authority. Whoever reads the key there can be anybody.",
+        f"{directory} has a copy of the authority. Its key can impersonate anyone.",
     )
 
 

@@ -55,7 +55,7 @@ class _Layer:
 async def inspect(arguments: Namespace) -> int:
     modes = [name for name in ("list", "object", "dump") if getattr(arguments, name)]
     if len(modes) > 1 or (modes and arguments.verify):
-        raise UsageError("--verify, --list, --object and --dump each stand alone")
+        raise UsageError("--verify, --list, --object and --dump cannot be combined")
     with OfflineDirectory.open(Path(arguments.directory)) as directory:
         if arguments.list:
             return _list(directory, arguments.json)

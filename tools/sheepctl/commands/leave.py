@@ -56,7 +56,7 @@ async def leave(arguments: Namespace) -> int:
         )
     # If there is data, the cluster may be in use even though init did not finish.
     if is_init_begun() and not left_data():
-        say("`sheepctl cluster init` did not end here: what it made is taken back")
+        say("`sheepctl cluster init` did not finish here: undoing its changes")
         return await _carry_out(arguments, _local_steps())
     if await _is_revoked(arguments):
         say("this host's certificate is revoked: what is left to do is on this host alone")

@@ -238,7 +238,7 @@ async def node_drain(arguments: Namespace) -> int:
     lines = []
     for node, count in left.items():
         if arguments.undo:
-            lines.append(f"node {node} is drained no longer")
+            lines.append(f"node {node} is no longer being drained")
         elif count:
             lines.append(f"node {node} is being drained: {count} groups are to move")
         else:
@@ -327,7 +327,7 @@ async def node_quarantine(arguments: Namespace) -> int:
         arguments,
         {**setting.content(), "objects": {str(n): c for n, c in sorted(counts.items())}},
         *(lines or ["no node that answers has anything in quarantine"]),
-        f"what is there for {format_duration(setting.keep_s)} goes once the cluster can do without",
+        f"objects are kept for {format_duration(setting.keep_s)}, then deleted unless needed",
     )
 
 

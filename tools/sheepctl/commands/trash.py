@@ -65,7 +65,7 @@ async def trash_purge(arguments: Namespace) -> int:
         else:
             found = [await _find(catalog, text) for text in arguments.id]
             if used := [trashed_file(item) for item, in_use in found if in_use]:
-                raise UsageError(f"{', '.join(used)}: in use, and in the trash only when it is not")
+                raise UsageError(f"{', '.join(used)}: in use; it moves to the trash once closed")
             purged = [await catalog.trash.purge(item.id) for item, _ in found]
     gone = [{"id": item.id, "name": trashed_file(item)} for item in purged]
     lines = [f"{item['name']} ({item['id']}) is gone; its space is being freed" for item in gone]

@@ -121,7 +121,7 @@ async def ask_for_certificate(
             if not isinstance(answer, str):
                 return str(answer["certificate"]).encode()
         except MALFORMED as error:
-            raise ProtocolError(f"node {node.id} answered CERTIFY badly: {error}") from error
+            raise ProtocolError(f"node {node.id} sent a bad CERTIFY reply: {error}") from error
         reason = f"node {node.id}: {answer}"
     raise TerminalError(f"no certificate: {reason}")
 
@@ -208,5 +208,5 @@ def trusted_in(authorities: str) -> set[str]:
     try:
         found = x509.load_pem_x509_certificates(authorities.encode())
     except ValueError as error:
-        raise UsageError(f"these are no certificates of authorities: {error}") from error
+        raise UsageError(f"these are not certificates of authorities: {error}") from error
     return {one.public_bytes(Encoding.PEM).decode() for one in found}

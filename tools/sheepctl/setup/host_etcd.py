@@ -101,7 +101,7 @@ class HostEtcd:
                     " names: rename this one (hostnamectl set-hostname NAME), and join again"
                 )
         # etcd refuses new members for a few seconds after one has joined.
-        self._wait("etcd to take this host's", lambda: self._announce(others))
+        self._wait("etcd to add this host", lambda: self._announce(others))
         there = {
             member["name"]: member["peerURLs"][0]
             for member in self.list(others)

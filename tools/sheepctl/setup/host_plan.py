@@ -87,7 +87,7 @@ def address_towards(host: str) -> str:
         try:
             sock.connect((host, CLIENTS))  # It sends nothing.
         except OSError as error:
-            raise TerminalError(f"there is no way to {host}: {error.strerror}") from error
+            raise TerminalError(f"there is no route to {host}: {error.strerror}") from error
         return str(sock.getsockname()[0])
 
 
@@ -96,7 +96,7 @@ def check_address(text: str) -> str:
     try:
         address = ipaddress.ip_address(text)
     except ValueError as error:
-        raise UsageError(f"{text!r} is no IP address") from error
+        raise UsageError(f"{text!r} is not an IP address") from error
     if address.is_loopback or address.is_unspecified:
         raise UsageError(f"{text}: other hosts cannot reach this one there")
     return str(address)
@@ -205,7 +205,7 @@ def use_disk(disk: Path) -> None:
         raise UsageError(f"there is no {disk}")
     if not stat.S_ISBLK(disk.stat().st_mode):
         if not disk.is_dir() or {file.name for file in disk.iterdir()} - {"lost+found"}:
-            raise UsageError(f"{disk} is no empty directory, and no disk")
+            raise UsageError(f"{disk} is neither an empty directory nor a disk")
         if DISK.exists():
             raise UsageError(f"{DISK} is there already: this host has a disk in the cluster")
         DISK.symlink_to(disk.resolve())

@@ -51,13 +51,13 @@ class Token(NamedTuple):
             token = cls(str(content["cluster"]), str(content["etcd"]), dict(content["files"]))
         except (*MALFORMED, zlib.error) as error:
             raise UsageError(
-                "this is no token, or a part is missing: copy all of what"
+                "this is not a token, or a part is missing: copy all of what"
                 " `sheepctl cluster token` printed"
             ) from error
         if not token.files.keys() <= {AUTHORITY, CERTIFICATE, KEY}:
             raise UsageError("this token names files that are not of an identity")
         if not all(isinstance(text, str) and text.isascii() for text in token.files.values()):
-            raise UsageError("this token has files that are no certificates")
+            raise UsageError("this token has files that are not certificates")
         return token
 
     def unpack(self, directory: Path) -> None:

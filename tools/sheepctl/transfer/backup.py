@@ -98,7 +98,7 @@ async def backup(
     found = await _find_snapshot(access, source)
     base = await _find_snapshot(access, since) if since is not None else None
     if base is not None and (base.vdi != found.vdi or base.snapshot == found.snapshot):
-        raise UsageError(f"--since {base}: this is no other snapshot of {found.name}")
+        raise UsageError(f"--since {base}: this is not another snapshot of {found.name}")
     header = BackupHeader(
         cluster=access.cluster,
         name=found.name,

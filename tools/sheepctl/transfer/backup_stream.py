@@ -248,7 +248,7 @@ class BackupReader:
         """Signal the end of input. Raises TruncatedError without a trailer."""
         if self._totals is None:
             if not self._position and not MAGIC.startswith(self._buffer[: len(MAGIC)]):
-                raise BackupError("this is no backup made by sheepctl vdi backup")
+                raise BackupError("this is not a backup made by sheepctl vdi backup")
             raise TruncatedError(
                 f"truncated after {self._position + len(self._buffer)} bytes: its end is missing"
             )
@@ -275,7 +275,7 @@ class BackupReader:
     def _next_header(self) -> BackupHeader | None:
         buffer = self._buffer
         if not MAGIC.startswith(bytes(buffer[: len(MAGIC)])):
-            raise BackupError("this is no backup made by sheepctl vdi backup")
+            raise BackupError("this is not a backup made by sheepctl vdi backup")
         start = _PREFIX.size + _SUM.size
         if len(buffer) < start:
             return None
@@ -340,7 +340,7 @@ class BackupReader:
             else:
                 good = good and kind == _Kind.ZERO and not flags and not stored
         if not good or reserved:
-            raise self._altered("a record that cannot be")
+            raise self._altered("an invalid record")
 
     def _check_end(self, records: int, data: int, content: bytes) -> Totals:
         zeros, length, digest = _END.unpack(content)

@@ -80,7 +80,7 @@ def check_target(path: str, force: bool) -> None:
     """Refuse a file that exists (without `force`) or can never be replaced by a new one."""
     with file_errors(path), suppress(FileNotFoundError):
         if not stat.S_ISREG(os.stat(path).st_mode):
-            raise UsageError(f"{path} is no regular file")
+            raise UsageError(f"{path} is not a regular file")
         if not force:
             raise UsageError(f"{path} exists: --force replaces it")
 
