@@ -26,7 +26,7 @@ from sheepfs.write_cache import WriteCache
 HELD = "held"
 """The document's key for the VDIs that the process holds: id -> sheepfs.volume.unstored."""
 Document = dict[str, Any]
-Change = Mapping[str, Any]
+MergePatch = Mapping[str, Any]
 
 _START = struct.Struct("<Q")
 """Offset of the first valid record, stored at the start of the file."""
@@ -91,7 +91,7 @@ class Journal:
         if self._start < _RECORDS:
             self._shorten()  # Make room for the write cache.
 
-    def change(self, change: Change) -> None:
+    def change(self, change: MergePatch) -> None:
         """Merge into the document: None removes a key (JSON Merge Patch, RFC 7386)."""
         _merge(self.document, change)
         if self.file >= 0:
@@ -99,7 +99,7 @@ class Journal:
             if self._end > self._limit:
                 self._shorten()
 
-    def _append(self, record: Change) -> None:
+    def _append(self, record: MergePatch) -> None:
         data = _encode(record).encode() + b"\n"
         self._places[_END] = self._end + len(data)
         os.pwrite(self.file, data, self._end)
@@ -123,7 +123,7 @@ def create_file() -> int:
     return os.memfd_create("sheepfs-journal")
 
 
-def _merge(document: Document, change: Change) -> None:
+def _merge(document: Document, change: MergePatch) -> None:
     for key, value in change.items():
         if value is None:
             document.pop(key, None)

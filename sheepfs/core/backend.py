@@ -119,7 +119,7 @@ class OpenVolume(Protocol):
         """Return whether a program on another mount writes to the VDI, or may. (SheepError)"""
 
     async def punch(self, offset: int, length: int) -> None:
-        """Give back the space of a range; it reads as zeros. The size stays."""
+        """Free the space of a range; it reads as zeros. The size stays."""
 
     async def resize(self, size: int) -> None:
         """Shrink or grow; truncated data is gone, and reads as zeros after growing again."""

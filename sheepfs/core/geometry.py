@@ -87,7 +87,7 @@ def map_object(layer: int, index: int) -> int:
 
 
 def is_map_object(oid: int) -> bool:
-    """Tell map objects from data objects."""
+    """Return whether an object is a map object rather than a data object."""
     return oid >= _MAP_BIT
 
 

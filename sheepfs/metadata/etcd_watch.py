@@ -34,7 +34,7 @@ class WatchStream:
         self._call: Any = None
 
     def run(self) -> None:
-        """Give hints until the stream breaks (`failure` says why) or `stop` is called."""
+        """Deliver hints until the stream breaks (`failure` says why) or `stop` is called."""
         try:
             self._call = self._open_stream(self._requests())
             if self._stopped.is_set():  # stop() ran before there was a call to cancel

@@ -43,6 +43,7 @@ from sheepfs.service import (
     raise_open_files,
     run_program,
 )
+from sheepfs.tasks import first_error
 
 log = logging.getLogger(__name__)
 
@@ -434,13 +435,11 @@ async def _stays_in_use(wishes: Wishes) -> bool:
 
 @contextlib.contextmanager
 def _plain_errors() -> Iterator[None]:
-    """Unwrap the error inside trio's exception groups."""
+    """Unwrap expected errors from trio's exception groups; a bug keeps its whole group."""
     try:
         yield
     except BaseExceptionGroup as group:
-        error: BaseException = group
-        while isinstance(error, BaseExceptionGroup):
-            error = error.exceptions[0]
+        error = first_error(group)
         if isinstance(error, SheepError | OSError):
             raise error from group
         raise

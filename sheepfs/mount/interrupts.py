@@ -44,7 +44,7 @@ class Interrupts:
         self._numbers = itertools.count(1)
 
     def expect(self, request: int) -> int:
-        """Give a number to a request that a task will work on, until `forget`."""
+        """Assign a number to a request that a task will work on, until `forget`."""
         number = next(self._numbers) & _LARGEST
         self._by_request[request] = self._by_number[number] = _Work(number)
         return number

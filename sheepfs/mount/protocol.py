@@ -136,7 +136,6 @@ _FLAGS = struct.Struct("<I")
 _READDIR_SIZE = struct.Struct("<I")
 _READDIR_SIZE_AT = IN_HEADER_SIZE + 16
 
-_U32X2 = struct.Struct("<II")
 _U64 = struct.Struct("<Q")
 _FILE_LOCK = struct.Struct("<QQII")
 _WRITE_OUT = struct.Struct("<II")

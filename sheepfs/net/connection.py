@@ -195,7 +195,7 @@ class Connection:
         return True
 
     async def receive_one(self, handle: Handler) -> None:
-        """Give the next frame to `handle`, unless the peer closes before. Raises as `receive`."""
+        """Pass the next frame to `handle`, unless the peer closes before. Raises as `receive`."""
         while (frame := self._next_frame()) is None:
             try:
                 if not self._fill():

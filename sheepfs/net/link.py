@@ -34,7 +34,7 @@ _numbers = count(1)
 its links."""
 
 
-class Change(Protocol):
+class PendingChange(Protocol):
     """A change sent to several nodes at once (sheepfs.replication.object_writes)."""
 
     def answer(self, link: Link, header: Header | None, payload: memoryview | None) -> None:
@@ -68,7 +68,7 @@ class Link:
         """It knows WRITES, and FLUSH with `FLAG_BEHIND`; older versions do not."""
         self.session = connection.session
         self.pending: dict[int, Answer] = {}
-        self.changes: dict[int, Change] = {}
+        self.changes: dict[int, PendingChange] = {}
         """Changes sent and not answered, by number: their acknowledgements come in bulk."""
         self.has_room = False
         """The node has said that its disk is far from full."""

@@ -20,9 +20,9 @@ import trio
 
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, endpoint
 from sheepfs.core.errors import ProtocolError, SheepError, UnreachableError
-from sheepfs.core.wire import Buffer, Header, Op
+from sheepfs.core.wire import Buffer, Op
 from sheepfs.net.greeting import connect
-from sheepfs.net.link import Link, next_request
+from sheepfs.net.link import Link, ignore_answer, next_request
 from sheepfs.net.transport import TCP, Network
 from sheepfs.tasks import plain_errors, sleep_about
 
@@ -278,7 +278,7 @@ class Router:
         body = json.dumps({"node": node.id, "incarnation": node.incarnation}).encode()
         for link in list(self.links.values()):
             if link.node != node.id:
-                link.request(Op.REPORT, next_request(), _ignore, body)
+                link.request(Op.REPORT, next_request(), ignore_answer, body)
 
     async def _poll_map(self) -> None:
         """Poll etcd for the map: often without links, rarely while links are up."""
@@ -292,7 +292,3 @@ class Router:
                 except SheepError as error:
                     log.debug("no map from etcd: %s", error)
             await sleep_about(MAP_POLL_S if self.map.epoch else 0.1)
-
-
-def _ignore(link: Link, header: Header | None, payload: memoryview | None) -> None:
-    """The outcome of a report shows in the next map."""

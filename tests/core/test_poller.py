@@ -27,7 +27,7 @@ def run(request: pytest.FixtureRequest) -> Run:
 
 @pytest.fixture
 def ready() -> Iterator[int]:
-    """Give a descriptor that stays readable."""
+    """Return a descriptor that stays readable."""
     fd = os.eventfd(1)
     yield fd
     os.close(fd)

@@ -156,11 +156,11 @@ class Machine:
         )
 
     def commits(self) -> dict[str, int]:
-        """Tell each database's last row whose commit the guest has seen."""
+        """Return each database's last row whose commit the guest has seen."""
         return self._commits.take(self.qemu.text())
 
     def ended(self) -> set[str]:
-        """Tell which databases take no commits any more: SQLite has met an error."""
+        """Return which databases take no commits any more: SQLite has met an error."""
         return set(_ENDED.findall(self.qemu.text()))
 
     def wait_commits(self, count: int) -> set[str]:

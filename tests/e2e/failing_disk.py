@@ -31,7 +31,7 @@ END_S = 20.0
 
 
 def missing(kind: str) -> str:
-    """Tell what such a disk needs and is not there."""
+    """Return what such a disk needs and is not there."""
     if shutil.which("qemu-storage-daemon") is None:
         return "needs qemu-storage-daemon"
     return missing_for_mkfs(kind)

@@ -109,7 +109,7 @@ class Mounted:
         return path
 
     def holder(self, name: str) -> str | None:
-        """Tell who holds a VDI."""
+        """Return who holds a VDI."""
         done = self.cluster.sheepctl("vdi", "info", name, "--json")
         holder: str | None = json.loads(done.stdout)["held_by"]
         return holder

@@ -97,7 +97,7 @@ class Hosts:
         return ["nsenter", f"--net={self.network(host)}"]
 
     def network(self, host: str) -> Path:
-        """Give the file that stands for a host's network namespace."""
+        """Return the file that stands for a host's network namespace."""
         return NAMESPACES / self._namespace(host)
 
     # Cuts --------------------------------------------------------------------------------------

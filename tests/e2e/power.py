@@ -22,7 +22,7 @@ _WITHOUT_LOG_FLUSH = 2
 
 
 def missing(kind: str) -> str:
-    """Tell what such a disk needs and is not there."""
+    """Return what such a disk needs and is not there."""
     if os.geteuid() != 0:
         return "needs root to mount"
     if not Path("/dev/loop-control").exists():

@@ -37,7 +37,7 @@ def bare(request: pytest.FixtureRequest) -> Path:
 
 @contextmanager
 def layer(directory: Path, tree: Path) -> Iterator[Path]:
-    """Give a copy of a tree that lasts as long as the block."""
+    """Return a copy of a tree that lasts as long as the block."""
     copy = Layer(directory, tree)
     try:
         yield copy.root

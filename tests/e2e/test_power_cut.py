@@ -53,7 +53,7 @@ class Writer:
         self._process = subprocess.Popen([str(word) for word in argv])
 
     def fsyncs(self) -> int:
-        """Tell how many succeeded so far."""
+        """Return how many succeeded so far."""
         return self._log.read_text().count("f") if self._log.exists() else 0
 
     def errors(self) -> list[int]:

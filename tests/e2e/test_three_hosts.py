@@ -225,7 +225,7 @@ def rotate(systems: Sequence[System]) -> None:
 
 
 def known_hosts(system: System) -> dict[str, bool]:
-    """Tell the hosts of the cluster, and whether they keep metadata."""
+    """Return the hosts of the cluster, and whether they keep metadata."""
     found = json.loads(system.type("sheepctl host list --json"))
     return {host["name"]: host["keeps_metadata"] for host in found}
 

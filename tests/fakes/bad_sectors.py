@@ -31,7 +31,7 @@ class BadSectors:
         return self.left & {*range(offset // BLOCK_SIZE, -(-(offset + length) // BLOCK_SIZE))}
 
     def pread(self, fd: int, length: int, offset: int) -> bytes:
-        """Give what comes before a bad sector, as Linux does."""
+        """Return what comes before a bad sector, as Linux does."""
         if bad := self._touched(fd, length, offset):
             length = min(bad) * BLOCK_SIZE - offset
             if length <= 0:

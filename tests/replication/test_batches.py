@@ -19,7 +19,7 @@ from storaged.server import Client, Server
 
 @pytest.fixture
 def seen(monkeypatch: pytest.MonkeyPatch) -> list[Header]:
-    """Give the list of all requests that nodes get. Nothing is sent because time has passed."""
+    """Return the list of all requests that nodes get. Nothing is sent because time has passed."""
     headers: list[Header] = []
     dispatch = Server._dispatch
 

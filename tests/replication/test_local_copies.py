@@ -43,7 +43,7 @@ def counted(cluster: StaticCluster) -> list[int]:
 
 @asynccontextmanager
 async def read_here(path: Path) -> AsyncIterator[tuple[StaticCluster, StaticMount, list[int]]]:
-    """Give a mount that reads object 0 without asking a node, and the list of nodes asked."""
+    """Return a mount that reads object 0 without asking a node, and the list of nodes asked."""
     async with static_cluster(path) as (cluster, _):
         mount = StaticMount(cluster, StaticRecord())
         await mount.start()

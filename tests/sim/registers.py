@@ -65,7 +65,7 @@ class Write:
     beside: list[Write] = field(default_factory=list)
 
     def end(self) -> int | None:
-        """Tell when it is over."""
+        """Return when it is over."""
         if not self.beside:
             return self.completed
         ends = [write.end() for write in self.beside]

@@ -363,7 +363,7 @@ class World:
         self.nursery.cancel_scope.cancel()
 
     def lacks(self) -> str:
-        """Tell what is not as it should be: every node serves, every group has all its copies."""
+        """Return what is not as it should be: every node serves, every group has all its copies."""
         found = self.map()
         if found is None:
             return "there is no map"

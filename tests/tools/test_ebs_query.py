@@ -28,7 +28,7 @@ SECONDS = st.integers(0, 4_000_000_000).map(float)
 
 
 def values(shape: Shape) -> st.SearchStrategy[Any]:
-    """Give values of a shape. What is empty has no place in a form or in XML."""
+    """Return values of a shape. What is empty has no place in a form or in XML."""
     if shape.kind == "structure":
         members = {name: values(member.shape) for name, member in shape.members.items()}
         required = {name: members.pop(name) for name in shape.required}

@@ -23,7 +23,7 @@ WORDS = st.text("abc019-+/=. é&?%", min_size=1, max_size=20)
 
 
 def values(shape: Shape, name: str = "", place: str = "") -> st.SearchStrategy[Any]:
-    """Give values of a shape that the model allows."""
+    """Return values of a shape that the model allows."""
     if shape.kind == "structure":
         members = {k: values(m.shape, k, m.place) for k, m in shape.members.items()}
         required = {key: members.pop(key) for key in shape.required}

@@ -27,7 +27,7 @@ Run = Callable[[], None]
 
 @asynccontextmanager
 async def written_once(path: Path) -> AsyncIterator[tuple[StaticCluster, StaticMount]]:
-    """Give a cluster, and a mount whose disk has an object: it is known that nodes have room."""
+    """Return a cluster, and a mount whose disk has an object: it is known that nodes have room."""
     async with static_cluster(path) as (cluster, _):
         mount = StaticMount(cluster, StaticRecord())
         await mount.start()
