@@ -336,7 +336,7 @@ async def test_a_map_that_is_being_made_is_waited_for(
     made = await catalog.vdis.create("vm1", 0)
     lease = await fake_etcd.grant(1000)
     (layer,) = await catalog.layers.begin(made.id, made.family, 3, 1, lease)
-    with pytest.raises(RetryableError, match="being made"):
+    with pytest.raises(RetryableError, match="taking a long time"):
         await catalog.roots.read_maps(made.family, Reading())
     async with trio.open_nursery() as nursery:
         done = trio.Event()

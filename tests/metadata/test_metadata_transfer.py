@@ -195,11 +195,11 @@ async def test_an_import_that_breaks_off_anywhere_is_completed_by_the_next(
             except OutcomeUnknownError:
                 pass
             if KEYS.importing in new.server.keys:
-                with pytest.raises(UsageError, match="not come to its end"):
+                with pytest.raises(UsageError, match="has not finished"):
                     await ensure_config(new, KEYS)
-                with pytest.raises(UsageError, match="not come to its end"):
+                with pytest.raises(UsageError, match="has not finished"):
                     await Catalog(new, KEYS).config()
-                with pytest.raises(UsageError, match="not come to its end"):
+                with pytest.raises(UsageError, match="has not finished"):
                     await export_metadata(new, KEYS, 1e9)
                 with pytest.raises(UsageError, match="another file"):
                     await into(new, await export_metadata(other, KEYS, 1e9))

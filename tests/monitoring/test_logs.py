@@ -116,7 +116,7 @@ def test_a_flood_of_one_kind_ends_with_a_word_and_begins_again_later() -> None:
     through = [line for number in range(1000) for line in passed("object %d is bad", number)]
     assert len(through) == BURST
     assert through[0] == "object 0 is bad"
-    assert through[-1] == f"object {BURST - 1} is bad (more like this is left out for 10 s)"
+    assert through[-1] == f"object {BURST - 1} is bad (similar messages are suppressed for 10 s)"
     assert passed("another %d", 1) == ["another 1"]
     now = BURST_S
     assert passed("object %d is bad", 7) == ["object 7 is bad"]

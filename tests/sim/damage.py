@@ -29,7 +29,7 @@ class Spot(NamedTuple):
 
 
 def at_rest(world: World) -> Spot | None:
-    """Return a block that is as it was flushed, and the same on another member; None: there is none.
+    """Return a block that is as it was flushed, and the same on another member, or None.
 
     What differs from its checksum was being written when the power went: it may be anything.
     """
@@ -50,7 +50,7 @@ def at_rest(world: World) -> Spot | None:
 
 
 def _flushed(disk: FaultyDisk, path: str) -> set[tuple[int, int]]:
-    """Return number and checksum of the blocks in an object's own file that are as its table says."""
+    """Return number and checksum of the blocks in an object's own file that match its table."""
     block = superblock.read(disk)
     assert block is not None
     cluster = cluster_hash(block.cluster)

@@ -281,7 +281,7 @@ async def test_a_host_says_what_is_safe_and_leads_through_a_new_disk(
     )
     page = await alice.send("/hosts/10.0.0.2", what="expect")
     assert "You said that 10.0.0.2 comes back." in page.text
-    assert "before it has been away for 2 h" in page.text
+    assert "until it has been away for 2 h" in page.text
     page = await alice.send("/hosts/10.0.0.2", what="end-maintenance")
     assert "It will be away for up to 2 hours" in page.text
     assert (await alice.get("/hosts/10.0.0.9")).status == 404

@@ -180,7 +180,7 @@ def test_what_no_other_try_mends_fails_and_says_what_to_do() -> None:
         office.trouble = gone
         made = await copy(shop, source)
         shown = await until(shop, made, "error")
-        assert "does not have the snapshot any more" in shown["StateMessage"]
+        assert "no longer has the snapshot" in shown["StateMessage"]
         assert "copy again" in shown["StateMessage"]
         await shop("DeleteSnapshot", SnapshotId=made)
         assert await shop.code("DescribeSnapshots", SnapshotIds=[made]) == (

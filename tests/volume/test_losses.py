@@ -526,7 +526,7 @@ async def test_whoever_waits_for_convergence_does_not_keep_the_vdi_from_being_le
     async def differ(*_: object) -> bool:
         return False
 
-    monkeypatch.setattr("sheepfs.volume.crash_resync.converge", differ)
+    monkeypatch.setattr("sheepfs.volume.crash_resync.resync_all", differ)
     async with static_cluster(tmp_path) as (cluster, _):
         etcd = StaticRecord()
         old = await mount_of(cluster, etcd)
