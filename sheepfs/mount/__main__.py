@@ -43,6 +43,7 @@ from sheepfs.service import (
     raise_open_files,
     run_program,
 )
+from sheepfs.tasks import first_error
 
 log = logging.getLogger(__name__)
 
@@ -413,7 +414,7 @@ async def _watch_signals(
             elif number != signal.SIGQUIT and await _stays_in_use(wishes):
                 users = await trio.to_thread.run_sync(describe_users, place.path)
                 log.error(
-                    "%s: %s is in use, and not ended: %s. SIGQUIT ends it all the same",
+                    "%s: %s is in use and stays mounted: %s. SIGQUIT unmounts it anyway",
                     name, place.path, users or "nobody knows by whom",
                 )  # fmt: skip
             else:
@@ -434,13 +435,11 @@ async def _stays_in_use(wishes: Wishes) -> bool:
 
 @contextlib.contextmanager
 def _plain_errors() -> Iterator[None]:
-    """Unwrap the error inside trio's exception groups."""
+    """Unwrap expected errors from trio's exception groups; a bug keeps its whole group."""
     try:
         yield
     except BaseExceptionGroup as group:
-        error: BaseException = group
-        while isinstance(error, BaseExceptionGroup):
-            error = error.exceptions[0]
+        error = first_error(group)
         if isinstance(error, SheepError | OSError):
             raise error from group
         raise

@@ -156,7 +156,7 @@ async def test_forms_that_no_page_sends_do_no_harm(console: MemoryConsole) -> No
         ("/disks", b"x" * 100_000, "too large"),
         ("/disks", b"a=1&" * 30, "cannot be read"),
         ("/disks", b"\xff\xfe", "cannot be read"),
-        ("/disks", {**token, "name": "a", "size": "1G", "copies": "many"}, "is no number"),
+        ("/disks", {**token, "name": "a", "size": "1G", "copies": "many"}, "is not a number"),
         ("/disks", {**token, "name": "../a", "size": "1G", "copies": "3"}, "../a"),
         ("/disks", token, "give the disk a name".capitalize()),
         ("/disks/77", {**token, "what": "delete"}, "no VDI with id 77"),
@@ -284,7 +284,7 @@ async def test_a_host_says_what_is_safe_and_leads_through_a_new_disk(
     )
     page = await alice.send("/hosts/10.0.0.2", what="expect")
     assert "You said that 10.0.0.2 comes back." in page.text
-    assert "before it has been away for 2 h" in page.text
+    assert "until it has been away for 2 h" in page.text
     page = await alice.send("/hosts/10.0.0.2", what="end-maintenance")
     assert "It will be away for up to 2 hours" in page.text
     assert (await alice.get("/hosts/10.0.0.9")).status == 404
@@ -368,7 +368,7 @@ async def test_a_disk_is_made_renamed_deleted_and_restored(
     ("options", "reason"),
     [
         ("--listen 0.0.0.0:1", "--no-tls"),
-        ("--listen host1:8780", "no address"),
+        ("--listen host1:8780", "not a valid address"),
         ("--tls-cert x", "belong together"),
     ],
 )

@@ -180,7 +180,7 @@ def test_what_no_other_try_mends_fails_and_says_what_to_do() -> None:
         office.trouble = gone
         made = await copy(shop, source)
         shown = await until(shop, made, "error")
-        assert "does not have the snapshot any more" in shown["StateMessage"]
+        assert "no longer has the snapshot" in shown["StateMessage"]
         assert "copy again" in shown["StateMessage"]
         await shop("DeleteSnapshot", SnapshotId=made)
         assert await shop.code("DescribeSnapshots", SnapshotIds=[made]) == (
@@ -238,7 +238,7 @@ def test_regions_are_added_listed_and_removed(
     add(0, f"office https://10.1.0.1:8773 --key {KEY}")
     add(0, f"eu-central-1 --key {KEY}")
     assert "own region" in add(2, f"us-east-1 --key {KEY}")
-    assert "no address" in add(2, f"x ftp://host --key {KEY}")
+    assert "not an address" in add(2, f"x ftp://host --key {KEY}")
     assert "secret" in add(2, f"x --key {KEY}", secret="")
     (tmp_path / "ca").write_text("nothing")
     assert "no certificate" in add(2, f"x https://h --key {KEY} --ca {tmp_path / 'ca'}")
