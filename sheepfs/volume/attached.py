@@ -5,7 +5,7 @@ Always holds:
 - Writes are plain callbacks; a task is started only for what must wait (a map page, the copy of an
   object that a frozen layer owns). Such a write then begins anew, since the VDI may have been let
   go, or a snapshot may have begun.
-- Only one works on the whole map at a time, and meanwhile the VDI is not let go (`whole_map`).
+- One task at a time works on the whole map; meanwhile the VDI is not released (`whole_map`).
 """
 
 from __future__ import annotations
@@ -14,20 +14,19 @@ import errno
 import logging
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from functools import partial
 
 import trio
 
 from sheepfs.callbacks import Completed, completion, countdown, in_task
 from sheepfs.core.backend import Done
-from sheepfs.core.errors import CorruptError, LostWritesError, ObjectNotFoundError, SheepError
+from sheepfs.core.errors import SheepError
 from sheepfs.core.geometry import (
     MAX_VDI_SIZE,
     OBJECT_SIZE,
     copies_of,
     data_object,
-    object_count,
     split,
 )
 from sheepfs.core.records import Purpose
@@ -37,16 +36,16 @@ from sheepfs.net.router import Router
 from sheepfs.replication.local_copies import LocalCopies
 from sheepfs.replication.object_reader import ObjectReader
 from sheepfs.replication.replicator import Replicator
-from sheepfs.turns import Turn
 from sheepfs.volume.attacher import Attacher
 from sheepfs.volume.copyonwrite import CopyOnWrite
 from sheepfs.volume.crash_resync import CrashResync
+from sheepfs.volume.discards import Discards
 from sheepfs.volume.flusher import Flusher
 from sheepfs.volume.losses import repair_map
 from sheepfs.volume.recording import LiveRecord
 from sheepfs.volume.sweeping import find_orphans
 from sheepfs.volume.unstored import Unstored
-from sheepfs.volume.vdimap import MAX_OBJECTS, VdiMap
+from sheepfs.volume.vdimap import VdiMap
 from sheepfs.volume.write_back import WriteBack
 from sheepfs.volume.write_gate import OPEN, WriteGate
 
@@ -59,8 +58,6 @@ REPAIR_AGAIN_S = 1.0
 RECLAIM_EVERY_S = 300.0
 
 Write = Callable[[int, Buffer, Done], None]
-PunchPiece = Callable[[int, int, int], Awaitable[None]]
-"""`await punch_piece(index, offset within the object, length)`."""
 
 
 class Attached:
@@ -113,6 +110,10 @@ class Attached:
         self.copies = CopyOnWrite(
             replicator, self.objects, self.map, nursery, self.gate, self.half_made
         )
+        self.discards = Discards(
+            name, replicator, self.objects, self.map, self.live, self.gate, self.copies,
+            self.flusher, lambda: self.open_layer,
+        )  # fmt: skip
         self.crash_resync = CrashResync(replicator)
         self._attacher = attacher
         self._nursery = nursery
@@ -124,7 +125,7 @@ class Attached:
         self._scope = trio.CancelScope()
 
     async def start(self) -> None:
-        """Go on where the last holder ended, and start what goes on in the background.
+        """Resume where the last holder ended, and start the background tasks.
 
         Raises:
             SheepError: another mount took the VDI over meanwhile.
@@ -137,13 +138,13 @@ class Attached:
             unflushed.add_everything(set(map(copies_of, layers)))
             await self._take_unstored()
             self._nursery.start_soon(
-                self.crash_resync.run, self.name, self.map, self._clear_end, self.sweep
+                self.crash_resync.run, self.name, self.map, self.discards.clear_end, self.sweep
             )
         self._has_taken_over.set()
         unflushed.watch_losses(self.unstored.epoch, self.unstored.intact)
 
     async def _take_unstored(self) -> None:
-        """Have what the process of this mount that died had acknowledged, as if written here."""
+        """Adopt the changes that the previous process of this mount had acknowledged."""
         for index, layer in list(self.unstored.names()):
             await self._load_surely(index)
             if self.map.get(index) != layer:
@@ -153,7 +154,7 @@ class Attached:
         await self._finish_writes()
 
     async def _finish_writes(self) -> None:
-        """Write what programs were told is written, and the process that died had yet to send."""
+        """Replay the cached writes that the previous process left incomplete."""
         writes = self.write_back.unfinished(self.live.size)
         if not writes:
             return
@@ -163,7 +164,7 @@ class Attached:
         log.info("%s: replaying %d writes of the previous process", self.name, len(writes))
 
         def again(done: Completed) -> None:
-            # All at once, so in their order.
+            # Submitted in one step, which keeps their order.
             finish = countdown(len(writes), done)
             for write in writes:
                 self.write(write.offset, write.data, self.write_back.finished(write, finish))
@@ -216,7 +217,7 @@ class Attached:
 
     @property
     def gives_way(self) -> bool:
-        """Whether another may have the VDI: all here wait until its replicas are equal.
+        """Whether another mount may take the VDI, because this one only waits for the resync.
 
         That takes minutes after a crash, and a VM must be able to start meanwhile.
         """
@@ -289,7 +290,7 @@ class Attached:
         self.write_back.flush(done)
 
     def write(self, offset: int, data: Buffer, done: Done) -> None:
-        """Write; `done` when that can be told. Grows the VDI."""
+        """Write; `done` is called when it may be acknowledged. Grows the VDI."""
         if self.gate.state is not OPEN:
             self.gate.keep(partial(self._again, offset, data, done))
             return
@@ -375,121 +376,16 @@ class Attached:
         """Some members may have an object that the map will not name."""
         self.flusher.discarded[oid] = version
 
-    # -- holes ------------------------------------------------------------------------------
-
-    async def punch(self, offset: int, length: int) -> None:
-        """Give back the space of a range; it reads as zeros.
-
-        Raises:
-            LetGoError: to be done again, from the start or not.
-            SheepError: parts of the range may be zeros.
-        """
-        await self._punch(offset, length, self._punch_piece)
-
-    async def _punch(self, offset: int, length: int, punch_piece: PunchPiece) -> None:
-        length = min(length, self.live.size - offset)
-        if length <= 0:
-            return
-        self.live.modified = time.time()
-        end = offset + length
-        to_the_end = end >= self.live.size
-        last = object_count(end)
-        index = self.map.skip_holes(offset // OBJECT_SIZE, last)
-        is_ours = False
-        turn = Turn()
-        while index < last:
-            start = max(offset - index * OBJECT_SIZE, 0)
-            stop = min(end - index * OBJECT_SIZE, OBJECT_SIZE)
-            if to_the_end and index == last - 1:
-                stop = OBJECT_SIZE
-            if stop - start == OBJECT_SIZE and not is_ours:
-                is_ours = await self._confirm_hold(index)
-            await punch_piece(index, start, stop - start)
-            await turn.give_way()
-            index = self.map.skip_holes(index + 1, last)
-
-    async def _confirm_hold(self, index: int) -> bool:
-        """Have a member that has an object say that no other mount has taken the VDI over.
-
-        A whole object is discarded in the map here alone. One answer after the discard was asked
-        for is enough: who takes over later need not know of what was not flushed.
-
-        Returns:
-            False: no member can have the object.
-
-        Raises:
-            FencedError: another mount has.
-        """
-        if self.map.get(index) is None:
-            await self.map.load(index)
-        layer = self.map.get(index)
-        if not layer or index in self.map.creating:
-            return False
-        with suppress(ObjectNotFoundError, CorruptError):
-            await self.objects.extents(data_object(layer, index))
-        return True
-
-    async def _punch_piece(self, index: int, within: int, size: int) -> None:
-        async with self.gate.passing():
-            await self._punch_now(index, within, size)
-
-    async def _punch_now(self, index: int, within: int, size: int) -> None:
-        """Punch a part of an object, or all of it, once the gate lets that pass."""
-        unflushed = self.replicator.unflushed
-        losses = unflushed.losses
-        if self.map.get(index) is None:
-            await self.map.load(index)
-        if size == OBJECT_SIZE and index not in self.map.creating:
-            await self._discard(index)
-        else:
-            await completion(partial(self._punch_part, index, within, size))
-        if unflushed.losses != losses:
-            raise LostWritesError(f"{self.name}: unflushed writes were lost meanwhile")
-
-    def _punch_part(self, index: int, within: int, size: int, done: Completed) -> None:
-        layer = self.map.get(index)
-        if not layer:
-            done(0)
-        elif layer == self.open_layer:
-            state = self.replicator.state(data_object(layer, index))
-            self.replicator.change(state, Op.PUNCH, within, size, b"", done)
-        elif not self.copies.wait_for(index, partial(self._punch_part, index, within, size, done)):
-            self.copies.change(index, self.open_layer, Op.PUNCH, within, size, b"", done)
-
-    async def _discard(self, index: int) -> None:
-        """Make a whole object a hole; its data goes once the map is durable, if it is ours."""
-        await self.copies.wait(index)
-        layer = self.map.get(index)
-        if not layer:
-            return
-        if layer != self.open_layer:
-            self.map.discard(index)
-            self.copies.copied += 1
-        else:
-            state = self.replicator.state(data_object(layer, index))
-            is_lost = False
-            try:
-                await self.replicator.open(state)
-            except ObjectNotFoundError:
-                is_lost = True  # It can be given up, and made anew.
-            while state.early:
-                # Else the next process of this mount would write it again, if this one died.
-                await self.replicator.wait_early(state)
-            if self.map.get(index) != layer or index in self.map.creating:
-                return  # Somebody else punched it meanwhile.
-            self.map.discard(index)
-            if not is_lost:
-                self.flusher.discarded[state.oid] = state.version
-        self.live.allocated -= OBJECT_SIZE
+    # -- size -------------------------------------------------------------------------------
 
     async def resize(self, size: int) -> None:
         """Cut or grow; what is cut is gone. Raises LetGoError, SheepError."""
         await self.crash_resync.end_is_clear.wait()
         if size < self.live.size:
-            await self.punch(size, self.live.size - size)
+            await self.discards.punch(size, self.live.size - size)
             async with self.whole_map(), self.gate.held():
                 # A program may have written there meanwhile; that would be back if the VDI grew.
-                await self._punch(size, self.live.size - size, self._punch_now)
+                await self.discards.punch_held(size, self.live.size - size)
                 self._resize(size)
             # The size is saved behind the holes: nobody may find the former bytes beyond it.
             await completion(self.flusher.flush)
@@ -503,33 +399,6 @@ class Attached:
         self.live.modified = time.time()
 
     # -- what the former holder left --------------------------------------------------------
-
-    async def _clear_end(self) -> None:
-        """Make holes of what a former holder wrote beyond the end. Raises SheepError."""
-        for map_index in self.map.stored_objects:
-            await self.map.load_empty(map_index)
-        size = self.live.size
-        last, within = divmod(size, OBJECT_SIZE)
-        if within and await self._holds_data(last, within):
-            await self._punch_piece(last, within, OBJECT_SIZE - within)
-        index = self.map.skip_holes(object_count(size), MAX_OBJECTS)
-        while index < MAX_OBJECTS:
-            await self._punch_piece(index, 0, OBJECT_SIZE)
-            index = self.map.skip_holes(index + 1, MAX_OBJECTS)
-
-    async def _holds_data(self, index: int, within: int) -> bool:
-        """Whether anything but zeros is in an object from `within` on."""
-        if self.map.get(index) is None:
-            await self.map.load(index)
-        layer = self.map.get(index)
-        if not layer:
-            return False
-        oid = data_object(layer, index)
-        try:
-            data = await self.objects.fetch(oid, within, OBJECT_SIZE - within)
-        except ObjectNotFoundError:
-            return False  # It is lost, and what is before `within` with it.
-        return data.count(0) != len(data)
 
     async def sweep(self) -> None:
         """Remove what former holders made and the map does not name; best effort.
@@ -566,7 +435,7 @@ class Attached:
         replicator.unflushed.repaired(losses)
 
     async def _freeze_former(self) -> None:
-        """Freeze the layer that a snapshot was to freeze which did not come to its end.
+        """Freeze the layer that an interrupted snapshot left open.
 
         Reclaim takes from frozen layers what no stored map names: the map has to be stored first,
         with what the process before this one had made.
@@ -583,7 +452,7 @@ class Attached:
                 await trio.sleep(RETRY_S)
 
     async def _reclaim_now_and_then(self) -> None:
-        """What is written takes the place of frozen objects, which may be of no use to anyone."""
+        """Request reclaim now and then: writes replace frozen objects, which may become unused."""
         asked = 0
         while True:
             await trio.sleep(RECLAIM_EVERY_S)

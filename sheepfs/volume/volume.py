@@ -522,7 +522,7 @@ class Volume:
 
     async def punch(self, offset: int, length: int) -> None:
         """Give back the space of a range; it reads as zeros."""
-        await self.as_holder(lambda held: held.punch(offset, length), Purpose.USE)
+        await self.as_holder(lambda held: held.discards.punch(offset, length), Purpose.USE)
 
     async def resize(self, size: int) -> None:
         """Shrink or grow; truncated data is gone."""

@@ -1,4 +1,4 @@
-"""Writes to an attached VDI that programs are told are done at once, as a disk with a cache does.
+"""Early acknowledgement of writes to an attached VDI, as by a disk with a cache.
 
 Always holds:
 - Such a write is on its way to all members, and what they do not have yet is in the mount's write
@@ -59,17 +59,17 @@ class WriteBack:
         """Numbers of writes that are not complete, in their order."""
         self._waiting: deque[_Waiting] = deque()
         self._untold: dict[int, Done] = {}
-        """Of those under way, the ones that are told to be done when it is their turn."""
+        """Writes beyond `MOST_AHEAD`, acknowledged as earlier ones complete."""
 
     def write(self, state: ObjectState, offset: int, within: int, data: Buffer, done: Done) -> bool:
-        """Tell that a write to an existing object is done, perhaps a little later; carry it out.
+        """Cache and send a write to an existing object; acknowledge it before it is complete.
 
         Args:
             offset: of the write in the VDI.
             within: ... and in the object.
 
         Returns:
-            False: nothing was done, as it must be carried out first.
+            False: nothing was done, because this write cannot be acknowledged early.
         """
         replicator, cache = self._replicator, self._cache
         length = len(data)
@@ -111,10 +111,10 @@ class WriteBack:
         return True
 
     def unfinished(self, size: int) -> list[Unfinished]:
-        """Return what the process of the mount before this one did not bring to its end.
+        """Return the writes that the previous process of the mount left incomplete.
 
         Args:
-            size: of the VDI in bytes. What is beyond it, no program was told of yet.
+            size: of the VDI in bytes. Writes beyond it were never acknowledged.
         """
         found = self._cache.unfinished(self._replicator.vdi)
         for write in found:
@@ -123,7 +123,7 @@ class WriteBack:
         return [write for write in found if write.end <= size]
 
     def finished(self, write: Unfinished, done: Done) -> Done:
-        """Return a callback for one of these that is written again."""
+        """Return the callback for replaying an unfinished write."""
 
         def finish(code: int) -> None:
             if code:

@@ -679,13 +679,13 @@ async def test_a_new_size_is_kept_though_the_vdi_is_let_go_while_it_is_cut(
 ) -> None:
     async with mounted(tmp_path, 2 * OBJECT_SIZE) as (_, here, there):
         await here.write(OBJECT_SIZE, A)
-        punch = here.held.punch
+        punch = here.held.discards.punch
 
         async def punch_and_let_go(offset: int, length: int) -> None:
             await punch(offset, length)
             await here.volume.detach()
 
-        monkeypatch.setattr(here.held, "punch", punch_and_let_go)
+        monkeypatch.setattr(here.held.discards, "punch", punch_and_let_go)
         await here.volume.resize(BLOCK)
         await here.volume.detach()
         await there.volume.look_again()
@@ -698,14 +698,14 @@ async def test_what_is_written_while_a_vdi_is_cut_does_not_come_back_when_it_gro
     async with mounted(tmp_path, 2 * OBJECT_SIZE) as (_, here, _):
         await here.write(0, A + A)
         await here.write(OBJECT_SIZE, A)
-        punch = here.held.punch
+        punch = here.held.discards.punch
 
         async def punch_and_write(offset: int, length: int) -> None:
             await punch(offset, length)
             await here.write(BLOCK, B)
             await here.write(OBJECT_SIZE, B)
 
-        monkeypatch.setattr(here.held, "punch", punch_and_write)
+        monkeypatch.setattr(here.held.discards, "punch", punch_and_write)
         await here.volume.resize(BLOCK)
         assert here.volume.size == BLOCK
         await here.volume.resize(2 * OBJECT_SIZE)

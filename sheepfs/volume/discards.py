@@ -1,0 +1,186 @@
+"""Punching holes in an attached VDI.
+
+Always holds:
+- Part of an object is punched on its members. A whole object becomes a hole in the map, and is
+  deleted only once that map is durable (I3).
+- Frozen objects never change: a part is punched in a copy.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+
+from sheepfs.callbacks import Completed, completion
+from sheepfs.core.errors import CorruptError, LostWritesError, ObjectNotFoundError
+from sheepfs.core.geometry import (
+    OBJECT_SIZE,
+    data_object,
+    object_count,
+)
+from sheepfs.core.wire import Op
+from sheepfs.replication.object_reader import ObjectReader
+from sheepfs.replication.replicator import Replicator
+from sheepfs.turns import Turn
+from sheepfs.volume.copyonwrite import CopyOnWrite
+from sheepfs.volume.flusher import Flusher
+from sheepfs.volume.recording import LiveRecord
+from sheepfs.volume.vdimap import MAX_OBJECTS, VdiMap
+from sheepfs.volume.write_gate import WriteGate
+
+PunchPiece = Callable[[int, int, int], Awaitable[None]]
+"""`await punch_piece(index, offset within the object, length)`."""
+
+
+@dataclass(eq=False)
+class Discards:
+    """The discards of one attach. `open_layer` returns the layer that takes writes now."""
+
+    name: str
+    replicator: Replicator
+    objects: ObjectReader
+    map: VdiMap
+    live: LiveRecord
+    gate: WriteGate
+    copies: CopyOnWrite
+    flusher: Flusher
+    open_layer: Callable[[], int]
+
+    async def punch(self, offset: int, length: int) -> None:
+        """Give back the space of a range; it reads as zeros.
+
+        Raises:
+            LetGoError: the VDI was released; punch again.
+            SheepError: parts of the range may be zeros.
+        """
+        await self._punch(offset, length, self._punch_piece)
+
+    async def punch_held(self, offset: int, length: int) -> None:
+        """Do as `punch` does, for a caller that holds the gate closed."""
+        await self._punch(offset, length, self._punch_now)
+
+    async def _punch(self, offset: int, length: int, punch_piece: PunchPiece) -> None:
+        length = min(length, self.live.size - offset)
+        if length <= 0:
+            return
+        self.live.modified = time.time()
+        end = offset + length
+        to_the_end = end >= self.live.size
+        last = object_count(end)
+        index = self.map.skip_holes(offset // OBJECT_SIZE, last)
+        is_ours = False
+        turn = Turn()
+        while index < last:
+            start = max(offset - index * OBJECT_SIZE, 0)
+            stop = min(end - index * OBJECT_SIZE, OBJECT_SIZE)
+            if to_the_end and index == last - 1:
+                stop = OBJECT_SIZE
+            if stop - start == OBJECT_SIZE and not is_ours:
+                is_ours = await self._confirm_hold(index)
+            await punch_piece(index, start, stop - start)
+            await turn.give_way()
+            index = self.map.skip_holes(index + 1, last)
+
+    async def _confirm_hold(self, index: int) -> bool:
+        """Have one member confirm that no other mount has taken the VDI over.
+
+        Discarding a whole object only changes the map in memory, which no member checks. One reply
+        after the request is enough: a later holder need not see unflushed discards.
+
+        Returns:
+            False: no member can have the object.
+
+        Raises:
+            FencedError: another mount took the VDI over.
+        """
+        if self.map.get(index) is None:
+            await self.map.load(index)
+        layer = self.map.get(index)
+        if not layer or index in self.map.creating:
+            return False
+        with suppress(ObjectNotFoundError, CorruptError):
+            await self.objects.extents(data_object(layer, index))
+        return True
+
+    async def _punch_piece(self, index: int, within: int, size: int) -> None:
+        async with self.gate.passing():
+            await self._punch_now(index, within, size)
+
+    async def _punch_now(self, index: int, within: int, size: int) -> None:
+        """Punch a part of an object, or all of it, once the gate lets that pass."""
+        unflushed = self.replicator.unflushed
+        losses = unflushed.losses
+        if self.map.get(index) is None:
+            await self.map.load(index)
+        if size == OBJECT_SIZE and index not in self.map.creating:
+            await self._discard(index)
+        else:
+            await completion(partial(self._punch_part, index, within, size))
+        if unflushed.losses != losses:
+            raise LostWritesError(f"{self.name}: unflushed writes were lost meanwhile")
+
+    def _punch_part(self, index: int, within: int, size: int, done: Completed) -> None:
+        layer = self.map.get(index)
+        if not layer:
+            done(0)
+        elif layer == self.open_layer():
+            state = self.replicator.state(data_object(layer, index))
+            self.replicator.change(state, Op.PUNCH, within, size, b"", done)
+        elif not self.copies.wait_for(index, partial(self._punch_part, index, within, size, done)):
+            self.copies.change(index, self.open_layer(), Op.PUNCH, within, size, b"", done)
+
+    async def _discard(self, index: int) -> None:
+        """Make a whole object a hole; its data goes once the map is durable, if it is ours."""
+        await self.copies.wait(index)
+        layer = self.map.get(index)
+        if not layer:
+            return
+        if layer != self.open_layer():
+            self.map.discard(index)
+            self.copies.copied += 1
+        else:
+            state = self.replicator.state(data_object(layer, index))
+            is_lost = False
+            try:
+                await self.replicator.open(state)
+            except ObjectNotFoundError:
+                is_lost = True  # It can be given up, and made anew.
+            while state.early:
+                # Else the next process of this mount would write it again, if this one died.
+                await self.replicator.wait_early(state)
+            if self.map.get(index) != layer or index in self.map.creating:
+                return  # Somebody else punched it meanwhile.
+            self.map.discard(index)
+            if not is_lost:
+                self.flusher.discarded[state.oid] = state.version
+        self.live.allocated -= OBJECT_SIZE
+
+    async def clear_end(self) -> None:
+        """Make holes of what a former holder wrote beyond the end. Raises SheepError."""
+        for map_index in self.map.stored_objects:
+            await self.map.load_empty(map_index)
+        size = self.live.size
+        last, within = divmod(size, OBJECT_SIZE)
+        if within and await self._holds_data(last, within):
+            await self._punch_piece(last, within, OBJECT_SIZE - within)
+        index = self.map.skip_holes(object_count(size), MAX_OBJECTS)
+        while index < MAX_OBJECTS:
+            await self._punch_piece(index, 0, OBJECT_SIZE)
+            index = self.map.skip_holes(index + 1, MAX_OBJECTS)
+
+    async def _holds_data(self, index: int, within: int) -> bool:
+        """Whether anything but zeros is in an object from `within` on."""
+        if self.map.get(index) is None:
+            await self.map.load(index)
+        layer = self.map.get(index)
+        if not layer:
+            return False
+        oid = data_object(layer, index)
+        try:
+            data = await self.objects.fetch(oid, within, OBJECT_SIZE - within)
+        except ObjectNotFoundError:
+            return False  # It is lost, and what is before `within` with it.
+        return data.count(0) != len(data)
