@@ -10,12 +10,13 @@ from benchmarks import bench_programs
 
 
 def test_jobs_measure_and_leave_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bench_programs, "GIB", 4 << 20)
+    monkeypatch.setattr(bench_programs, "GIB", 16 << 20)
     monkeypatch.setattr(bench_programs, "RUNTIME_S", 1)
     image = tmp_path / "image"
     assert bench_programs.fill(tmp_path) > 0
     assert bench_programs.convert(image, tmp_path) > 0
     assert bench_programs.commits(2, tmp_path) > 0
+    assert bench_programs.beside_stream(tmp_path) > 0
     assert list(tmp_path.iterdir()) == [image]
 
 

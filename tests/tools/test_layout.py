@@ -31,8 +31,6 @@ def import_graph(*, with_types: bool) -> grimp.ImportGraph:
 
 def test_no_import_cycle_at_run_time() -> None:
     graph = import_graph(with_types=False)
-    # The one exception: the script's main() loads --beside, which uses the script's fio jobs.
-    graph.remove_import(importer="benchmarks.bench", imported="benchmarks.bench_beside")
     imports = {module: graph.find_modules_directly_imported_by(module) for module in graph.modules}
     TopologicalSorter(imports).prepare()  # Raises CycleError, which lists the cycle.
 

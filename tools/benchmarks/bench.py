@@ -8,120 +8,24 @@ from __future__ import annotations
 
 import argparse
 import json
-import os
 import shutil
 import subprocess
 import sys
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
-from dataclasses import dataclass
+from collections.abc import Sequence
 from importlib import import_module
 from pathlib import Path
-from typing import Any
 
+from benchmarks import bench_beside
+from benchmarks.fio_jobs import JOBS, MIB, Result, command, evaluate, in_use, lay_out
 from sheepctl.units import parse_size
 from sheepfs.core.errors import UsageError
 
-MIB = 1 << 20
 EPILOG = (
     "`tools/bench recovery` measures recovery, on a cluster of its own, `tools/bench growth` what"
     " very many objects cost, `tools/bench programs` qemu-img, PostgreSQL and several disks at"
     " once, `tools/bench footprint` idle processor time and peak memory, `tools/bench limits` what"
     " FUSE and the disk allow: see their --help."
 )
-
-
-@dataclass(frozen=True, slots=True)
-class Job:
-    """One row: fio's options, and whether its figure is MB/s or operations/s."""
-
-    title: str
-    options: tuple[str, ...]
-    unit: str = "IOPS"
-
-
-def _job(title: str, rw: str, block: str, depth: int, *more: str, unit: str = "IOPS") -> Job:
-    return Job(title, (f"--rw={rw}", f"--bs={block}", f"--iodepth={depth}", *more), unit)
-
-
-JOBS = (
-    _job("1 MiB write, depth 4", "write", "1M", 4, unit="MB/s"),
-    _job("1 MiB read, depth 4", "read", "1M", 4, unit="MB/s"),
-    _job("4 KiB random read, depth 1", "randread", "4k", 1),
-    _job("4 KiB random read, depth 32", "randread", "4k", 32),
-    _job("4 KiB random write, depth 1", "randwrite", "4k", 1),
-    _job("4 KiB random write, depth 32", "randwrite", "4k", 32),
-    _job("4 KiB random write, depth 1, fsync after each", "randwrite", "4k", 1, "--fsync=1"),
-    _job("4 KiB 70/30, depth 16", "randrw", "4k", 16, "--rwmixread=70"),
-    _job("64 KiB random write, depth 8", "randwrite", "64k", 8),
-)
-
-
-@dataclass(frozen=True, slots=True)
-class Result:
-    """What one job gave. `value` is in `unit`; latencies in milliseconds."""
-
-    job: str
-    value: float
-    unit: str
-    mean_ms: float
-    p99_ms: float
-    max_ms: float
-
-
-def command(job: Job, path: Path, size_bytes: int, runtime_s: float) -> list[str]:
-    """Return fio's command line for a job."""
-    return [
-        *("fio", "--name=bench", f"--filename={path}", f"--size={size_bytes}"),
-        *("--ioengine=libaio", "--direct=1", "--time_based", f"--runtime={1000 * runtime_s:.0f}ms"),
-        *("--randrepeat=0", "--norandommap", "--allow_mounted_write=0", "--output-format=json"),
-        *job.options,
-    ]
-
-
-def evaluate(job: Job, output: str) -> Result:
-    """Read fio's JSON: sum of the reads and writes; the worse one's latencies."""
-    # fio may print notes before the JSON object.
-    report: dict[str, Any] = json.loads(output[output.index("{") :])["jobs"][0]
-    sides = [report[side] for side in ("read", "write") if report[side]["total_ios"]]
-    worst = max(sides, key=lambda side: float(side["clat_ns"]["mean"]))["clat_ns"]
-    value = (
-        sum(side["bw_bytes"] for side in sides) / 1e6
-        if job.unit == "MB/s"
-        else sum(side["iops"] for side in sides)
-    )
-    return Result(
-        job.title,
-        value,
-        job.unit,
-        worst["mean"] / 1e6,
-        worst.get("percentile", {}).get("99.000000", 0) / 1e6,
-        worst["max"] / 1e6,
-    )
-
-
-def lay_out(path: Path, size_bytes: int) -> None:
-    """Fill the file once, so that reads find data and not holes."""
-    subprocess.run(
-        [
-            *("fio", "--name=layout", f"--filename={path}", f"--size={size_bytes}"),
-            *("--rw=write", "--bs=1M", "--iodepth=4", "--ioengine=libaio", "--direct=1"),
-            *("--end_fsync=1", "--output-format=terse"),
-        ],
-        check=True,
-        stdout=subprocess.DEVNULL,
-    )
-
-
-@contextmanager
-def in_use(path: Path) -> Iterator[None]:
-    """Hold a file as its writer while the block runs."""
-    file = os.open(path, os.O_RDWR)
-    try:
-        os.pwrite(file, os.pread(file, 1, 0), 0)
-        yield
-    finally:
-        os.close(file)
 
 
 def measure(path: Path, size_bytes: int, runtime_s: float, quiet: bool) -> list[Result]:
@@ -180,8 +84,6 @@ def main() -> int:
         return 1
     try:
         if arguments.beside:
-            from benchmarks import bench_beside
-
             paths = (arguments.file, arguments.beside)
             found = bench_beside.compare(paths, size, arguments.runtime, max(1, arguments.turns))
             rows = bench_beside.as_json(found)

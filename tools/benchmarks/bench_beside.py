@@ -15,7 +15,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from benchmarks.bench import JOBS, Job, Result, command, evaluate, in_use, lay_out
+from benchmarks.fio_jobs import JOBS, Job, Result, command, evaluate, in_use, lay_out
 
 PROGRAMS = {"mount": ("sheepfs.mount", "bin/sheepfs "), "daemons": ("storaged",)}
 """Whose processor time is told -> what their command lines contain."""

@@ -15,9 +15,9 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
-from benchmarks.bench import JOBS, MIB, Job, command, evaluate, lay_out
 from benchmarks.bench_programs import GIB, fill, table
 from benchmarks.empty_mount import empty_file
+from benchmarks.fio_jobs import JOBS, MIB, Job, command, evaluate, lay_out
 from benchmarks.own_directory import place_for, run_in, say
 
 COPIES = 3

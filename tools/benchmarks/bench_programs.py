@@ -21,7 +21,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from benchmarks.bench import MIB, in_use, lay_out
+from benchmarks.fio_jobs import JOBS, MIB, command, in_use, lay_out
 from benchmarks.own_directory import place_for, run_in, say
 
 GIB = 1 << 30
@@ -99,9 +99,23 @@ def commits(count: int, directory: Path) -> float:
         return float(json.loads(output[output.index("{") :])["jobs"][0]["write"]["iops"])
 
 
+def beside_stream(directory: Path) -> float:
+    """Return the commits a second of one disk while another has 64 writes of 1 MiB in flight."""
+    with _disk(directory, GIB // 8) as disk:
+        stream = command(JOBS[0], disk, GIB // 8, 3600)
+        with subprocess.Popen(
+            [*stream, "--iodepth=64", "--thread"], stdout=subprocess.DEVNULL
+        ) as fio:
+            try:
+                return commits(1, directory)
+            finally:
+                fio.kill()
+
+
 def _jobs(scratch: Path) -> Iterator[tuple[str, Job]]:
     for count in (1, 4, 16):
         yield f"write and fsync, {count} at once, per second", partial(commits, count)
+    yield "write and fsync beside a stream, per second", beside_stream
     initdb = max(Path("/usr/lib/postgresql").glob("*/bin/initdb"), default=None)
     if initdb and os.geteuid() == 0:
         yield "pgbench, transactions per second", partial(pgbench, initdb.parent)

@@ -20,7 +20,7 @@ from pathlib import Path
 from queue import Empty, SimpleQueue
 from typing import Any
 
-from benchmarks.bench import lay_out
+from benchmarks.fio_jobs import lay_out
 from benchmarks.own_directory import place_for, run_in, say
 from local.local_cluster import LocalCluster
 from local.processes import StartError, wait_for
