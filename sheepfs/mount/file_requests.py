@@ -16,7 +16,9 @@ import errno
 import logging
 import os
 from collections.abc import Callable, Sequence
+from functools import partial
 from time import perf_counter_ns
+from typing import TypeVarTuple
 
 import trio
 
@@ -30,6 +32,7 @@ from sheepfs.mount.handles import Handles, Node
 from sheepfs.mount.lock_requests import LockRequests
 from sheepfs.mount.protocol import FallocateMode, Op, Seek
 from sheepfs.mount.replies import Replies
+from sheepfs.mount.window import LARGE, Window
 
 log = logging.getLogger(__name__)
 
@@ -44,6 +47,7 @@ _pack_out = protocol.OUT_HEADER.pack
 _SMALL_REPLY = _OUT_SIZE + (16 << 10)
 _clock = perf_counter_ns
 
+_Result = TypeVarTuple("_Result")
 Handler = Callable[[int, memoryview], None]
 
 
@@ -109,11 +113,11 @@ class Requests:
                 replies.send(parts)
             meter.add(_clock() - began, length - _OUT_SIZE)
 
-        volume = handle.node.volume
-        if volume.throttle is None:
-            volume.read(offset, size, done)
+        node = handle.node
+        if size <= LARGE and node.volume.throttle is None:
+            node.volume.read(offset, size, done)
         else:
-            volume.throttle.begin(size, lambda: volume.read(offset, size, done))
+            _in_turn(node, node.reads, size, partial(node.volume.read, offset, size), done)
 
     def _write(self, unique: int, request: memoryview) -> None:
         fh, offset, size, _, _, flags, _ = _transfer(request, _AT)
@@ -144,12 +148,14 @@ class Requests:
         if flags & _O_APPEND and not unique & protocol.RESENT:
             self._append(node, offset, data, done)
             return
-        if node.attached and node.volume.throttle is None:
+        if not node.attached:
+            self._handles.when_attached(
+                node, lambda code: done(code) if code else _write_in_turn(node, offset, data, done)
+            )
+        elif size <= LARGE and node.volume.throttle is None:
             node.volume.write(offset, data, done)
-            return
-        self._handles.when_attached(
-            node, lambda code: done(code) if code else _write_in_turn(node, offset, data, done)
-        )
+        else:
+            _write_in_turn(node, offset, data, done)
 
     def _append(self, node: Node, offset: int, data: bytes, done: Done) -> None:
         """Write at the real end, which the kernel may not know (appends.py)."""
@@ -277,12 +283,28 @@ class Requests:
 
 
 def _write_in_turn(node: Node, offset: int, data: bytes, done: Done) -> None:
-    """Write when the disk's limits allow it."""
-    volume = node.volume
-    if volume.throttle is None:
-        volume.write(offset, data, done)
+    _in_turn(node, node.writes, len(data), partial(node.volume.write, offset, data), done)
+
+
+def _in_turn(
+    node: Node,
+    window: Window,
+    size_bytes: int,
+    start: Callable[[Callable[[*_Result], None]], None],
+    done: Callable[[*_Result], None],
+) -> None:
+    """Start a read or write when the disk's throttle and the window allow it."""
+
+    def submit() -> None:
+        if size_bytes > LARGE:
+            window.submit(size_bytes, start, done)
+        else:
+            start(done)
+
+    if node.volume.throttle is None:
+        submit()
     else:
-        volume.throttle.begin(len(data), lambda: volume.write(offset, data, done))
+        node.volume.throttle.begin(size_bytes, submit)
 
 
 def _flush_between(node: Node, done: Done) -> Done:

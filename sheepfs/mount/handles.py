@@ -36,6 +36,7 @@ from sheepfs.journal import Journal
 from sheepfs.mount.appends import Appends
 from sheepfs.mount.interrupts import Interrupts
 from sheepfs.mount.locks import MAX_OFFSET, Lock, LockTable, means_writing
+from sheepfs.mount.window import Window
 
 log = logging.getLogger(__name__)
 
@@ -57,11 +58,13 @@ class Node:
         "id",
         "leaving",
         "locks",
+        "reads",
         "traffic",
         "unlocked",
         "volume",
         "waiting",
         "writable",
+        "writes",
     )
 
     def __init__(
@@ -75,6 +78,8 @@ class Node:
         """Handles that are open for writing."""
         self.attached = False
         self.appends = Appends()
+        self.reads, self.writes = Window(), Window()
+        """Separate, so that reads go on while the cluster takes no writes."""
         self.held_elsewhere = False
         """The last try to attach failed since another mount holds the VDI."""
         self.locks = LockTable(on_locks)

@@ -21,9 +21,10 @@ MAX_WRITE = 1 << 20
 """Bytes of one READ or WRITE request. It must never decrease: a mount keeps what its first process
 agreed on with the kernel, whatever version takes over."""
 MAX_PAGES = MAX_WRITE // 4096
-MAX_BACKGROUND = 128
-"""Asynchronous requests in flight at most; the kernel's default of 12 starves queue depth 32."""
-CONGESTION_THRESHOLD = 96
+MAX_BACKGROUND = 4096
+"""Asynchronous requests in flight, of all files together. A throttled or stalled VM that used them
+all up would block the others; QEMU submits up to 1,024."""
+CONGESTION_THRESHOLD = MAX_BACKGROUND * 3 // 4
 RECEIVE_BUFFER = MAX_WRITE + (64 << 10)
 """Bytes that the largest request fits in; reading the device with less loses the request."""
 
@@ -338,13 +339,12 @@ def pack_lock(start: int, end: int, kind: LockType, pid: int) -> bytes:
     return _FILE_LOCK.pack(start, end, kind, pid)
 
 
-def amend_init(reply: bytearray, offered: InitFlag, *, parallel: int = MAX_BACKGROUND) -> None:
+def amend_init(reply: bytearray, offered: InitFlag) -> None:
     """Make libfuse's INIT reply ask for what the data path wants and the kernel offers, in place.
 
     Args:
         reply: the whole reply with its header.
         offered: what the kernel's request offered.
-        parallel: asynchronous requests in flight at most.
 
     Raises:
         ProtocolError: not an INIT reply of protocol 7.23 or later.
@@ -370,8 +370,8 @@ def amend_init(reply: bytearray, offered: InitFlag, *, parallel: int = MAX_BACKG
         minor,
         readahead,
         flags | (wanted & 0xFFFFFFFF),
-        parallel,
-        parallel * CONGESTION_THRESHOLD // MAX_BACKGROUND,
+        MAX_BACKGROUND,
+        CONGESTION_THRESHOLD,
         MAX_WRITE,
         gran,
         MAX_PAGES,

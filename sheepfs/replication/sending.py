@@ -150,7 +150,7 @@ class Sender:
 
     def has_room(self, group: Group) -> bool:
         """Return whether all members of a group are linked and far from full."""
-        links = self._routes.get(group)
+        links = self._routes.get(group) or self._route(group)
         if links is None:
             return False
         for link in links:  # noqa: SIM110 (a generator takes three times as long)

@@ -17,6 +17,7 @@ from functools import partial
 from sheepfs.callbacks import Completed, completion
 from sheepfs.core.errors import CorruptError, LostWritesError, ObjectNotFoundError
 from sheepfs.core.geometry import (
+    MAX_OBJECTS,
     OBJECT_SIZE,
     data_object,
     object_count,
@@ -28,7 +29,7 @@ from sheepfs.turns import Turn
 from sheepfs.volume.copyonwrite import CopyOnWrite
 from sheepfs.volume.flusher import Flusher
 from sheepfs.volume.recording import LiveRecord
-from sheepfs.volume.vdimap import MAX_OBJECTS, VdiMap
+from sheepfs.volume.vdimap import VdiMap
 from sheepfs.volume.write_gate import WriteGate
 
 PunchPiece = Callable[[int, int, int], Awaitable[None]]

@@ -16,8 +16,7 @@ from sheepfs.core.geometry import (
     BLOCK_SIZE,
     MAP_ENTRIES_PER_BLOCK,
     MAP_ENTRIES_PER_OBJECT,
-    MAX_VDI_SIZE,
-    OBJECT_SIZE,
+    MAX_OBJECTS,
     index_of,
     is_map_object,
     layer_of,
@@ -28,8 +27,6 @@ from sheepfs.core.runs import set_bits
 
 PAGES_PER_LOAD = 16
 """Pages read at once: 64 KiB, the map of 32 GiB."""
-
-MAX_OBJECTS = MAX_VDI_SIZE // OBJECT_SIZE
 
 
 class Objects(Protocol):

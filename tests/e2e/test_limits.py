@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import json
 import os
 import time
 from pathlib import Path
 
-from e2e.mounted_cluster import Mounted
+from e2e.mounted_cluster import Mounted, run
 
 WRITES = 60
 
@@ -36,3 +37,18 @@ def test_a_limit_holds_at_once_and_ends_at_once(mounted: Mounted) -> None:
         assert seconds_for(path) < 0.9 * WRITES / 50
     finally:
         os.close(fd)
+
+
+def test_the_deep_queue_of_a_limited_disk_holds_up_no_other(mounted: Mounted) -> None:
+    limited, other = (mounted.create(name, str(64 << 20)) for name in ("limited", "other"))
+    mounted.cluster.sheepctl("vdi", "limit", "limited", "--iops", "100")
+    output = run(
+        *("fio", "--ioengine=libaio", "--direct=1", "--rw=randread", "--output-format=json"),
+        *("--name=limited", f"--filename={limited}", "--iodepth=400", "--number_ios=400"),
+        *("--name=other", f"--filename={other}", "--startdelay=1", "--runtime=1", "--time_based"),
+    )
+    slow, fast = (job["read"] for job in json.loads(output[output.index("{") :])["jobs"])
+    assert slow["iops"] < 150
+    # The kernel blocks in io_submit while the mount's queue is full: for 10 ms, until one ends.
+    assert slow["slat_ns"]["mean"] < 2e6
+    assert fast["iops"] > slow["iops"]

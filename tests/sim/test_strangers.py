@@ -19,9 +19,9 @@ from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import SheepError, UsageError
 from sheepfs.core.geometry import MAX_SERIAL, data_object, make_layer, map_object, pg_of
 from sheepfs.core.traffic import Traffic
-from sheepfs.core.wire import FLAG_CREATE, Op
+from sheepfs.core.wire import FLAG_CREATE, Op, encode, prepare_writes
 from sheepfs.net.greeting import connect
-from sheepfs.net.link import Link
+from sheepfs.net.link import Link, next_request
 from sim.machine import HOST
 from sim.test_stories import MIB, change, tell
 from sim.world import CLUSTER, PORT, World
@@ -185,7 +185,7 @@ def test_no_request_ends_a_daemon(seed: int) -> None:
         await change(cluster, "v1.raw", 0, b"a" * 4096)
         nodes = cluster.router.map.nodes
         garbage, samples = Garbage(seed), documents(cluster)
-        operations = [op for op in Op if op not in (Op.HELLO, Op.ACKS, Op.WRITES)]
+        operations = [op for op in Op if op not in (Op.HELLO, Op.ACKS)]
         objects = [make(record.map, 0) for make in (data_object, map_object)]
         good = {"vdi": record.id, "token": 1, "span": 4096, "version": 1}
         for node in world.nodes:
@@ -204,6 +204,12 @@ def test_no_request_ends_a_daemon(seed: int) -> None:
                     header = {**good, **cluster.router.map.address(garbage.choice(objects))}
                     for name in garbage.sample(list(BITS), garbage.randrange(4)):
                         header[name] = garbage.choice(NUMBERS) % (1 << BITS[name])
+                    if op is Op.WRITES:
+                        # The frame itself is whole: a broken one only ends the connection.
+                        number, header["span"] = next_request(), len(payload)
+                        write = encode(0, Op.WRITE, next_request(), payload, **header)
+                        link.connection.send_prepared(*prepare_writes(number, [(write, payload)]))
+                        op = Op.PING
                     with suppress(SheepError):
                         await link.call(op, payload, timeout_s=0.2, **header)
                     assert not link.lost, (op, payload, header)
