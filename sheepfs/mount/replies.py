@@ -17,7 +17,7 @@ from sheepfs.mount.interrupts import Interrupts
 
 log = logging.getLogger(__name__)
 
-AT_ONCE = 32
+AT_ONCE = 8
 """After a round with a single reply, this many replies are written without delay."""
 
 

@@ -35,7 +35,7 @@ from sheepfs.mount.replies import Replies
 
 log = logging.getLogger(__name__)
 
-BURST = 16
+BURST = 32
 """Requests taken from the kernel before other tasks get their turn."""
 READDIR_LIMIT = 32 << 10
 """Bytes of one READDIR reply."""
