@@ -56,7 +56,7 @@ FOLLOW_PING_S = 1.0
 """How often followers ping the leader. The links notice its exit at once, but not its silence."""
 FOLLOW_PINGS_PER_S = 200
 """Limit for all followers together, so that a large cluster does not flood its leader."""
-FOLLOW_POLL_S = 10.0
+FOLLOW_POLL_S = 3.0
 """While the leader answers. If it is silent, its key is read before every ping."""
 AWAY_S = ALIVE_TTL_S * 2 / 3
 """If etcd is silent for longer, a lease may have expired: it is renewed at a third of its TTL."""
@@ -177,19 +177,22 @@ class Leader:
         async with trio.open_nursery() as nursery:
             self._wake.set()
             nursery.start_soon(self._hint, FOLLOW_POLL_S, self._keys.leader)
+            must_read = True
             while True:
                 pause_s = max(FOLLOW_PING_S, self._nodes / FOLLOW_PINGS_PER_S)
                 self._downtimes.look(self._served().nodes, trio.current_time())
                 run = self._leaders_run
                 is_well = run not in self._reported and self._liveness.was_heard(run)
                 self._reported, self._urgent = set(), trio.Event()
+                must_read |= self._wake.is_set() or not is_well
                 try:
-                    if self._wake.is_set() or not is_well:
+                    if must_read:
                         self._wake = trio.Event()
                         found = await self._store.get(self._keys.leader)
                         self._note_answer()
                         if await self._try_to_win(found):
                             break
+                        must_read = False
                 except NO_ANSWER as error:
                     self._complain("membership stands still: %s", error)
                     pause_s = RETRY_S

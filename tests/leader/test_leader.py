@@ -3,6 +3,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -856,3 +857,35 @@ async def test_reports_that_a_replaced_leader_took_are_given_to_the_new_one(
         old.store.heal()
         await cluster.settle(4)
         assert all(not g.joining for g in cluster.map.pools[3])
+
+
+async def test_followers_retry_when_they_cannot_read_that_the_leader_stepped_aside(
+    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("storaged.leader.leader.FOLLOW_POLL_S", 60)
+
+    async def fail(key: str) -> None:
+        raise UnreachableError("etcd elects a leader")
+
+    async with cluster_of(3) as cluster:
+        await trio.sleep(5)  # Until all know who leads.
+        former = the_leader(cluster)
+        with monkeypatch.context() as patched:
+            for daemon in cluster.running.values():
+                patched.setattr(daemon.store, "get", fail)
+            await former.announcer.step_aside()
+            await trio.sleep(0.1)
+        assert await until(lambda: cluster.states()[former.node] is NodeState.DOWN) < 2
+
+
+async def test_an_idle_cluster_seldom_reads_etcd(
+    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with cluster_of(3) as cluster:
+        calls = []
+        for daemon in cluster.running.values():
+            for name in ("get", "read"):
+                calls.append(Mock(wraps=getattr(daemon.store, name)))
+                monkeypatch.setattr(daemon.store, name, calls[-1])
+        await trio.sleep(60)
+        assert sum(call.call_count for call in calls) < 60
