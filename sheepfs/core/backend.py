@@ -68,6 +68,9 @@ class Capacity:
 class Throttle(Protocol):
     """Limits of one disk."""
 
+    def set(self, iops: int, bandwidth: int) -> None:
+        """Allow so many requests and bytes per second from now on; 0: unlimited."""
+
     def begin(self, size_bytes: int, start: Callable[[], None]) -> None:
         """Call `start` when a read or write of so many bytes may begin, which may be now."""
 

@@ -65,6 +65,8 @@ class Requests:
         self._handles = handles
         self._by_fh = handles.by_fh
         self._nursery = nursery
+        self._queued: set[int] = set()
+        """Writes that have not started yet."""
         self.locks = LockRequests(replies, handles, nursery)
         self._copies = CopyRequests(replies, handles, nursery)
         answers: dict[Op, Handler] = {
@@ -85,6 +87,10 @@ class Requests:
     def interrupt(self, unique: int) -> bool:
         """End a request that waits and can be ended at once; False if it is no such request."""
         return self.locks.interrupt(unique) or self._copies.interrupt(unique)
+
+    def withdraw(self, unique: int) -> None:
+        """Never start a queued write that has failed: it could overwrite a later one."""
+        self._queued.discard(unique)
 
     # -- data -----------------------------------------------------------------------------------
 
@@ -145,31 +151,40 @@ class Requests:
             meter.add(_clock() - began, size)
 
         done = _flush_between(node, replied) if flags & _O_DSYNC else replied
-        if flags & _O_APPEND and not unique & protocol.RESENT:
-            self._append(node, offset, data, done)
-            return
-        if not node.attached:
-            self._handles.when_attached(
-                node, lambda code: done(code) if code else _write_in_turn(node, offset, data, done)
-            )
-        elif size <= LARGE and node.volume.throttle is None:
+        appends = bool(flags & _O_APPEND and not unique & protocol.RESENT)
+        if node.attached and size <= LARGE and node.volume.throttle is None and not appends:
             node.volume.write(offset, data, done)
         else:
-            _write_in_turn(node, offset, data, done)
+            self._queue_write(unique, node, offset, data, done, appends=appends)
 
-    def _append(self, node: Node, offset: int, data: bytes, done: Done) -> None:
-        """Write at the real end, which the kernel may not know (appends.py)."""
+    def _queue_write(
+        self, unique: int, node: Node, offset: int, data: bytes, done: Done, *, appends: bool
+    ) -> None:
+        """Write once the VDI is attached and it is this write's turn, unless it was withdrawn.
 
-        def write(code: int) -> None:
+        Args:
+            appends: write at the end, which the kernel may not know (appends.py).
+        """
+
+        def attached(code: int) -> None:
             if code:
+                self.withdraw(unique)
                 done(code)
                 return
-            place = node.appends.place(offset, len(data), node.volume.size)
-            _write_in_turn(node, place, data, done)
+            place = node.appends.place(offset, len(data), node.volume.size) if appends else offset
+            _in_turn(node, node.writes, len(data), partial(start, place), done)
             if place != offset:
                 self._replies.changed(node.id)
 
-        self._handles.when_attached(node, write)
+        def start(place: int, done: Done) -> None:
+            if unique in self._queued:
+                self._queued.remove(unique)
+                node.volume.write(place, data, done)
+            else:
+                done(errno.EINTR)
+
+        self._queued.add(unique)
+        self._handles.when_attached(node, attached)
 
     def _fsync(self, unique: int, request: memoryview) -> None:
         handle = self._by_fh.get(protocol.decode_fh(request))
@@ -280,10 +295,6 @@ class Requests:
             # Anything else here makes cp loop for ever at the end of the data.
             raise OSError(errno.ENXIO, os.strerror(errno.ENXIO))
         return protocol.pack_offset(found)
-
-
-def _write_in_turn(node: Node, offset: int, data: bytes, done: Done) -> None:
-    _in_turn(node, node.writes, len(data), partial(node.volume.write, offset, data), done)
 
 
 def _in_turn(

@@ -21,9 +21,9 @@ MAX_WRITE = 1 << 20
 """Bytes of one READ or WRITE request. It must never decrease: a mount keeps what its first process
 agreed on with the kernel, whatever version takes over."""
 MAX_PAGES = MAX_WRITE // 4096
-MAX_BACKGROUND = 4096
+MAX_BACKGROUND = 2048
 """Asynchronous requests in flight, of all files together. A throttled or stalled VM that used them
-all up would block the others; QEMU submits up to 1,024."""
+all up would block the others; QEMU submits up to 1,024. Each write keeps its data in memory."""
 CONGESTION_THRESHOLD = MAX_BACKGROUND * 3 // 4
 RECEIVE_BUFFER = MAX_WRITE + (64 << 10)
 """Bytes that the largest request fits in; reading the device with less loses the request."""

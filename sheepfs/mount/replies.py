@@ -40,6 +40,10 @@ class Replies:
         self._gathered: list[bytes] = []
         self._at_once = 0
 
+    def close(self) -> None:
+        """Drop all later replies: the device is about to close, and its number may be reused."""
+        self._device = -1
+
     def send_soon(self, reply: bytes) -> None:
         """Write a reply after the current batch of requests is handled.
 
@@ -82,7 +86,8 @@ class Replies:
         """Log a malformed reply, but not one that merely came too late."""
         # ENOENT: interrupted meanwhile, or a file that the kernel does not know. The others: the
         # mount is gone.
-        if error.errno not in (errno.ENOENT, errno.ENODEV, errno.ECONNABORTED, errno.EPERM):
+        is_late = error.errno in (errno.ENOENT, errno.ENODEV, errno.ECONNABORTED, errno.EPERM)
+        if not is_late and self._device >= 0:
             # A reply that the kernel refuses leaves a program hanging: that must be seen.
             log.error("the kernel refused a reply: %s", error)
 

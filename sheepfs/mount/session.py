@@ -175,6 +175,7 @@ async def serve(
             pyfuse3.init(Directory(namespace, handles), f"/dev/fd/{pair.libfuse.detach()}", set())
             library.callback(pyfuse3.close, unmount=False)
             tap = Tap(device, pair.ours, handles, nursery, journal, is_ready)
+            cleanup.callback(tap.close)
             namespace.on_change.append(tap.changed)
             cleanup.callback(namespace.on_change.remove, tap.changed)
             if not is_new:

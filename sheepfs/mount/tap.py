@@ -106,6 +106,7 @@ class Tap:
         self._answers = self._requests.answers
         self.changed = self._replies.changed
         """Tells the kernel that a VDI's attributes have changed."""
+        self.close = self._replies.close
         self._socket = libfuse
         self._queue: deque[bytes] = deque()
         self._queued = trio.Event()
@@ -227,6 +228,10 @@ class Tap:
     async def finish(self) -> None:
         """Take no more requests, and answer those that were taken."""
         self._reading.cancel()
+        # Every VM on this host waits meanwhile.
+        for node in self._handles.nodes.values():
+            if node.volume.throttle is not None:
+                node.volume.throttle.set(0, 0)
         if not self._offered & InitFlag.HAS_RESEND:
             self._requests.locks.interrupt_all()
         with trio.move_on_after(FINISH_S):
@@ -272,6 +277,7 @@ class Tap:
 
     async def _fail_if_stalled(self, unique: int) -> None:
         await trio.sleep(INTERRUPT_GRACE_S)
+        self._requests.withdraw(unique)
         # If a task is working on it, that task replies. Otherwise the kernel knows if it is
         # pending.
         if self._handles.interrupts.end(unique) or self._replies.fail(unique, errno.EINTR):

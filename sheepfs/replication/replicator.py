@@ -417,6 +417,9 @@ class Replicator:
             if queue and queue[0].flags & FLAG_CREATE:
                 failure = None  # It was deleted.
                 state.make_anew()
+        if failure is not None:
+            # Before the callbacks: a write that they start must get a state that is tracked.
+            self.objects.pop(state.oid, None)
         for waiter in waiters:
             waiter(told)
         for write in queue:
@@ -426,8 +429,6 @@ class Replicator:
                 self._submit(write)
             else:
                 state.queue.append(write)
-        if failure is not None:
-            self.objects.pop(state.oid, None)
         for write in deletions:
             write.done(0)
         self._idle.set()

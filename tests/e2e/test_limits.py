@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import json
 import os
+import subprocess
 import time
 from pathlib import Path
 
 from e2e.mounted_cluster import Mounted, run
+from local.processes import wait_for
 
 WRITES = 60
 
@@ -52,3 +54,13 @@ def test_the_deep_queue_of_a_limited_disk_holds_up_no_other(mounted: Mounted) ->
     # The kernel blocks in io_submit while the mount's queue is full: for 10 ms, until one ends.
     assert slow["slat_ns"]["mean"] < 2e6
     assert fast["iops"] > slow["iops"]
+
+
+def test_a_restart_of_the_mount_does_not_wait_for_a_limit(mounted: Mounted) -> None:
+    path = mounted.create("vm2", str(64 << 20))
+    mounted.cluster.sheepctl("vdi", "limit", "vm2", "--iops", "10")
+    writes = ("--rw=write", "--iodepth=400", "--number_ios=400", "--ioengine=libaio", "--direct=1")
+    with subprocess.Popen(["fio", "--name=vm2", f"--filename={path}", *writes]) as fio:
+        wait_for(lambda: path.stat().st_blocks > 0, 20, "fio to write")
+        mounted.cluster.replace_mount(path.parent)
+        assert fio.wait(10) == 0

@@ -2,12 +2,22 @@
 
 from __future__ import annotations
 
+import os
 import signal
 
 import pytest
+import trio
+from trio.testing import MockClock
 
+from fakes.memory_backend import MemoryCluster, memory_namespace
 from fakes.mount_process import MountProcess
 from fakes.waiting import wait_until
+from sheepfs.core.backend import Done
+from sheepfs.journal import Journal
+from sheepfs.mount import protocol
+from sheepfs.mount.handles import Handles
+from sheepfs.mount.tap import INTERRUPT_GRACE_S, Tap, socketpair
+from sheepfs.mount.window import WINDOW_BYTES
 
 
 @pytest.mark.parametrize(
@@ -30,3 +40,29 @@ async def test_what_a_program_was_interrupted_in_does_not_go_on(
     assert process.wait(5) == -signal.SIGTERM
     assert "end endless.raw" in mount.journal
     await wait_until(lambda: "detach endless.raw" in mount.journal)
+
+
+async def test_a_write_that_was_interrupted_in_the_queue_never_starts(
+    nursery: trio.Nursery, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It would land on top of what the program wrote after the error."""
+    async with memory_namespace(MemoryCluster(), asynchronous=True) as namespace:
+        vdi = (await namespace.create("vm.raw", 0o600, os.getuid(), os.getgid())).id
+        handles = Handles(namespace, nursery, Journal())
+        handle = await handles.open(vdi, os.O_RDWR)
+        started: dict[int, Done] = {}
+        monkeypatch.setattr(
+            handle.node.volume, "write", lambda offset, data, done: started.update({offset: done})
+        )
+        kernel, libfuse = socketpair()
+        with kernel, libfuse:
+            tap = Tap(kernel.fileno(), libfuse, handles, nursery, Journal(), lambda: None)
+            for number in (1, 2, 3):
+                write = protocol.TRANSFER.pack(handle.fh, number, WINDOW_BYTES, 0, 0, 0, 0)
+                request = bytes(protocol.IN_HEADER_SIZE) + write + bytes(WINDOW_BYTES)
+                tap._take(protocol.Op.WRITE, number, memoryview(request))
+            tap._interrupt(2)
+            await trio.sleep(INTERRUPT_GRACE_S + 1)
+            started[1](0)
+            assert list(started) == [1, 3]
+        await handles.shut_down()

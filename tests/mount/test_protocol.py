@@ -102,7 +102,7 @@ def test_init_reply_asks_for_what_the_data_path_wants() -> None:
     assert (minor, readahead) == (31, 131072)
     assert flags == 1 << 5 | 1 << 0 | 1 << 1 | 1 << 15 | 1 << 22 | 1 << 30
     assert flags2 == 1 << 4
-    assert (background, congestion, max_write, pages) == (4096, 3072, 1 << 20, 256)
+    assert (background, congestion, max_write, pages) == (2048, 1536, 1 << 20, 256)
     assert len(reply) == 80
 
 
