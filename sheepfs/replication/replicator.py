@@ -32,10 +32,8 @@ from sheepfs.net.router import Router
 from sheepfs.replication.object_writes import EQUAL, Group, ObjectState, ObjectWrite
 from sheepfs.replication.resync import Resyncer
 from sheepfs.replication.sending import Sender
-from sheepfs.replication.stalls import LOOK_EVERY_S as STALL_LOOK_S
 from sheepfs.replication.stalls import StallWatch, Waits
 from sheepfs.replication.unflushed import Unflushed, lost_groups
-from sheepfs.tasks import sleep_about
 
 log = logging.getLogger(__name__)
 
@@ -44,6 +42,7 @@ KNOWN_OBJECTS = 16_384
 _LOOKS = 4
 """Eviction candidates examined for each new object."""
 SEQUENCE_BITS = 40
+STALL_POLL_S = 1.0
 
 _DISAGREE = (Status.STALE_OBJECT, Status.NOT_FOUND, Status.CORRUPT)
 _MAKES = FLAG_CREATE | FLAG_COPY
@@ -88,8 +87,15 @@ class Replicator:
 
     @property
     def stalled(self) -> str:
-        """Why reads, writes or a flush are stalled, or an empty string (I12)."""
-        return next((watch.reason for watch in self._watches if watch.reason), "")
+        """Why reads, writes or a flush are stalled, or an empty string (I12).
+
+        Polling this is what detects and logs a stall: one task does so for all VDIs.
+        """
+        reason = ""
+        for watch in self._watches:
+            watch.look()
+            reason = reason or watch.reason
+        return reason
 
     def watch(self, waits: Waits) -> None:
         """Watch `waits` for stalls from now on."""
@@ -332,11 +338,11 @@ class Replicator:
     # -- what happens to the cluster ----------------------------------------------------------
 
     async def run(self) -> None:
-        """Resend undelivered writes, and log stalls, until cancelled."""
+        """Run the sender and log stalls until cancelled, where nobody polls `stalled`."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.sender.run)
             while True:
-                await sleep_about(STALL_LOOK_S)
+                await trio.sleep(STALL_POLL_S)
                 for watch in self._watches:
                     watch.look()
 

@@ -13,7 +13,6 @@ from sheepfs.replication.object_writes import Group
 
 log = logging.getLogger(__name__)
 
-LOOK_EVERY_S = 1.0
 STALL_LOG_S = 5.0
 
 
@@ -46,7 +45,10 @@ class StallWatch:
 
     def look(self) -> None:
         """Poll the oldest operation, and log a stall if it has waited too long."""
-        oldest, now = self._waits.oldest, trio.current_time()
+        oldest = self._waits.oldest
+        if oldest is None and self._oldest is None:
+            return
+        now = trio.current_time()
         if oldest != self._oldest:
             self._oldest, self._since = oldest, now
         if oldest is None or now - self._since < STALL_LOG_S:

@@ -184,7 +184,7 @@ class Attached:
     async def _run(self) -> None:
         with self._scope:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self.replicator.run)
+                nursery.start_soon(self.replicator.sender.run)
                 nursery.start_soon(self.flusher.run)
                 nursery.start_soon(self.local_copies.run)
                 nursery.start_soon(self._repair_losses)

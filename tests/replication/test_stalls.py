@@ -11,7 +11,7 @@ from fakes.static_cluster import static_cluster
 from fakes.static_mount import StaticMount, StaticRecord
 from fakes.waiting import wait_until
 from sheepfs.callbacks import read_bytes
-from sheepfs.replication import replicator, stalls
+from sheepfs.replication import stalls
 
 BLOCK = 4096
 
@@ -28,7 +28,6 @@ async def test_what_waits_for_nodes_that_are_gone_says_so(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, stopped: tuple[int, ...], reason: str
 ) -> None:
     monkeypatch.setattr(stalls, "STALL_LOG_S", 0.1)
-    monkeypatch.setattr(replicator, "STALL_LOOK_S", 0.05)
     async with static_cluster(tmp_path) as (cluster, _):
         here = StaticMount(cluster, StaticRecord())
         await here.start()
