@@ -213,9 +213,10 @@ class Replica:
             and self.store.is_marked(oid)
         ):
             # The fast path of nearly every write. All other changes are judged below.
-            early = header.flags == FLAG_EARLY
+            early, blocks = header.flags == FLAG_EARLY, entry.blocks
             self.store.write(oid, header.offset, payload, header.version, early=early)
-            if header.span >= STREAM_BYTES:
+            # Only new data: what is overwritten once is often overwritten again before a flush.
+            if header.span >= STREAM_BYTES and entry.blocks > blocks:
                 self.durability.write_behind(header)
             if self._awaited:
                 self.comparing.arrived(oid)

@@ -84,7 +84,8 @@ async def test_a_stream_is_marked_ahead_and_written_behind(tmp_path: Path) -> No
             await wait_until(lambda: write_out.call_count == 3)
             # No sync would tell of this error again.
             write_out.side_effect = OSError(errno.EIO, "lost")
-            await mount.write(OBJECT_SIZE - MIB, b"b" * MIB)
+            for offset in (3 * OBJECT_SIZE, 4 * OBJECT_SIZE - MIB):
+                await mount.write(offset, b"b" * MIB)
             await wait_until(lambda: bool(node.disk_errors))
         node.clean = False
 
