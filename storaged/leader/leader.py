@@ -104,9 +104,7 @@ class Leader:
         self._config = config
         self._announcer = announcer
         announcer.on_renewal = self._note_answer
-        self._liveness = Liveness(
-            announcer.node, ping, heard, has_company, lambda: self._wake.set()
-        )
+        self._liveness = Liveness(announcer.node, ping, heard, has_company, self._hear_news)
         self._on_map = on_map
         self._out_after_s = out_after_s
         self._served = served
@@ -127,6 +125,7 @@ class Leader:
         self._seen = EtcdState(ClusterMap(0, config.cluster))
         self._at_rest: object = None
         """The inputs of the last decision, if it changed nothing."""
+        self._reading = trio.CancelScope()
         self._is_idle = False
         """All is well, and time alone changes nothing."""
         self._wake = trio.Event()
@@ -280,7 +279,12 @@ class Leader:
         self._is_idle = False
         served = self._served().epoch
         try:
-            seen = await look(self._store, self._keys, self._seen, self._revision, self._complain)
+            with trio.CancelScope() as self._reading:
+                seen = await look(
+                    self._store, self._keys, self._seen, self._revision, self._complain
+                )
+            if self._reading.cancelled_caught:
+                return True
             self._note_answer()
             if seen is None:
                 return False
@@ -412,6 +416,14 @@ class Leader:
             await trio.sleep(DECIDE_EVERY_S)
 
     # --- hints and reports ---------------------------------------------------------------------
+
+    def _hear_news(self) -> None:
+        """Decide again because a node came or went, without waiting for a read that hangs.
+
+        A read that was sent during an outage of etcd may hang until its deadline.
+        """
+        self._wake.set()
+        self._reading.deadline = min(self._reading.deadline, trio.current_time() + DECIDE_EVERY_S)
 
     async def _hint(self, poll_s: float, *prefixes: str) -> None:
         async with self._store.watch(*prefixes, poll_s=poll_s) as hints:

@@ -889,3 +889,22 @@ async def test_an_idle_cluster_seldom_reads_etcd(
                 monkeypatch.setattr(daemon.store, name, calls[-1])
         await trio.sleep(60)
         assert sum(call.call_count for call in calls) < 60
+
+
+async def test_a_read_left_hanging_by_an_outage_does_not_delay_a_vote(
+    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    hangs = trio.Event()
+
+    async def hang(*arguments: object) -> None:
+        hangs.set()
+        await trio.sleep(5)
+        raise UnreachableError("etcd has no leader")
+
+    async with cluster_of(3) as cluster:
+        with monkeypatch.context() as patched:
+            patched.setattr(the_leader(cluster).store, "read", hang)
+            await hangs.wait()
+        victim = a_follower(cluster)
+        victim.kill()
+        assert await until(lambda: cluster.states()[victim.node] is NodeState.DOWN) < 2
