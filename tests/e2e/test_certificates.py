@@ -59,7 +59,7 @@ def test_a_cluster_goes_over_to_certificates_under_a_writer(
 
 
 def strangers(mounted: Mounted) -> bool:
-    return "without a certificate" in mounted.cluster.sheepctl("cluster", "security").stdout
+    return "without a certificate: " in mounted.cluster.sheepctl("cluster", "security").stdout
 
 
 @pytest.fixture(scope="module")
