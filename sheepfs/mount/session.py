@@ -180,17 +180,22 @@ async def serve(
             cleanup.callback(namespace.on_change.remove, tap.changed)
             if not is_new:
                 await tap.go_on()
-            ended = trio.Event()
-            nursery.start_soon(_serve_tap, tap, ended)
-            nursery.start_soon(_set_when_set, wishes.stop, ended)
             keep = partial(trio.to_thread.run_sync, place.keep, device, journal)
-            nursery.start_soon(_watch_keeper, keep, wishes.leave, ended)
-            await ended.wait()
+            await _serve_until_ended(nursery, tap, keep, wishes)
             if wishes.leave.is_set() and not wishes.stop.is_set():
                 await _leave(tap, namespace)
             else:
                 await _end(place, handles, wishes)
             nursery.cancel_scope.cancel()
+
+
+async def _serve_until_ended(nursery: trio.Nursery, tap: Tap, keep: Keep, wishes: Wishes) -> None:
+    """Start serving; return at a stop, a hand-over or an unmount. The tasks keep running."""
+    ended = trio.Event()
+    nursery.start_soon(_serve_tap, tap, ended)
+    nursery.start_soon(_set_when_set, wishes.stop, ended)
+    nursery.start_soon(_watch_keeper, keep, wishes.leave, ended)
+    await ended.wait()
 
 
 async def _leave(tap: Tap, namespace: Namespace) -> None:
