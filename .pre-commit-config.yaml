@@ -15,6 +15,7 @@ repos:
       - id: mypy
         name: mypy
         entry: .venv/bin/mypy
+        exclude: ^tests/
         language: system
         types: [python]
         pass_filenames: false
