@@ -3,7 +3,8 @@
 Always holds:
 - Paths are relative to the data directory; nothing outside it is reached.
 - What was written is on stable storage only after `fdatasync`, a new or removed name only after
-  `fsync_dir`, everything after `syncfs`. `rename` is atomic.
+  `fsync_dir`. `rename` is atomic.
+- `syncfs` alone makes nothing durable: see `Disk.has_reliable_syncfs`.
 - Implementations may be called from several threads at once.
 
 `FileDisk` is the real one. The tests' FaultyDisk loses power, tears, rots, fills and fails, and
@@ -32,6 +33,9 @@ _PUNCH_HOLE_KEEP_SIZE = 0x02 | 0x01
 """FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE. Source: linux/falloc.h."""
 _WRITE_AND_WAIT = 0x02 | 0x04
 """SYNC_FILE_RANGE_WRITE | SYNC_FILE_RANGE_WAIT_AFTER. Source: linux/fs.h."""
+_RELIABLE_SYNCFS = frozenset({0xEF53, 0x58465342, 0x9123683E})
+"""ext4, XFS and btrfs. Source: linux/magic.h. Not ZFS, whose syncfs may succeed on a suspended
+pool (openzfs/zfs issue 17416)."""
 _SYNC_LOCKS = 251
 WRITE_SIZE = 64 << 10
 """The most that one call writes. The page cache makes folios as large as the write, and every later
@@ -65,6 +69,8 @@ class Disk(Protocol):
 
     root: str
     """Absolute path at which programs of this host find its files; empty: nowhere."""
+    has_reliable_syncfs: bool
+    """Whether `syncfs`, followed by `fdatasync` of any one file, makes everything durable."""
 
     def open(self, path: str, *, create: bool = False, truncate: bool = False) -> int:
         """Open for reading and writing; return a descriptor."""
@@ -100,7 +106,7 @@ class Disk(Protocol):
         """Make a directory's entries durable."""
 
     def syncfs(self) -> None:
-        """Make everything on the file system durable."""
+        """Write back the whole file system. On XFS, data may stay in the disk's cache."""
 
     def rename(self, old: str, new: str) -> None:
         """Rename a file, replacing any file of that name."""
@@ -135,6 +141,9 @@ class FileDisk:
         self._root_fd = os.open(self.root, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         self._libc = ctypes.CDLL(None, use_errno=True)
         self._libc.fallocate.argtypes = [ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64]
+        statfs = (ctypes.c_ulong * 32)()  # Room for a struct statfs, which begins with the type.
+        self._libc.fstatfs(self._root_fd, statfs)
+        self.has_reliable_syncfs = statfs[0] in _RELIABLE_SYNCFS
 
     def __del__(self) -> None:
         fd = getattr(self, "_root_fd", -1)
@@ -240,6 +249,11 @@ def closed_on_error(disk: Disk, fd: int) -> Iterator[None]:
     except BaseException:
         disk.close(fd)
         raise
+
+
+def trusts_syncfs(disk: Disk) -> bool:
+    """Return `Disk.has_reliable_syncfs`; an implementation that does not say is not trusted."""
+    return getattr(disk, "has_reliable_syncfs", False)
 
 
 def write_all(disk: Disk, fd: int, data: Buffer, offset: int) -> None:

@@ -22,12 +22,12 @@ from dataclasses import dataclass
 from sheepfs.core.errors import RetryableError
 from sheepfs.core.geometry import format_oid, layer_of
 from storaged.store.dirtylog import DirtyLog
-from storaged.store.disk import Disk, DiskHealth
+from storaged.store.disk import Disk, DiskHealth, trusts_syncfs
 from storaged.store.entry import OpenFile, StoredObject
 from storaged.store.open_files import OpenFiles
 
 _SYNC_ALL = 16
-"""With more files and directories than this, one syncfs is cheaper than syncing each."""
+"""With more files and directories than this, one syncfs is the fastest way to write them back."""
 
 
 @dataclass(slots=True, eq=False)
@@ -52,7 +52,11 @@ class FlushJob:
         self.health.check()
         if len(self.files) + len(self.directories) > _SYNC_ALL and not self.in_background:
             self.health.sync_all(self.disk.syncfs)
-            return
+            if self.files and trusts_syncfs(self.disk):
+                # XFS's syncfs flushes the disk's cache only if it has a log record to write.
+                # Its fdatasync always does, and the cache is flushed as a whole.
+                self.health.sync(self.disk.fdatasync, self.files[0].fd)
+                return
         for file in self.files:
             self.health.sync(self.disk.fdatasync, file.fd)
         for directory in self.directories:

@@ -1,4 +1,4 @@
-"""Clusters that lose power: their disks are file systems, shut down without flushing the log."""
+"""Clusters that lose power: their disks forget whatever no cache flush has covered."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ import subprocess
 from pathlib import Path
 
 from e2e.mounted_cluster import Mounted, QuickCluster
+from e2e.volatile_device import VolatileDevice
 from local.local_cluster import is_mounted, unmount_lazily
 from local.processes import wait_for
 
@@ -27,11 +28,13 @@ def missing(kind: str) -> str:
         return "needs root to mount"
     if not Path("/dev/loop-control").exists():
         return "needs loop devices"
+    if not Path("/dev/fuse").exists():
+        return "needs FUSE"
     return "" if shutil.which(f"mkfs.{kind}") else f"needs mkfs.{kind}"
 
 
 class LosableDisk:
-    """A file system of its own at `path`.
+    """A file system of its own at `path`, on a device with a volatile write cache.
 
     Args:
         kind: "ext4" or "xfs".
@@ -52,7 +55,8 @@ class LosableDisk:
         On a loop device of its own each time: another mount namespace that was made meanwhile
         may keep the one without power, and `mount -o loop` would give just that again.
         """
-        loop = _run("losetup", "--find", "--show", self._image).strip()
+        self._device = VolatileDevice(self._image)
+        loop = self._device.path
         try:
             _run("mount", *self._options, loop, self.path)
         finally:
@@ -60,9 +64,11 @@ class LosableDisk:
             _run("losetup", "--detach", loop)
 
     def cut(self) -> None:
-        """Cut the power: nothing that was not synced reaches the disk from here on."""
+        """Cut the power: the cache is lost, and nothing reaches the disk from here on."""
         fd = os.open(self.path, os.O_RDONLY)
         try:
+            # The device first: shutting a file system down may flush the cache.
+            self._device.cut()
             fcntl.ioctl(fd, _SHUTDOWN, struct.pack("I", _WITHOUT_LOG_FLUSH))
         finally:
             os.close(fd)
@@ -70,6 +76,7 @@ class LosableDisk:
     def unmount(self) -> None:
         """Take it away; whoever used it has ended, and what it had under way ends soon."""
         wait_for(lambda: _succeeds("umount", self.path), 30, f"{self.path} to be free")
+        self._device.cut()
 
 
 class Powered:

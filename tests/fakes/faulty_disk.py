@@ -1,7 +1,8 @@
 """FaultyDisk: a disk in memory that loses power, tears, rots, fills up and fails on demand.
 
 It promises exactly what storaged.store.disk.Disk says, and no more: what was not synced is lost
-block by block and name by name, in any combination, when the power goes.
+block by block and name by name, in any combination, when the power goes. As on XFS, `syncfs`
+leaves data in the disk's volatile cache, which the next `fdatasync` of any file flushes.
 """
 
 from __future__ import annotations
@@ -71,6 +72,7 @@ class FaultyDisk:
         faults: name of a method -> errno that each call of it fails with.
         capacity: bytes of file blocks that fit.
         is_cold: `pread_nowait` finds nothing in memory.
+        has_reliable_syncfs: if not, `syncfs` succeeds and does nothing.
         calls: names of the methods called.
     """
 
@@ -80,7 +82,10 @@ class FaultyDisk:
         self.faults: dict[str, int] = {}
         self.capacity = UNFILLED
         self.is_cold = False
+        self.has_reliable_syncfs = True
         self.calls: list[str] = []
+        self._cache: dict[_File, tuple[dict[int, bytes], int]] = {}
+        """The blocks and sizes that files will have on the platter once the cache is flushed."""
         self._root = _Directory()
         self._pending: list[list[_Change]] = []
         self._fds: dict[int, _File] = {}
@@ -166,7 +171,11 @@ class FaultyDisk:
 
     @_locked
     def fdatasync(self, fd: int, /) -> None:
-        self._settle(self._file(fd))
+        synced = self._file(fd)
+        for file, content in self._cache.items():
+            file.durable_blocks, file.durable_size = content
+        self._cache.clear()
+        self._settle(synced)
 
     def write_out(self, fd: int, /) -> None:
         """See Disk. A power cut keeps any part of what is not synced anyway."""
@@ -193,11 +202,13 @@ class FaultyDisk:
 
     @_locked
     def syncfs(self) -> None:
+        if not self.has_reliable_syncfs:
+            return
         for group in self._pending:
             self._commit(group)
         self._pending.clear()
         for file in {*self._files(self._root), *self._fds.values()}:
-            self._settle(file)
+            self._cache[file] = self._written_back(file)
 
     @_locked
     def rename(self, old: str, new: str) -> None:
@@ -252,6 +263,7 @@ class FaultyDisk:
     def power_cut(self, rng: random.Random) -> None:
         """Lose any part of what was not synced; blocks may be torn between sectors."""
         self.kill()
+        self._cache.clear()
         for group in self._pending:
             if rng.random() < 0.5:
                 self._commit(group)
@@ -269,8 +281,7 @@ class FaultyDisk:
     def lose_dirty_pages(self) -> None:
         """After a write-back error what was not synced is gone, as if it was never written."""
         for file in {*self._files(self._root), *self._fds.values()}:
-            for number, block in file.durable_blocks.items():
-                file.blocks[number] = block
+            file.blocks.update(self._cache[file][0] if file in self._cache else file.durable_blocks)
 
     def rot(self, path: str, offset: int) -> None:
         """Flip a bit, on the platter and in memory."""
@@ -281,6 +292,8 @@ class FaultyDisk:
         block = bytearray(file.blocks.get(number, bytes(BLOCK)))
         block[skip] ^= 1
         file.blocks[number] = file.durable_blocks[number] = bytes(block)
+        if file in self._cache:
+            self._cache[file][0][number] = file.blocks[number]
 
     def paths(self, directory: str = "") -> list[str]:
         """Return the paths of all files below a directory, in the order in which they were made."""
@@ -349,11 +362,14 @@ class FaultyDisk:
         self._settle(file)
 
     def _settle(self, file: _File) -> None:
-        file.durable_blocks = dict(file.blocks)
-        file.durable_size = file.size
+        file.durable_blocks, file.durable_size = self._written_back(file)
+
+    def _written_back(self, file: _File) -> tuple[dict[int, bytes], int]:
+        blocks = dict(file.blocks)
         for number, (cached, stored) in file.unwritten.items():
             if file.blocks.get(number) is cached:
-                _put(file.durable_blocks, number, stored)
+                _put(blocks, number, stored)
+        return blocks, file.size
 
     def _change(self, group: list[_Change]) -> None:
         for directory, name, node in group:

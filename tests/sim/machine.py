@@ -123,6 +123,7 @@ class ProcessDisk:
             on_wait: told how many seconds a call takes, of those that take long.
         """
         self.disk = disk
+        self.has_reliable_syncfs = disk.has_reliable_syncfs
         self.alive = True
         self.calls_left = -1
         self.fail_next: dict[str, int] = {}

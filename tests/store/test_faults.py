@@ -476,7 +476,11 @@ def test_a_layers_flush_leaves_other_layers_alone(disk: FaultyDisk) -> None:
     assert store.begin_flush(8) is not None
 
 
-def test_a_small_flush_syncs_files_and_a_large_one_the_file_system(disk: FaultyDisk) -> None:
+@pytest.mark.parametrize("is_reliable", [True, False])
+def test_a_small_flush_syncs_files_and_a_large_one_the_file_system(
+    disk: FaultyDisk, is_reliable: bool
+) -> None:
+    disk.has_reliable_syncfs = is_reliable
     store = open_store(disk)
     put(store, A, 0, b"x", create=True)
     flush(store)
@@ -489,7 +493,7 @@ def test_a_small_flush_syncs_files_and_a_large_one_the_file_system(disk: FaultyD
     disk.calls.clear()
     flush(store)
     assert "syncfs" in disk.calls
-    assert "fdatasync" not in disk.calls
+    assert disk.calls.count("fdatasync") == (1 if is_reliable else len(_MANY))
     disk.power_cut(random.Random(2))
     store = open_store(disk)
     for oid in _MANY:

@@ -1,0 +1,61 @@
+"""One store on a real file system, whose disk loses what no cache flush has covered."""
+
+import gc
+import os
+
+import pytest
+from store.helpers import flush, get, open_store, put, trust
+
+from e2e.power import LosableDisk, missing
+from storaged.store.disk import FileDisk
+
+
+@pytest.fixture(params=["ext4", "xfs"])
+def losable(request, tmp_path):
+    if reason := missing(request.param):
+        pytest.skip(reason)
+    disk = LosableDisk(tmp_path / "image", tmp_path / "disk", request.param)
+    yield disk
+    disk.unmount()
+
+
+def power_cycle(disk):
+    disk.cut()
+    gc.collect()  # A FileDisk keeps its directory open.
+    disk.unmount()
+    disk.mount()
+
+
+def test_the_device_loses_what_was_written_back_but_not_flushed(losable):
+    with open(losable.path / "file", "wb", buffering=0) as file:
+        file.write(b"a" * 4096)
+        os.fsync(file.fileno())
+        os.pwrite(file.fileno(), b"b" * 4096, 0)
+        FileDisk(losable.path).write_out(file.fileno())
+    power_cycle(losable)
+    assert (losable.path / "file").read_bytes() == b"a" * 4096
+
+
+def test_a_flush_of_many_overwritten_objects_gets_past_the_cache(losable):
+    oids = range(1, 25)
+    store = open_store(FileDisk(losable.path))
+    for oid in oids:
+        put(store, oid, 0, b"a" * 4096, create=True)
+    flush(store)
+    for oid in oids:
+        put(store, oid, 0, b"b" * 4096)
+    job = store.begin_flush()
+    # A neighbour commits the journal, so that XFS has no reason of its own to flush the cache.
+    store.directory.write_note("neighbour", b"x")
+    job.run()
+    store.close(clean=False)
+    del store, job
+    power_cycle(losable)
+    store = open_store(FileDisk(losable.path))
+    for oid in oids:
+        trust(store, oid)
+    found = {get(store, oid, 0, 1) for oid in oids}
+    store.close()
+    del store
+    gc.collect()
+    assert found == {b"b"}

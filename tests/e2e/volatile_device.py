@@ -1,0 +1,106 @@
+"""A block device with a volatile write cache: a loop device on a file that a process serves.
+
+The cache is that process's memory, and only a cache flush copies it to the image. So killing the
+process is a power cut. It speaks FUSE by itself, to start at once and cost little for each request.
+
+Source: linux/fuse.h, protocol 7.31.
+"""
+
+import errno
+import mmap
+import os
+import stat
+import struct
+import subprocess
+import sys
+
+_GETATTR, _OPEN, _READ, _WRITE, _STATFS, _RELEASE, _FSYNC, _INIT = 3, 14, 15, 16, 17, 18, 20, 26
+_UNANSWERED = (2, 36, 42)
+"""FORGET, INTERRUPT, BATCH_FORGET."""
+_DIRECT_IO, _BIG_WRITES, _MAX_PAGES = 1, 1 << 5, 1 << 22
+_MAX_WRITE = 1 << 20
+_REQUEST = struct.Struct("<IIQ24x")
+_REPLY = struct.Struct("<IiQ")
+_RANGE = struct.Struct("<8xQI20x")
+
+
+class VolatileDevice:
+    """An image, powered on. `path` is its loop device, which the caller detaches."""
+
+    def __init__(self, image):
+        served = image.with_suffix(".cached")
+        served.touch()
+        with open("/dev/fuse", "r+b", buffering=0) as fuse:
+            options = f"fd=0,rootmode={stat.S_IFREG:o},user_id=0,group_id=0,allow_other"
+            mount = ["mount", "-i", "-t", "fuse", "-o", options, "volatile", served]
+            subprocess.run(mount, stdin=fuse, check=True)
+            self._server = subprocess.Popen([sys.executable, "-IS", __file__, image], stdin=fuse)
+        try:
+            losetup = ["losetup", "--find", "--show", served]
+            self.path = subprocess.check_output(losetup, text=True).strip()
+        finally:
+            # The mount and the server now end with the loop device, however the test ends.
+            subprocess.run(["umount", "--lazy", served], check=True)
+
+    def cut(self):
+        """Lose the cache, and fail every request from now on."""
+        self._server.kill()
+        self._server.wait()
+
+
+class _Cache:
+    """A private mapping of the image, and the ranges in which the two differ."""
+
+    def __init__(self, image):
+        self._fd = os.open(image, os.O_RDWR)
+        self._map = mmap.mmap(self._fd, 0, mmap.MAP_PRIVATE)
+        self._map.madvise(mmap.MADV_RANDOM)
+        self._bytes = memoryview(self._map)
+        self._dirty = set()
+        flags = _BIG_WRITES | _MAX_PAGES
+        self._fixed = {
+            _INIT: struct.pack("<4I4xIIH34x", 7, 31, 0, flags, _MAX_WRITE, 1, 256),
+            _GETATTR: struct.pack("<Q8xQQ44xII20x", 3600, 1, len(self._map), stat.S_IFREG, 1),
+            _OPEN: struct.pack("<QI4x", 0, _DIRECT_IO),
+            _STATFS: bytes(80),
+            _RELEASE: b"",
+        }
+
+    def answer(self, opcode, body):
+        """Return the reply's body; None for a request that a disk does not need."""
+        if opcode == _FSYNC:
+            # In no particular order, as a disk may: power can fail halfway.
+            while self._dirty:
+                offset, size = self._dirty.pop()
+                assert os.pwrite(self._fd, self._bytes[offset : offset + size], offset) == size
+            self._map.madvise(mmap.MADV_DONTNEED)
+            return b""
+        if opcode not in (_READ, _WRITE):
+            return self._fixed.get(opcode)
+        offset, size = _RANGE.unpack_from(body)
+        if opcode == _READ:
+            return self._bytes[offset : offset + size]
+        self._bytes[offset : offset + size] = body[_RANGE.size :]
+        self._dirty.add((offset, size))
+        return struct.pack("<I4x", size)
+
+
+def _serve(fuse, cache):
+    request = memoryview(bytearray(_MAX_WRITE + 4096))
+    while os.readv(fuse, [request]):
+        length, opcode, unique = _REQUEST.unpack_from(request)
+        if opcode in _UNANSWERED:
+            continue
+        body = cache.answer(opcode, request[_REQUEST.size : length])
+        if body is None:
+            os.write(fuse, _REPLY.pack(_REPLY.size, -errno.ENOSYS, unique))
+        else:
+            os.writev(fuse, [_REPLY.pack(_REPLY.size + len(body), 0, unique), body])
+
+
+if __name__ == "__main__":
+    try:
+        _serve(0, _Cache(sys.argv[1]))
+    except OSError as error:
+        if error.errno not in (errno.ENODEV, errno.ENOENT, errno.ECONNABORTED):  # Unmounted.
+            raise
