@@ -3,7 +3,7 @@ may write data to one disk that refers to another.
 
 Always holds:
 - Across all the VDIs, the snapshots contain every write up to one instant, and none after it.
-- There is a snapshot of each, or of none, unless etcd goes away in the middle.
+- There is a snapshot of each, or of none: one transaction publishes them all.
 """
 
 from __future__ import annotations
@@ -17,13 +17,11 @@ import trio
 
 from sheepfs.cluster.birth import AS_USUAL, Birth
 from sheepfs.cluster.snapshots import Snapshots
-from sheepfs.core.errors import HeldElsewhereError, SheepError, UsageError
+from sheepfs.core.errors import HeldElsewhereError, UsageError
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.tasks import plain_errors
 from sheepfs.volume.together import Together
 from sheepfs.volume.volume import Volume
-
-TAKE_BACK_S = 5.0
 
 
 class Wanted(NamedTuple):
@@ -51,6 +49,7 @@ class GroupSnapshots:
     """Takes group snapshots of the VDIs that one mount holds.
 
     Args:
+        catalog: not used; kept for existing callers.
         opened: opens a VDI by its id.
     """
 
@@ -60,7 +59,6 @@ class GroupSnapshots:
         snapshots: Snapshots,
         opened: Callable[[int], AbstractAsyncContextManager[Volume]],
     ) -> None:
-        self._catalog = catalog
         self._snapshots = snapshots
         self._opened = opened
         self._one_group = trio.Lock()
@@ -71,7 +69,8 @@ class GroupSnapshots:
 
         Raises:
             UsageError: another mount holds one of them.
-            SheepError: there is no snapshot of some.
+            OutcomeUnknownError: there is a snapshot of each, or of none.
+            SheepError: there is no snapshot of any.
         """
         async with self._one_group, AsyncExitStack() as stack:
             others = [
@@ -99,26 +98,8 @@ class GroupSnapshots:
 
     async def _take(self, volumes: list[Volume], group: Mapping[int, Wanted]) -> None:
         together = Together(len(volumes))
-        made: list[Volume] = []
-
-        async def take(volume: Volume) -> None:
-            tag, birth = group[volume.record.id]
-            await self._snapshots.snapshot(volume, tag, birth, together)
-            made.append(volume)
-
-        try:
-            with plain_errors():
-                async with trio.open_nursery() as nursery:
-                    for volume in volumes:
-                        nursery.start_soon(take, volume)
-        except BaseException as error:
-            with trio.move_on_after(TAKE_BACK_S, shield=True):
-                for volume in made:
-                    await self._take_back(volume, group[volume.record.id].tag, error)
-            raise
-
-    async def _take_back(self, volume: Volume, tag: str, because: BaseException) -> None:
-        try:
-            await self._catalog.snapshots.delete(volume.name, tag, 0)
-        except SheepError as error:
-            because.add_note(f"The snapshot {tag} of {volume.name} was made, and stays: {error}")
+        with plain_errors():
+            async with trio.open_nursery() as nursery:
+                for volume in volumes:
+                    tag, birth = group[volume.record.id]
+                    nursery.start_soon(self._snapshots.snapshot, volume, tag, birth, together)

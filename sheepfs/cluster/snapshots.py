@@ -18,6 +18,7 @@ from sheepfs.core.errors import ObjectNotFoundError, SnapshotExistsError
 from sheepfs.core.geometry import copies_of
 from sheepfs.core.names import check_tag, check_vdi_name
 from sheepfs.core.records import SnapshotRecord, VdiRecord
+from sheepfs.metadata.attach import RecordChange
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.transactions import Draft, patiently
 from sheepfs.net.router import Router
@@ -74,14 +75,13 @@ class Snapshots:
                 await self._catalog.layers.finish(captured.map, draft)
                 draft.put(key, record)
 
-            await self._transactions.commit(
-                volume,
-                lambda r: dataclasses.replace(
-                    r, layer=captured.layer, next=0, parent=ident, size=captured.size,
-                    maps=captured.maps | r.maps, allocated=captured.allocated,
-                ),
-                more,
-            )  # fmt: skip
+            def change(old: VdiRecord) -> VdiRecord:
+                return dataclasses.replace(
+                    old, layer=captured.layer, next=0, parent=ident, size=captured.size,
+                    maps=captured.maps | old.maps, allocated=captured.allocated,
+                )  # fmt: skip
+
+            await together.commit(RecordChange(attachment_of(volume), change, more))
 
         await self._transactions.capture(volume, publish, together=together)
 

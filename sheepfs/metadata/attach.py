@@ -19,6 +19,7 @@ from __future__ import annotations
 import dataclasses
 import logging
 from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
 
 import trio
@@ -106,14 +107,8 @@ class Attachment:
         self, change: VdiChange, more: DraftMore | None = None, patience_s: float = PATIENCE_S
     ) -> VdiRecord:
         """Like `save`, but wait for an expired lock to be restored."""
-        give_up = trio.current_time() + patience_s
-        while True:
-            try:
-                return await self.save(change, more, patience_s)
-            except LockGoneError:
-                if trio.current_time() > give_up:
-                    raise
-            await trio.sleep(LOCK_POLL_S)
+        await commit_together([RecordChange(self, change, more)], patience_s)
+        return self.record
 
     async def detach(
         self, change: VdiChange, clean: bool = True, reclaim: bool = False, keep: bool = False
@@ -211,22 +206,26 @@ class Attachment:
         patience_s: float = PATIENCE_S,
         releases: bool = False,
     ) -> VdiRecord:
-        async def decide(draft: Draft) -> VdiRecord:
-            ours = await self._read_ours(draft)
-            if ours is None:
-                raise FencedError(f"VDI {self.vdi} was taken over by another holder")
-            name, record, lock = ours
-            if lock is None and not releases:
-                raise LockGoneError(f"the lock on VDI {name!r} ended with its lease")
-            changed = change(record)
-            draft.put(self.catalog.keys.vdi(name), changed)
-            if more is not None:
-                await more(draft)
-            return changed
-
         async with self._changing:
-            self.record = await self.catalog.records.commit(decide, patience_s)
+            self.record = await self.catalog.records.commit(
+                lambda draft: self._draft(draft, change, more, releases), patience_s
+            )
             return self.record
+
+    async def _draft(
+        self, draft: Draft, change: VdiChange, more: DraftMore | None, releases: bool = False
+    ) -> VdiRecord:
+        ours = await self._read_ours(draft)
+        if ours is None:
+            raise FencedError(f"VDI {self.vdi} was taken over by another holder")
+        name, record, lock = ours
+        if lock is None and not releases:
+            raise LockGoneError(f"the lock on VDI {name!r} ended with its lease")
+        changed = change(record)
+        draft.put(self.catalog.keys.vdi(name), changed)
+        if more is not None:
+            await more(draft)
+        return changed
 
     async def _read_ours(self, draft: Draft) -> tuple[str, VdiRecord, KeyValue | None] | None:
         """Read name, record and lock. If no longer ours, set `lost` and return None.
@@ -430,3 +429,37 @@ async def let_go_unused(
         draft.put(keys.vdi(name), record)
 
     await catalog.records.commit(decide)
+
+
+@dataclass(frozen=True)
+class RecordChange:
+    """A change of a held VDI's record, and what else belongs to its transaction."""
+
+    held: Attachment
+    change: VdiChange
+    more: DraftMore | None = None
+
+
+async def commit_together(changes: list[RecordChange], patience_s: float = PATIENCE_S) -> None:
+    """Change the records of different VDIs in one transaction; wait for expired locks.
+
+    Raises: see `Attachment.save`.
+    """
+
+    async def decide(draft: Draft) -> list[VdiRecord]:
+        return [await one.held._draft(draft, one.change, one.more) for one in changes]
+
+    give_up = trio.current_time() + patience_s
+    while True:
+        try:
+            async with AsyncExitStack() as stack:
+                for one in sorted(changes, key=lambda one: one.held.vdi):
+                    await stack.enter_async_context(one.held._changing)
+                records = await changes[0].held.catalog.records.commit(decide, patience_s)
+                for one, record in zip(changes, records, strict=True):
+                    one.held.record = record
+                return
+        except LockGoneError:
+            if trio.current_time() > give_up:
+                raise
+        await trio.sleep(LOCK_POLL_S)

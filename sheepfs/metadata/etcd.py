@@ -1,4 +1,4 @@
-"""The metadata store on etcd: only this module and `etcd_member` know etcd3, grpc and protobuf.
+"""The metadata store on etcd: only the modules `etcd*` know etcd3, grpc and protobuf.
 
 Always holds:
 - Every call ends within the deadline, also when etcd is missing or silent.
@@ -30,9 +30,10 @@ from urllib.parse import urlsplit
 import trio
 
 from sheepfs.core.errors import SheepError, UnreachableError, UsageError
-from sheepfs.core.kv import KeyValue, Put, Transaction
+from sheepfs.core.kv import KeyValue, Transaction
 from sheepfs.metadata.etcd_identity import EtcdMember, Identity, SeparateError, describe
 from sheepfs.metadata.etcd_member import Member, etcdrpc, grpc
+from sheepfs.metadata.etcd_transaction import PART_FAILED, encode_key, encode_transaction
 from sheepfs.metadata.etcd_watch import WatchStream, reason_of
 from sheepfs.metadata.history import History, WentBackError
 from sheepfs.metadata.outcomes import AnswerLostError, Outcomes
@@ -129,14 +130,14 @@ class Etcd:
     def trust(self, key: str) -> None:
         """Name the record that vouches for an etcd that went back (see Store)."""
         for member in self._members:
-            member.fencing = _key(key)
+            member.fencing = encode_key(key)
 
     async def get(self, key: str) -> KeyValue | None:
         """Read one key, linearizably (see Store)."""
 
         def call(member: Member, client: Any, timeout_s: float) -> KeyValue | None:
             reply = member.linear(
-                client.kvstub.Range, etcdrpc.RangeRequest(key=_key(key)), timeout_s
+                client.kvstub.Range, etcdrpc.RangeRequest(key=encode_key(key)), timeout_s
             )
             return _key_value(reply.kvs[0]) if reply.kvs else None
 
@@ -164,7 +165,7 @@ class Etcd:
             revision = revision or latest
             found += page
             if page:
-                start = _key(page[-1].key) + b"\0"
+                start = encode_key(page[-1].key) + b"\0"
         return found, revision
 
     async def read(self, keys: Sequence[str], prefixes: Sequence[str], after: int) -> Reading:
@@ -183,7 +184,7 @@ class Etcd:
                     operation.min_mod_revision = after + 1
                 for key in keys[first : first + _READS]:
                     operation = request.success.add().request_range
-                    operation.key, operation.revision = _key(key), revision
+                    operation.key, operation.revision = encode_key(key), revision
                 left_s = max(until - time.monotonic(), 0)
                 reply = member.linear(client.kvstub.Txn, request, left_s)
                 revision = revision or reply.header.revision
@@ -203,25 +204,15 @@ class Etcd:
 
     async def _send(self, txn: Transaction) -> int | None:
         """Do a transaction, at most once. Raises AnswerLostError: it may have happened."""
-        request = etcdrpc.TxnRequest()
-        for condition in txn.conditions:
-            request.compare.add(
-                key=_key(condition.key),
-                target=etcdrpc.Compare.MOD,
-                result=etcdrpc.Compare.EQUAL,
-                mod_revision=condition.mod_revision,
-            )
-        for change in txn.changes:
-            operation = request.success.add()
-            if isinstance(change, Put):
-                operation.request_put.key = _key(change.key)
-                operation.request_put.value = change.value
-                operation.request_put.lease = change.lease
-            else:
-                operation.request_delete_range.key = _key(change.key)
+        request = encode_transaction(txn)
 
         def call(member: Member, client: Any, timeout_s: float) -> int | None:
-            reply = member.linear(client.kvstub.Txn, request, timeout_s)
+            try:
+                reply = member.linear(client.kvstub.Txn, request, timeout_s)
+            except grpc.RpcError as error:
+                if PART_FAILED in reason_of(error):
+                    return None
+                raise
             return int(reply.header.revision) if reply.succeeded else None
 
         return await self._run(call, send_once=True)
@@ -549,14 +540,9 @@ def _raise_refusal(error: grpc.RpcError) -> None:
         raise UsageError(f"etcd refuses the request: {details}") from error
 
 
-def _key(key: str) -> bytes:
-    # Keys that others made need not be UTF-8: they come and go as surrogates.
-    return key.encode(errors="surrogateescape")
-
-
 def _range(prefix: str) -> tuple[bytes, bytes]:
     """First key of a prefix, and the first key after all of it (`b"\\0"` means no end)."""
-    start = _key(prefix)
+    start = encode_key(prefix)
     stem = start.rstrip(b"\xff")
     return start or b"\0", stem[:-1] + bytes([stem[-1] + 1]) if stem else b"\0"
 

@@ -1,8 +1,11 @@
-"""A barrier for freezing several VDIs at the same instant."""
+"""A barrier for freezing several VDIs at the same instant, and publishing that in one step."""
 
 from __future__ import annotations
 
 import trio
+
+from sheepfs.metadata.attach import RecordChange, commit_together
+from sheepfs.metadata.transactions import patiently
 
 
 class Together:
@@ -15,6 +18,15 @@ class Together:
         self._count = count
         self._here = 0
         self._all_here = trio.Event()
+        self._changes: list[RecordChange] = []
+
+    async def commit(self, change: RecordChange) -> None:
+        """Commit the changes of all tasks in one transaction, which the last to come sends."""
+        self._changes.append(change)
+        if len(self._changes) == self._count:
+            changes, self._changes = self._changes, []
+            await patiently(lambda: commit_together(changes))
+        await self.meet()
 
     async def meet(self) -> None:
         """Wait until all others have come here, too."""

@@ -24,7 +24,7 @@ from sheepfs.metadata.history import RevisionGuard, base_of
 from sheepfs.metadata.outcomes import AnswerLostError, Outcomes
 from sheepfs.metadata.store import PATIENCE_S, Hints, LeaseGoneError, Reading, hint_channel
 
-MAX_OPERATIONS = 128
+MAX_OPERATIONS = 62 * 64 + 2  # Nested: see sheepfs.metadata.etcd_transaction.
 FIRST_LEASE = 0x7000
 
 

@@ -119,7 +119,21 @@ async def test_key_twice_in_one_transaction_is_refused(store: Store, root: str) 
 
 async def test_transaction_with_too_many_changes_is_refused(store: Store, root: str) -> None:
     with pytest.raises(UsageError, match="too many operations"):
-        await store.commit(Transaction([], [Put(f"{root}{i}", b"") for i in range(129)]))
+        await store.commit(Transaction([], [Put(f"{root}{i}", b"") for i in range(3970)]))
+
+
+@pytest.mark.parametrize("count", [127, 128, 700])
+async def test_large_transaction_happens_whole_or_not_at_all(
+    store: Store, root: str, count: int
+) -> None:
+    keys = [f"{root}{i}" for i in range(count)]
+    puts = [Put(key, b"") for key in keys]
+    for wrong in (keys[0], keys[count // 2], keys[-2], keys[-1]):
+        conditions = [Unchanged(key, int(key == wrong)) for key in keys]
+        assert await store.commit(Transaction(conditions, puts)) is None
+        assert (await store.list(root))[0] == []
+    revision = await store.commit(Transaction([Unchanged(key, 0) for key in keys], puts))
+    assert [kv.mod_revision for kv in (await store.list(root))[0]] == [revision] * count
 
 
 class LossyEtcd(Etcd):

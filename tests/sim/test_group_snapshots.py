@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 
 import pytest
 import trio
@@ -12,7 +12,7 @@ import trio
 from sheepfs.callbacks import completion, read_bytes
 from sheepfs.cluster.group_snapshots import Wanted
 from sheepfs.cluster.holder_requests import RefusedByHolderError
-from sheepfs.core.errors import SheepError, UsageError
+from sheepfs.core.errors import OutcomeUnknownError, SheepError, UsageError
 from sheepfs.volume.together import Together
 from sheepfs.volume.volume import Volume
 from sim.test_holders import Two, tell_two
@@ -131,3 +131,32 @@ def test_disks_of_different_hosts_have_no_moment_in_common() -> None:
             await other.snapshot_group({made[0].id: Wanted("x"), free.id: Wanted("x")})
 
     tell_machine(story)
+
+
+@pytest.mark.parametrize("fault", ["lose_next_reply", "fail_next_commit"])
+@pytest.mark.parametrize("for_good", [False, True])
+def test_etcd_never_has_a_part_of_a_group(
+    monkeypatch: pytest.MonkeyPatch, fault: str, for_good: bool
+) -> None:
+    async def story(two: Two) -> None:
+        catalog, client = two.one.catalog, two.world.clients["mount"]
+        vdis = [(await catalog.vdis.create(f"d{n}.raw", MIB, 3)).id for n in range(4)]
+        group = dict.fromkeys([two.vdi, *vdis], Wanted("daily"))
+        keys = {catalog.keys.snapshot(vdi, "daily") for vdi in group}
+        counts = []
+        client.server.listen(lambda _: counts.append(len(keys & client.server.keys.keys())))
+        usual = client.commit
+
+        async def commit(txn, *arguments):
+            if any(change.key in keys for change in txn.changes):
+                getattr(client, fault)(for_good=for_good)
+            return await usual(txn, *arguments)
+
+        monkeypatch.setattr(client, "commit", commit)
+        with pytest.raises(OutcomeUnknownError) if for_good else nullcontext():
+            await two.one.snapshot_group(group)
+        await two.goes_on()
+        assert set(counts) <= {0, len(group)}, "a kill at that revision leaves a part"
+        assert counts[-1] == (0 if for_good and fault == "fail_next_commit" else len(group))
+
+    tell_two(story)
