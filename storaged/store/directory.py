@@ -19,7 +19,7 @@ from sheepfs.core.errors import UsageError, WrongClusterError
 from sheepfs.core.geometry import serial_of
 from storaged.store import startup, superblock
 from storaged.store.dirtylog import DirtyLog
-from storaged.store.disk import Disk, DiskHealth, FileDisk, disk_error, read_file, replace_file
+from storaged.store.disk import Disk, DiskHealth, FileDisk, disk_error, read_if_good, replace_file
 from storaged.store.entry import SUSPECT
 from storaged.store.flush import FlushTracker
 from storaged.store.format import cluster_hash
@@ -171,6 +171,7 @@ class DataDirectory:
             superblock.write(self.disk, self.superblock)
             self.was_clean = True
             return
+        superblock.repair(self.disk, self.superblock)
         self._tokens.load()
         named, damaged = self.marks.load()
         marked = None if damaged else named
@@ -236,11 +237,9 @@ class DataDirectory:
         self.superblock = block
 
     def note(self, name: str) -> bytes:
-        """Return the last note of a name; empty if there is none. Blocks. Raises DiskError."""
+        """Return the last note of a name; empty if none can be read. Blocks. Raises DiskError."""
         try:
-            return read_file(self.disk, name)
-        except FileNotFoundError:
-            return b""
+            return read_if_good(self.disk, name) or b""
         except OSError as error:
             raise disk_error(error, name) from error
 

@@ -17,7 +17,7 @@ from itertools import islice
 
 from sheepfs.core.errors import CorruptError
 from sheepfs.core.geometry import format_oid
-from storaged.store import index, token_log
+from storaged.store import index, superblock, token_log
 from storaged.store.disk import Disk, read_around
 from storaged.store.entry import CORRUPT, StoredObject, open_overlay
 from storaged.store.format import META_OFFSET, META_SIZE, decode_header, decode_meta
@@ -30,7 +30,7 @@ _LOG_EVERY = 50_000
 _READERS = 16
 """Reader threads: they mostly wait for the disk, which is faster with a deep queue."""
 _BATCH = 1000
-_KEPT = frozenset((index.RUNNING, index.CHANGES, token_log.SECOND))
+_KEPT = frozenset((index.RUNNING, index.CHANGES, token_log.SECOND, superblock.SECOND))
 """Files in `tmp/` that are not leftovers of a crash."""
 
 

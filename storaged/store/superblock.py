@@ -4,20 +4,26 @@ Always holds:
 - It is written last when a store is created, so a directory without it holds none of our data. Such
   a directory is refused unless it is empty or a half-created store.
 - It is replaced as a whole, and carries a checksum.
+- A second copy, which is never older, stands in for a damaged one. It is in `tmp/`, which older
+  versions empty at startup: they do not update it, so it must not survive them.
 """
 
 from __future__ import annotations
 
 import json
+import logging
+from contextlib import suppress
 from dataclasses import asdict, dataclass
 
 from xxhash import xxh3_64_hexdigest
 
 from sheepfs.core.errors import MALFORMED, CorruptError, WrongClusterError
-from storaged.store.disk import Disk, make_directory, read_file, replace_file
+from storaged.store.disk import Disk, make_directory, read_file, read_if_good, replace_file
 from storaged.store.format import FORMAT
 
+log = logging.getLogger(__name__)
 NAME = "sheepfs.json"
+SECOND = "tmp/superblock.second"
 LOCK = "lock"
 _DIRECTORIES = ("objects", "quarantine", "tmp")
 _SKELETON = {*_DIRECTORIES, LOCK, "dirty.log", "tokens.log", "lost+found"}
@@ -46,28 +52,52 @@ def _checksum(fields: dict[str, object]) -> str:
     return xxh3_64_hexdigest(json.dumps(fields, sort_keys=True).encode())
 
 
-def write(disk: Disk, superblock: Superblock) -> None:
-    """Replace the superblock durably (OSError)."""
+def _encode(superblock: Superblock) -> bytes:
     fields: dict[str, object] = {"format": FORMAT, **asdict(superblock)}
     fields["check"] = _checksum(fields)
-    replace_file(disk, NAME, json.dumps(fields, indent=1).encode() + b"\n")
+    return json.dumps(fields, indent=1).encode() + b"\n"
+
+
+def write(disk: Disk, superblock: Superblock) -> None:
+    """Replace both copies of the superblock durably (OSError)."""
+    for path in (SECOND, NAME):
+        replace_file(disk, path, _encode(superblock))
+
+
+def repair(disk: Disk, superblock: Superblock) -> None:
+    """Rewrite both copies, unless both are this superblock (OSError)."""
+    if any(read_if_good(disk, path) != _encode(superblock) for path in (SECOND, NAME)):
+        write(disk, superblock)
 
 
 def read(disk: Disk) -> Superblock | None:
-    """Read the superblock; None if there is none.
+    """Read the superblock; None if there is none. Nothing is changed.
 
     Raises:
         WrongClusterError: the directory was made by a version with another format.
-        CorruptError: the file is damaged.
+        CorruptError: both copies are damaged.
         OSError: the disk failed.
     """
     try:
-        data = read_file(disk, NAME)
+        return _decode(read_file(disk, NAME))
     except FileNotFoundError:
         return None
+    except (CorruptError, OSError) as error:
+        with suppress(CorruptError, OSError):
+            second = _decode(read_file(disk, SECOND))
+            log.error("%s is unusable, so its second copy is used: %s", NAME, error)
+            return second
+        raise
+
+
+def _decode(data: bytes) -> Superblock:
     try:
         fields = json.loads(data)
         found = int(fields["format"])
+        # Another format may have another checksum, but one flipped bit also makes a 3 of a 2.
+        check = fields.pop("check", None)
+        if found != FORMAT and check == _checksum(fields | {"format": FORMAT}):
+            raise CorruptError(f"{NAME}: the checksum does not match format {found}")
         if found > FORMAT:
             raise WrongClusterError(
                 f"the data directory has format {found}; this version knows up to {FORMAT}"
@@ -77,7 +107,6 @@ def read(disk: Disk) -> Superblock | None:
                 f"the data directory has format {found}, which was never released; this version"
                 f" needs {FORMAT}: give it an empty directory, and the peers fill it"
             )
-        check = fields.pop("check")
         if check != _checksum(fields):
             raise CorruptError(f"{NAME}: the checksum does not match")
         node = fields["node"]
