@@ -451,6 +451,8 @@ class RecoveryRecord(Record):
     """Nothing is copied but what clients write to."""
     out_after_s: float = 600.0
     """A node down for longer is given up: its share is rebuilt elsewhere."""
+    peer_wait_s: float = field(default=60.0, metadata=LATER)
+    """After all members of a group were down, how long the first waits for the others."""
 
     def __post_init__(self) -> None:
         """Raise ValueError, with a message for users, if a setting is out of range."""
@@ -460,6 +462,8 @@ class RecoveryRecord(Record):
             raise ValueError("a bandwidth of less than 1 MiB/s: pause recovery instead")
         if not 1 <= self.out_after_s <= 1e9:
             raise ValueError("out-after: use a second or more")
+        if not 1 <= self.peer_wait_s <= 1e9:
+            raise ValueError("peer-wait: use a second or more")
 
 
 @dataclass(frozen=True, slots=True)

@@ -103,6 +103,9 @@ class Op(IntEnum):
     CERTIFY = 27
     RECLAIM_PART = 28
     WRITES = 29
+    PEER = 30
+    ADOPT = 31
+    QUARANTINE = 32
 
 
 class Header(NamedTuple):

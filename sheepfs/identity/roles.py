@@ -36,6 +36,6 @@ _MOUNT = _MONITOR | {
 MAY: dict[Role, frozenset[Op]] = {
     Role.MONITOR: _MONITOR,
     Role.MOUNT: _MOUNT,
-    Role.ADMIN: _MOUNT | {Op.SCRUB},
+    Role.ADMIN: _MOUNT | {Op.SCRUB, Op.QUARANTINE},
     Role.NODE: frozenset(Op),
 }

@@ -60,6 +60,8 @@ class OpenFiles:
         self._meta_lock = threading.Lock()
         self._open: dict[int, StoredObject] = {}
         self._pinned: set[StoredObject] = set()
+        self.indexed: dict[int, int] = {}
+        """Objects whose files turned out to have another version -> the one that was expected."""
         self.release: Callable[[StoredObject], bool] = lambda entry: False
         """Drops an entry's file unless it is unclean; set by the flush tracker."""
 
@@ -93,6 +95,7 @@ class OpenFiles:
                 if header.version != entry.version:
                     self._catalog.judge(entry, SUSPECT)
                     expected, entry.version = entry.version, header.version
+                    self.indexed[entry.oid] = expected
                     entry.lineage = header.lineage
                     raise RecoveringError(
                         f"object {format_oid(entry.oid)} has version {header.version:#x} on disk,"
