@@ -5,7 +5,7 @@ wrote live on; so the memory is a part of the journal's file, and the next proce
 finds there.
 
     area:    u64 age, then records, one behind the other
-    record:  u64 age of the area, u64 1 as long as it is needed, u64 offset in the VDI, u32 VDI,
+    record:  u64 age of the area, u64 state (0: not needed), u64 offset in the VDI, u32 VDI,
              u32 length, the data; the next one begins at a multiple of 64 bytes
 
 Always holds:
@@ -21,6 +21,7 @@ from __future__ import annotations
 import struct
 from typing import NamedTuple
 
+from sheepfs.core.geometry import OBJECT_SIZE
 from sheepfs.core.wire import Buffer
 
 _STEP = 64
@@ -28,6 +29,8 @@ _STEP = 64
 _HEADER = struct.Struct("<QQII")
 """A record's header after its age."""
 _DATA = 8 + _HEADER.size
+_LEGACY, _PENDING, _FAILED = 1, 2, 3
+"""States of a record. Earlier versions write only the first, and keep it when the write fails."""
 
 
 class Unfinished(NamedTuple):
@@ -36,6 +39,8 @@ class Unfinished(NamedTuple):
     place: int
     offset: int
     data: bytes
+    has_failed: bool = False
+    """Newer changes may have overtaken it, so it must not be replayed."""
 
     @property
     def end(self) -> int:
@@ -62,21 +67,40 @@ class WriteCache:
         self._ages = [self._words[0], self._words[half // 8]]
         self._ends = [_STEP, half + _STEP]
         self._needed = [0, 0]
-        self._unfinished: dict[int, list[tuple[int, int]]] = {}
-        """VDI -> (age, place) of records that wait for the next attach."""
+        self._unfinished: dict[int, int] = {}
+        """Place -> VDI of records that wait for the next attach."""
+        self._legacy: dict[tuple[int, int], list[int]] = {}
+        """(VDI, object index) -> places of the records that an earlier version left."""
         for area in sorted((0, 1), key=self._ages.__getitem__):
             self._scan(area)
+        for places in self._legacy.values():
+            self._mark(places, _PENDING)
         self._area = self._ages.index(max(self._ages))
 
     def _scan(self, area: int) -> None:
         place, end = self._ends[area], (area + 1) * self._half
         while place < end and self._ages[area] and self._words[place // 8] == self._ages[area]:
-            is_needed, _, vdi, length = _HEADER.unpack_from(self._memory, place + 8)
-            if is_needed:
+            state, offset, vdi, length = _HEADER.unpack_from(self._memory, place + 8)
+            if state:
                 self._needed[area] += 1
-                self._unfinished.setdefault(vdi, []).append((self._ages[area], place))
+                self._unfinished[place] = vdi
+            else:
+                # Earlier versions end the writes of an object in order.
+                self._mark(self._legacy.pop((vdi, offset // OBJECT_SIZE), []), _FAILED)
+            if state == _LEGACY:
+                self._legacy.setdefault((vdi, offset // OBJECT_SIZE), []).append(place)
             place += _size(length)
         self._ends[area] = place
+
+    def _mark(self, places: list[int], state: int) -> None:
+        for place in places:
+            if place in self._unfinished:
+                self._words[place // 8 + 1] = state
+
+    def fail_legacy(self) -> None:
+        """The previous process ended all its writes: what an earlier version left has failed."""
+        while self._legacy:
+            self._mark(self._legacy.popitem()[1], _FAILED)
 
     def add(self, vdi: int, offset: int, data: Buffer) -> int:
         """Keep what is written to a VDI; return its place for `remove`, or 0: there is no room."""
@@ -95,7 +119,7 @@ class WriteCache:
             self._area = area
         place = self._ends[area]
         self._memory[place + _DATA : place + _DATA + length] = data
-        _HEADER.pack_into(self._memory, place + 8, 1, offset, vdi, length)
+        _HEADER.pack_into(self._memory, place + 8, _PENDING, offset, vdi, length)
         self._ends[area] = end = place + size
         if end < (area + 1) * self._half:
             self._words[end // 8] = 0
@@ -108,35 +132,39 @@ class WriteCache:
         self._ends[area] = area * self._half + _STEP
 
     def remove(self, place: int) -> None:
-        """Drop a write that every member has."""
+        """Drop a write that every member has, or whose loss is in the journal."""
         self._words[place // 8 + 1] = 0
         self._needed[place >= self._half] -= 1
+        if self._unfinished:
+            self._unfinished.pop(place, None)
 
     def leave(self, vdi: int, place: int) -> None:
-        """Leave a write that this attach cannot complete to the next attach."""
-        self._unfinished.setdefault(vdi, []).append((self._ages[place >= self._half], place))
+        """Leave a write to the next attach. This one must not change the VDI any more."""
+        self._unfinished[place] = vdi
+
+    def adopt(self, place: int) -> None:
+        """Take over an unfinished write, as if `add` had returned it."""
+        del self._unfinished[place]
 
     def unfinished(self, vdi: int) -> list[Unfinished]:
-        """Return a VDI's writes left by earlier attaches or processes; `remove` each when done."""
+        """Return a VDI's writes left by earlier attaches or processes, oldest first."""
+        places = [place for place, owner in self._unfinished.items() if owner == vdi]
         left = []
-        for age, place in sorted(self._unfinished.get(vdi, ())):
-            is_needed, offset, _, length = _HEADER.unpack_from(self._memory, place + 8)
-            if self._words[place // 8] == age and is_needed:
-                start = place + _DATA
-                data = bytes(self._memory[start : start + length])
-                left.append(Unfinished(place, offset, data))
+        for place in sorted(places, key=lambda place: (self._words[place // 8], place)):
+            state, offset, _, length = _HEADER.unpack_from(self._memory, place + 8)
+            data = bytes(self._memory[place + _DATA : place + _DATA + length])
+            left.append(Unfinished(place, offset, data, state == _FAILED))
         return left
 
     def forget(self, vdi: int) -> None:
         """Drop a VDI's unfinished writes: another mount may write now, so never replay them."""
         for write in self.unfinished(vdi):
             self.remove(write.place)
-        self._unfinished.pop(vdi, None)
 
     def forget_all(self) -> None:
         """Drop the unfinished writes of all VDIs."""
-        for vdi in list(self._unfinished):
-            self.forget(vdi)
+        for place in list(self._unfinished):
+            self.remove(place)
 
 
 def _size(length: int) -> int:

@@ -4,7 +4,8 @@ Always holds:
 - Only `sync` members are asked; the request carries the epoch, so a member that was voted out
   and does not know it yet is never believed by a holder that does.
 - Missing is never zeros (I3): an object that no member can give is an error.
-- Reads see every acknowledged write: if the members may not have one yet, the read waits.
+- Reads see every acknowledged write: if the members may not have one yet, the read waits, or takes
+  its bytes from the cache.
 """
 
 from __future__ import annotations
@@ -110,6 +111,9 @@ class ObjectReader:
         if holder is not None:
             state = holder.objects.get(oid)
             if state and state.early and state.is_early_in(offset, offset + length):
+                if state.postponed:
+                    later(lambda: self._read_slowly(oid, offset, length, done), _failed(done))
+                    return
                 state.later.append(partial(self.read, oid, offset, length, done, later))
                 holder.sender.send_gathered()
                 return
@@ -157,10 +161,18 @@ class ObjectReader:
     async def _fetch(
         self, oid: int, offset: int, length: int, first: int = 0, *, may_be_lost: bool = False
     ) -> bytes:
+        state = None if self.holder is None else self.holder.objects.get(oid)
+        cached = [] if state is None else state.early_in(offset, offset + length)
         data = await self._ask(oid, Op.READ, offset, length, first, may_be_lost=may_be_lost)
         if len(data) != length:
             raise CorruptError(f"{describe_oid(oid)}: {len(data)} bytes instead of {length}")
+        for start, piece in cached:
+            data = data[:start] + piece + data[start + len(piece) :]
         return data
+
+    async def confirm(self, oid: int) -> None:
+        """Have a member of an object accept this holder's token. Raises as `fetch`."""
+        await self._ask(oid, Op.STAT, 0, 0)
 
     async def extents(self, oid: int) -> bytes:
         """Return the 128-byte bitmap of the object's blocks that may hold data."""
@@ -215,7 +227,7 @@ class ObjectReader:
                     raise LostWritesError(f"{describe_oid(oid)}: what it held may be lost")
                 if holder.must_open(oid):
                     await holder.open(holder.state(oid))
-                if state := holder.objects.get(oid):
+                if op in (Op.EXTENTS, Op.SUMS) and (state := holder.objects.get(oid)):
                     await holder.wait_early(state)
             fields = self._fields(oid)
             sync = self._router.map.pools[fields["pool"]][fields["pg"]].sync

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from enum import Enum
+from itertools import count
 from typing import TYPE_CHECKING, TypeAlias
 
 import trio
@@ -21,6 +22,7 @@ if TYPE_CHECKING:
 
 Group: TypeAlias = tuple[int, int]
 """(pool, placement group)."""
+_numbers = count()
 
 
 class Replicas(Enum):
@@ -40,8 +42,8 @@ class ObjectState:
     """What the holder knows of one object. Only the methods here change `replicas`."""
 
     __slots__ = (
-        "early", "flush", "group", "later", "layer", "local", "oid", "opening", "queue", "replicas",
-        "used", "version", "waiters", "writes",
+        "early", "flush", "group", "later", "layer", "local", "oid", "opening", "postponed",
+        "queue", "replicas", "used", "version", "waiters", "writes",
     )  # fmt: skip
 
     def __init__(self, oid: int, group: Group) -> None:
@@ -60,9 +62,11 @@ class ObjectState:
         """Writes in flight, by version."""
         self.queue: list[ObjectWrite] = []
         """Waiting until the object is open."""
+        self.postponed: list[ObjectWrite] = []
+        """Waiting until a member has room (postponed.py)."""
         self.waiters: list[Callable[[SheepError | None], None]] = []
-        self.early: dict[int, tuple[int, int]] = {}
-        """Early acknowledged writes in flight: number -> (start, end), in order."""
+        self.early: dict[int, tuple[int, int, Buffer]] = {}
+        """Early acknowledged writes in flight: number -> (start, end, data), in order."""
         self.later: list[Callable[[], None]] = []
         """Reads that wait for these."""
         self.local: LocalCopy | None = None
@@ -75,10 +79,18 @@ class ObjectState:
 
     def is_early_in(self, start: int, end: int) -> bool:
         """Return whether an early acknowledged write to this range is still in flight."""
-        for first, last in self.early.values():  # noqa: SIM110 (a generator takes much longer)
+        for first, last, _ in self.early.values():  # noqa: SIM110 (a generator is much slower)
             if start < last and first < end:
                 return True
         return False
+
+    def early_in(self, start: int, end: int) -> list[tuple[int, bytes]]:
+        """Return (offset from `start`, data) of the incomplete cached writes in a range."""
+        return [
+            (max(first - start, 0), bytes(data[max(start - first, 0) : end - first]))
+            for first, last, data in self.early.values()
+            if start < last and first < end
+        ]
 
     async def wait_early(self) -> None:
         """Wait until the members have every write that was acknowledged so far."""
@@ -92,9 +104,13 @@ class ObjectState:
         """An early acknowledged write is complete."""
         del self.early[number]
         if self.later:
-            later, self.later = self.later, []
-            for read in later:
-                read()
+            self.wake_reads()
+
+    def wake_reads(self) -> None:
+        """Have the reads that wait for cached writes look again."""
+        later, self.later = self.later, []
+        for read in later:
+            read()
 
     def trust(self, version: int) -> None:
         """All replicas are at this version."""
@@ -124,11 +140,12 @@ class ObjectWrite:
     Attributes:
         base: the open object that this one is made a copy of (`FLAG_COPY`); else None.
         damaged: the version at which a member's copy was too damaged to be written; or 0.
+        number: its place in the order of arrival. Unlike the version, it survives a resend.
     """
 
     __slots__ = (
-        "base", "checksum", "damaged", "done", "epoch", "flags", "left", "offset", "op", "owner",
-        "payload", "prev", "request", "span", "state", "version",
+        "base", "checksum", "damaged", "done", "epoch", "flags", "left", "number", "offset", "op",
+        "owner", "payload", "prev", "request", "span", "state", "version",
     )  # fmt: skip
 
     def __init__(
@@ -142,6 +159,7 @@ class ObjectWrite:
         payload: Buffer,
         done: Completed,
     ) -> None:
+        self.number = next(_numbers)
         self.owner = owner
         self.state = state
         self.op = op
@@ -154,6 +172,19 @@ class ObjectWrite:
         self.base: ObjectState | None = None
         self.prev = self.version = self.damaged = 0
         self.request = self.epoch = self.left = 0
+
+    def follows(self, other: ObjectWrite) -> bool:
+        """Return whether this came after another change of its object, and overlaps it."""
+        is_apart = not -self.span < self.offset - other.offset < other.span
+        return self.number > other.number and not is_apart
+
+    def clear(self, start: int, end: int) -> None:
+        """Make the data zeros within a range of the object. The write must not be in flight."""
+        data = bytearray(self.payload)
+        start, end = max(start - self.offset, 0), min(end - self.offset, self.span)
+        data[start:end] = bytes(end - start)
+        self.payload = bytes(data)
+        self.checksum = xxh3_64_intdigest(data)
 
     def answer(self, link: Link, header: Header | None, payload: memoryview | None) -> None:
         """Handle one member's reply; replies to an earlier attempt are ignored."""

@@ -15,7 +15,7 @@ from __future__ import annotations
 import errno
 import logging
 from collections import deque
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from collections.abc import Set as AbstractSet
 from itertools import takewhile
 
@@ -23,13 +23,14 @@ import trio
 
 from sheepfs.callbacks import Completed
 from sheepfs.core.clustermap import ClusterMap
-from sheepfs.core.errors import ObjectNotFoundError, SheepError, Status, to_errno
+from sheepfs.core.errors import NoSpaceError, ObjectNotFoundError, SheepError, Status, to_errno
 from sheepfs.core.geometry import describe_oid
-from sheepfs.core.wire import BASE, FLAG_COPY, FLAG_CREATE, Buffer, Header, Op
+from sheepfs.core.wire import BASE, FLAG_COPY, FLAG_CREATE, FLAG_EARLY, Buffer, Header, Op
 from sheepfs.monitoring.logs import fields
 from sheepfs.net.link import Link, describe, ignore_answer, next_request
 from sheepfs.net.router import Router
 from sheepfs.replication.object_writes import EQUAL, Group, ObjectState, ObjectWrite
+from sheepfs.replication.postponed import Postponed, needing_room
 from sheepfs.replication.resync import Resyncer
 from sheepfs.replication.sending import Sender
 from sheepfs.replication.stalls import StallWatch, Waits
@@ -73,7 +74,8 @@ class Replicator:
         self._sequence = generation << SEQUENCE_BITS
         self.sender = Sender(router, vdi, token)
         self._watches: list[StallWatch] = []
-        for waits in (self.sender, self._resyncer, self.unflushed):
+        self.postponed = Postponed(self, nursery)
+        for waits in (self.sender, self._resyncer, self.postponed, self.unflushed):
             self.watch(waits)
         self._idle = trio.Event()
         router.on_map.append(self._map_changed)
@@ -82,8 +84,10 @@ class Replicator:
 
     @property
     def busy(self) -> bool:
-        """Whether writes are in flight, or wait until their object is open."""
-        return bool(self.sender.under_way) or any(s.queue for s in self.objects.values())
+        """Whether writes are in flight, or wait until their object is open or there is room."""
+        if self.sender.under_way or self.postponed.oldest:
+            return True
+        return any(state.queue for state in self.objects.values())
 
     @property
     def stalled(self) -> str:
@@ -135,11 +139,12 @@ class Replicator:
 
     def _unanswered(self) -> list[ObjectWrite]:
         queued = (write for state in self.objects.values() for write in state.queue)
-        return [*self.sender.under_way, *queued]
+        postponed = (write for state in self.objects.values() for write in state.postponed)
+        return _in_order([*self.sender.under_way, *queued, *postponed])
 
     def _fail_all(self, writes: list[ObjectWrite]) -> None:
         for write in writes:
-            write.state.queue = []
+            write.state.queue, write.state.postponed = [], []
         self._fail(writes, errno.EIO)
 
     def _fail(self, writes: list[ObjectWrite], code: int) -> None:
@@ -235,6 +240,8 @@ class Replicator:
 
     def _submit(self, write: ObjectWrite) -> None:
         state = write.state
+        if state.postponed and self.postponed.holds_back(write):
+            return
         self._sequence += 1
         write.prev = state.version if write.base is None else write.base.version
         write.version = state.version = self._sequence
@@ -290,6 +297,8 @@ class Replicator:
                 self._fail([write], errno.ESTALE)
         elif status == Status.FENCED:
             self.fence(describe(bytes(payload or b"")))
+        elif status == Status.NO_SPACE and write.flags == FLAG_EARLY:
+            self._postpone(write, link.node)
         elif status == Status.NO_SPACE:
             self._no_space(write)
         elif status in (Status.BAD_REQUEST, Status.WRONG_CLUSTER):
@@ -321,9 +330,31 @@ class Replicator:
             self._reopen(state, failed)
         self._fail(failed, errno.ENOSPC)
 
+    def _postpone(self, write: ObjectWrite, node: int) -> None:
+        """A member has no room for a cached write: undo it on the others, and try again later."""
+        state = write.state
+        # Those behind it too, or each would cost a resync of its own.
+        writes = [write, *needing_room(state.writes[state.writes.index(write) + 1 :])]
+        state.distrust(overfull=True)
+        self._reopen(state, writes)
+        self.postponed.refused(writes, node)
+        self._idle.set()
+
+    def retry(self, state: ObjectState, overdue: list[ObjectWrite]) -> None:
+        """Send the postponed changes of an object again; those that are `overdue` get ENOSPC."""
+        again = _in_order(write for write in state.postponed if write not in overdue)
+        state.postponed = []
+        for write in again:
+            if state.replicas is EQUAL and not state.queue:
+                self._submit(write)
+            else:
+                state.queue.append(write)
+                self._resyncer.open_soon(state)
+        self._fail(overdue, errno.ENOSPC)
+
     def in_use(self, state: ObjectState) -> bool:
         """Return whether anything waits for an object."""
-        return bool(state.opening or state.queue or state.writes)
+        return bool(state.opening or state.queue or state.writes or state.postponed)
 
     def fence(self, reason: str) -> None:
         """Another holder took over: fail all pending and future writes."""
@@ -413,7 +444,10 @@ class Replicator:
     def opened(self, state: ObjectState, failure: SheepError | None) -> None:
         """An object is open, or cannot be: carry out or fail what waits for it."""
         state.opening = False
-        queue, state.queue = state.queue, []
+        if failure is not None:
+            state.queue += state.postponed
+            state.postponed = []
+        queue, state.queue = _in_order(state.queue), []
         waiters, state.waiters = state.waiters, []
         told = failure
         deletions: list[ObjectWrite] = []
@@ -450,8 +484,15 @@ class Replicator:
             await state.wait_early()
 
     async def settle(self) -> None:
-        """Wait until no write is in flight."""
+        """Wait until no write is in flight.
+
+        Raises:
+            NoSpaceError: a cached write has waited too long for room. It goes on waiting.
+        """
+        timeouts = self.postponed.timeouts
         while self.busy:
+            if self.postponed.timeouts != timeouts:
+                raise NoSpaceError(self.postponed.why_stalled())
             await self._wait_idle()
 
     async def settle_all(self) -> None:
@@ -464,3 +505,7 @@ class Replicator:
         if self._idle.is_set():
             self._idle = trio.Event()
         await self._idle.wait()
+
+
+def _in_order(writes: Iterable[ObjectWrite]) -> list[ObjectWrite]:
+    return sorted(writes, key=lambda write: write.number)

@@ -161,7 +161,9 @@ class Resyncer:
             state.trust(best[0])
             return True
         assert source is not None, "where versions differ, damaged copies are left out"
-        log.warning(
+        log.log(
+            # A postponed write is undone after each attempt, and its stall is logged once.
+            logging.DEBUG if state.postponed else logging.WARNING,
             "%s: replicas differ; node %s gets the copy of node %d",
             describe_oid(state.oid), ", ".join(map(str, behind)), source,
         )  # fmt: skip

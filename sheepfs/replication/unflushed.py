@@ -61,7 +61,7 @@ class Unflushed:
         self._told = 0
         self._is_over = False
         self.on_intact: Callable[[int], None] = lambda epoch: None
-        """Called with each epoch up to which nothing was lost."""
+        """Called with each epoch up to which no loss is left to repair."""
         self._replicator = replicator
         self._flushing: set[Group] = set()
         self._unanswered: set[int] = set()
@@ -118,7 +118,7 @@ class Unflushed:
             )  # fmt: skip
         if lost:
             self.lose(lost)
-        if not self.losses:
+        if not self.lost:
             self.on_intact(new.epoch)
 
     def lose(self, groups: set[Group]) -> None:
@@ -137,6 +137,7 @@ class Unflushed:
         """The map names only what the first `losses` losses have left; more may have come since."""
         if losses == self.losses:
             self.lost = set()
+            self.on_intact(self._replicator.router.map.epoch)
             self._turn(is_losing=False)
 
     def end(self) -> None:

@@ -21,7 +21,7 @@ import trio
 
 from sheepfs.callbacks import Completed, completion, countdown, in_task
 from sheepfs.core.backend import Done
-from sheepfs.core.errors import SheepError
+from sheepfs.core.errors import NoSpaceError, SheepError
 from sheepfs.core.geometry import (
     MAX_VDI_SIZE,
     OBJECT_SIZE,
@@ -105,6 +105,7 @@ class Attached:
         self.flusher = Flusher(
             name, replicator, self.map, self.live.save_if_changed, self.live.is_saved
         )
+        self.flusher.on_lost = unstored.lose
         self.write_back = WriteBack(replicator, attachment.journal.writes, self.flusher)
         self.gate = WriteGate(replicator)
         self.copies = CopyOnWrite(
@@ -137,11 +138,26 @@ class Attached:
             layers = (self.open_layer, self.attachment.record.layer, self.map.layer)
             unflushed.add_everything(set(map(copies_of, layers)))
             await self._take_unstored()
+        if self.unstored.has_lost:
+            self.flusher.lose()
+        unflushed.watch_losses(self.unstored.epoch, self._note_intact)
+        if self.attachment.record.next:
+            # Replayed writes may go to the former open layer, which is about to be frozen.
+            await completion(lambda done: self.write_back.when_complete(partial(done, 0)))
+        if not self.replicator.is_resynced:
             self._nursery.start_soon(
                 self.crash_resync.run, self.name, self.map, self.discards.clear_end, self.sweep
             )
         self._has_taken_over.set()
-        unflushed.watch_losses(self.unstored.epoch, self.unstored.intact)
+
+    def _note_intact(self, epoch: int) -> None:
+        """Have the next process report past losses, but not repair them again.
+
+        A second repair would drop the copies of frozen objects that were made since the first.
+        """
+        if self.replicator.unflushed.losses:
+            self.unstored.lose()
+        self.unstored.intact(epoch)
 
     async def _take_unstored(self) -> None:
         """Adopt the changes that the previous process of this mount had acknowledged."""
@@ -151,25 +167,22 @@ class Attached:
                 self.map.replace(index, layer)
         if self.unstored.size is not None:
             self.live.size = self.unstored.size
-        await self._finish_writes()
+        for write in self.write_back.unfinished(self.live.size):
+            await self._load_surely(write.offset // OBJECT_SIZE)
+        self._resume_writes()
 
-    async def _finish_writes(self) -> None:
+    def _resume_writes(self) -> None:
         """Replay the cached writes that the previous process left incomplete."""
         writes = self.write_back.unfinished(self.live.size)
-        if not writes:
-            return
+        if writes:
+            log.info("%s: replaying %d writes of the previous process", self.name, len(writes))
         for write in writes:
-            for index, _, _ in split(write.offset, len(write.data)):
-                await self._load_surely(index)
-        log.info("%s: replaying %d writes of the previous process", self.name, len(writes))
-
-        def again(done: Completed) -> None:
-            # Submitted in one step, which keeps their order.
-            finish = countdown(len(writes), done)
-            for write in writes:
-                self.write(write.offset, write.data, self.write_back.finished(write, finish))
-
-        await completion(again)
+            index = write.offset // OBJECT_SIZE
+            layer = self.map.get(index) or 0
+            if write.has_failed or layer not in (self.open_layer, self.attachment.record.layer):
+                self.write_back.lose(write.place)
+            else:
+                self.write_back.resume(self.replicator.state(data_object(layer, index)), write)
 
     async def _load_surely(self, index: int) -> None:
         while self.map.get(index) is None:
@@ -256,9 +269,8 @@ class Attached:
         replicator, flusher = self.replicator, self.flusher
         deadline = trio.current_time() + DISCARD_PATIENCE_S
         while not replicator.fenced:
-            await self.gate.settle()
             try:
-                await completion(flusher.flush)
+                await self._flush_settled()
             except SheepError as error:
                 return error
             unflushed = self.gate.is_busy or replicator.unflushed.groups
@@ -273,14 +285,23 @@ class Attached:
                 await replicator.settle_all()
         return None
 
+    async def _flush_settled(self) -> None:
+        try:
+            await self.gate.settle()
+        except NoSpaceError:
+            await completion(self.flusher.flush)  # Keep what did find room.
+            raise
+        await completion(self.flusher.flush)
+
     def end(self) -> None:
         """Stop everything; what still waits to be written attaches the VDI again."""
         self._scope.cancel()
+        # Before the cached writes fail, which starts the flushes that wait for them.
+        self.flusher.fail_waiting()
         self.replicator.close()
         self.local_copies.end()
         self.live.end()
         self.unstored.end()
-        self.flusher.fail_waiting()
         self.gate.end()
 
     # -- writes -----------------------------------------------------------------------------

@@ -70,7 +70,7 @@ async def capture(held: Attached, begin: Begin, commit: Commit, together: Togeth
     async with held.whole_map(after=held.crash_resync.ended):
         # Flushing now shortens the pause below. Also, `begin` exposes to reclaim what a failed
         # snapshot had frozen, so the stored map must name that first.
-        await completion(held.flusher.flush)
+        await completion(held.flush)
         upcoming, target = await begin(held.open_layer)
         # Wait for the slowest VDI here, where that blocks no writes.
         await together.meet()

@@ -103,7 +103,7 @@ class Discards:
         if not layer or index in self.map.creating:
             return False
         with suppress(ObjectNotFoundError, CorruptError):
-            await self.objects.extents(data_object(layer, index))
+            await self.objects.confirm(data_object(layer, index))
         return True
 
     async def _punch_piece(self, index: int, within: int, size: int) -> None:
@@ -151,7 +151,9 @@ class Discards:
                 is_lost = True  # It can be given up, and made anew.
             while state.early:
                 # Else the next process of this mount would write it again, if this one died.
-                await self.replicator.wait_early(state)
+                # A punch ends after the cached writes, even those that wait for room.
+                punch = partial(self.replicator.change, state, Op.PUNCH, 0, OBJECT_SIZE, b"")
+                await completion(punch)
             if self.map.get(index) != layer or index in self.map.creating:
                 return  # Somebody else punched it meanwhile.
             self.map.discard(index)

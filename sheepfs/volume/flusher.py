@@ -79,6 +79,8 @@ class Flusher:
         """Data and map pages of the last flush are durable, whether or not etcd knows of it."""
         self._lost = 0
         """The errno that every flush reports since writes were lost; 0 if none were."""
+        self.on_lost: Callable[[], None] = lambda: None
+        """Called when an acknowledged write has failed."""
         self.discarded: dict[int, int] = {}
         """Objects that became holes -> their last version. Deleted once the map is durable."""
         self._unneeded: dict[int, int] = {}
@@ -195,7 +197,8 @@ class Flusher:
     def _tell(self, code: int) -> None:
         waiters, self._served = self._served, []
         if not waiters:
-            self._unreported = code or self._unreported
+            if code != errno.ENOSPC:  # That loses nothing, and the next flush tries again.
+                self._unreported = code or self._unreported
             return
         code, self._unreported = code or self._unreported or self._lost, 0
         for done in waiters:
@@ -203,6 +206,7 @@ class Flusher:
 
     def lose(self) -> None:
         """Note that an already acknowledged write has failed."""
+        self.on_lost()
         if not self._lost and not self._replicator.is_over:
             log.error("%s: an acknowledged write failed: flushes fail from now on", self._name)
             self._lost = errno.EIO

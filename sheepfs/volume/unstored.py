@@ -38,8 +38,9 @@ class Unstored:
         return content
 
     def begin(self, map_layer: int) -> None:
-        """Start journaling for a map; drop the entries of any other."""
+        """Start journaling for a map; drop the entries and cached writes of any other."""
         if self._content().get("map") != map_layer:
+            self._journal.writes.forget(int(self._vdi))
             self._change({"map": map_layer, "size": None, "pages": None})
 
     def moved(self, map_layer: int) -> None:
@@ -82,9 +83,19 @@ class Unstored:
 
     @property
     def epoch(self) -> int:
-        """The last epoch up to which no unflushed write was lost; 0: not known."""
+        """The last epoch up to which no loss is left to repair; 0: not known."""
         return int(self._content().get("epoch", 0))
 
     def intact(self, epoch: int) -> None:
-        """Nothing was lost up to this epoch."""
+        """No loss up to this epoch is left to repair."""
         self._change({"epoch": epoch})
+
+    @property
+    def has_lost(self) -> bool:
+        """Whether acknowledged writes were lost, which every flush must report."""
+        return bool(self._content().get("lost_writes"))
+
+    def lose(self) -> None:
+        """Acknowledged writes were lost."""
+        if not self.has_lost:
+            self._change({"lost_writes": True})

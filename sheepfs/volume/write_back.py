@@ -6,12 +6,16 @@ Always holds:
 - A flush ends only when all that was acknowledged before it is complete and durable (I1). A read
   of an object's bytes waits for the writes to them; so does whatever settles the volume.
 - Only writes of whole blocks to objects whose replicas are known to be equal are acknowledged
-  early, and only as long as no node is full. So there is no damage that such a write could meet; if
-  one fails all the same, every later flush reports it.
+  early, and only as long as no node is full. One that meets a full node all the same waits for room
+  (sheepfs.replication.postponed). It fails only if its object is lost; every later flush reports
+  that, in the next process too.
+- A write leaves the cache before any later change of its bytes is complete, whether it succeeds or
+  fails. So a replay never covers newer data, however often it is interrupted.
 """
 
 from __future__ import annotations
 
+import errno
 import logging
 from collections import deque
 from collections.abc import Callable
@@ -19,7 +23,7 @@ from functools import partial
 from typing import NamedTuple
 
 from sheepfs.core.backend import Done
-from sheepfs.core.geometry import BLOCK_SIZE
+from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
 from sheepfs.core.wire import FLAG_EARLY, Buffer, Op
 from sheepfs.replication.object_writes import EQUAL, ObjectState, ObjectWrite
 from sheepfs.replication.replicator import Replicator
@@ -60,6 +64,9 @@ class WriteBack:
         self._waiting: deque[_Waiting] = deque()
         self._untold: dict[int, Done] = {}
         """Writes beyond `MOST_AHEAD`, acknowledged as earlier ones complete."""
+        self._flushes: dict[object, Done] = {}
+        """The callers of flushes that wait for writes."""
+        replicator.postponed.on_timeout = self._time_out
 
     def write(self, state: ObjectState, offset: int, within: int, data: Buffer, done: Done) -> bool:
         """Cache and send a write to an existing object; acknowledge it before it is complete.
@@ -80,21 +87,32 @@ class WriteBack:
         place = cache.add(replicator.vdi, offset, data)
         if not place:
             return False
+        # First: `done` may ask for a flush, which sends what was gathered.
+        self._send(state, within, data, place)
+        if len(self._under_way) > MOST_AHEAD:
+            self._untold[self._number] = done
+        else:
+            done(0)
+        return True
+
+    def _send(self, state: ObjectState, within: int, data: Buffer, place: int) -> None:
+        replicator, cache, length = self._replicator, self._cache, len(data)
         self._number = number = self._number + 1
         under_way = self._under_way
         under_way[number] = None
-        state.early[number] = within, within + length
+        state.early[number] = within, within + length, data
 
         def completed(code: int) -> None:
             del under_way[number]
             if untold := self._untold.pop(number, None):
                 cache.remove(place)
                 untold(code)
-            elif code:
-                cache.leave(replicator.vdi, place)
-                self._flusher.lose()
-            else:
+            elif not code:
                 cache.remove(place)
+            elif replicator.is_over:
+                cache.leave(replicator.vdi, place)
+            else:
+                self.lose(place)
             state.end_early(number)
             if self._untold and not code and len(under_way) - len(self._untold) < MOST_AHEAD:
                 # One for each that is complete: all wait alike, and none for all the others.
@@ -102,13 +120,12 @@ class WriteBack:
             if self._waiting:
                 self._begin_waiting()
 
-        # First: `done` may ask for a flush, which sends what was gathered.
         replicator.change(state, _WRITE, within, length, data, completed, FLAG_EARLY)
-        if len(under_way) > MOST_AHEAD:
-            self._untold[number] = done
-        else:
-            done(0)
-        return True
+
+    def lose(self, place: int) -> None:
+        """Give up an acknowledged write. The loss is journaled first: a kill must not hide it."""
+        self._flusher.lose()
+        self._cache.remove(place)
 
     def unfinished(self, size: int) -> list[Unfinished]:
         """Return the writes that the previous process of the mount left incomplete.
@@ -122,24 +139,35 @@ class WriteBack:
                 self._cache.remove(write.place)
         return [write for write in found if write.end <= size]
 
-    def finished(self, write: Unfinished, done: Done) -> Done:
-        """Return the callback for replaying an unfinished write."""
-
-        def finish(code: int) -> None:
-            if code:
-                self._flusher.lose()
-            else:
-                self._cache.remove(write.place)
-            done(0)
-
-        return finish
+    def resume(self, state: ObjectState, write: Unfinished) -> None:
+        """Send an unfinished write again. It keeps its place in the cache, and so its order."""
+        self._cache.adopt(write.place)
+        self._send(state, write.offset % OBJECT_SIZE, write.data, write.place)
 
     def flush(self, done: Done) -> None:
         """Make every acknowledged write durable (I1), in one round trip if possible."""
-        after_writes = partial(self.when_complete, partial(self._flusher.flush, done))
+        after_writes = partial(self._flush_after_writes, done)
         sent = self.send_all()
         if not (sent and self._flusher.flush_directly(done, after_writes, sent)):
             after_writes()
+
+    def _flush_after_writes(self, done: Done) -> None:
+        def begin() -> None:
+            if self._flushes.pop(begin, None):
+                self._flusher.flush(done)
+
+        self._flushes[begin] = done
+        self.when_complete(begin)
+
+    def _time_out(self) -> None:
+        """A node stays full: let no request wait any longer. The writes stay in the cache."""
+        flushes, self._flushes = self._flushes, {}
+        self._waiting = deque(each for each in self._waiting if each.begin not in flushes)
+        untold, self._untold = self._untold, {}
+        for done in untold.values():
+            done(0)
+        for done in flushes.values():
+            done(errno.ENOSPC)
 
     def send_all(self) -> list[ObjectWrite]:
         """Send what was gathered; return all incomplete writes if a flush may follow, else none."""

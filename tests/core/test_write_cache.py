@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import struct
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -15,11 +16,12 @@ VDIS = (1, 2)
 
 _adds = st.tuples(st.just("add"), st.sampled_from(VDIS), st.integers(0, 700))
 _ends = st.tuples(st.just("end"), st.integers(0, 30), st.just(0))
+_leaves = st.tuples(st.just("leave"), st.integers(0, 30), st.just(0))
 _kills = st.tuples(st.just("kill"), st.just(0), st.just(0))
 _forgets = st.tuples(st.just("forget"), st.sampled_from(VDIS), st.just(0))
 
 
-@given(st.lists(st.one_of(_adds, _adds, _ends, _ends, _kills, _forgets), max_size=60))
+@given(st.lists(st.one_of(_adds, _adds, _ends, _ends, _leaves, _kills, _forgets), max_size=60))
 def test_nothing_that_is_needed_is_lost_and_nothing_else_comes_back(
     steps: list[tuple[str, int, int]],
 ) -> None:
@@ -104,3 +106,17 @@ def test_what_an_earlier_version_went_on_after_is_not_written_any_more() -> None
     assert following.document == {"lease": 6}
     assert not following.writes.unfinished(1)
     assert not Journal(file).writes.unfinished(1)
+
+
+def test_failed_writes_of_an_earlier_version_are_told_from_pending_ones() -> None:
+    memory = memoryview(bytearray(SIZE))
+    struct.pack_into("<Q", memory, 0, 1)
+    for place, is_needed, offset in (64, 1, 0), (128, 1, 4 << 20), (192, 0, 4096), (256, 1, 0):
+        struct.pack_into("<QQQII4s", memory, place, 1, is_needed, offset, 7, 4, b"data")
+    cache = WriteCache(memory)
+    assert [write.has_failed for write in cache.unfinished(7)] == [True, False, False]
+    cache.add(7, 0, b"new")
+    cache.fail_legacy()
+    following = WriteCache(memory)
+    following.fail_legacy()
+    assert [write.has_failed for write in following.unfinished(7)] == [True, True, True, False]

@@ -14,12 +14,9 @@ import trio.testing
 from fakes.static_cluster import StaticCluster, static_cluster
 from fakes.static_mount import StaticMount, StaticRecord
 from fakes.waiting import wait_until
-from sheepfs.callbacks import OperationError
-from sheepfs.core.errors import NoSpaceError
 from sheepfs.core.geometry import OBJECT_SIZE
 from sheepfs.core.wire import Op
 from sheepfs.volume.write_back import MOST_AHEAD
-from storaged.store.reserve import SpaceGuard
 
 BLOCK = 4096
 Run = Callable[[], None]
@@ -117,7 +114,7 @@ async def test_the_next_process_writes_what_the_last_one_had_not_sent(tmp_path: 
 async def test_what_is_discarded_later_does_not_come_back(tmp_path: Path) -> None:
     async with written_once(tmp_path) as (cluster, mount), trio.open_nursery() as nursery:
         await mount.write_back(OBJECT_SIZE, b"a" * BLOCK)
-        with held_up(cluster) as go_on:
+        with held_up(cluster, Op.PUNCH), held_up(cluster):
             await mount.write_back(0, b"b" * BLOCK)
             discarded = trio.Event()
 
@@ -128,26 +125,9 @@ async def test_what_is_discarded_later_does_not_come_back(tmp_path: Path) -> Non
             nursery.start_soon(discard)
             await trio.testing.wait_all_tasks_blocked(0.01)
             assert not discarded.is_set(), "the next process would write it again"
-            go_on()
-            await discarded.wait()
+        await discarded.wait()
         assert not mount.journal.writes.unfinished(mount.etcd.record.id)
         assert await mount.read(0, BLOCK) == bytes(BLOCK)
-
-
-async def test_every_flush_tells_of_a_write_that_failed_after_all(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async with written_once(tmp_path) as (_, mount):
-
-        def take(guard: SpaceGuard, need_bytes: int, *, early: bool = False) -> None:
-            assert early
-            raise NoSpaceError("full to the last byte")
-
-        monkeypatch.setattr(SpaceGuard, "take", take)
-        await mount.write_back(5 * BLOCK, b"b" * BLOCK)
-        for _ in range(3):
-            with pytest.raises(OperationError, match="EIO"):
-                await mount.flush()
 
 
 async def test_a_write_waits_for_its_answer_when_a_node_is_full(tmp_path: Path) -> None:
