@@ -29,7 +29,7 @@ from sheepfs.mount import background as daemon
 from sheepfs.mount import keeper
 from sheepfs.mount import mountpoint as mountpoints
 from sheepfs.mount.openers import describe as describe_users
-from sheepfs.mount.session import Place, Wishes, serve
+from sheepfs.mount.session import LEAVE_S, Place, Wishes, serve
 from sheepfs.net.transport import TCP
 from sheepfs.service import (
     add_cluster_options,
@@ -379,9 +379,11 @@ async def _take_journal(settings: Settings, place: Place, connect: Connect) -> J
     """
     owner = f"{socket.gethostname()}:{os.getpid()}:{place.path}"
     file = create_file() if place.kept is None else place.kept.journal
+    asked_at = None
     if settings.replace and (process := keeper.server(file)):
         async with connect(settings.etcd, settings.cluster, owner, Journal()):
             log.info("process %d is asked to leave %s", process, place.path)
+        asked_at = trio.current_time()
         os.kill(process, signal.SIGUSR1)
     become = partial(keeper.become_server, file, wait=settings.replace)
     if not await trio.to_thread.run_sync(become, abandon_on_cancel=True):
@@ -390,6 +392,8 @@ async def _take_journal(settings: Settings, place: Place, connect: Connect) -> J
             "--replace takes it over with all open files"
         )
     journal = Journal(file)
+    if asked_at is not None and trio.current_time() - asked_at < LEAVE_S:
+        journal.writes.fail_legacy()  # With a write in flight it would have waited longer.
     journal.writes.is_used = settings.cache == WRITEBACK
     if "owner" not in journal.document:
         journal.change({"owner": owner})
