@@ -33,6 +33,7 @@ BOUNDED: dict[type[Record], dict[str, st.SearchStrategy[Any]]] = {
         "parallel": st.integers(1, 64),
         "bandwidth": st.just(0) | st.integers(1 << 20, 2**63),
         "out_after_s": st.floats(1, 1e9),
+        "peer_wait_s": st.floats(1, 1e9),
     },
     metadata.QuarantineRecord: {"keep_s": st.floats(0, 1e9)},
 }
