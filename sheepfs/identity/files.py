@@ -1,6 +1,6 @@
 """The files of an identity, in PEM.
 
-Always holds: private keys are readable only by their owner.
+Always holds: private keys are readable only by their owner, and a file is durable once written.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ import os
 import shutil
 from pathlib import Path
 
+from sheepfs import durable
 from sheepfs.core.errors import UsageError
 
 AUTHORITY = "authority.crt"
@@ -40,7 +41,7 @@ def replace(path: Path, content: bytes) -> None:
         write(new, content, 0o644)
         owner = path.stat()
         shutil.chown(new, owner.st_uid, owner.st_gid)
-        new.replace(path)
+        durable.replace(new, path)
     except OSError as error:
         raise UsageError(f"cannot replace {path}: {error.strerror}") from error
 
@@ -48,12 +49,15 @@ def replace(path: Path, content: bytes) -> None:
 def write(path: Path, content: bytes, mode: int) -> None:
     """Write a file that is not there yet, with this mode whatever the umask. Raises UsageError."""
     try:
-        path.parent.mkdir(mode=0o750, parents=True, exist_ok=True)
+        durable.make_directories(path.parent, 0o750)
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
         try:
             with open(descriptor, "wb") as file:
                 os.fchmod(descriptor, mode)
                 file.write(content)
+                file.flush()
+                os.fsync(descriptor)
+            durable.sync_name(path)
         except BaseException:
             path.unlink()  # A partial file would be mistaken for a key.
             raise

@@ -7,6 +7,8 @@ import pytest
 from store.helpers import flush, get, open_store, put, trust
 
 from e2e.power import LosableDisk, missing
+from sheepctl.setup import steps
+from sheepfs.identity import files
 from storaged.store.disk import FileDisk
 
 
@@ -34,6 +36,18 @@ def test_the_device_loses_what_was_written_back_but_not_flushed(losable):
         FileDisk(losable.path).write_out(file.fileno())
     power_cycle(losable)
     assert (losable.path / "file").read_bytes() == b"a" * 4096
+
+
+def test_identity_files_and_settings_are_durable_once_written(losable):
+    path = losable.path / "etc/sheepfs/file"
+    for content, write in (
+        ("new", lambda: files.write(path, b"new", 0o600)),
+        ("renewed", lambda: files.replace(path, b"renewed")),
+        ("A=1", lambda: steps.write(path, "A=1")),
+    ):
+        write()
+        power_cycle(losable)
+        assert path.read_text() == content
 
 
 def test_a_flush_of_many_overwritten_objects_gets_past_the_cache(losable):

@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import Any
 
 from local.processes import ManagedProcess, StartError, wait_for
+from sheepfs import durable
 from sheepfs.identity.authority import Authority, new_id
 from sheepfs.identity.credentials import ETCD_PEER, Identity
 from sheepfs.identity.files import AUTHORITY, CERTIFICATE, KEY
@@ -122,7 +123,7 @@ class LocalCluster:
         }
         replacement = self._state_file.with_suffix(".new")
         replacement.write_text(json.dumps(state, indent=1))
-        replacement.rename(self._state_file)
+        durable.replace(replacement, self._state_file)
 
     def _free_port(self, preferred: int | None) -> int:
         for port in [*([preferred] if preferred else []), *FIRST_PORTS, *[0] * 20]:

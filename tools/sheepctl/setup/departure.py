@@ -11,7 +11,7 @@ from pathlib import Path
 
 from sheepctl.setup.enrollment import NEW
 from sheepctl.setup.host_plan import DISK, IDENTITY
-from sheepctl.setup.steps import Step, run, without_settings, write
+from sheepctl.setup.steps import Step, run, sync, without_settings, write
 from sheepfs.core.errors import TerminalError
 from sheepfs.mount import openers
 from sheepfs.mount.mountpoint import connections
@@ -79,3 +79,4 @@ def _forget() -> None:
     # Last, because these directories show that `sheepctl leave` still has work to do.
     for directory in filter(Path.exists, (NEW, IDENTITY)):
         shutil.rmtree(directory)
+        sync(directory.parent)

@@ -13,6 +13,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from sheepctl.cluster_session import Session
 from sheepctl.setup.etcd_restart import EtcdRestart
 from sheepctl.setup.host_plan import IDENTITY, share_identity
+from sheepctl.setup.steps import sync
 from sheepfs.core.errors import MALFORMED, ProtocolError, TerminalError, UsageError
 from sheepfs.core.keys import Keys
 from sheepfs.core.records import IdentityRecord, SecurityRecord
@@ -98,6 +99,7 @@ async def keep_authority(store: Etcd, cluster: str) -> None:
     for file in NEW.iterdir():
         file.unlink()
     NEW.rmdir()
+    sync(NEW.parent)
 
 
 async def ask_for_certificate(

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
-from sheepctl.setup.steps import run, write
+from sheepctl.setup.steps import run, sync, write
 from sheepfs.core.errors import SheepError, TerminalError, UsageError
 from sheepfs.identity.credentials import ETCD_PEER
 from sheepfs.identity.files import AUTHORITY, CERTIFICATE, KEY
@@ -125,6 +125,7 @@ class HostEtcd:
         run("systemctl", "disable", "--now", "etcd")
         shutil.rmtree(DATA, ignore_errors=True)
         SETTINGS.unlink(missing_ok=True)
+        sync(DATA.parent, SETTINGS.parent)
 
     def list(self, hosts: Sequence[str]) -> list[dict[str, Any]]:
         """Return the members that etcd on these hosts knows, as `etcdctl -w json` prints them."""
@@ -137,6 +138,8 @@ class HostEtcd:
         run("systemctl", "stop", "etcd")
         if not self.is_ours():
             shutil.rmtree(DATA, ignore_errors=True)
+            # Before the settings say that whatever data is there is ours.
+            sync(DATA.parent)
         members = {**others, _name(): self._peer}
         clients = endpoints([self._address])
         files = {"TRUSTED_CA_FILE": AUTHORITY, "CERT_FILE": CERTIFICATE, "KEY_FILE": KEY}

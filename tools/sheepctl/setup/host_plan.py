@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from sheepctl.setup.host_etcd import CLIENTS, HostEtcd, endpoints
-from sheepctl.setup.steps import Step, missing_programs, run, with_settings, write
+from sheepctl.setup.steps import Step, missing_programs, run, sync, with_settings, write
 from sheepfs.core.errors import TerminalError, UsageError
 from sheepfs.identity.files import KEY
 from sheepfs.service import SETTINGS_FILE
@@ -142,6 +142,7 @@ def share_identity() -> None:
     for file in IDENTITY.iterdir():
         shutil.chown(file, "root", USER)
     (IDENTITY / KEY).chmod(0o640)
+    sync(*IDENTITY.iterdir(), IDENTITY)
 
 
 def _has_user() -> bool:
@@ -242,6 +243,8 @@ def use_disk(disk: Path) -> None:
 def _start_daemon() -> None:
     DISK.mkdir(parents=True, exist_ok=True)
     shutil.chown(DISK, USER, USER)
+    # Without its link or mount point, the daemon would come back as a new, empty node.
+    sync(DISK, DISK.parent, DISK.parent.parent)
     _enable("sheepfs-storaged@disk1")
 
 

@@ -9,7 +9,10 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from sheepfs import durable
 from sheepfs.core.errors import TerminalError
+
+_ENABLED_UNITS = Path("/etc/systemd/system")
 
 
 class Step(NamedTuple):
@@ -49,17 +52,29 @@ def run(*command: str | Path, **environment: str) -> str:
     if done.returncode:
         lines = (done.stderr.strip() or done.stdout.strip()).splitlines()
         raise TerminalError(f"{' '.join(line)} failed: {lines[-1] if lines else 'no reason given'}")
+    if line[:2] in (["systemctl", "enable"], ["systemctl", "disable"]):
+        # These only make or remove links, which the next boot needs.
+        sync(*_ENABLED_UNITS.glob("*.wants"), _ENABLED_UNITS)
     return done.stdout
 
 
+def sync(*paths: Path) -> None:
+    """Make those of these files and directories that exist durable. Raises TerminalError."""
+    for path in filter(Path.exists, paths):
+        try:
+            durable.sync(path)
+        except OSError as error:
+            raise TerminalError(f"cannot sync {path}: {error.strerror}") from error
+
+
 def write(path: Path, text: str, mode: int = 0o644) -> None:
-    """Replace a file atomically. Raises TerminalError."""
+    """Replace a file atomically and durably. Raises TerminalError."""
     new = path.with_name(f".{path.name}.new")
     try:
-        path.parent.mkdir(parents=True, exist_ok=True)
+        durable.make_directories(path.parent)
         new.write_text(text)
         new.chmod(mode)
-        new.replace(path)
+        durable.replace(new, path)
     except OSError as error:
         raise TerminalError(f"cannot write {path}: {error.strerror}") from error
 

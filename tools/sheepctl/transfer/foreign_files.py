@@ -97,13 +97,13 @@ async def new_file(path: str) -> AsyncIterator[tuple[int, str]]:
         fd, temporary = tempfile.mkstemp(dir=folder, prefix=f".{base[:100]}.", suffix=".part")
         try:
             yield fd, temporary
-            await trio.to_thread.run_sync(os.fsync, fd)
             # Disks hold secrets: a new file is private, and a replacement keeps the old file's
             # owner and mode. If this user may not set that owner, it stays private too.
             with suppress(FileNotFoundError, PermissionError):
                 old = os.stat(path)
                 os.chown(fd, old.st_uid, old.st_gid)
                 os.chmod(fd, stat.S_IMODE(old.st_mode))
+            await trio.to_thread.run_sync(os.fsync, fd)
             await trio.to_thread.run_sync(_rename_durably, temporary, path, folder)
         except BaseException:
             with suppress(FileNotFoundError):
