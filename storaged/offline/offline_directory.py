@@ -21,7 +21,7 @@ from sheepfs.core.runs import runs
 from storaged.offline.readonly import ReadOnlyDisk
 from storaged.store import startup, superblock
 from storaged.store.dirtylog import DirtyLog
-from storaged.store.disk import DiskHealth, disk_error
+from storaged.store.disk import DiskHealth, disk_error, read_around
 from storaged.store.entry import StoredObject, sibling
 from storaged.store.format import (
     META_OFFSET,
@@ -30,8 +30,10 @@ from storaged.store.format import (
     Sources,
     block_sum,
     cluster_hash,
+    decode_first_sector,
     decode_header,
     decode_meta,
+    unchecked_table,
 )
 from storaged.store.index import stopped_cleanly
 from storaged.store.superblock import Superblock
@@ -52,6 +54,7 @@ class StoredCopy:
         suspect: marked dirty: data and table may not belong together.
         problem: what is damaged; empty: header and table are good.
         changed: when the file was changed last, in seconds since 1970.
+        unchecked: the table of a copy whose version is lost; empty for all others.
     """
 
     oid: int
@@ -64,6 +67,7 @@ class StoredCopy:
     suspect: bool = False
     problem: str = ""
     changed: float = 0.0
+    unchecked: tuple[int, ...] = ()
 
 
 class OfflineDirectory:
@@ -191,23 +195,38 @@ class OfflineDirectory:
         table: tuple[int, ...] | None = None
         problem = ""
         changed = 0.0
+        meta = b""
         suspect = self.marks_lost or oid in self.marked
         try:
             fd = self._disk.open(path)
             try:
                 changed = self._disk.changed(fd)
-                meta = self._disk.pread(fd, META_SIZE, META_OFFSET)
+                meta, bad = read_around(self._disk, fd, META_SIZE, META_OFFSET)
             finally:
                 self._disk.close(fd)
-            header, sources, _ = decode_header(oid, self._cluster, meta)
+            header = decode_first_sector(oid, self._cluster, meta)[0]
             version, lineage, blocks = header.version, header.lineage, header.blocks
+            sources = decode_header(oid, self._cluster, meta, strict=True)[1]
             table = SUMS[BLOCKS_PER_OBJECT].unpack(decode_meta(oid, self._cluster, meta)[1])
         except CorruptError as error:
             problem = str(error).partition(": ")[2] or str(error)
+            if bad:
+                problem = "cannot be read: a sector of its header or table is bad"
         except OSError as error:
             problem = f"cannot be read: {error.strerror or error}"
+        unchecked = () if version else unchecked_table(meta)
         return StoredCopy(
-            oid, path, version, lineage, blocks, table, sources, suspect, problem, changed
+            oid,
+            path,
+            version,
+            lineage,
+            blocks,
+            table,
+            sources,
+            suspect,
+            problem,
+            changed,
+            unchecked,
         )
 
     def _open_source(self, copy: StoredCopy, source: int) -> int:

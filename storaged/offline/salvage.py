@@ -33,7 +33,8 @@ class Salvaged:
         lost: blocks that no copy has intact.
         unverified: blocks in `blocks` that match no table: written after the last flush, or
             damaged, in a copy that is marked dirty.
-        outdated: a newer copy is there, and its table is unreadable.
+        outdated: a newer copy is there, and its table is unreadable; or one that differs has
+            lost its version.
         version: of the copy that won; 0: there is no readable copy.
         changed: when that copy's file was changed last, in seconds since 1970.
         problems: what is wrong with copies that are damaged, one line for each.
@@ -89,6 +90,8 @@ class Salvage:
         if not order or order[0].copy.table is None:
             return result
         best = order[0]
+        undated = (p.copy.unchecked for p in places if any(p.copy.unchecked))
+        result.outdated |= any(table != best.copy.table for table in undated)
         result.version, result.changed = best.copy.version, best.copy.changed
         self._assemble(order, best.copy.table or (), result)
         return result

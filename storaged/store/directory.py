@@ -15,6 +15,7 @@ import uuid
 from pathlib import Path
 from typing import Self
 
+from sheepfs import durable
 from sheepfs.core.errors import UsageError, WrongClusterError
 from sheepfs.core.geometry import serial_of
 from storaged.store import startup, superblock
@@ -118,7 +119,7 @@ class DataDirectory:
         try:
             if disk is None:
                 if create:
-                    path.mkdir(parents=True, exist_ok=True, mode=0o700)
+                    durable.make_directories(path, 0o700)
                 disk = FileDisk(path)
             try:
                 lock_fd = _lock(disk, path, create)
@@ -175,14 +176,14 @@ class DataDirectory:
         self._tokens.load()
         named, damaged = self.marks.load()
         marked = None if damaged else named
-        found = self._index.load(marked)
+        found = self._index.load(None if self.marks.was_torn else marked)
         self.was_clean = found is IndexKind.CLEAN
         headers_read = 0
+        cluster = cluster_hash(self.superblock.cluster)
         if not self.was_clean:
-            # A killed process leaves names and data in memory that nothing would sync any more.
-            self.disk.syncfs()
-            cluster = cluster_hash(self.superblock.cluster)
+            startup.sync_leftovers(self.disk, marked)
             headers_read = startup.complete(self.disk, cluster, self.catalog, marked)
+        startup.assume_bases(self.disk, cluster, self.catalog)
         if marked is None:
             log.error("dirty.log is damaged: every object is compared with its peers")
             marked = {oid for oids in self.catalog.ids() for oid in oids}

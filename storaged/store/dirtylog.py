@@ -43,6 +43,11 @@ class DirtyLog:
         records, damaged = self._log.load()
         return {record[0] for record in records}, damaged
 
+    @property
+    def was_torn(self) -> bool:
+        """Whether `load` dropped a record that it cannot tell from one that a crash cut short."""
+        return self._log.was_torn
+
     def reset(self, oids: Iterable[int]) -> None:
         """Make the log hold exactly these objects, durably (OSError)."""
         with self._io_lock, self.lock:
@@ -64,6 +69,7 @@ class DirtyLog:
             if new:
                 try:
                     self._log.append([(oid,) for oid in new])
+                    self._log.confirm()
                 except OSError as error:
                     raise self._health.refuse(error, "dirty log") from error
             with self.lock:

@@ -8,6 +8,8 @@ Always holds:
 - A block is judged by its checksum, not by its source: a copy that is behind can vouch, too.
 - Without a good table all blocks are in doubt, and zeros first of all: a file that lost its content
   reads as zeros, and missing is never zeros (I3).
+- A copy that has lost its version cannot tell which others are stale. So if its data shows that
+  its table has survived, the blocks that match the table are not in doubt.
 """
 
 from __future__ import annotations
@@ -123,7 +125,8 @@ class Doubter:
         if not has_table:
             # The version may still be known: from the index, or because only the table is damaged.
             version = entry.version or _NEVER
-            return Doubts(version, entry.lineage, _UNKNOWN, (digests,), digests)
+            unknown = _UNKNOWN if entry.version else self._unconfirmed(entry, file, found)
+            return Doubts(version, entry.lineage, unknown, (digests,), digests)
         table = _ALL.unpack(file.table)
         wrong = [was if was != now else 0 for was, now in zip(table, found, strict=True)]
         if not any(wrong):
@@ -132,6 +135,20 @@ class Doubter:
         if entry.state == SUSPECT:
             return Doubts(entry.version, entry.lineage, flushed, (digests,), digests)
         return Doubts(entry.version, entry.lineage, flushed, table=bytes(file.table))
+
+    def _unconfirmed(self, entry: StoredObject, file: OpenFile, found: list[int]) -> bytes:
+        """Return `Doubts.flushed` of a copy that has lost its header, but perhaps not its table."""
+        try:
+            table = self._files.unchecked_table(file.fd)
+        except OSError as error:
+            raise self._reader.failed(entry.oid, error) from error
+        pairs = list(zip(table, found, strict=True))
+        if not any(was == now != 0 for was, now in pairs):
+            return _UNKNOWN
+        # Zeros match a lost part of the table too: only a suspect, which would be accepted as it
+        # is anyway, takes them for holes.
+        good = (was == now and (now or entry.state == SUSPECT) for was, now in pairs)
+        return _ALL.pack(*(0 if is_good else UNKNOWN_SUM for is_good in good))
 
     def vouch(self, oid: int, doubts: Doubts) -> Difference:
         """Return those of a peer's doubted blocks that this copy can vouch for. Blocks.

@@ -81,11 +81,14 @@ class FlushTracker:
         self._clock = 0
         files.release = self.release
 
+    def is_unclean(self, entry: StoredObject) -> bool:
+        """Return whether an object has changes that no finished flush has covered."""
+        return self._layers.get(layer_of(entry.oid), {}).get(entry.oid) is entry
+
     def release(self, entry: StoredObject) -> bool:
         """Drop the entry's open file, unless that needs a sync first; return whether it did."""
         with self._marks.lock:
-            unclean = self._layers.get(layer_of(entry.oid), {}).get(entry.oid) is entry
-            if unclean and not entry.synced:
+            if self.is_unclean(entry) and not entry.synced:
                 return False
             entry.file = None
             entry.opened += 1
@@ -118,7 +121,7 @@ class FlushTracker:
         with self._marks.lock:
             self._clock += 1
             self._emptied[entry.directory] = self._clock
-            if self._layers.get(layer_of(entry.oid), {}).get(entry.oid) is entry:
+            if self.is_unclean(entry):
                 self._remove(entry)
                 self._deleted[entry.oid] = entry.directory
 

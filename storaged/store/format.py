@@ -120,12 +120,10 @@ def encode_meta(header: Header, table: Buffer, sources: Sources | None = None) -
     return b"".join((*parts, table))
 
 
-def decode_header(oid: int, cluster: int, meta: Buffer) -> tuple[Header, Sources | None, int]:
-    """Check and decode a header alone; also return the table's checksum.
+def decode_first_sector(oid: int, cluster: int, meta: Buffer) -> tuple[Header, int, int]:
+    """Check and decode a header; also return the number of its bases and the table's checksum.
 
-    Raises:
-        CorruptError: it is not the header of this object of this cluster.
-        SourcesLostError: the header is right, but its sources are unreadable.
+    Raises CorruptError: it is not the header of this object of this cluster.
     """
     what = f"object {format_oid(oid)}"
     if len(meta) < META_SIZE:
@@ -140,16 +138,35 @@ def decode_header(oid: int, cluster: int, meta: Buffer) -> tuple[Header, Sources
         raise CorruptError(f"{what}: file format {edition}, flags {flags:#x}: not known here")
     if found != oid or owner != cluster:
         raise CorruptError(f"{what}: the header is that of another object or cluster")
-    header = Header(found, version, lineage, pool, pg, blocks, owner)
+    return Header(found, version, lineage, pool, pg, blocks, owner), count, check
+
+
+def decode_header(
+    oid: int, cluster: int, meta: Buffer, *, strict: bool = False
+) -> tuple[Header, Sources | None, int]:
+    """Check and decode a header with its sources; also return the table's checksum.
+
+    Args:
+        strict: refuse sources with a sector of zeros. Power may have failed just as the object
+            became a plain one, but a bad sector looks the same.
+
+    Raises:
+        CorruptError: it is not the header of this object of this cluster.
+        SourcesLostError: the header is right, but its sources are unreadable.
+    """
+    header, count, check = decode_first_sector(oid, cluster, meta)
     if not count:
         return header, None, check
+    what = f"object {format_oid(oid)}"
+    view = memoryview(meta)
     pieces = []
     for number in _SECTORS:
         sector = view[number * _SECTOR : (number + 1) * _SECTOR]
         (own,) = _SUM.unpack_from(sector, _PAYLOAD)
         piece = bytes(sector[:_PAYLOAD])
-        # All zeros: the object had just become a plain one when the power went.
-        if xxh3_64_intdigest(piece, oid + number & _U64) != own and sector != _EMPTY_SECTOR:
+        is_padding = (number - 1) * _PAYLOAD >= BLOCKS_PER_OBJECT + _SUM.size * count
+        is_blank = (is_padding or not strict) and sector == _EMPTY_SECTOR
+        if not is_blank and xxh3_64_intdigest(piece, oid + number & _U64) != own:
             raise SourcesLostError(f"{what}: the checksum of its sources does not match")
         pieces.append(piece)
     body = b"".join(pieces)
@@ -165,11 +182,16 @@ def decode_meta(oid: int, cluster: int, meta: Buffer) -> tuple[Header, bytearray
 
     Raises CorruptError: they are not the header and table of this object of this cluster.
     """
-    header, sources, check = decode_header(oid, cluster, meta)
+    header, sources, check = decode_header(oid, cluster, meta, strict=True)
     table = bytearray(memoryview(meta)[HEADER_SIZE:META_SIZE])
     if xxh3_64_intdigest(table) != check:
         raise CorruptError(f"object {format_oid(oid)}: the table's checksum does not match")
     return header, table, sources
+
+
+def unchecked_table(meta: bytes) -> tuple[int, ...]:
+    """Return the table's entries, whatever the header says; 0 past the end of the file."""
+    return SUMS[BLOCKS_PER_OBJECT].unpack(meta[HEADER_SIZE:].ljust(TABLE_SIZE, b"\0"))
 
 
 def block_sum(block: Buffer) -> int:

@@ -68,9 +68,10 @@ class Index:
     def load(self, marked: AbstractSet[int] | None) -> IndexKind:
         """Fill the catalog with what is known without reading object files (OSError).
 
-        `marked`: the objects that the dirty log names; None: it is damaged.
+        `marked`: the objects that the dirty log names; None: some may be missing.
         """
         changed, is_damaged = self._changes.load()
+        is_damaged = is_damaged or self._changes.was_torn
         found = _read(self._disk, INDEX)
         if found is None:
             _remove(self._disk, INDEX)

@@ -166,7 +166,8 @@ class ObjectStore:
     def quarantine(self, oid: int) -> None:
         """Move an object to quarantine, if it exists; durable after a full flush.
 
-        If it shares blocks with bases or heirs, these are copied first, and the call blocks.
+        If it shares blocks with bases or heirs, these are copied first. The call blocks for
+        that, and to sync unflushed data.
 
         Raises DiskError: the disk failed; the store is out of use.
         """
@@ -180,9 +181,10 @@ class ObjectStore:
                 self._sharing.on_its_own(entry)
             except NoSpaceError as error:
                 log.error("object %s is quarantined incomplete: %s", format_oid(oid), error)
+        if self._tracker.is_unclean(entry):
+            # No later flush knows of this file.
+            self._files.sync(entry)
         try:
-            if entry.changed and entry.file is not None:
-                self._files.write_meta(entry, entry.file)
             self._disk.rename(entry.path, startup.quarantine_path(self._disk, entry))
         except OSError as error:
             raise self.health.fail(error, f"quarantine of {format_oid(oid)}") from error

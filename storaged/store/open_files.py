@@ -28,7 +28,9 @@ from storaged.store.format import (
     decode_header,
     decode_meta,
     encode_meta,
+    unchecked_table,
 )
+from storaged.store.lost_sources import find_sources
 from storaged.store.object_catalog import ObjectCatalog
 
 log = logging.getLogger(__name__)
@@ -237,21 +239,29 @@ class OpenFiles:
             entry.changed = False
 
     def overlay_of(self, entry: StoredObject, fd: int) -> Overlay | None:
-        """Return an object's overlay, even if its table is damaged. Blocks.
+        """Return an object's overlay, even if its header or its table is damaged. Blocks.
 
         `fd`, its file, is read if it is not open already. Raises OSError, and SourcesLostError: it
-        is an overlay, and its sources are unreadable.
+        is an overlay, and neither tells where its blocks lie.
         """
         file = entry.file
         if file is not None:
             return file.overlay
+        meta = self._read_meta(fd)
         try:
-            meta = self._read_meta(fd)
-            return open_overlay(entry.oid, decode_header(entry.oid, self._cluster, meta)[1])
-        except SourcesLostError:
-            raise
-        except CorruptError:
-            return None
+            sources = decode_header(entry.oid, self._cluster, meta, strict=True)[1]
+        except CorruptError as error:
+            if not entry.bases and not isinstance(error, SourcesLostError):
+                return None
+            table = unchecked_table(meta)
+            if not (entry.bases and any(table)):
+                raise SourcesLostError(str(error)) from error
+            sources = find_sources(self._disk, entry, fd, table, entry.bases)
+        return open_overlay(entry.oid, sources)
+
+    def unchecked_table(self, fd: int) -> tuple[int, ...]:
+        """Return the table in a file whose header cannot vouch for it. Blocks. Raises OSError."""
+        return unchecked_table(self._read_meta(fd))
 
     def close(self) -> None:
         """Close all files; nothing is written."""

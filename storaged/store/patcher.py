@@ -284,8 +284,6 @@ class Patcher:
             self._marks.mark([oid])
         try:
             fd = self._disk.open(entry.path)
-            # A plain object without a header still has its data. An overlay without its sources is
-            # lost: the blocks that it inherited are not zeros (I3).
             with closed_on_error(self._disk, fd):
                 overlay = self._files.overlay_of(entry, fd)
         except OSError as error:

@@ -4,7 +4,8 @@ Always holds:
 - Records are durable when `append` returns. Those of an append cut short by a crash may or may not
   be there, and never count as damage.
 - A record that was durable and now fails its checksum *does* count as damage. Each record names the
-  first record of its append, which proves that all before that one were durable.
+  first record of its append, which proves that all before that one were durable. Only `confirm`
+  proves it of the last append.
 - `rewrite` replaces the file as a whole: after a crash it is the old or the new one.
 """
 
@@ -19,7 +20,7 @@ from xxhash import xxh3_64_intdigest
 from storaged.store.disk import Disk, must_succeed, read_if_good, replace_file, write_all
 
 _HEADER = struct.Struct("<8sQQ")
-"""magic, nonce, number of records written with the file; then the xxh3 of these."""
+"""magic, nonce, number of records known to be durable; then the xxh3 of these."""
 _SUM = struct.Struct("<Q")
 _HEADER_SIZE = _HEADER.size + _SUM.size
 _TAIL = struct.Struct("<II")
@@ -40,6 +41,8 @@ class RecordLog:
         self._nonce = 0
         self.count = 0
         """Records in the file."""
+        self.was_torn = False
+        """`load` found a bad record: a crash cut it short, or it was durable and is damaged."""
 
     def load(self) -> tuple[list[tuple[int, ...]], bool]:
         """Return the good records in order, and whether any durable one is damaged or missing.
@@ -65,6 +68,7 @@ class RecordLog:
                 continue
             durable = max(durable, began)
             good.append(self._fields.unpack_from(data, start))
+        self.was_torn = first_bad is not None
         if first_bad is None:
             first_bad = total
         return good, first_bad < durable
@@ -82,6 +86,13 @@ class RecordLog:
         must_succeed(self._disk.fdatasync, self._fd)
         self.count += len(records)
 
+    def confirm(self) -> None:
+        """Count all records in the header, so that damage to the last ones is noticed (OSError).
+
+        Not synced: the header lies in one sector, and the old count is as true as the new one.
+        """
+        write_all(self._disk, self._fd, self._header(self._nonce, self.count), 0)
+
     def rewrite(self, records: Iterable[tuple[int, ...]]) -> None:
         """Replace the file durably by one with just these records.
 
@@ -89,8 +100,7 @@ class RecordLog:
         """
         nonce = int.from_bytes(os.urandom(8), "little")
         kept = list(records)
-        header = _HEADER.pack(self._magic, nonce, len(kept))
-        header += _SUM.pack(xxh3_64_intdigest(header))
+        header = self._header(nonce, len(kept))
         replace_file(self._disk, self._path, header + self._encode(nonce, kept, 0))
         self.close()
         self._fd = self._disk.open(self._path)
@@ -107,6 +117,10 @@ class RecordLog:
     def size_bytes(self) -> int:
         """Size of the file."""
         return _HEADER_SIZE + self.count * self._size
+
+    def _header(self, nonce: int, durable: int) -> bytes:
+        header = _HEADER.pack(self._magic, nonce, durable)
+        return header + _SUM.pack(xxh3_64_intdigest(header))
 
     def _encode(self, nonce: int, records: Sequence[tuple[int, ...]], began: int) -> bytes:
         pieces = []

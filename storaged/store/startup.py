@@ -18,9 +18,17 @@ from itertools import islice
 from sheepfs.core.errors import CorruptError
 from sheepfs.core.geometry import format_oid
 from storaged.store import index, superblock, token_log
-from storaged.store.disk import Disk, read_around
+from storaged.store.disk import Disk, read_around, trusts_syncfs
 from storaged.store.entry import CORRUPT, StoredObject, open_overlay
-from storaged.store.format import META_OFFSET, META_SIZE, decode_header, decode_meta
+from storaged.store.format import (
+    META_OFFSET,
+    META_SIZE,
+    decode_first_sector,
+    decode_header,
+    decode_meta,
+    unchecked_table,
+)
+from storaged.store.lost_sources import possible_bases
 from storaged.store.object_catalog import ObjectCatalog
 from storaged.store.removed import is_removed
 
@@ -32,6 +40,60 @@ _READERS = 16
 _BATCH = 1000
 _KEPT = frozenset((index.RUNNING, index.CHANGES, token_log.SECOND, superblock.SECOND))
 """Files in `tmp/` that are not leftovers of a crash."""
+
+
+def sync_leftovers(disk: Disk, marked: AbstractSet[int] | None) -> None:
+    """Make durable what a killed process left in memory: nothing else would sync it (OSError).
+
+    `marked`: the objects that may have been dirty; None: all.
+    """
+    disk.syncfs()
+    # Any file will do to flush the disk's cache.
+    _sync_file(disk, superblock.NAME)
+    if trusts_syncfs(disk):
+        return
+    for entry in object_files(disk):
+        if marked is None or entry.oid in marked:
+            _sync_file(disk, entry.path)
+    groups = [f"objects/{pool}/{pg:04x}" for pool, pg in _groups(disk)]
+    pools = sorted({group.rpartition("/")[0] for group in groups})
+    for directory in (*groups, *pools, "objects", "quarantine", "tmp", ""):
+        disk.fsync_dir(directory)
+
+
+def _sync_file(disk: Disk, path: str) -> None:
+    fd = disk.open(path)
+    try:
+        disk.fdatasync(fd)
+    finally:
+        disk.close(fd)
+
+
+def assume_bases(disk: Disk, cluster: int, catalog: ObjectCatalog) -> None:
+    """Make each object with unreadable sources an heir of all that it could inherit from.
+
+    So none of these changes or goes before the object has its blocks (lost_sources.py). Blocks.
+    """
+    for oid in list(catalog.troubled):
+        entry = catalog.get(oid)
+        if entry is not None and not entry.bases and _has_lost_sources(disk, cluster, entry):
+            catalog.set_bases(entry, possible_bases(oid, catalog.members(entry.pool, entry.pg)))
+
+
+def _has_lost_sources(disk: Disk, cluster: int, entry: StoredObject) -> bool:
+    try:
+        fd = disk.open(entry.path)
+        try:
+            meta, bad = read_around(disk, fd, META_SIZE, META_OFFSET)
+        finally:
+            disk.close(fd)
+        decode_header(entry.oid, cluster, meta, strict=True)
+    except CorruptError:
+        # A file that was never flushed may have neither header nor table.
+        return bool(bad) or any(unchecked_table(meta))
+    except OSError:
+        return True
+    return False
 
 
 def complete(
@@ -164,9 +226,9 @@ def _read_entry(disk: Disk, cluster: int, entry: StoredObject, is_marked: bool) 
         if is_marked:
             disk.drop_cache(fd)
         meta, _ = read_around(disk, fd, META_SIZE, META_OFFSET)
-        header, sources, _ = decode_header(entry.oid, cluster, meta)
+        header = decode_first_sector(entry.oid, cluster, meta)[0]
         entry.version, entry.lineage, entry.blocks = header.version, header.lineage, header.blocks
-        overlay = open_overlay(entry.oid, sources)
+        overlay = open_overlay(entry.oid, decode_header(entry.oid, cluster, meta, strict=True)[1])
         entry.bases = () if overlay is None else overlay.used()
         decode_meta(entry.oid, cluster, meta)
     except CorruptError as error:

@@ -233,14 +233,18 @@ def test_accepting_a_copy_whose_base_vanished_invents_nothing(
         get(store, B, _BLOCK, _BLOCK)
 
 
-def test_a_copy_whose_sources_are_lost_is_not_accepted(
+def _lose_sources_and_table(disk: FaultyDisk, oid: int) -> None:
+    disk.punch(disk.open(_file(oid)), (4 << 20) + 512, 3 * _BLOCK - 512)
+
+
+def test_a_copy_whose_sources_and_table_are_lost_is_not_accepted(
     disk: FaultyDisk, store: ObjectStore
 ) -> None:
     put(store, A, 0, _DATA, create=True)
     copy(store, A, B, 0, b"x")
     flush(store)
     disk.kill()
-    disk.rot(_file(B), (4 << 20) + 600)
+    _lose_sources_and_table(disk, B)
     store = open_store(disk)
     with pytest.raises(CorruptError):
         store.accept_unverified(B, 1)
@@ -532,7 +536,7 @@ def test_a_repair_that_fails_leaks_no_descriptor(
     patch = level(store, A, C, 9)
     flush(store)
     disk.kill()
-    disk.rot(_file(B), (4 << 20) + 600)
+    _lose_sources_and_table(disk, B)
     store = open_store(disk)
     store.mark([B, C])
     actions: dict[str, Callable[[], object]] = {

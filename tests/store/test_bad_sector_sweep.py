@@ -1,0 +1,231 @@
+"""Each sector of a data directory's own metadata goes bad in turn, in each way."""
+
+import errno
+import pickle
+import random
+import tarfile
+from pathlib import Path
+
+import pytest
+
+from fakes.faulty_disk import BLOCK, SECTOR, FaultyDisk
+from sheepfs.core.errors import CorruptError, RecoveringError
+from sheepfs.core.geometry import data_object, make_layer, object_path
+from storaged.offline.offline_directory import OfflineDirectory
+from storaged.offline.salvage import Salvage
+from storaged.store import superblock
+from storaged.store.directory import DataDirectory
+from storaged.store.disk import read_file
+from storaged.store.entry import SUSPECT
+from storaged.store.format import META_OFFSET, META_SIZE
+from store.helpers import copy, flush, get, open_store, put
+
+BASE, MIDDLE, TOP = (data_object(make_layer(serial, 1, 3), 0) for serial in (1, 2, 3))
+PLACES = (0, 1, 2, 3, 600, 1023)
+"""Blocks whose sources lie in all three sectors that hold any."""
+CONTENT = {BASE: b"abcdef", MIDDLE: b"aMcdef", TOP: b"aMT\0ef"}
+TOKENS = {vdi: 100 + vdi for vdi in range(1, 30)}
+WAYS = ("zeros", "garbage", "flip", "zeros of 4 KiB", "EIO")
+
+
+class SweptDisk(FaultyDisk):
+    """Can be copied, read offline, and have a block that is unreadable until it is written."""
+
+    unreadable = (None, 0)
+
+    def clone(self):
+        other = SweptDisk()
+        other._root, other._pending = pickle.loads(pickle.dumps((self._root, self._pending)))
+        return other
+
+    def changed(self, fd):
+        return 0.0
+
+    def close_if_open(self, fd):
+        self.close(fd)
+
+    def _touches_bad(self, fd, length, offset):
+        file, start = self.unreadable
+        return self._file(fd) is file and offset < start + BLOCK and start < offset + length
+
+    def pread(self, fd, length, offset, /):
+        if self._touches_bad(fd, length, offset):
+            length = self.unreadable[1] - offset
+            if length <= 0:
+                raise OSError(errno.EIO, "bad sector")
+        return super().pread(fd, length, offset)
+
+    def pwrite(self, fd, data, offset, /):
+        if self._touches_bad(fd, len(data), offset):
+            self.unreadable = (None, 0)
+        return super().pwrite(fd, data, offset)
+
+    def spoil(self, path, offset, way):
+        """Return whether that changes anything."""
+        fd = self.open(path)
+        if way == "EIO":
+            self.unreadable = self._file(fd), offset
+            return True
+        old = self.pread(fd, sector_size(way), offset)
+        rng = random.Random(offset)
+        new = bytearray(rng.randbytes(len(old)) if way == "garbage" else len(old))
+        if way == "flip":
+            new[:] = old
+            new[rng.randrange(len(old.rstrip(b"\0")) or len(old))] ^= 1
+        self.pwrite(fd, new, offset)
+        self.fdatasync(fd)
+        return new != old
+
+
+def sector_size(way):
+    return BLOCK if way in ("EIO", "zeros of 4 KiB") else SECTOR
+
+
+def filled(disk):
+    store = open_store(disk, node_uuid="ab")
+    store.directory.set_node_id(7)
+    store.directory.set_epoch(9)
+    store.directory.write_note("scrub.json", b"{}")
+    for place, letter in zip(PLACES, CONTENT[BASE], strict=True):
+        put(store, BASE, place * BLOCK, bytes([letter]) * BLOCK, create=not place)
+    copy(store, BASE, MIDDLE, BLOCK, b"M" * BLOCK)
+    flush(store)
+    store.trim_marks()
+    # Marked again, and so suspects after a crash.
+    store.mark([BASE])
+    copy(store, MIDDLE, TOP, 2 * BLOCK, b"T" * BLOCK)
+    put(store, TOP, 3 * BLOCK, bytes(BLOCK))
+    flush(store)
+    for vdi, token in TOKENS.items():
+        store.directory.set_token(vdi, token)
+    return store
+
+
+def sectors(disk, way):
+    for path in disk.paths():
+        if path.startswith("objects/"):
+            start, end = META_OFFSET, META_OFFSET + META_SIZE
+        else:
+            start, end = 0, len(read_file(disk, path))
+        for offset in range(start, end, sector_size(way)):
+            yield path, offset
+
+
+def flushed(oid):
+    return [bytes([letter]) * BLOCK for letter in CONTENT[oid]]
+
+
+def served(store, oid):
+    """Return the blocks that the only node of a group serves; None if it refuses."""
+    if store.get(oid).state == SUSPECT:
+        store.accept_unverified(oid, 1)
+    try:
+        return [get(store, oid, place * BLOCK, BLOCK) for place in PLACES]
+    except (CorruptError, RecoveringError):
+        return None
+
+
+def offline(*disks):
+    return Salvage([OfflineDirectory(Path(), disk, superblock.read(disk)) for disk in disks])
+
+
+@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("clean", [True, False], ids=["clean stop", "crash"])
+def test_no_bad_sector_stops_a_node_unfences_a_holder_or_changes_a_byte(clean, way, caplog):
+    caplog.set_level("CRITICAL")
+    good = SweptDisk()
+    filled(good).close(clean)
+    for path, offset in sectors(good, way):
+        disk, where = good.clone(), f"{path} at {offset}"
+        if not disk.spoil(path, offset, way):
+            continue
+        salvage = offline(disk)
+        assert salvage.directories[0].tokens == TOKENS, where
+        rescued = {oid: salvage.object(oid) for oid in CONTENT}
+        store = open_store(disk, create=False)
+        block = store.directory.superblock
+        assert (block.uuid, block.node, block.epoch) == ("ab", 7, 9), where
+        assert store.directory.tokens() == TOKENS, where
+        assert store.directory.note("scrub.json") == b"{}" or path == "scrub.json"
+        assert clean or {BASE, TOP} <= store.suspects.keys(), where
+        for oid, found in rescued.items():
+            is_hit = path == object_path(oid, 3, 0)
+            blocks = [bytes(found.blocks.get(place, BLOCK)) for place in PLACES]
+            assert blocks == flushed(oid) or (is_hit and not found.version), where
+            # A damaged copy that nobody was writing to waits for a peer.
+            may_refuse = is_hit and store.get(oid).state != SUSPECT
+            blocks = served(store, oid)
+            assert blocks == flushed(oid) or (may_refuse and blocks is None), where
+
+
+@pytest.mark.parametrize(("offset", "way"), [(0, "flip"), (0, "EIO"), (SECTOR, "zeros")])
+@pytest.mark.parametrize("clean", [True, False], ids=["clean stop", "crash"])
+def test_an_overlay_with_a_bad_header_outlives_its_bases(clean, offset, way):
+    disk = SweptDisk()
+    filled(disk).close(clean)
+    disk.spoil(object_path(TOP, 3, 0), META_OFFSET + offset, way)
+    store = open_store(disk)
+    store.delete(BASE)
+    store.delete(MIDDLE)
+    disk.kill()
+    assert served(open_store(disk), TOP) == flushed(TOP)
+
+
+def test_a_block_that_is_found_nowhere_is_damaged_and_not_zeros():
+    disk = SweptDisk()
+    store = filled(disk)
+    put(store, TOP, 0, b"n" * BLOCK)
+    store.begin_flush()
+    # Of this flush, the table reaches the disk and the data does not.
+    disk.punch(store.get(TOP).file.fd, 0, BLOCK)
+    disk.kill()
+    disk.spoil(object_path(TOP, 3, 0), META_OFFSET, "zeros")
+    store = open_store(disk)
+    store.accept_unverified(TOP, 1)
+    assert get(store, TOP, BLOCK, BLOCK) == b"M" * BLOCK
+    with pytest.raises(CorruptError):
+        get(store, TOP, 0, BLOCK)
+
+
+def test_the_loss_of_the_last_marks_is_noticed():
+    disk = SweptDisk()
+    store = filled(disk)
+    store.mark([*range(100, 140), MIDDLE])
+    put(store, MIDDLE, BLOCK, b"n" * BLOCK)
+    disk.kill()
+    disk.spoil("dirty.log", SECTOR, "zeros")
+    assert MIDDLE in open_store(disk).suspects
+
+
+def test_rescue_says_so_if_a_copy_without_a_header_may_be_the_newest():
+    disk = SweptDisk()
+    store = filled(disk)
+    stale = disk.clone()
+    put(store, TOP, 0, b"n" * BLOCK)
+    store.close()
+    equal = disk.clone()
+    disk.spoil(object_path(TOP, 3, 0), META_OFFSET, "EIO")
+    assert offline(disk, stale).object(TOP).outdated
+    assert not offline(disk, equal).object(TOP).outdated
+
+
+def test_any_flipped_byte_of_the_superblock_is_survived():
+    disk = SweptDisk()
+    block = filled(disk).directory.superblock
+    for offset in range(len(read_file(disk, superblock.NAME))):
+        disk.rot(superblock.NAME, offset)
+        assert superblock.read(disk) == block
+        disk.rot(superblock.NAME, offset)
+
+
+def test_each_start_restores_both_superblocks_also_of_an_older_directory(tmp_path):
+    with tarfile.open(Path(__file__).with_name("former_directory.tar.xz")) as archive:
+        archive.extractall(tmp_path)
+    top = next(tmp_path.rglob(superblock.NAME)).parent
+    found = set()
+    for name in (superblock.NAME, superblock.SECOND) * 2:
+        directory = DataDirectory.open(top)
+        found.add(directory.superblock)
+        directory.close(clean=False)
+        (top / name).write_bytes(bytes(100))
+    assert len(found) == 1
