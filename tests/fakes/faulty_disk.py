@@ -77,12 +77,12 @@ class FaultyDisk:
     """
 
     root = ""
+    has_reliable_syncfs = True
 
     def __init__(self) -> None:
         self.faults: dict[str, int] = {}
         self.capacity = UNFILLED
         self.is_cold = False
-        self.has_reliable_syncfs = True
         self.calls: list[str] = []
         self._cache: dict[_File, tuple[dict[int, bytes], int]] = {}
         """The blocks and sizes that files will have on the platter once the cache is flushed."""

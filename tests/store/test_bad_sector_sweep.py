@@ -3,7 +3,7 @@
 import errno
 import pickle
 import random
-import tarfile
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -219,9 +219,9 @@ def test_any_flipped_byte_of_the_superblock_is_survived():
 
 
 def test_each_start_restores_both_superblocks_also_of_an_older_directory(tmp_path):
-    with tarfile.open(Path(__file__).with_name("former_directory.tar.xz")) as archive:
-        archive.extractall(tmp_path)
-    top = next(tmp_path.rglob(superblock.NAME)).parent
+    archive = Path(__file__).with_name("former_directory.tar.xz")
+    subprocess.run(["tar", "-xJf", archive, "-C", tmp_path], check=True)
+    top = tmp_path / "former"
     found = set()
     for name in (superblock.NAME, superblock.SECOND) * 2:
         directory = DataDirectory.open(top)
