@@ -102,6 +102,19 @@ def retry_failed_sync(put: Put) -> None:
     put(flush.FlushJob, "run", run)
 
 
+def trust_syncfs_alone(put: Put) -> None:
+    """A flush of many files ends with syncfs, which leaves their data in the disk's cache."""
+
+    def run(self: flush.FlushJob) -> None:
+        if len(self.files) + len(self.directories) > flush._SYNC_ALL and not self.in_background:
+            self.health.sync_all(self.disk.syncfs)
+        else:
+            original(self)
+
+    original = flush.FlushJob.run
+    put(flush.FlushJob, "run", run)
+
+
 def delete_strays_unconfirmed(put: Put) -> None:
     """What a sync member did not list is deleted, although it may have been made since."""
 
@@ -215,7 +228,10 @@ IN_STORIES: dict[str, Callable[[Put], None]] = {
 }  # fmt: skip
 """What a story finds in a second; most need what few seeds bring, like the loss of all copies."""
 
-ALL = {**PLANTED, **IN_FAMILIES, **IN_STORIES}
+IN_POWER_CUTS = {trust_syncfs_alone.__name__: trust_syncfs_alone}
+"""What only seeds that cut the power of all nodes find."""
+
+ALL = {**IN_POWER_CUTS, **PLANTED, **IN_FAMILIES, **IN_STORIES}
 
 
 @contextmanager

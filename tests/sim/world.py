@@ -55,7 +55,7 @@ RESTART_S = 0.3
 KNOBS: dict[tuple[ModuleType, str], Sequence[float]] = {
     (dirtylog, "MAX_MARKS"): (2, 16, 4096),
     (files, "_MAX_OPEN"): (16, 8192),
-    (flush, "_SYNC_ALL"): (1, 16),
+    (flush, "_SYNC_ALL"): (0, 16),
     (flusher, "FLUSH_EVERY_S"): (0.5, 5.0),
     (recovery, "PARALLEL_GROUPS"): (1, 4),
     (turns, "TURN_S"): (-1.0, 0.002),
@@ -265,6 +265,7 @@ class World:
         """How often scrubbing looks at everything; 0: by its default, so never."""
         self.knobs[agreement, "SECOND_LOOK_S"] = scrub_rng.choice((0.5, 10.0))
         self.knobs[sending, "GATHER_S"] = random.Random(f"gather {seed}").choice((0.01, 0.3))
+        self.knobs[FaultyDisk, "has_reliable_syncfs"] = seed % 4 != 3
         self.hints = random.Random(f"hints {seed}").random() < 0.5
         """Whether daemons push each new map to their clients, which nothing may depend on."""
         self.gone: set[int] = set()
