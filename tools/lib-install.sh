@@ -100,6 +100,7 @@ want_test_tools() {
     want sqlite3 has_command sqlite3
     want busybox-static has_package busybox-static
     want cpio has_command cpio
+    want swtpm has_command swtpm
     # 5 MB. The tests start their own libvirtd; the one that Debian 13 starts has nothing to do.
     want libvirt-daemon has_package libvirt-daemon
     want libvirt-daemon-driver-qemu has_package libvirt-daemon-driver-qemu

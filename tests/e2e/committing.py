@@ -5,12 +5,13 @@ from __future__ import annotations
 import re
 import subprocess
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from e2e.guest import Guest, assert_alive, control
+from e2e.tpm import Tpm
 from local.processes import StartError, wait_for
 
 DATABASES = ("wal", "truncate", "delete")
@@ -33,15 +34,26 @@ class Qemu:
     disk: Path
     console: Path
     monitor: Path
+    tpm: Tpm | None = None
 
     def text(self) -> str:
         """What the guest has said so far."""
         return self.console.read_text(errors="replace")
 
+    def quit(self) -> None:
+        """Have it close its disk, shut its TPM down and exit."""
+        with suppress(OSError):  # It may exit before it answers.
+            control(self.monitor, "quit")
+        self.process.wait(60)
+        if self.tpm:
+            self.tpm.process.wait(60)
+
     def end(self) -> None:
         """End it like a power cut of its host."""
         self.process.kill()
         self.process.wait(60)
+        if self.tpm:
+            self.tpm.end()
 
 
 class Commits:
@@ -102,13 +114,17 @@ class Machine:
     """A guest with a disk, which is booted again and again.
 
     Attributes:
+        tpm_state: the file in which its TPM keeps its state; None: it has no TPM.
         boots: how often it was.
         acknowledged: see `Commits`.
     """
 
-    def __init__(self, guest: Guest, disk: Path, directory: Path) -> None:
+    def __init__(
+        self, guest: Guest, disk: Path, directory: Path, tpm_state: Path | None = None
+    ) -> None:
         self._guest = guest
         self.disk = disk
+        self.tpm_state = tpm_state
         self._directory = directory
         self.boots = 0
         self._commits = Commits()
@@ -127,15 +143,19 @@ class Machine:
         """QEMU, which runs."""
         return self.qemu.process
 
-    def _start(self, disk: Path, task: str, *options: str) -> Qemu:
+    def _start(self, disk: Path, tpm_state: Path | None, task: str, *options: str) -> Qemu:
         self._started += 1
         console = self._directory / f"console{self._started}"
         monitor = self._directory / f"monitor{self._started}"
         qmp = ("-qmp", f"unix:{monitor},server=on,wait=off")
+        tpm = None
+        if tpm_state:
+            tpm = Tpm(tpm_state, self._directory / f"tpm{self._started}")
+            options += tpm.options
         process = self._guest.boot(disk, task, console, *qmp, *options)
-        return Qemu(process, disk, console, monitor)
+        return Qemu(process, disk, console, monitor, tpm)
 
-    def _text(self) -> str:
+    def console(self) -> str:
         """Return what the guest has said; AssertionError if it gave up, or QEMU has ended."""
         text = self.qemu.text()
         assert_alive(text)
@@ -150,9 +170,11 @@ class Machine:
         """
         self.boots += 1
         task = "commit new" if self.boots == 1 else "commit fsck" if fsck else "commit"
-        self._qemu = self._start(self.disk, task)
+        self._qemu = self._start(self.disk, self.tpm_state, task)
         wait_for(
-            lambda: self._commits.are_there(self._text()), BOOT_S, "the guest to read its databases"
+            lambda: self._commits.are_there(self.console()),
+            BOOT_S,
+            "the guest to read its databases",
         )
 
     def commits(self) -> dict[str, int]:
@@ -169,33 +191,39 @@ class Machine:
         Returns:
             Those that take none any more.
         """
-        return self._commits.wait_more(self._text, count)
+        return self._commits.wait_more(self.console, count)
 
     @contextmanager
-    def moving(self, disk: Path, **parameters: int) -> Iterator[Qemu]:
+    def moving(
+        self, disk: Path, tpm_state: Path | None = None, **parameters: int
+    ) -> Iterator[Qemu]:
         """Move it, while it runs, to another QEMU, which sees the same disk at another path.
 
         Gives the target. If the move is completed in the block, it runs there from then on; else
         it goes on where it is, and the target is ended.
 
         Args:
+            tpm_state: where the target sees the state of the TPM.
             parameters: of the migration, as QEMU names them.
         """
         source = self.qemu
         incoming = self._directory / f"incoming{self._started}"
-        target = self._start(disk, "commit", "-incoming", f"unix:{incoming}")
-        ended = target
+        target = self._start(disk, tpm_state, "commit", "-incoming", f"unix:{incoming}")
         try:
             wait_for(incoming.exists, SOCKET_S, "the target of the migration")
             if parameters:
                 control(source.monitor, "migrate-set-parameters", **parameters)
             control(source.monitor, "migrate", uri=f"unix:{incoming}")
             yield target
-            if self.migration()["status"] == "completed":
-                self.commits()
-                self._qemu, ended = target, source
+            if self.qemu is source and self.migration()["status"] == "completed":
+                self.go_on_in(target)
         finally:
-            ended.end()
+            (target if self.qemu is source else source).end()
+
+    def go_on_in(self, target: Qemu) -> None:
+        """Follow the guest to the target of a completed move; the source still exists."""
+        self.commits()
+        self._qemu = target
 
     def migration(self) -> dict[str, Any]:
         """Tell of the move that goes on, as QEMU does."""
@@ -207,7 +235,7 @@ class Machine:
 
         def there() -> bool:
             state = self.migration()
-            assert state["status"] in (status, "setup", "active", "device"), state
+            assert state["status"] in (status, "setup", "active", "device", "cancelling"), state
             return bool(state["status"] == status)
 
         wait_for(there, MIGRATION_S, f"the move to be {status}")

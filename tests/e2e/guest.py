@@ -52,6 +52,17 @@ commit() {
     } | sqlite3 -bail /mnt/$1.db
     echo "ENDED $1"
 }
+# Send TPM 2.0 command $1 as the owner, with further handles $2 and parameters $3, all in hex.
+tpm() {
+    body=0000${1}40000001${2}00000009400000090000000000$3
+    printf 8002%08x%s $((${#body} / 2 + 6)) $body | xxd -r -p >&3
+    answer=$(dd bs=4096 count=1 status=none <&3 | xxd -p -c 256)
+    test "${answer:12:8}" = 00000000 || fail "TPM command $1: $answer"
+}
+counter=01500000
+define_counter() { tpm 012a "" 0000000e${counter}000b0002001200000008; }
+increment_counter() { tpm 0134 $counter; }
+print_counter() { tpm 014e $counter 00080000; echo "TPM $1 $((0x${answer:32:16}))"; }
 test -b /dev/vda || fail "no /dev/vda"
 files=$(sed -n 's/.*files=\([0-9]*\).*/\1/p' /proc/cmdline)
 case $(cat /proc/cmdline) in
@@ -83,6 +94,13 @@ case $(cat /proc/cmdline) in
     mount -t ext4 /dev/vda /mnt && umount /mnt || fail "mount to replay"
     e2fsck -f -n /dev/vda || fail e2fsck
     mount -t ext4 -o discard,errors=remount-ro /dev/vda /mnt || fail mount
+    if test -c /dev/tpm0; then
+        exec 3<>/dev/tpm0
+        case $(cat /proc/cmdline) in *new*) define_counter; increment_counter ;; esac
+        print_counter FOUND
+        # Each increment makes the TPM save its state.
+        while sleep 0.2; do increment_counter; print_counter COUNTED; done &
+    fi
     for name in wal truncate delete; do
         sqlite3 /mnt/$name.db "CREATE TABLE IF NOT EXISTS rows(n INTEGER PRIMARY KEY, payload);
             CREATE TABLE IF NOT EXISTS last(n);
@@ -109,10 +127,15 @@ poweroff -f
 
 @dataclass(frozen=True, slots=True)
 class Guest:
-    """Kernel and initramfs, ready to boot."""
+    """Kernel and initramfs, ready to boot.
+
+    Attributes:
+        locking: whether QEMU takes file locks.
+    """
 
     kernel: Path
     initramfs: Path
+    locking: bool = True
 
     def run(self, disk: Path, task: str, timeout_s: float = 300) -> str:
         """Boot with `disk` as /dev/vda, do a task of `INIT`, and give the console's text.
@@ -144,12 +167,13 @@ class Guest:
 
     def _argv(self, disk: Path, task: str) -> list[str]:
         disk_format = "qcow2" if disk.suffix == ".qcow2" else "raw"
+        drive = DRIVE if self.locking else f"{DRIVE},file.locking=off"
         return [
             *("qemu-system-x86_64", "-accel", "tcg,thread=multi", "-m", f"{MEMORY_KIB}k"),
             *("-nodefaults", "-display", "none", "-no-reboot", "-serial", "stdio"),
             *("-kernel", str(self.kernel), "-initrd", str(self.initramfs)),
             *("-append", f"{OPTIONS} task={task}"),
-            *("-drive", f"file={disk},format={disk_format},if=virtio,{DRIVE}"),
+            *("-drive", f"file={disk},format={disk_format},if=virtio,{drive}"),
         ]
 
 
@@ -230,7 +254,7 @@ def libraries(program: str) -> list[Path]:
     return [Path(path) for path in re.findall(r"(/\S+)", listed)]
 
 
-def build_guest(directory: Path) -> Guest:
+def build_guest(directory: Path, *, locking: bool = True) -> Guest:
     """Make the initramfs below `directory`."""
     kernel = kernel_image()
     if kernel is None:
@@ -270,4 +294,4 @@ def build_guest(directory: Path) -> Guest:
     # Not compressed: an emulated processor takes 2 s to unpack it.
     initramfs.write_bytes(packed)
     shutil.rmtree(root)
-    return Guest(kernel, initramfs)
+    return Guest(kernel, initramfs, locking)

@@ -26,15 +26,6 @@ QEMU_WRITES = 101
 
 
 @pytest.fixture
-def mounts(mounted: Mounted, tmp_path: Path) -> Iterator[tuple[Path, Path]]:
-    """Two mounts of one cluster, as two hosts have them."""
-    other = tmp_path / "other"
-    mounted.cluster.mount(other)
-    yield mounted.path, other
-    mounted.cluster.unmount(other)
-
-
-@pytest.fixture
 def machine(
     mounted: Mounted, mounts: tuple[Path, Path], tmp_path: Path, disk_format: str
 ) -> Iterator[Machine]:
