@@ -106,10 +106,16 @@ want_test_tools() {
     want libvirt-daemon-driver-qemu has_package libvirt-daemon-driver-qemu
     want libvirt-clients has_package libvirt-clients
     want shellcheck has_command shellcheck
+    want groff-base has_command groff
     want rsync has_command rsync
     want attr has_command setfattr
+}
+
+want_slow_test_tools() {
+    want debootstrap has_command debootstrap
+    want systemd-container has_command systemd-nspawn
     # 120 MB with the browser that it drives, for the tests of the console alone.
-    [ "${SHEEPFS_SOAK-}" != 1 ] || want chromium-driver has_command chromedriver
+    want chromium-driver has_command chromedriver
 }
 
 # What the virtual environment was made from: another Python, place or pyproject.toml means anew.

@@ -8,15 +8,15 @@ from collections.abc import Iterable
 import pytest
 
 SOAK = os.environ.get("SHEEPFS_SOAK") == "1"
-TURN = os.environ.get("SHEEPFS_TURN")
+slow = pytest.mark.slow
+"""Left out by `tools/test`; run by `tools/test --all`, and whenever it is named."""
 only_at_full_length = pytest.mark.skipif(not SOAK, reason="only with SHEEPFS_SOAK=1")
+"""For more seeds or a greater length of what another test does, and for nothing else."""
 
 
-def in_turn(number: int) -> pytest.MarkDecorator:
-    """Mark tests that take long: `tools/test` runs those of one turn (0 to 2), by commit."""
-    return pytest.mark.skipif(
-        TURN not in (None, str(number)), reason=f"takes turns: SHEEPFS_TURN={number}"
-    )
+def quick_or_slow(quick, more):
+    """Return the values to parametrize with; `more` are `slow`."""
+    return [*quick, *(pytest.param(value, marks=slow) for value in more)]
 
 
 def always_or_at_full_length(always: Iterable[object], more: Iterable[object]) -> list[object]:

@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from e2e.mounted_cluster import Mounted
-from e2e.soak import in_turn
+from e2e.soak import slow
 from sheepfs.callbacks import completion
 from sheepfs.cluster import abandoned
 from sheepfs.cluster.cluster import Cluster
@@ -20,7 +20,7 @@ from sheepfs.core.errors import HeldElsewhereError, VdiNotFoundError
 from sheepfs.volume import crash_resync
 from sheepfs.volume.volume import Volume
 
-pytestmark = in_turn(2)
+pytestmark = slow
 
 DEADLINE_S = 20.0
 

@@ -24,7 +24,7 @@ import trio
 
 from e2e import forked, knocking
 from e2e.mounted_cluster import Mounted
-from e2e.soak import in_turn
+from e2e.soak import slow
 from e2e.test_hostile_frames import ALLOWED_GROWTH_KIB, greeting, resident_kib
 from e2e.witness import StampingWriter, now
 from local.local_cluster import LocalCluster
@@ -44,7 +44,7 @@ from sheepfs.net.link import connect_node
 from sheepfs.net.transport import Tcp, Transport
 from sheepfs.tasks import for_each
 
-pytestmark = in_turn(1)
+pytestmark = slow
 
 HIGHEST_TOKEN = (1 << 64) - 1
 LONGEST_WAIT_S = 5.0

@@ -12,11 +12,11 @@ import pytest
 
 from e2e.load import longest_wait_s, verifying
 from e2e.mounted_cluster import Mounted, QuickCluster, missing_for_mount
-from e2e.soak import in_turn
+from e2e.soak import slow
 from e2e.test_kill_under_load import LONGEST_STALL_S
 from local.processes import wait_for
 
-pytestmark = in_turn(0)
+pytestmark = slow
 
 OBJECT = 4 << 20
 BLOCK = 4096

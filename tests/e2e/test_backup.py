@@ -9,10 +9,10 @@ from random import Random
 import pytest
 
 from e2e.mounted_cluster import Mounted, run
-from e2e.soak import in_turn
+from e2e.soak import slow
 from sheepfs.core.geometry import OBJECT_SIZE
 
-pytestmark = in_turn(2)
+pytestmark = slow
 
 SIZE = 5 * OBJECT_SIZE + 4096
 

@@ -21,10 +21,10 @@ from selenium.webdriver.common.keys import Keys
 from selenium.webdriver.support.ui import WebDriverWait
 
 from e2e.mounted_cluster import Mounted
-from e2e.soak import in_turn
+from e2e.soak import slow
 
 pytestmark = [
-    in_turn(0),
+    slow,
     pytest.mark.e2e,
     pytest.mark.skipif(
         not shutil.which("chromedriver"), reason="there is no chromedriver: apt install it"
@@ -97,6 +97,8 @@ def visitor(mounted: Mounted) -> Iterator[Visitor]:
     # The sandbox is not for root, and /dev/shm may be small.
     for option in ("headless=new", "no-sandbox", "disable-dev-shm-usage", "disable-gpu"):
         options.add_argument(f"--{option}")
+    # Chromium calls home at every start.
+    options.add_argument("--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1")
     chrome = Chrome(options, Service(shutil.which("chromedriver")))
     try:
         found = Visitor(chrome, f"http://{cluster.address('console')}")

@@ -19,7 +19,7 @@ import trio
 
 from e2e.load import end_fio, longest_wait_s, start_fio
 from e2e.mounted_cluster import Mounted
-from e2e.soak import in_turn
+from e2e.soak import slow
 from e2e.test_attacks import authority_of
 from e2e.witness import StampingWriter, now
 from local.local_cluster import LocalCluster
@@ -27,7 +27,7 @@ from local.processes import wait_for
 from sheepfs.identity.credentials import describe
 from sheepfs.identity.files import AUTHORITY
 
-pytestmark = in_turn(2)
+pytestmark = slow
 
 LONGEST_WAIT_S = 10.0
 

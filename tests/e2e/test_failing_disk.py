@@ -14,13 +14,13 @@ import pytest
 
 from e2e.failing_disk import FailingDisk, missing
 from e2e.mounted_cluster import Mounted, QuickCluster, missing_for_mount, object_bytes, run
-from e2e.soak import always_or_at_full_length, in_turn
+from e2e.soak import slow
 from e2e.test_power_cut import Writer, check
 from local.processes import wait_for
 from sheepfs.core.geometry import OBJECT_SIZE
 from storaged.__main__ import EXIT_DISK_FAILED
 
-pytestmark = in_turn(0)
+pytestmark = slow
 
 VICTIM = 3
 """The daemon whose disk fails; its node's id is another one after each replacement."""
@@ -123,7 +123,7 @@ class Site:
         self.disk.destroy()
 
 
-@pytest.fixture(scope="module", params=always_or_at_full_length(["ext4"], ["xfs"]))
+@pytest.fixture(scope="module", params=["ext4", "xfs"])
 def site(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Site]:

@@ -14,10 +14,10 @@ import pytest
 from e2e.guest import DONE, build_guest, control, missing_for_guest
 from e2e.mounted_cluster import Mounted, QuickCluster, run
 from e2e.power import LosableDisk, missing
-from e2e.soak import in_turn
+from e2e.soak import slow
 from local.processes import wait_for
 
-pytestmark = in_turn(1)
+pytestmark = slow
 
 MIB = 1 << 20
 SMALL = 64 << 10

@@ -8,13 +8,13 @@ import pytest
 
 from e2e.load import longest_wait_s, verifying
 from e2e.mounted_cluster import Mounted, object_bytes
-from e2e.soak import always_or_at_full_length
+from e2e.soak import quick_or_slow
 from local.processes import wait_for
 
 LONGEST_STALL_S = 2.0
 
 
-@pytest.mark.parametrize("block", always_or_at_full_length(["4k"], ["64k"]))
+@pytest.mark.parametrize("block", quick_or_slow(["4k"], ["64k"]))
 def test_fio_sees_no_error_and_no_long_stall_while_a_daemon_is_killed_and_restarted(
     mounted: Mounted, block: str, soak: bool
 ) -> None:

@@ -19,11 +19,11 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from e2e.mounted_cluster import Mounted, object_bytes
-from e2e.soak import in_turn
+from e2e.soak import slow
 from local.processes import wait_for
 from sheepfs import __version__
 
-pytestmark = in_turn(1)
+pytestmark = slow
 
 MIB = 1 << 20
 

@@ -13,11 +13,11 @@ from typing import Any
 import pytest
 
 from e2e.mounted_cluster import Mounted, QuickCluster, missing_for_mount, run
-from e2e.soak import in_turn
+from e2e.soak import slow
 from local.processes import wait_for
 from sheepfs.core.geometry import OBJECT_SIZE, is_map_object
 
-pytestmark = in_turn(1)
+pytestmark = slow
 
 PAUSE_S = 0.01
 """Between writes: what is moved yields to who writes all the time."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import shutil
-import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -12,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from e2e import debian_hosts
-from e2e.debian_hosts import REPOSITORY, Layer, run_in_tree
-from e2e.soak import only_at_full_length
+from e2e.debian_hosts import Layer, run_in_tree
+from e2e.soak import slow
 
 USE = """
 for program in sheepctl sheep-cp sheepfs sheepfs-storaged sheepfs-ebs sheepfs-console; do
@@ -28,11 +27,11 @@ touch /var/lib/sheepfs/data
 
 
 @pytest.fixture(params=["bookworm", "trixie"])
-def bare(request: pytest.FixtureRequest) -> Path:
-    """A Debian as its installer leaves it; kept for the next run."""
+def suite(request: pytest.FixtureRequest) -> str:
+    """A release of Debian."""
     if reason := debian_hosts.missing():
         pytest.skip(reason)
-    return debian_hosts.bare_tree(request.param)
+    return request.param
 
 
 @contextmanager
@@ -45,15 +44,12 @@ def layer(directory: Path, tree: Path) -> Iterator[Path]:
         copy.remove()
 
 
-@only_at_full_length
-def test_packages_are_made_installed_and_removed(bare: Path) -> None:
+@slow
+def test_packages_are_made_installed_and_removed(suite: str) -> None:
     # An overlay cannot lie on another one, as /tmp may.
     directory = Path("/var/tmp", f"sheepfs-packages-{os.getpid()}")
-    with layer(directory / "builds", bare) as builds, layer(directory / "installs", bare) as host:
-        subprocess.run(["git", "clone", "-q", REPOSITORY, builds / "root/sheepfs"], check=True)
-        run_in_tree(builds, "apt-get update && apt-get install git")
-        run_in_tree(builds, "/root/sheepfs/tools/package /root/packages")
-        made = sorted((builds / "root/packages").glob("*.deb"))
+    made = sorted(debian_hosts.packages(suite, directory / "builds").glob("*.deb"))
+    with layer(directory / "installs", debian_hosts.bare_tree(suite)) as host:
         assert [deb.name.partition("_")[0] for deb in made] == ["sheepctl", "sheepfs"]
         for deb in made:
             shutil.copy(deb, host / "root")

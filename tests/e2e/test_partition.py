@@ -11,7 +11,7 @@ import signal
 import subprocess
 import time
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -21,13 +21,13 @@ from e2e import partition
 from e2e.load import end_fio, longest_wait_s, start_fio
 from e2e.mounted_cluster import Mounted, missing_for_mount
 from e2e.partition import ADMIN, Hosts, HostsCluster
-from e2e.soak import always_or_at_full_length, in_turn, only_at_full_length
+from e2e.soak import SOAK, always_or_at_full_length, slow
 from e2e.witness import StampingWriter, Taker, assert_nothing_lost, now
 from local.processes import wait_for
 from sheepfs.cluster.abandoned import PAUSE_S
 from sheepfs.cluster.attachments import LEASE_TTL_S
 
-pytestmark = in_turn(2)
+pytestmark = slow
 
 BACK_S = 10.0
 """After healing, at most."""
@@ -84,6 +84,8 @@ class Partitioned:
         path = self.mounted.path / self.new_vdi("load", f"{mib}M")
         # Slow enough not to come to the end: it would open the file again, which needs etcd.
         rate = int(0.8 * mib * 256 / runtime_s)
+        if not SOAK:
+            rate = min(rate, 200)  # Other tests need the processors too.
         return start_fio(path, "4k", runtime_s, f"{mib}M", f"--rate_iops={rate}")
 
     def part(self, name: str) -> str:
@@ -163,6 +165,12 @@ class Cut:
                 hosts.cut_one_way(other, one)
 
 
+def long_cut(one, other, how):
+    """Return a cut that outlasts the timeout that it is about: a lease's, or a vote's."""
+    cut = Cut(one, other, how, 15 if how == "refused" else 25)
+    return cut if SOAK else replace(cut, lasts_s=LEASE_TTL_S + 2 if cut.frees else 6)
+
+
 PAIRS = (
     ("client1", "follower"),
     ("client1", "leader"),
@@ -178,15 +186,14 @@ PAIRS = (
 )
 CUTS = [
     *((Cut("client1", "etcd", "both", 0), Cut("leader", "follower", "there", 4)),),
-    *((Cut(one, other, how, 25),) for one, other in PAIRS for how in ("both", "there", "back")),
-    *((Cut(one, other, "both", lasts),) for one, other in PAIRS for lasts in (3, 7, 90)),
-    *((Cut(one, other, "refused", 15),) for one, other in PAIRS),
+    *((long_cut(*pair, how),) for pair in PAIRS for how in ("both", "there", "back", "refused")),
 ]
+OTHER_LENGTHS = [(Cut(*pair, "both", lasts),) for pair in PAIRS for lasts in (3, 7, 90)]
 
 
 @pytest.mark.parametrize(
     "cuts",
-    always_or_at_full_length(CUTS[:1], CUTS[1:]),
+    always_or_at_full_length(CUTS, OTHER_LENGTHS),
     ids=lambda cuts: "+".join(map(str, cuts)),
 )
 def test_a_cut_loses_nothing_and_service_is_back_soon_after_it(
@@ -291,7 +298,7 @@ def test_a_disk_of_one_copy_keeps_no_other_from_being_opened_when_a_node_is_dead
     mounted.wait_healthy()
 
 
-@pytest.mark.parametrize("how", always_or_at_full_length(["paused"], ["killed"]))
+@pytest.mark.parametrize("how", ["paused", "killed"])
 def test_io_goes_on_while_etcd_is_away_and_nothing_changes_when_it_is_back(
     place: Partitioned, mounted: Mounted, how: str, soak: bool, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -362,7 +369,6 @@ def test_a_host_that_is_cut_off_keeps_its_disk_though_others_look_at_it(
     mounted.assert_replicas_agree(name)
 
 
-@only_at_full_length
 def test_what_ran_on_a_host_that_lost_power_has_ended_once_the_host_is_back(
     place: Partitioned, mounted: Mounted
 ) -> None:

@@ -13,11 +13,11 @@ from pathlib import Path
 import pytest
 
 from e2e.mounted_cluster import Mounted
-from e2e.soak import in_turn
+from e2e.soak import slow
 from e2e.test_power_cut import Writer, check
 from local.processes import ManagedProcess, wait_for
 
-pytestmark = in_turn(0)
+pytestmark = slow
 
 WRITE_S = 30.0
 

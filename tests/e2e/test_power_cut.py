@@ -13,12 +13,12 @@ import pytest
 from e2e import stamping
 from e2e.load import longest_wait_s, verifying
 from e2e.power import Powered, missing
-from e2e.soak import always_or_at_full_length, in_turn
+from e2e.soak import quick_or_slow, slow
 from e2e.stamping import BLOCK, STAMP
 from local.processes import wait_for
 
 
-@pytest.fixture(params=always_or_at_full_length(["ext4"], ["xfs"]))
+@pytest.fixture(params=quick_or_slow(["ext4"], ["xfs"]))
 def powered(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Powered]:
     if reason := missing(request.param):
         pytest.skip(reason)
@@ -30,7 +30,7 @@ def powered(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Powered]
         cluster.destroy()
 
 
-@in_turn(1)
+@slow
 def test_fio_notices_nothing_when_one_node_after_the_other_loses_power(
     powered: Powered, soak: bool
 ) -> None:

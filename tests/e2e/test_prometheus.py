@@ -16,11 +16,11 @@ from typing import Any
 import pytest
 
 from e2e.mounted_cluster import Mounted
-from e2e.soak import in_turn
+from e2e.soak import slow
 from fakes.etcd_process import free_ports
 from local.processes import wait_for
 
-pytestmark = in_turn(2)
+pytestmark = slow
 
 REPOSITORY = Path(__file__).parents[2]
 DOCS = REPOSITORY / "docs"

@@ -9,9 +9,9 @@ import pytest
 
 from e2e.mounted_cluster import Mounted
 from e2e.oracle import Oracle
-from e2e.soak import always_or_at_full_length, in_turn
+from e2e.soak import always_or_at_full_length, slow
 
-pytestmark = in_turn(2)
+pytestmark = slow
 
 
 def operations(soak: bool) -> int:

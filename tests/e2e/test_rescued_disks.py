@@ -14,12 +14,12 @@ from typing import Any
 import pytest
 
 from e2e.mounted_cluster import Mounted, object_bytes
-from e2e.soak import in_turn
+from e2e.soak import slow
 from local.processes import wait_for
 from sheepctl.__main__ import main
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
 
-pytestmark = in_turn(2)
+pytestmark = slow
 
 SIZE = 6 * OBJECT_SIZE - 12345
 

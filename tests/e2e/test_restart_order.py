@@ -14,12 +14,12 @@ from pathlib import Path
 import pytest
 
 from e2e.mounted_cluster import Mounted, QuickCluster, missing_for_mount, run
-from e2e.soak import in_turn
+from e2e.soak import slow
 from e2e.test_pause import until_fsyncs
 from e2e.test_power_cut import Writer, check
 from local.processes import wait_for
 
-pytestmark = in_turn(0)
+pytestmark = slow
 
 BLOCK = 4096
 SERVED_S = 30.0

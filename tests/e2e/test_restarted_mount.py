@@ -14,11 +14,11 @@ from e2e import oracle
 from e2e.committing import Machine
 from e2e.guest import build_guest, missing_for_guest
 from e2e.mounted_cluster import Mounted, QuickCluster
-from e2e.soak import in_turn, only_at_full_length
+from e2e.soak import slow
 from e2e.test_failing_disk import until_fsyncs
 from e2e.test_power_cut import Writer, check
 
-pytestmark = in_turn(2)
+pytestmark = slow
 
 ORDERLY_S, KILLED_S = 2.0, 12.0
 """Longest time for which a program may wait."""
@@ -72,7 +72,6 @@ def test_what_was_written_and_not_flushed_is_there_after_a_kill(
     assert user.returncode == 0
 
 
-@only_at_full_length
 def test_a_guest_that_commits_notices_nothing(mounted: Mounted, tmp_path: Path) -> None:
     if reason := missing_for_guest():
         pytest.skip(reason)

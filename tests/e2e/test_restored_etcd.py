@@ -15,12 +15,12 @@ from typing import Any
 import pytest
 
 from e2e.mounted_cluster import Mounted
-from e2e.soak import in_turn
+from e2e.soak import slow
 from local.processes import ManagedProcess, wait_for
 from sheepctl.__main__ import main
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, serial_of
 
-pytestmark = in_turn(1)
+pytestmark = slow
 
 SIZE = 3 * OBJECT_SIZE
 NOTICED = "it was restored from older data"

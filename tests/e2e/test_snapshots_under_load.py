@@ -18,12 +18,12 @@ import pytest
 import trio
 
 from e2e.mounted_cluster import Mounted, run, seconds
-from e2e.soak import in_turn
+from e2e.soak import slow
 from local.processes import wait_for
 from sheepfs.cluster.connecting import connect
 from sheepfs.core.geometry import OBJECT_SIZE
 
-pytestmark = in_turn(1)
+pytestmark = slow
 
 BLOCK = 4096
 STALL_ALLOWED_S = 0.1

@@ -27,7 +27,7 @@ from e2e.committing import DATABASES, Machine
 from e2e.debian_hosts import REPOSITORY, Layer, System
 from e2e.guest import build_guest, control, missing_for_guest
 from e2e.partition import Hosts
-from e2e.soak import only_at_full_length
+from e2e.soak import always_or_at_full_length, slow
 from local.processes import StartError, wait_for
 from sheepfs.core.records import Rotation
 from sheepfs.identity.credentials import TOKEN
@@ -86,7 +86,7 @@ def steps() -> Steps:
     return read_steps()
 
 
-@pytest.fixture(params=SUITES)
+@pytest.fixture(params=always_or_at_full_length(SUITES[:1], SUITES[1:]))
 def systems(steps: Steps, request: pytest.FixtureRequest) -> Iterator[list[System]]:
     """Five hosts on which the README's first command was typed."""
     if reason := debian_hosts.missing() or partition.missing() or missing_for_guest():
@@ -234,7 +234,7 @@ def test_the_steps_are_those_that_are_tried() -> None:
     assert read_steps().install.startswith("apt")
 
 
-@only_at_full_length
+@slow
 def test_hosts_die_leave_and_join_under_a_virtual_machine(
     systems: list[System], steps: Steps, tmp_path: Path
 ) -> None:

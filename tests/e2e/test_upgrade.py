@@ -17,7 +17,7 @@ import pytest
 from e2e.committing import Machine
 from e2e.guest import build_guest, missing_for_guest
 from e2e.mounted_cluster import Mounted, QuickCluster, missing_for_mount
-from e2e.soak import only_at_full_length
+from e2e.soak import slow
 from e2e.test_failing_disk import until_fsyncs
 from e2e.test_power_cut import Writer, check
 
@@ -100,7 +100,7 @@ def test_versions_work_side_by_side_and_no_commit_is_lost(
     mounted.assert_replicas_agree("vm")
 
 
-@only_at_full_length
+@slow
 def test_a_guest_that_commits_notices_no_upgrade(
     mounted: Mounted, former: dict[str, str], tmp_path: Path, soak: bool
 ) -> None:

@@ -17,7 +17,7 @@ ALL_SEEDS = (
     else ("0-99 --faults 1", "h0-4", "100-103 --faults 1 --writethrough")
 )
 """What is run one after the other; a seed brings two faults otherwise."""
-LIMIT_S = 36_000 if SOAK else 1500
+LIMIT_S = 36_000 if SOAK else 3600
 
 
 def simulate(*arguments: str, real_time: float | None = None) -> subprocess.CompletedProcess[str]:

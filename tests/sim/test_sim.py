@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from e2e.soak import SOAK, in_turn
+from e2e.soak import SOAK, slow
 from sim.planted import PLANTED
 from sim.running import Seeds, simulate
 
@@ -39,7 +39,7 @@ def test_a_seed_is_one_run_whatever_the_real_time(seed: str, tmp_path: Path) -> 
     assert len(histories[0]) > 50
 
 
-@in_turn(0)
+@slow
 @pytest.mark.parametrize("bug", PLANTED)
 def test_a_planted_bug_is_found_within_200_seeds(bug: str) -> None:
     first = [] if SOAK else [FINDERS[bug]]

@@ -10,7 +10,7 @@ from functools import partial
 import pytest
 import trio
 
-from e2e.soak import in_turn
+from e2e.soak import slow
 from sheepfs.callbacks import OperationError, completion, read_bytes
 from sheepfs.cluster import range_copy
 from sheepfs.cluster.cluster import Cluster
@@ -456,7 +456,7 @@ def assert_found(bug: str, story: Callable[[], None]) -> None:
         assert caught.value.split(failures)[1] is None, "the bug itself is broken"
 
 
-@in_turn(2)
+@slow
 @pytest.mark.parametrize("bug", TOLD)
 def test_a_planted_bug_is_found_by_its_story(bug: str) -> None:
     assert_found(bug, TOLD[bug])

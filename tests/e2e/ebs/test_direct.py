@@ -18,10 +18,10 @@ import pytest
 from botocore.exceptions import BotoCoreError, ClientError
 
 from e2e.ebs.conftest import Ebs
-from e2e.soak import in_turn
+from e2e.soak import slow
 from local.processes import wait_for
 
-pytestmark = in_turn(2)
+pytestmark = slow
 
 BLOCK = 512 << 10
 ZONE = "us-east-1a"

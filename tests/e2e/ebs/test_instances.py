@@ -16,10 +16,10 @@ from e2e.ebs.conftest import Ebs
 from e2e.ebs.machines import CONTROLLER, Machine, OtherHost, other_service
 from e2e.libvirt import hypervisor
 from e2e.libvirt.hypervisor import DISKS, Hypervisor
-from e2e.soak import in_turn
+from e2e.soak import slow
 from local.processes import wait_for
 
-pytestmark = in_turn(1)
+pytestmark = slow
 
 DOMAIN_UUID = "6f0c2c1e-0000-4000-8000-000000000001"
 DOMAIN_ID = "i-6f0c2c1e000040008"

@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 from e2e.ebs.conftest import Ebs
-from e2e.soak import in_turn
+from e2e.soak import slow
 from local.processes import wait_for
 
-pytestmark = in_turn(2)
+pytestmark = slow
 
 MIB = 1 << 20
 HEADERS = b"POST / HTTP/1.1\r\nHost: x\r\n"

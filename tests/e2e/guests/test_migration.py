@@ -14,9 +14,9 @@ import pytest
 from e2e.committing import Machine
 from e2e.guest import build_guest, missing_for_guest
 from e2e.mounted_cluster import Mounted, run
-from e2e.soak import always_or_at_full_length, in_turn
+from e2e.soak import slow
 
-pytestmark = in_turn(1)
+pytestmark = slow
 
 STANDSTILL_S = 2.0
 """QEMU aims at 0.3 s; on a machine that emulates the guest its last pages take longer."""
@@ -38,7 +38,7 @@ def machine(
     machine.kill()
 
 
-@pytest.mark.parametrize("disk_format", always_or_at_full_length(["raw"], ["qcow2"]))
+@pytest.mark.parametrize("disk_format", ["raw", "qcow2"])
 def test_a_guest_that_commits_moves_to_another_host_and_back(
     mounted: Mounted, mounts: tuple[Path, Path], machine: Machine, soak: bool
 ) -> None:

@@ -12,10 +12,10 @@ from e2e.committing import Machine
 from e2e.guest import build_guest, missing_for_guest
 from e2e.mounted_cluster import missing_for_mount
 from e2e.power import Powered, missing
-from e2e.soak import always_or_at_full_length, in_turn
+from e2e.soak import slow
 from local.processes import wait_for
 
-pytestmark = in_turn(2)
+pytestmark = slow
 
 AGREE_S = 120.0
 HOLD_S = 60.0
@@ -23,7 +23,7 @@ COMMITS = 3
 """To each database, before each cut and after it."""
 
 
-@pytest.fixture(params=always_or_at_full_length(["ext4"], ["xfs"]))
+@pytest.fixture(params=["ext4", "xfs"])
 def powered(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Powered]:
     if reason := missing(request.param) or missing_for_mount() or missing_for_guest():
         pytest.skip(reason)

@@ -13,10 +13,10 @@ from e2e.libvirt import hypervisor
 from e2e.libvirt.hypervisor import DISKS, FILES, QEMU_USER, Hypervisor
 from e2e.mounted_cluster import Mounted, missing_for_mount, run
 from e2e.partition import HostsCluster
-from e2e.soak import in_turn
+from e2e.soak import slow
 from local.processes import wait_for
 
-pytestmark = in_turn(0)
+pytestmark = slow
 
 COMMITS = 1
 DOMAIN = """
