@@ -1,0 +1,1 @@
+"""`tools/torture`: checked I/O on a real cluster whose parts fail (docs/reliability.md)."""

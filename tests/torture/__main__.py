@@ -1,0 +1,179 @@
+"""Check every byte that a real cluster returns while its parts fail.
+
+  tools/torture 1 1200                      ten minutes on ext4, ten on XFS
+  tools/torture 7 60 --filesystem xfs --faults kill_mount,power_cut_site
+
+Starts etcd, three nodes and two mounts in network namespaces of their own, and needs root.
+The seed fixes the order of the faults, but not the timing of real processes.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import shutil
+import signal
+import sys
+import tempfile
+import time
+from collections.abc import Collection, Iterator, Sequence
+from functools import partial
+from pathlib import Path
+from random import Random
+from typing import Any
+
+from e2e import partition, power
+from e2e.mounted_cluster import missing_for_mount
+from torture.disk_model import Violation
+from torture.moving_vm import MOVES
+from torture.real_faults import FAULTS
+from torture.recorder import Recorder
+from torture.testbed import remote_testbed
+from torture.trial import Trial
+
+FILESYSTEMS = ("ext4", "xfs")
+EXIT_CODES = {"passed": 0, "failed": 1, "error": 2, "interrupted": 130}
+HANG_S = 300.0
+
+
+class Interrupted(Exception):
+    """A signal ended the run."""
+
+
+def _seconds(text: str) -> int:
+    if not text.isdecimal():
+        raise argparse.ArgumentTypeError(f"{text!r} is not a whole number of seconds, such as 600")
+    return int(text)
+
+
+def _names(known: Collection[str], text: str) -> list[str]:
+    names = list(dict.fromkeys(text.split(",")))
+    for name in names:
+        if name not in known:
+            raise argparse.ArgumentTypeError(f"unknown: {name!r}; choose from {', '.join(known)}")
+    return names
+
+
+def _parser() -> argparse.ArgumentParser:
+    faults = "".join(f"  {name:23}{fault.__doc__}\n" for name, fault in FAULTS.items())
+    parser = argparse.ArgumentParser(
+        prog="tools/torture",
+        description=__doc__,
+        epilog=f"faults (* may cause I/O errors, and lose unflushed writes):\n{faults}\n"
+        "exit codes: 0 nothing found, 1 a promise was broken, 2 could not run, 130 interrupted",
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    add = parser.add_argument
+    add("seed", metavar="SEED", type=int, help="any integer")
+    add("seconds", metavar="SECONDS", type=_seconds, help="for how long to start new faults")
+    for option, known, default, text in (
+        ("--filesystem", FILESYSTEMS, FILESYSTEMS, "of the nodes (default: ext4,xfs in turn)"),
+        ("--faults", FAULTS, (), "only these, and each at least once, however long it takes"),
+        ("--moves", MOVES, MOVES, f"one VM for each way to move (default: {','.join(MOVES)})"),
+    ):
+        add(option, metavar="NAME,...", type=partial(_names, known), default=default, help=text)
+    add("--keep", action="store_true", help="keep history and logs (in $TMPDIR) even if it passes")
+    add("--json", action="store_true", help="print the result as JSON")
+    return parser
+
+
+def _shuffled(names: Sequence[str], rng: Random) -> Iterator[str]:
+    """Yield names for ever, each once before any comes again."""
+    while True:
+        yield from rng.sample(names, len(names))
+
+
+def _run_on(filesystem: str, options: argparse.Namespace, root: Path, recorder: Recorder) -> None:
+    """Run the share of one file system. This thread only watches, as any I/O may hang."""
+    rng = Random(f"{options.seed} {filesystem}")
+    faults = _shuffled(options.faults or [*FAULTS], Random(rng.random()))
+
+    def work() -> None:
+        trial = Trial(root / filesystem, remotes[0], recorder, rng)
+        trial.start(filesystem, dict(zip(options.moves, remotes[1:], strict=True)))
+        end = time.monotonic() + options.seconds / len(options.filesystem)
+        for done, name in enumerate(faults):
+            if done >= len(options.faults) and time.monotonic() >= end:
+                break
+            trial.inject(FAULTS[name])
+        trial.finish()
+
+    with remote_testbed(root / filesystem, 1 + len(options.moves)) as remotes:
+        thread = recorder.spawn("faults", work)
+        while thread.is_alive() and not recorder.ended.wait(0.2):
+            if time.monotonic() > recorder.last_step + HANG_S:
+                recorder.end(Violation(f"I/O hangs: no progress for {HANG_S:g} s"))
+        if recorder.ended.is_set():
+            print("removing the cluster", file=sys.stderr)
+
+
+def _run(options: argparse.Namespace, root: Path) -> Recorder:
+    with (root / "history.log").open("w", buffering=1) as history:
+        recorder = Recorder(history)
+        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+            # In a thread, because the interrupted one may hold the recorder's locks.
+            signal.signal(number, lambda *_: recorder.spawn("signal", _interrupt))
+        for filesystem in options.filesystem:
+            if not recorder.ended.is_set():
+                _run_on(filesystem, options, root, recorder)
+        recorder.end()
+    return recorder
+
+
+def _interrupt() -> None:
+    raise Interrupted
+
+
+def _verdict(recorder: Recorder) -> tuple[str, str | None]:
+    match recorder.failure:
+        case None:
+            return "passed", None
+        case _, Interrupted():
+            return "interrupted", None
+        case thread, Violation() | OSError() as error:
+            return "failed", f"{thread}: {error}"
+    return "error", f"{type(recorder.failure[1]).__name__}: {recorder.failure[1]}"
+
+
+def _print(report: dict[str, Any]) -> None:
+    counts = {"faults": sum(report["faults"].values()), **report["operations"]}
+    totals = ", ".join(f"{count:,} {name}" for name, count in counts.items())
+    print(f"{report['result']}: seed {report['seed']}, {report['seconds']} s, {totals}")
+    if report["message"]:
+        print(report["message"])
+    if report["directory"]:
+        print(f"history.log, the programs' logs and the nodes' disks are in {report['directory']}")
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    """Run the program; return its exit code."""
+    parser = _parser()
+    options = parser.parse_args(argv)
+    for reason in partition.missing(), missing_for_mount(), *map(power.missing, options.filesystem):
+        if reason:
+            parser.exit(EXIT_CODES["error"], f"{parser.prog}: cannot run here: {reason}\n")
+    root = Path(tempfile.mkdtemp(prefix=f"sheepfs-torture-{options.seed}-")).resolve()
+    recorder = _run(options, root)
+    result, message = _verdict(recorder)
+    keep = options.keep or message
+    if not keep:
+        shutil.rmtree(root)
+    report = {
+        "result": result,
+        "message": message,
+        "seed": options.seed,
+        "seconds": round(time.monotonic() - recorder.started),
+        "filesystems": options.filesystem,
+        "faults": dict(sorted(recorder.faults.items())),
+        "operations": dict(sorted(recorder.counts.items())),
+        "directory": str(root) if keep else None,
+    }
+    if options.json:
+        print(json.dumps(report, indent=2))
+    else:
+        _print(report)
+    return EXIT_CODES[result]
+
+
+if __name__ == "__main__":
+    sys.exit(main())

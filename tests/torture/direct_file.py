@@ -1,0 +1,90 @@
+"""A disk's file, opened for direct I/O as QEMU does it, and the parts of it that are used."""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import mmap
+import os
+import struct
+from contextlib import suppress
+from pathlib import Path
+
+from e2e.oracle import FALLOC_FL_KEEP_SIZE, FALLOC_FL_PUNCH_HOLE, fallocate
+from torture.disk_model import SECTOR, Image, Violation, decode, encode
+
+# Sizes and positions are in sectors.
+BLOCK = 4096 // SECTOR
+OBJECT = (4 << 20) // SECTOR
+OBJECTS = 24
+REGIONS = [
+    range(OBJECT // 2),
+    *(range(n * OBJECT - 16 * BLOCK, n * OBJECT + 16 * BLOCK) for n in range(1, OBJECTS)),
+]
+"""What is written: one large region, and one across each border between objects.
+
+They are small, so that requests often meet and all of them can be read after each fault.
+"""
+SCRATCH = range(OBJECTS * OBJECT, OBJECTS * OBJECT + BLOCK)
+"""The disk's last block, outside the model. A write to it takes the disk."""
+
+_FLOCK = struct.Struct("hhqqi4x")
+_QEMU_WRITES, _QEMU_SHARES_NO_WRITES = 101, 201
+
+
+class DirectFile:
+    """An open file. Its methods raise OSError, and threads may call them concurrently."""
+
+    def __init__(self, path: Path, mode: int = os.O_RDWR) -> None:
+        self.path = path
+        self._fd = os.open(path, mode | os.O_DIRECT)
+
+    def read(self, sectors: range) -> Image:
+        """Return what the sectors hold."""
+        with mmap.mmap(-1, len(sectors) * SECTOR) as buffer:
+            if os.preadv(self._fd, [buffer], sectors.start * SECTOR) != len(buffer):
+                raise Violation(f"short read of {self.path} at sector {sectors.start}")
+            return decode(sectors.start, buffer[:])
+
+    def read_regions(self) -> Image:
+        """Return what all regions hold."""
+        return {s: number for region in REGIONS for s, number in self.read(region).items()}
+
+    def write(self, sectors: range, number: int) -> None:
+        """Fill the sectors with the data of write `number`."""
+        with mmap.mmap(-1, len(sectors) * SECTOR) as buffer:
+            buffer[:] = encode(sectors, number)
+            if os.pwrite(self._fd, buffer, sectors.start * SECTOR) != len(buffer):
+                raise OSError(errno.EIO, "short write")
+
+    def discard(self, sectors: range) -> None:
+        """Punch a hole."""
+        mode = FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE
+        fallocate(self._fd, mode, sectors.start * SECTOR, len(sectors) * SECTOR)
+
+    def flush(self) -> None:
+        """Make all acknowledged changes durable."""
+        os.fdatasync(self._fd)
+
+    def lock(self) -> None:
+        """Take a QEMU's locks for writing, then look for another's (EBUSY)."""
+        for byte in (_QEMU_WRITES, _QEMU_SHARES_NO_WRITES):
+            self._fcntl(fcntl.F_OFD_SETLK, fcntl.F_RDLCK, byte)
+        if self._fcntl(fcntl.F_OFD_GETLK, fcntl.F_WRLCK, _QEMU_WRITES) != fcntl.F_UNLCK:
+            self.unlock()
+            raise OSError(errno.EBUSY, 'failed to get the "write" lock')
+
+    def unlock(self) -> None:
+        """Drop the locks, as the source of a live migration does."""
+        for byte in (_QEMU_SHARES_NO_WRITES, _QEMU_WRITES):
+            self._fcntl(fcntl.F_OFD_SETLK, fcntl.F_UNLCK, byte)
+
+    def _fcntl(self, command: int, kind: int, byte: int) -> int:
+        reply = fcntl.fcntl(self._fd, command, _FLOCK.pack(kind, os.SEEK_SET, byte, 1, 0))
+        return int(_FLOCK.unpack(reply)[0])
+
+    def close(self) -> None:
+        """Close the file if it is open. Nothing relies on the result."""
+        fd, self._fd = self._fd, -1
+        with suppress(OSError):
+            os.close(fd)

@@ -1,0 +1,252 @@
+"""The faults. Each ends with all processes running; its docstring is its line in `--help`.
+
+No VM may see an error or lose an acknowledged write, unless the fault calls `allow_crashes`.
+Times are chosen on both sides of the leases: 5 s for a node, 10 s for a mount.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from signal import SIGCONT, SIGSTOP
+
+from torture.testbed import ETCD, MOUNTS, NODES, Testbed
+from torture.trial import Trial
+
+Fault = Callable[[Trial], None]
+FAULTS: dict[str, Fault] = {}
+
+
+def _fault(function: Fault) -> Fault:
+    FAULTS[function.__name__] = function
+    return function
+
+
+@contextmanager
+def _down(trial: Trial, how: Callable[..., None], *names: str) -> Iterator[None]:
+    trial.do(how, *names)
+    yield
+    trial.do(Testbed.start, *names)
+
+
+@contextmanager
+def _paused(trial: Trial, name: str) -> Iterator[None]:
+    trial.do(Testbed.send, SIGSTOP, name)
+    yield
+    trial.do(Testbed.send, SIGCONT, name)
+
+
+@contextmanager
+def _cut(trial: Trial, *names: str, how: str = "isolate") -> Iterator[None]:
+    trial.do(Testbed.network, how, *names)
+    yield
+    trial.do(Testbed.network, "heal")
+
+
+def _busy_mount(trial: Trial) -> str:
+    return MOUNTS[trial.rng.choice(trial.vms).host]
+
+
+@_fault
+def kill_node(trial: Trial) -> None:
+    """a daemon is killed"""
+    with _down(trial, Testbed.kill, trial.rng.choice(NODES)):
+        trial.wait(0, 2, 10)
+
+
+@_fault
+def restart_nodes(trial: Trial) -> None:
+    """one, two or all daemons are stopped cleanly"""
+    with _down(trial, Testbed.stop, *trial.rng.sample(NODES, trial.rng.randint(1, 3))):
+        trial.wait(0, 4)
+
+
+@_fault
+def pause_node(trial: Trial) -> None:
+    """a daemon hangs"""
+    with _paused(trial, trial.rng.choice(NODES)):
+        trial.wait(4, 12)
+
+
+@_fault
+def lose_leader(trial: Trial) -> None:
+    """the leading daemon hangs, and all disks must flush without it"""
+    _flush_without(trial, leader=True)
+
+
+@_fault
+def lose_follower(trial: Trial) -> None:
+    """the same for another daemon"""
+    _flush_without(trial, leader=False)
+
+
+def _flush_without(trial: Trial, *, leader: bool) -> None:
+    nodes = json.loads(trial.remote(Testbed.sheepctl, "cluster", "status", "--json"))["nodes"]
+    # For a moment after a fault, nobody may lead.
+    node = trial.rng.choice([node for node in nodes if bool(node["leader"]) == leader] or nodes)
+    with _paused(trial, trial.remote(Testbed.node_at, node["address"])):
+        trial.flush_all()
+        trial.wait(4)
+
+
+@_fault
+def power_cut_node(trial: Trial) -> None:
+    """a node loses power, sometimes again while it recovers"""
+    node = trial.rng.choice(NODES)
+    for _ in range(trial.rng.randint(1, 2)):
+        with _down(trial, Testbed.cut_power, node):
+            trial.wait(0, 3)
+        trial.wait(3)
+
+
+@_fault
+def kill_mount(trial: Trial) -> None:
+    """a mount's process is killed, up to three times in a row"""
+    mount = _busy_mount(trial)
+    for _ in range(trial.rng.randint(1, 3)):
+        trial.do(Testbed.kill, mount)
+        trial.do(Testbed.start, mount)
+        trial.wait(1.5, 3)
+
+
+@_fault
+def late_mount(trial: Trial) -> None:
+    """a mount's process is killed, and restarts 15 to 30 s later"""
+    with _down(trial, Testbed.kill, _busy_mount(trial)):
+        trial.wait(30)
+
+
+@_fault
+def replace_mount(trial: Trial) -> None:
+    """a mount's process is replaced, as in an upgrade"""
+    trial.do(Testbed.replace_mount, _busy_mount(trial))
+
+
+@_fault
+def pause_mount(trial: Trial) -> None:
+    """a mount's process hangs"""
+    with _paused(trial, _busy_mount(trial)):
+        trial.wait(3, 20)
+
+
+@_fault
+def kill_stalled_mount(trial: Trial) -> None:
+    """a mount's process is killed while its writes wait for a daemon"""
+    with _paused(trial, trial.rng.choice(NODES)):
+        trial.wait(1)
+        kill_mount(trial)
+
+
+@_fault
+def kill_etcd(trial: Trial) -> None:
+    """etcd is killed"""
+    with _down(trial, Testbed.kill, ETCD):
+        trial.wait(1, 14)
+
+
+@_fault
+def isolate_host(trial: Trial) -> None:
+    """a node, a mount or etcd is cut off from all others"""
+    with _cut(trial, trial.rng.choice([*NODES, *MOUNTS, ETCD])):
+        trial.wait(4, 16)
+
+
+@_fault
+def cut_link(trial: Trial) -> None:
+    """packets between two hosts are dropped (one way or both) or refused"""
+    one = trial.rng.choice([*NODES, *MOUNTS])
+    other = trial.rng.choice([name for name in (*NODES, ETCD) if name != one])
+    how = trial.rng.choice(["cut", "cut_one_way", "refuse"])
+    with _cut(trial, *trial.rng.sample([one, other], 2), how=how):
+        trial.wait(4, 16)
+
+
+@_fault
+def second_writer(trial: Trial) -> None:
+    """the other mount tries to write to disks that are in use"""
+    for vm in trial.vms:
+        with vm.pinned:
+            info = json.loads(trial.remote(Testbed.sheepctl, "vdi", "info", vm.name, "--json"))
+            # A writer may take a disk by hand-over, or if the last fault has ended its lease.
+            if vm.name != "handover" and info["held_by"]:
+                vm.start_twice()
+
+
+@_fault
+def take_over(trial: Trial) -> None:
+    """* a disk is taken by force from a mount that runs, hangs or is cut off"""
+    vm = trial.rng.choice(trial.vms)
+    with vm.pinned:
+        former = vm.io
+        trial.allow_crashes([vm])
+        with ExitStack() as stack:
+            if trouble := trial.rng.choice([None, _paused, _cut]):
+                stack.enter_context(trouble(trial, MOUNTS[vm.host]))
+            trial.do(Testbed.sheepctl, "vdi", "unlock", vm.name, "--force")
+            vm.boot(1 - vm.host, read_first=trial.rng.random() < 0.5)
+        former.stop()
+        vm.expect_fenced(former.file)
+
+
+@_fault
+def power_cut_mount(trial: Trial) -> None:
+    """* the host of a mount loses power"""
+    with ExitStack() as stack:
+        # The other host's VMs must see no error, so they must not move here.
+        for vm in trial.vms:
+            stack.enter_context(vm.pinned)
+        mount = _busy_mount(trial)
+        trial.allow_crashes([vm for vm in trial.vms if MOUNTS[vm.host] == mount])
+        with _down(trial, Testbed.cut_power, mount):
+            trial.wait(0, 3)
+
+
+@_fault
+def power_cut_nodes(trial: Trial) -> None:
+    """* all nodes lose power under running VMs, and return in any order"""
+    trial.allow_crashes(trial.vms)
+    trial.do(Testbed.cut_power, *NODES)
+    for node in trial.rng.sample(NODES, len(NODES)):
+        trial.wait(0, 0, 6)
+        trial.do(Testbed.start, node)
+
+
+@_fault
+def power_cut_site(trial: Trial) -> None:
+    """* all nodes and mounts lose power, and etcd is killed"""
+    trial.allow_crashes(trial.vms)
+    with _down(trial, Testbed.cut_power, ETCD, *NODES, *MOUNTS):
+        trial.wait(0, 2)
+
+
+@_fault
+def power_cut_after_flush(trial: Trial) -> None:
+    """* all nodes lose power right after a flush of 24 objects"""
+    with ExitStack() as stack:
+        # Any later flush would empty the devices' caches, and hide what this one left there.
+        for vm in trial.vms:
+            stack.enter_context(vm.pinned)
+            stack.enter_context(vm.quiet())
+            vm.io.flush()
+        io = trial.rng.choice(trial.vms).io
+        # So would the commit of a file system's journal: the last writes allocate nothing.
+        for _ in range(3):
+            io.wide_flush(0)
+        power_cut_nodes(trial)
+
+
+@_fault
+def stale_node_first(trial: Trial) -> None:
+    """* all daemons die; the first one back has an older copy of its directory"""
+    stale, *others = trial.rng.sample(NODES, len(NODES))
+    with _down(trial, trial.rng.choice([Testbed.stop, Testbed.kill]), stale):
+        trial.do(Testbed.copy_directory, stale)
+    trial.wait_healthy()
+    trial.flush_all()
+    trial.allow_crashes(trial.vms)
+    trial.do(trial.rng.choice([Testbed.kill, Testbed.cut_power]), *NODES)
+    trial.do(Testbed.restore_directory, stale)
+    trial.do(Testbed.start, stale)
+    trial.wait(12)
+    trial.do(Testbed.start, *others)

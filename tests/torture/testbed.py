@@ -1,0 +1,217 @@
+"""The cluster under test, run by a process of its own.
+
+A child inherits its parent's open files, and closing a disk at exec flushes it. That would hide
+lost writes, and hang while a mount is away. So the process that has disks open starts no program:
+it calls the methods of `Testbed` through a `Remote`.
+"""
+
+from __future__ import annotations
+
+import multiprocessing
+import os
+import shutil
+import signal
+import subprocess
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import Any, TypeVar
+
+from e2e.mounted_cluster import Mounted, run
+from e2e.partition import HostsCluster
+from e2e.power import LosableDisk
+from local.local_cluster import LocalCluster, is_mounted
+from local.processes import ManagedProcess, StartError
+from torture.disk_model import Violation
+
+NODES = ("node1", "node2", "node3")
+MOUNTS = ("mount", "mount2")
+ETCD = "etcd"
+
+T = TypeVar("T")
+
+
+class Testbed:
+    """etcd, three nodes and two mounts, each on a host of its own and known by the names above."""
+
+    def __init__(self, directory: Path, cleanup: ExitStack) -> None:
+        self._directory = directory
+        self._cleanup = cleanup
+        self._cluster = HostsCluster(directory / "cluster")
+        self._cluster.run = directory / "logs"
+        self._mounted = Mounted(self._cluster, directory / MOUNTS[0])
+        self._disks: dict[str, LosableDisk] = {}
+
+    def build(self, filesystem: str) -> None:
+        """Make the nodes' disks, and start everything."""
+        cluster = self._cluster
+        cluster.directory.mkdir(parents=True)
+        for number, name in enumerate(NODES, 1):
+            path = self._directory / name
+            self._disks[name] = disk = LosableDisk(path.with_suffix(".img"), path, filesystem, "4G")
+            self._cleanup.callback(_remove, disk)
+            (path / "data").mkdir()
+            cluster.node_directory(number).symlink_to(path / "data")
+        self._cleanup.callback(cluster.destroy)
+        cluster.start()
+        self.start(*MOUNTS)
+        # Nodes fail far more often here than the cluster would put up with.
+        cluster.sheepctl("node", "patience", "--longest", "0")
+
+    def sheepctl(self, *arguments: str) -> str:
+        """Return the output of a command that must succeed."""
+        done = self._cluster.sheepctl(*arguments, check=False, timeout_s=120)
+        if done.returncode:
+            raise Violation(f"sheepctl {' '.join(arguments)} failed: {done.stdout}{done.stderr}")
+        return done.stdout
+
+    def try_sheepctl(self, *arguments: str) -> str:
+        """Return a command's error, if any. Unlike the other methods, this one is thread-safe."""
+        try:
+            done = LocalCluster._run_sheepctl(self._cluster, arguments, 120)
+        except subprocess.TimeoutExpired as error:
+            raise Violation(f"sheepctl {' '.join(arguments)} hangs") from error
+        return f"exit code {done.returncode}: {done.stderr.strip()}" if done.returncode else ""
+
+    def is_healthy(self) -> bool:
+        """Return whether all groups have all their copies. Every process must be running."""
+        for process in self._cluster.processes():
+            if process.pid is None:
+                raise Violation(f"{process.name} ended by itself{process.last_words()}")
+        with suppress(StartError):
+            self._mounted.wait_healthy(0)
+            return True
+        return False
+
+    def node_at(self, address: str) -> str:
+        """Return the name of the node that listens at host:port."""
+        return next(name for name in NODES if self._cluster.address(name) == address)
+
+    def _process(self, name: str) -> ManagedProcess:
+        return next(process for process in self._cluster.processes() if process.name == name)
+
+    def start(self, *names: str) -> None:
+        """Start processes, without waiting for nodes."""
+        for name in names:
+            if name in MOUNTS:
+                self._cluster.mount(self._directory / name)
+            elif name == ETCD:
+                self._cluster.start_etcd()
+            else:
+                self._process(name).start()
+
+    def send(self, number: signal.Signals, *names: str) -> None:
+        """Send a signal to processes."""
+        for name in names:
+            self._process(name).signal(number)
+
+    def stop(self, *names: str) -> None:
+        """Stop processes cleanly."""
+        self.send(signal.SIGTERM, *names)
+        for name in names:
+            if not self._process(name).stop(60):
+                raise Violation(f"{name} did not stop within 60 s")
+
+    def kill(self, *names: str) -> None:
+        """Kill processes so that none of them sees another die. A mount's files stay open."""
+        self.send(signal.SIGSTOP, *names)
+        for name in names:
+            self._process(name).kill()
+
+    def replace_mount(self, name: str) -> None:
+        """Have a new process take over a mount, as an upgrade does."""
+        self._cluster.replace_mount(self._directory / name)
+
+    def cut_power(self, *names: str) -> None:
+        """Switch hosts off: nodes lose what is not durable, and mounts their open files."""
+        disks = [self._disks[name] for name in names if name in NODES]
+        self.send(signal.SIGSTOP, *names)
+        for disk in disks:
+            disk.cut()
+        self.kill(*names)
+        for name in set(names).intersection(MOUNTS):
+            self._cluster.kill_mount(self._directory / name)
+        for disk in disks:
+            disk.unmount()
+            disk.mount()
+
+    def copy_directory(self, node: str) -> None:
+        """Copy the data directory of a node that is not running."""
+        root = self._disks[node].path
+        run("cp", "-a", root / "data", root / "copy")
+
+    def restore_directory(self, node: str) -> None:
+        """Put that copy in the directory's place, durably."""
+        disk = self._disks[node]
+        shutil.rmtree(disk.path / "data")
+        (disk.path / "copy").rename(disk.path / "data")
+        disk.unmount()
+        disk.mount()
+
+    def network(self, how: str, *names: str) -> None:
+        """Call a method of `partition.Hosts` with the hosts of these processes."""
+        getattr(self._cluster.hosts, how)(*map(self._cluster.host, names))
+
+
+def _remove(disk: LosableDisk) -> None:
+    if is_mounted(disk.path):
+        disk.unmount()
+
+
+class Remote:
+    """`remote(Testbed.kill, "node1")` calls that method in the testbed's process."""
+
+    def __init__(self, pipe: Connection) -> None:
+        self._pipe = pipe
+
+    def __call__(self, method: Callable[..., T], *arguments: Any) -> T:
+        self._pipe.send((method, arguments))
+        result: T | Exception = self._pipe.recv()
+        if isinstance(result, Exception):
+            raise result
+        return result
+
+
+@contextmanager
+def remote_testbed(directory: Path, callers: int) -> Iterator[list[Remote]]:
+    """Yield a `Remote` for each calling thread; only the first may change the cluster.
+
+    The cluster is removed at the end, also if this process is killed. Logs and disk images stay.
+    """
+    context = multiprocessing.get_context("spawn")
+    ours, theirs = zip(*(context.Pipe() for _ in range(callers)), strict=True)
+    process = context.Process(target=_run_testbed, args=(directory, theirs))
+    process.start()
+    for pipe in theirs:
+        pipe.close()
+    try:
+        yield [Remote(pipe) for pipe in ours]
+    finally:
+        with suppress(OSError):
+            ours[0].send(None)
+        process.join()
+
+
+def _run_testbed(directory: Path, pipes: Sequence[Connection]) -> None:
+    os.setsid()  # Ctrl-C must not interrupt it between two steps of a mount.
+    with ExitStack() as cleanup:
+        testbed = Testbed(directory, cleanup)
+        for pipe in pipes[1:]:
+            threading.Thread(target=_serve, args=(testbed, pipe), daemon=True).start()
+        _serve(testbed, pipes[0])
+
+
+def _serve(testbed: Testbed, pipe: Connection) -> None:
+    with suppress(EOFError, ConnectionError):
+        while call := pipe.recv():
+            method, arguments = call
+            try:
+                result = method(testbed, *arguments)
+            except Violation as error:
+                result = error
+            except Exception as error:
+                # Never an OSError, which the caller would take for a disk's.
+                result = StartError(f"{method.__name__}: {type(error).__name__}: {error}")
+            pipe.send(result)

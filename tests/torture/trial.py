@@ -1,0 +1,93 @@
+"""One cluster with its VMs: start them, verify them after each fault, and check what is left."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from random import Random
+from typing import Any
+
+from torture.direct_file import SCRATCH
+from torture.disk_model import SECTOR, Violation
+from torture.moving_vm import MovingVm
+from torture.recorder import Recorder
+from torture.testbed import MOUNTS, Remote, Testbed
+
+HEAL_S = 180.0
+
+
+class Trial:
+    """What a fault acts on. Only the thread that injects faults uses it."""
+
+    def __init__(self, directory: Path, remote: Remote, recorder: Recorder, rng: Random) -> None:
+        self.rng = rng
+        self.remote = remote
+        self.vms: list[MovingVm] = []
+        self._mounts = [directory / name for name in MOUNTS]
+        self._recorder = recorder
+
+    def start(self, filesystem: str, vms: dict[str, Remote]) -> None:
+        """Start the cluster, and VMs with these names."""
+        self._recorder.step(f"starting a cluster on {filesystem}")
+        self.do(Testbed.build, filesystem)
+        for name in vms:
+            self.do(Testbed.sheepctl, "vdi", "create", name, str(SCRATCH.stop * SECTOR))
+        self.wait_healthy()
+        for name, remote in vms.items():
+            rng = Random(self.rng.random())
+            self.vms.append(MovingVm(name, self._mounts, remote, self._recorder, rng))
+
+    def do(self, method: Callable[..., object], *arguments: Any) -> None:
+        """Call a method of the testbed, and note that in the history."""
+        self._recorder.note(" ".join([method.__name__, *map(str, arguments)]))
+        self.remote(method, *arguments)
+
+    def wait(self, *longest_s: float) -> None:
+        """Let time pass: between half and all of one of these spans."""
+        self._recorder.ended.wait(self.rng.choice(longest_s) * self.rng.uniform(0.5, 1))
+
+    def wait_healthy(self) -> None:
+        """Wait until all data has all its copies, and both mounts answer."""
+        deadline = time.monotonic() + HEAL_S
+        while not self.remote(Testbed.is_healthy) and not self._recorder.ended.wait(0.5):
+            if time.monotonic() > deadline:
+                status = self.remote(Testbed.sheepctl, "cluster", "status")
+                raise Violation(f"the cluster did not heal within {HEAL_S:g} s:\n{status}")
+        for mount in self._mounts:
+            os.statvfs(mount)
+
+    def flush_all(self) -> None:
+        """Write to every object of every disk, and flush."""
+        for vm in self.vms:
+            with vm.pinned, vm.io.judging_errors():
+                vm.io.wide_flush(0)
+
+    def allow_crashes(self, vms: Sequence[MovingVm]) -> None:
+        """Excuse I/O errors of these VMs until the present fault is over."""
+        for vm in vms:
+            vm.io.may_fail = True
+
+    def inject(self, fault: Callable[[Trial], None]) -> None:
+        """Run a fault, wait for the cluster to heal, and verify all disks."""
+        recorder = self._recorder
+        self.wait(1, 4)
+        recorder.step(f"{fault.__name__:24}{recorder.counts.total():9,} operations so far")
+        recorder.faults[fault.__name__] += 1
+        recorder.calm_since = float("inf")
+        fault(self)
+        self.wait_healthy()
+        for vm in self.vms:
+            with vm.pinned:
+                vm.verify()
+        recorder.calm_since = time.monotonic()
+
+    def finish(self) -> None:
+        """Read everything once more, and have the cluster compare its replicas."""
+        self._recorder.step("checking all disks, snapshots and replicas")
+        for vm in self.vms:
+            vm.shut_down()
+        self.wait_healthy()
+        for vm in self.vms:
+            self.do(Testbed.sheepctl, "vdi", "check", vm.name, "--deep")
