@@ -111,12 +111,7 @@ class Doubter:
             raise self._catalog.refusal(oid)
         if entry.state == SUSPECT and entry.changed:
             return None  # It became a suspect in this run, whose writes are known.
-        has_table = True
-        try:
-            file = self._files.peek(entry)
-        except CorruptError:
-            has_table = False
-            file = self._opened(entry)
+        file, has_table = self._opened(entry)
         try:
             found = self._reader.disk_sums(file.fd, file.overlay, 0, BLOCKS_PER_OBJECT)
         except OSError as error:
@@ -160,11 +155,16 @@ class Doubter:
         entry = self._catalog.get(oid)
         if entry is None:
             raise self._catalog.refusal(oid)
-        file = self._opened(entry)
+        file, has_table = self._opened(entry)
         tables = [_ALL.unpack(table) for table in (doubts.flushed, *doubts.found)]
         if entry.lineage == doubts.lineage and entry.version >= doubts.version:
             # The local flush is at least as new as the peer's, so it is as good.
             tables.append(_ALL.unpack(file.table))
+        # Two disks also agree if both lost a file's content, or the same flushed writes.
+        is_behind = doubts.is_behind(entry.version)
+        if is_behind and doubts.flushed != _UNKNOWN:
+            del tables[1:]
+        knows_zeros = has_table and not is_behind
         good: dict[int, Buffer] = {}
         zeros = []
         others = {}
@@ -174,7 +174,7 @@ class Doubter:
                 if block is None:
                     continue
                 found = block_sum(block)
-                if any(found == table[i] for table in tables):
+                if (found or knows_zeros) and any(found == table[i] for table in tables):
                     good[i] = block
                     if not found:
                         zeros.append(i)
@@ -185,10 +185,10 @@ class Doubter:
         blocks = [block for i, block in good.items() if i not in zeros]
         return Difference(entry.version, entry.lineage, list(good), zeros, others, blocks)
 
-    def _opened(self, entry: StoredObject) -> OpenFile:
-        """Open an object, without its table if that is damaged: its data can still vouch."""
+    def _opened(self, entry: StoredObject) -> tuple[OpenFile, bool]:
+        """Open an object, and say whether its table is good; if not, its data can still vouch."""
         try:
-            return self._files.peek(entry)
+            return self._files.peek(entry), True
         except CorruptError:
             try:
                 fd = self._disk.open(entry.path)
@@ -196,4 +196,4 @@ class Doubter:
                     overlay = self._files.overlay_of(entry, fd)
             except OSError as error:
                 raise self._reader.failed(entry.oid, error) from error
-            return OpenFile(fd, bytearray(EMPTY_TABLE), self._disk.close, overlay)
+            return OpenFile(fd, bytearray(EMPTY_TABLE), self._disk.close, overlay), False
