@@ -168,9 +168,9 @@ class SimMount:
 
         return File(self, vdi, await self.ask(vdi, 0, work), flags)
 
-    async def call(self, work: Callable[[Cluster], Awaitable[Any]]) -> Any:
+    async def call(self, work: Callable[[Cluster], Awaitable[Any]], node: int = 0) -> Any:
         """Have the process do something with names; the next one repeats it, if this one dies."""
-        return await self.ask(0, 0, lambda handles, unique: work(handles.namespace))
+        return await self.ask(node, 0, lambda handles, unique: work(handles.namespace))
 
     async def ask(self, node: int, op: int, body: Any) -> Any:
         """Send a request, and return the payload of its reply."""
@@ -195,9 +195,11 @@ class SimMount:
 
     # -- the process ------------------------------------------------------------------------
 
-    async def start(self) -> None:
+    async def start(self, after_s: float = 0.0) -> None:
         """Start a process, once the former one has ended. It need not serve yet on return."""
+        await trio.sleep(after_s)
         await self._ended.wait()
+        self.say("a process starts")
         self._scope = trio.CancelScope()
         self._ending, self._ended = trio.Event(), trio.Event()
         self.host.live()
@@ -232,6 +234,7 @@ class SimMount:
 
     async def unmount(self) -> None:
         """Flush and close everything, and end the process."""
+        await self.call(lambda cluster: trio.lowlevel.checkpoint())  # It may have none just now.
         self._is_leaving = False
         self._ending.set()
         await self._ended.wait()
@@ -304,6 +307,13 @@ class File:
         self._flags = flags
         self._owner = next(mount.numbers)
 
+    async def __aenter__(self) -> File:
+        return self
+
+    async def __aexit__(self, kind, error, traceback) -> None:
+        if error is None or isinstance(error, OSError):
+            await self.close()
+
     async def _ask(self, op: Op, layout: str, *fields: int, data: bytes = b"") -> bytes:
         body = struct.pack(f"<Q{layout}", self._fh, *fields)
         return await self.mount.ask(self.vdi, op, body + data)
@@ -326,7 +336,7 @@ class File:
         await self.fallocate(offset, size, FallocateMode.PUNCH_HOLE | FallocateMode.KEEP_SIZE)
 
     async def size(self) -> int:
-        return (await self.mount.call(lambda cluster: cluster.get(self.vdi))).size
+        return (await self.mount.call(lambda cluster: cluster.get(self.vdi), self.vdi)).size
 
     async def setlk(self, kind: LockType, start: int, end: int) -> None:
         """F_OFD_SETLK; `end` is the last byte."""

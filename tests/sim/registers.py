@@ -12,7 +12,7 @@ members have them. So what it says to be done after a loss may be gone, too, unt
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
@@ -176,6 +176,8 @@ class Volume:
         self._doubtful = 0
         """The last event before a loss of which the holder may not have heard; 0: there is none."""
         self._readers = 0
+        self._issued: list[tuple[range, int]] = []
+        """Sectors and value of every write."""
         self._past: dict[int, list[tuple[int, Register]]] = {}
         """Sector -> what it was when flushes were issued, for reads that began before them."""
         self._wide: list[tuple[int, int, Write]] = []
@@ -185,6 +187,7 @@ class Volume:
         """Issue a write; its end is to be noted in what this gives."""
         write = Write(value, event)
         self._last_event = event
+        self._issued.append((range(first, first + count), value))
         if count <= WIDE:
             for sector in range(first, first + count):
                 self._register(sector).log.append(write)
@@ -238,11 +241,6 @@ class Volume:
             self.lost(holder=True)
         self._holder = holder
 
-    def held_on(self, former: object, holder: object) -> None:
-        """Another process of the same mount goes on: nothing that was told to be done is lost."""
-        assert self._holder is former, "it was somebody else's meanwhile"
-        self._holder = holder
-
     def let_go(self, holder: object, *, in_order: bool) -> None:
         """The holder has ended; `in_order`: it has flushed all."""
         if self._holder is holder:
@@ -270,6 +268,21 @@ class Volume:
             legal = self._in_force(sector, issued)
             made.registers[sector] = Register(set(legal), set(legal))
         return made
+
+    def opened_elsewhere(self) -> Callable[[int, bytes], None]:
+        """Return the check for a reader on another host: nothing older than is flushed by now."""
+        known = {sector: register.since_flush() for sector, register in self.registers.items()}
+        since = len(self._issued)
+
+        def check(first: int, data: bytes) -> None:
+            for sector, at in enumerate(range(0, len(data), SECTOR), first):
+                value = value_of(self.number, sector, data[at : at + SECTOR])
+                legal = known.get(sector, {ZEROS})
+                assert value in legal or any(
+                    sector in sectors and value == later for sectors, later in self._issued[since:]
+                ), f"volume {self.number} sector {sector} reads {value}; at the open it had {legal}"
+
+        return check
 
     @contextmanager
     def reading(self) -> Iterator[None]:

@@ -19,6 +19,7 @@ from sheepfs.cluster.connecting import join
 from sim import hangs
 from sim.clients import OBJECT_SECTORS, Shelf, SimClient
 from sim.faults import Faults
+from sim.kernel import SimMount
 from sim.machine import HOST
 from sim.network import SimClock
 from sim.planted import planted
@@ -154,16 +155,26 @@ async def _running(world: World, count: int, weights: Weights) -> AsyncIterator[
         await check(world, shelf)
 
 
+@asynccontextmanager
+async def _mounted(world: World, count: int) -> AsyncIterator[list[SimMount]]:
+    mounts = [SimMount(world, f"c{number + 1}") for number in range(count)]
+    for mount in mounts:
+        await mount.start()
+    yield mounts
+    for mount in mounts:
+        await mount.unmount()
+
+
 async def one_by_one(world: World, size: Size, outcome: Outcome) -> None:
     """One fault at a time: no virtual machine has an error, or waits longer than promised."""
-    async with _running(world, 2, NO_FAMILIES) as shelf:
+    async with _running(world, 2, NO_FAMILIES) as shelf, _mounted(world, 3) as mounts:
         await world.wait_whole()
         faults = Tolerated(world, outcome.seed, size.left_out, size.only)
         faults.vms = [
-            Vm(world, number, shelf, faults.deadline, disk)
+            Vm(mounts[:2], number, shelf, faults.deadline, disk)
             for number, disk in enumerate(shelf.models, 1)
         ]
-        clients = (*faults.vms, Visitor(world, len(shelf.models) + 1, shelf, faults.deadline))
+        clients = (*faults.vms, Visitor(mounts[2], 3, shelf, faults.deadline))
         async with trio.open_nursery() as watching:
             async with trio.open_nursery() as nursery:
                 for client in clients:
@@ -181,10 +192,13 @@ async def one_by_one(world: World, size: Size, outcome: Outcome) -> None:
 async def harsh(world: World, size: Size, outcome: Outcome) -> None:
     """Faults on top of each other: errors and waits may come, but nothing wrong is read."""
     weights = world.rng.choice((NO_FAMILIES, (1.0, 3.0, 0.7, 0.3)))
-    async with _running(world, world.rng.randint(2, 4), weights) as shelf:
+    async with (
+        _running(world, world.rng.randint(2, 4), weights) as shelf,
+        _mounted(world, size.clients) as mounts,
+    ):
         clients = [
-            SimClient(world, i + 1, shelf, -(-size.operations // size.clients))
-            for i in range(size.clients)
+            SimClient(mount, i + 1, shelf, -(-size.operations // size.clients))
+            for i, mount in enumerate(mounts)
         ]
         faults = Faults(world, clients, shelf.models, size.left_out, size.only)
         for client in clients:

@@ -50,8 +50,7 @@ async def restart(mount, how="kill", after_s=0.0) -> None:
         mount.kill()
     else:
         await mount.leave()
-    await trio.sleep(after_s)
-    await mount.start()
+    await mount.start(after_s)
 
 
 @pytest.mark.parametrize("how", ["kill", "leave"])

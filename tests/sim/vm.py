@@ -1,33 +1,33 @@
-"""A virtual machine and its disk, and a mount that looks on: nothing that these do may fail."""
+"""A virtual machine and its disk, and a program that looks on: nothing that these do may fail."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+import os
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 
 import trio
 
-from sheepfs.callbacks import read_bytes
-from sheepfs.cluster.cluster import Cluster
-from sheepfs.core.errors import SheepError
-from sheepfs.volume.volume import Volume
 from sim.clients import Shelf, SimClient
-from sim.registers import SECTOR, value_of
+from sim.kernel import File, SimMount
+from sim.promises import QUIET
+from sim.registers import SECTOR
 from sim.registers import Volume as Model
-from sim.world import World
 
 LOOK_EVERY_S = 0.5
 RETRY_S = 0.2
 Deadline = Callable[[str, float, bool], float]
-"""Client, when an operation began, whether it opens a disk -> until when it must be done."""
+"""Host, when an operation began, whether it opens a disk -> until when it must be done."""
 
 
 class PromisedClient(SimClient):
-    """A mount whose operations must not fail, or take longer than promised."""
+    """A program whose operations must not fail, or take longer than promised."""
 
-    def __init__(self, world: World, number: int, shelf: Shelf, deadline: Deadline) -> None:
-        super().__init__(world, number, shelf, 1 << 60)
+    def __init__(self, mount: SimMount, number: int, shelf: Shelf, deadline: Deadline) -> None:
+        super().__init__(mount, number, shelf, 1 << 60)
         self._deadline = deadline
+        self._needs = [mount]
+        """The mounts whose faults may hold it up."""
 
     @contextmanager
     def doing(self, what: str) -> Iterator[None]:
@@ -36,14 +36,17 @@ class PromisedClient(SimClient):
         try:
             with super().doing(what):
                 yield
-        except SheepError as error:
+        except OSError as error:
             self.world.fail(AssertionError(f"{self.name}: {what}: {error!r}"))
             raise
         self._check(what, began)
 
+    def _allowed(self, began: float, *, opening: bool) -> float:
+        return max(self._deadline(mount.name, began, opening) for mount in self._needs)
+
     def _check(self, what: str, began: float) -> None:
         now = trio.current_time()
-        allowed = self._deadline(self.name, began, what.startswith(("open", "look")))
+        allowed = self._allowed(began, opening=what.startswith(("open", "look")))
         if now > allowed:
             promised = f"{allowed - began:.1f} s are promised"
             self.world.fail(AssertionError(f"{self.name}: {what}: {now - began:.1f} s; {promised}"))
@@ -61,63 +64,130 @@ class PromisedClient(SimClient):
 
 
 class Vm(PromisedClient):
-    """A virtual machine with a disk of its own; it restarts now and then."""
+    """A virtual machine with a disk of its own; it restarts, and moves between two hosts.
+
+    At each start it is drawn whether its QEMU takes locks.
+    """
 
     def __init__(
-        self, world: World, number: int, shelf: Shelf, deadline: Deadline, disk: str
+        self, mounts: Sequence[SimMount], number: int, shelf: Shelf, deadline: Deadline, disk: str
     ) -> None:
-        super().__init__(world, number, shelf, deadline)
+        super().__init__(mounts[number - 1], number, shelf, deadline)
+        self.mounts = mounts
         self._disk = disk
+        self._model = shelf.models[disk]
+        self._file: File
+        self._locks = True
 
-    async def _work(self, cluster: Cluster) -> None:
-        while self.left > 0:
-            await self._use(cluster, self._disk, self._random.randint(20, 300))
+    async def run(self) -> None:
+        async with trio.open_nursery() as self._nursery:
+            await self._start()
+            while True:
+                self._needs = [self.mount]
+                await self._work(self._random.randint(10, 120))
+                if self.left <= 0:
+                    break
+                (other,) = (mount for mount in self.mounts if mount is not self.mount)
+                move = self._random.choice((None, self._migrate, self._migrate))
+                if move is None or not self._locks:
+                    await self._shut_down()
+                    await self._start()
+                else:
+                    await move(other)
+            await self._shut_down()
 
-    async def _open(self, cluster: Cluster, name: str) -> Volume:
-        with self.doing(f"open {name}"):
+    async def _work(self, count: int) -> None:
+        await self._operate(self._file, self._model, self._disk, count)
+
+    async def _opening(self, what: str, step: Callable[[], Awaitable]):
+        """Take a step that needs etcd; only while there is a fault may it need several tries."""
+        began = trio.current_time()
+        self.say(f"{self._disk} opening: {what}")
+        with self.doing(f"opening {self._disk}: {what}"):
             while True:
                 try:
-                    return await super()._open(cluster, name)
-                except SheepError as error:
-                    self.say(f"{name} cannot be opened yet: {error}")
+                    return await step()
+                except OSError as error:
+                    if self._allowed(began, opening=True) <= began + QUIET.opening.seconds:
+                        raise
+                    self.say(f"{self._disk} cannot be opened yet: {error}")
                     await trio.sleep(RETRY_S)
 
-    async def _close(self, volume: Volume, model: Model, name: str) -> None:
-        with self.doing(f"last flush of {name}"):
-            await self.flush(volume, model, name)
-        await super()._close(volume, model, name)
+    async def _start(self) -> None:
+        self._locks = self._random.random() < 0.5
+        await self._resume(None)
+
+    async def _resume(self, file: File | None) -> None:
+        """Get as far as the first write; `file`: if the disk is open already."""
+
+        async def step() -> None:
+            nonlocal file
+            self._file = file = file or await self.mount.open(self._disk)
+            if self._locks:
+                await file.lock()
+            await self.read(file, self._model, self._disk)
+            await self.write(file, self._model, self._disk)
+
+        await self._opening(f"start {'with' if self._locks else 'without'} locks", step)
+
+    async def _last_flush(self) -> None:
+        with self.doing(f"last flush of {self._disk}"):
+            await self.flush(self._file, self._model, self._disk)
+
+    async def _shut_down(self) -> None:
+        await self._last_flush()
+        with self.doing(f"close of {self._disk}"):
+            await self._file.close()
+
+    async def _migrate(self, target: SimMount) -> None:
+        """Live: the target reads while the source runs, and writes before the source has ended."""
+        source, self._needs = self._file, [target]
+        file = await self._opening("on the target", lambda: target.open(self._disk))
+        await self._opening("the target reads", lambda: file.read(0, SECTOR))
+        self._needs = [self.mount]
+        await self._work(self._random.randint(0, 6))
+        await self._last_flush()
+        if self._locks:
+            await self._opening("the source unlocks", source.unlock)
+        self.mount, self._needs = target, [*self.mounts]
+        await self._resume(file)
+        self._nursery.start_soon(self._close, source)
+
+    async def _close(self, file: File) -> None:
+        with suppress(OSError):
+            await file.close()
 
 
 class Visitor(PromisedClient):
-    """A mount that reads the disks that others use, and takes and deletes snapshots of them."""
+    """Reads the disks that other hosts use, and takes and deletes snapshots of them."""
 
-    async def _work(self, cluster: Cluster) -> None:
+    async def run(self) -> None:
         while self.left > 0:
             name = self._random.choice(sorted(self.shelf.models))
+            model = self.shelf.models[name]
+            self._check_read = model.opened_elsewhere()
             try:
-                async with cluster.opened((await cluster.lookup(name)).id) as volume:
-                    assert isinstance(volume, Volume)
+                async with await self.mount.open(name, os.O_RDONLY) as file:
                     for _ in range(self._random.randint(1, 30)):
                         await trio.sleep(self._random.expovariate(1 / self.pause_s))
-                        await self._look_or_more(volume, self.shelf.models[name], name)
+                        await self._look_or_more(file, model, name)
                         self.done += 1
-            except SheepError as error:
+            except OSError as error:
                 self.say(f"{name}: {error}")
                 await trio.sleep(RETRY_S)
 
-    async def _look_or_more(self, volume: Volume, model: Model, name: str) -> None:
+    async def _look_or_more(self, file: File, model: Model, name: str) -> None:
         """Do something; what needs etcd may fail with it."""
         (operation,) = self._random.choices(
             (self.look, self.snapshot, self.read_snapshot, self.delete_snapshot, self.clone),
             (20, 2, 3, 2, 0.5),
         )
-        await operation(volume, model, name)
+        await operation(file, model, name)
 
-    async def look(self, volume: Volume, model: Model, name: str) -> None:
-        """Read what another mount writes: each sector is one that this disk had."""
+    async def look(self, file: File, model: Model, name: str) -> None:
+        """Read what another mount writes: nothing older than was flushed before the open."""
         first, count = self._range(model)
         with self.doing(f"look at {name}"):
-            data = await read_bytes(volume, first * SECTOR, count * SECTOR)
+            data = await file.read(first * SECTOR, count * SECTOR)
         self.say(f"{name} looked at {first}+{count}")
-        for i in range(count):
-            value_of(model.number, first + i, data[i * SECTOR : (i + 1) * SECTOR])
+        self._check_read(first, data)
