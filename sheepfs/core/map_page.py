@@ -32,7 +32,7 @@ def parse_pages(data: Buffer) -> array[int]:
     owners.frombytes(data)
     if sys.byteorder == "big":
         owners.byteswap()
-    if max(owners) > MAX_LAYER:
+    if owners.tobytes() != EMPTY_PAGE and max(owners) > MAX_LAYER:
         raise ProtocolError("a map page holds an invalid layer")
     return owners
 

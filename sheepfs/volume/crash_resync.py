@@ -17,7 +17,7 @@ import trio
 
 from sheepfs.core.errors import ObjectNotFoundError, SheepError
 from sheepfs.core.geometry import MAP_ENTRIES_PER_BLOCK, data_object
-from sheepfs.core.map_page import PAGES_PER_OBJECT, owned
+from sheepfs.core.map_page import EMPTY_PAGE, PAGES_PER_OBJECT, owned
 from sheepfs.replication.replicator import Replicator
 from sheepfs.tasks import for_each
 from sheepfs.volume.vdimap import VdiMap
@@ -115,8 +115,9 @@ async def resync_all(vdi_map: VdiMap, replicator: Replicator) -> bool:
                 good = False
             # There is none if another map has just taken the place of this one.
             page = vdi_map.pages.get(number, array("Q"))
-            oids = [data_object(layer, index) for index, layer in owned(page, base)]
-            await for_each(open_one, oids, min(PARALLEL_OPENS, len(oids)))
+            if page.tobytes() != EMPTY_PAGE:
+                oids = [data_object(layer, index) for index, layer in owned(page, base)]
+                await for_each(open_one, oids, min(PARALLEL_OPENS, len(oids)))
             if replicator.fenced:
                 return False
     return good
