@@ -7,8 +7,10 @@ crash. The file has the mount's write cache, too, in front of the document.
 Always holds:
 - A change is one record, written by one call: after a SIGKILL it is there as a whole or not at all.
 - What is not needed any more is freed, so the file stays as small as the document.
-- A process of an earlier version may have served in between. It knows nothing of the write cache,
-  so the cache's contents are older than its writes, and are dropped.
+- A process of an earlier version may have served in between. If it knew nothing of the write cache,
+  the cache's contents are older than its writes, and are dropped. If it knew nothing of the disks'
+  state machines, they are derived from what it did write.
+Source: docs/holding.md has the format.
 """
 
 from __future__ import annotations
@@ -21,10 +23,13 @@ import struct
 from collections.abc import Mapping
 from typing import Any
 
+from sheepfs.core.errors import UsageError
+from sheepfs.hold_table import FILES, HoldTable
+from sheepfs.hold_table import HELD as HELD
 from sheepfs.write_cache import WriteCache
 
-HELD = "held"
-"""The document's key for the VDIs that the process holds: id -> sheepfs.volume.unstored."""
+VERSION = 2
+"""2: the state machines of disks. Version 1 has no number in its file."""
 Document = dict[str, Any]
 MergePatch = Mapping[str, Any]
 
@@ -32,6 +37,8 @@ _START = struct.Struct("<Q")
 """Offset of the first valid record, stored at the start of the file."""
 _END = 1
 """Index of the next word: where the last record ends, or will. Older versions do not set it."""
+_VERSION, _VERSION_END = 2, 3
+"""Indexes of two more: the version, and where the last record ends that this version wrote."""
 _CACHE = mmap.PAGESIZE
 """Where the write cache begins."""
 CACHE_SIZE = 16 << 20
@@ -54,15 +61,21 @@ class Journal:
     Attributes:
         document: as it is now; only `change` changes it.
         writes: the write cache.
+        holds: who holds each disk, and what each open file may do.
+
+    Raises:
+        UsageError: the file is of a newer version; it is left as it is.
     """
 
     def __init__(self, file: int = -1) -> None:
         self.file = file
         self.document: Document = {}
         self._start = self._end = self._limit = _RECORDS
-        self._places = memoryview(bytearray(16)).cast("Q")
+        self._places = memoryview(bytearray(32)).cast("Q")
         self.writes = WriteCache()
+        self.holds = HoldTable(self.change)
         if file >= 0:
+            check_version(file)
             self._read()
             memory = memoryview(mmap.mmap(file, _RECORDS))
             self._places = memory[:_CACHE].cast("Q")
@@ -70,6 +83,25 @@ class Journal:
             if self._end > self._places[_END]:
                 self.writes.forget_all()
             self._places[_END] = self._end
+            self._restart_holds()
+
+    def _restart_holds(self) -> None:
+        places = self._places
+        if self._end > places[_VERSION_END]:
+            places[_VERSION] = 0  # Until the migration is complete.
+        self.holds.restart(self.document, is_current=places[_VERSION] == VERSION)
+        places[_VERSION_END] = self._end
+        places[_VERSION] = VERSION
+        # Whoever uses volumes without a mount has no machines, and resumes all that it held.
+        if "owner" in self.document or FILES in self.document:
+            for vdi in map(int, list(self.document.get(HELD, ()))):
+                if not self.holds[vdi].resumes:
+                    self.forget_held(vdi)
+
+    def forget_held(self, vdi: int) -> None:
+        """Leave nothing that was written to a VDI to a later attach."""
+        self.writes.forget(vdi)
+        self.change({HELD: {str(vdi): None}})
 
     def _read(self) -> None:
         """Read what is there."""
@@ -101,7 +133,7 @@ class Journal:
 
     def _append(self, record: MergePatch) -> None:
         data = _encode(record).encode() + b"\n"
-        self._places[_END] = self._end + len(data)
+        self._places[_END] = self._places[_VERSION_END] = self._end + len(data)
         os.pwrite(self.file, data, self._end)
         self._end += len(data)
 
@@ -115,6 +147,16 @@ class Journal:
         self._limit = self._end + (self._end - start) + SLACK
         _libc.fallocate(
             self.file, _PUNCH_HOLE, ctypes.c_int64(former), ctypes.c_int64(start - former)
+        )
+
+
+def check_version(file: int) -> None:
+    """Raise UsageError if this process cannot take over a journal."""
+    version = int.from_bytes(os.pread(file, 8, 8 * _VERSION), "little")
+    if version > VERSION:
+        raise UsageError(
+            f"the mount's journal has version {version}, and this sheepfs knows up to {VERSION}:"
+            " start the newer one again, or stop the mount first"
         )
 
 

@@ -90,6 +90,6 @@ async def resync(cluster: Cluster, vdi: int) -> None:
         SheepError: etcd does not answer.
     """
     async with cluster.opened(vdi, again=True) as volume:
-        if isinstance(volume, Volume):
+        if isinstance(volume, Volume) and not volume.record.clean:
             await volume.resync()
     await cluster.catalog.vdis.bury(vdi)

@@ -2,7 +2,8 @@
 
 Always holds:
 - A held VDI is in the mount's journal from before the attach until everything is flushed. If this
-  process dies or hands the mount over, its successor reattaches with the same owner and lease.
+  process dies or hands the mount over, its successor reattaches with the same owner and lease,
+  if programs rely on that (`sheepfs.core.holding`).
 - Every lock on that lease belongs to a VDI in the journal. A lock left by an unfinished attach or
   detach is removed once etcd answers, since it would never expire while the mount lives.
 - A VDI's state at detach is in etcd before this mount opens or attaches it again.
@@ -15,6 +16,7 @@ from __future__ import annotations
 import dataclasses
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -28,7 +30,8 @@ from sheepfs.core.errors import (
     UnreachableError,
     VdiNotFoundError,
 )
-from sheepfs.core.records import Purpose, VdiRecord
+from sheepfs.core.holding import Disk
+from sheepfs.core.records import FencingRecord, Purpose, TrashRecord, VdiRecord
 from sheepfs.journal import HELD, Journal
 from sheepfs.metadata.attach import Attachment, attach, let_go_unused
 from sheepfs.metadata.catalog import Catalog
@@ -39,6 +42,7 @@ from sheepfs.metadata.transactions import Draft
 from sheepfs.metadata.unlock import force_unlock
 from sheepfs.net.fencing import fence_everywhere
 from sheepfs.net.router import Router
+from sheepfs.volume.read_lease import READ_LEASE_S
 from sheepfs.volume.volume import Volume
 
 log = logging.getLogger(__name__)
@@ -61,6 +65,8 @@ class Attachments:
 
     Attributes:
         is_leaving: from now on, detached VDIs stay locked for this mount's next process.
+        on_lost: called with a VDI that another holder has taken over.
+        on_lease_lost: called when the lease has ended, and all its keys with it.
     """
 
     def __init__(
@@ -81,6 +87,8 @@ class Attachments:
         self._on_change = on_change
         self._journal = journal
         self.is_leaving = False
+        self.on_lost: Callable[[int], None] = lambda vdi: None
+        self.on_lease_lost: Callable[[], None] = lambda: None
         self._keeper: LeaseKeeper | None = None
         self._keeper_lock = trio.Lock()
         self._pending_detaches: dict[int, Callable[[], Awaitable[None]]] = {}
@@ -88,7 +96,11 @@ class Attachments:
 
     def held_before(self) -> list[int]:
         """Return the VDIs that were held when the process before this one ended."""
-        return [int(vdi) for vdi in self._journaled()]
+        return list(dict.fromkeys([*map(int, self._journaled()), *self._journal.holds.to_resume()]))
+
+    def resumes(self, vdi: int) -> bool:
+        """Return whether programs here wait for a VDI to be attached again."""
+        return self._journal.holds[vdi].resumes
 
     def _journaled(self) -> Mapping[str, Any]:
         """Return the journal entries of the VDIs that are held or being attached."""
@@ -103,23 +115,19 @@ class Attachments:
             FencedError: another mount has held it since our previous process did.
         """
         await self.tell(vdi)
+        if self.resumes(vdi) and purpose is not Purpose.USE:
+            raise HeldElsewhereError(f"VDI {vdi} is in use here", self._owner)
         # An empty entry means that the previous process did not finish its attach.
-        goes_on = bool(self._journaled().get(str(vdi)))
+        goes_on = self.resumes(vdi) or bool(self._journaled().get(str(vdi)))
         self._journal.change({HELD: {str(vdi): {}}})
         try:
             attachment = await self._attach(vdi, purpose, goes_on)
         except BaseException as error:
-            if not goes_on or isinstance(error, FencedError):
-                self._forget(vdi)
+            if not goes_on or isinstance(error, FencedError | VdiNotFoundError):
+                self._journal.forget_held(vdi)
             raise
-        attachment.journal = self._journal
         self._on_change()
         return attachment
-
-    def _forget(self, vdi: int) -> None:
-        """Leave nothing of a VDI to the next process of this mount."""
-        self._journal.change({HELD: {str(vdi): None}})
-        self._journal.writes.forget(vdi)
 
     async def _attach(self, vdi: int, purpose: Purpose, goes_on: bool) -> Attachment:
         give_up = trio.current_time() + PATIENCE_S
@@ -130,6 +138,7 @@ class Attachments:
                 return await attach(
                     self._catalog, vdi, self._owner, keeper, self._fence, purpose, goes_on,
                     on_left=lambda vdi: self._retry_in_background(partial(self._free, vdi)),
+                    journal=self._journal, grace_s=READ_LEASE_S,
                 )  # fmt: skip
             except VdiNotFoundError:
                 # Deleted, while a program here has it open: it lives on.
@@ -212,10 +221,26 @@ class Attachments:
 
     async def read_record(self, vdi: int) -> tuple[str, VdiRecord]:
         """Return a VDI's name and record as they are now. Raises VdiNotFoundError."""
-        name, record, _ = await self._catalog.vdis.find(vdi)
+        name, record, _ = await self._find(vdi)
         # Another mount may have given it another number of copies.
         await self._router.wait_pool(record.copies)
         return name, record
+
+    async def reader_token(self, vdi: int) -> tuple[int, int]:
+        """Return a VDI's generation, and a token between its last attach's and its next one's."""
+        _, record, revision = await self._find(vdi)
+        fencing = await self._catalog.records.get(self._catalog.keys.fencing, FencingRecord)
+        return record.generation, (fencing or FencingRecord()).token(revision)
+
+    async def _find(self, vdi: int) -> tuple[str, VdiRecord, int]:
+        """Find a VDI also in the trash: a file that was deleted works until it is closed."""
+        with suppress(VdiNotFoundError):
+            return await self._catalog.vdis.find(vdi)
+        found = await self._catalog.store.get(self._catalog.keys.trashed(vdi))
+        if found is None:
+            return await self._catalog.vdis.find(vdi)  # It may just have been restored.
+        trashed = TrashRecord.decode(found.value)
+        return trashed.name, VdiRecord.decode(trashed.record.encode()), found.mod_revision
 
     async def use(self, attachment: Attachment) -> None:
         """Say in etcd that programs use a held VDI."""
@@ -230,6 +255,10 @@ class Attachments:
         self, attachment: Attachment, record: VdiRecord | None, *, clean: bool, dropped: bool
     ) -> None:
         """Release a VDI (see `Attacher`)."""
+        vdi, hold = attachment.vdi, self._journal.holds[attachment.vdi]
+        # A VDI that programs still hold is detached only because this process ends.
+        keep = self.is_leaving or hold.disk is Disk.HELD
+        offer = hold.disk is Disk.OFFERED
 
         def last(found: VdiRecord) -> VdiRecord:
             if record is None:
@@ -238,15 +267,16 @@ class Attachments:
 
         async def let_go() -> None:
             try:
-                await attachment.detach(last, clean, dropped, keep=self.is_leaving)
+                await attachment.detach(last, clean, dropped, keep, offer)
             except FencedError as error:
-                log.warning("VDI %d: %s", attachment.vdi, error)
+                log.warning("VDI %d: %s", vdi, error)
+                self.on_lost(vdi)
             self._on_change()
-            if not self.is_leaving:
-                await self._bury(attachment.vdi)
+            if not keep:
+                await self.bury(vdi)
 
-        if not self.is_leaving:
-            self._forget(attachment.vdi)
+        if not keep:
+            self._journal.forget_held(vdi)
         try:
             await let_go()
         except NO_ANSWER as error:
@@ -295,7 +325,7 @@ class Attachments:
     async def _free(self, vdi: int) -> None:
         """Remove our lock on a VDI, unless it is held. Raises SheepError."""
         await let_go_unused(
-            self._catalog, vdi, self._owner, is_used=lambda: str(vdi) in self._journaled()
+            self._catalog, vdi, self._owner, is_used=lambda: vdi in self.held_before()
         )
 
     async def _free_unknown(self, lease: int) -> None:
@@ -307,7 +337,7 @@ class Attachments:
                 log.info("VDI %s was detached by a process that has since died", vdi)
                 await self._free(int(vdi))
 
-    async def _bury(self, vdi: int) -> None:
+    async def bury(self, vdi: int) -> None:
         """Put a VDI that was deleted meanwhile into the trash; any mount does it if this fails."""
         try:
             await self._catalog.vdis.bury(vdi)
@@ -342,6 +372,11 @@ class Attachments:
                 self._keeper = keeper
             return self._keeper
 
+    async def resume_lease(self) -> None:
+        """Take over the previous process's lease, and free its stale locks. Raises SheepError."""
+        if "lease" in self._journal.document:
+            await self._free_unknown((await self.lease()).lease)
+
     async def _former_lease(self) -> int:
         """Return the lease of the process before this one, if it lives."""
         former = int(self._journal.document.get("lease", 0))
@@ -352,6 +387,7 @@ class Attachments:
     async def _watch_lease(self, keeper: LeaseKeeper) -> None:
         """After an etcd outage our lease may be gone: hold on to what nobody took meanwhile."""
         await keeper.lost.wait()
+        self.on_lease_lost()
         held = [volume for volume in self._volumes() if volume.attachment is not None]
         if not held:
             return

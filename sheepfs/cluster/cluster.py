@@ -27,6 +27,7 @@ from sheepfs.cluster.birth import AS_USUAL, Birth
 from sheepfs.cluster.group_snapshots import GroupSnapshots, Wanted, encode_group
 from sheepfs.cluster.holder_operations import HolderOperations
 from sheepfs.cluster.holder_requests import OnProgress, ignore_progress
+from sheepfs.cluster.host_sharing import HostSharing
 from sheepfs.cluster.layer_transactions import LayerTransactions
 from sheepfs.cluster.listing import Entry, Item, ListedFile, NameCache
 from sheepfs.cluster.mount_metrics import mount_metrics
@@ -76,7 +77,8 @@ class Cluster:
         self.volumes = OpenVolumes(catalog, router, owner, nursery, journal, self._listing.forget)
         self.attachments = self.volumes.attachments
         self.on_change = self.volumes.on_change
-        catalog.claims.client = router.client
+        self.sharing = HostSharing(catalog, self.volumes, owner, nursery)
+        catalog.claims.client, catalog.claims.owner = router.client, owner
         catalog.claims.ask = asking(router)
         catalog.claims.is_used_here = self.volumes.holds
         transactions = LayerTransactions(catalog, router)
@@ -87,6 +89,7 @@ class Cluster:
             self._snapshots,
             GroupSnapshots(catalog, self._snapshots, self._opened_vdi),
             Rewriting(catalog, transactions),
+            self.sharing,
         )
         self._range_copies = RangeCopies(catalog, self.attachments, transactions, self.freeze)
 

@@ -16,10 +16,17 @@ import trio
 from sheepfs.cluster.attachments import Attachments
 from sheepfs.cluster.birth import Birth
 from sheepfs.cluster.group_snapshots import GroupSnapshots, decode_group
-from sheepfs.cluster.holder_requests import GIVE_WAY, NoAnswerError, OnProgress, ask_holder
+from sheepfs.cluster.holder_requests import (
+    GIVE_WAY,
+    HAND_OVER,
+    NoAnswerError,
+    OnProgress,
+    ask_holder,
+)
 from sheepfs.cluster.layer_transactions import attachment_of
 from sheepfs.cluster.rewriting import Rewriting
 from sheepfs.cluster.snapshots import Snapshots
+from sheepfs.core.backend import Sharing
 from sheepfs.core.errors import HeldElsewhereError, RetryableError, UnreachableError, UsageError
 from sheepfs.core.records import RequestRecord, VdiRecord
 from sheepfs.metadata.catalog import Catalog
@@ -44,7 +51,9 @@ class HolderOperations:
         snapshots: Snapshots,
         groups: GroupSnapshots,
         rewriting: Rewriting,
+        sharing: Sharing | None = None,
     ) -> None:
+        self._sharing = sharing or Sharing()
         self._catalog = catalog
         self._attachments = attachments
         self._operations: dict[str, _Operation] = {
@@ -68,7 +77,13 @@ class HolderOperations:
             "limit": lambda volume, words, _: _limit(volume, words),
             "sweep": lambda volume, words, _: volume.as_holder(sweep),
             GIVE_WAY: lambda volume, words, _: volume.give_way(),
+            HAND_OVER: lambda volume, words, _: self._hand_over(volume),
         }
+
+    async def _hand_over(self, volume: Volume) -> None:
+        if self._sharing.on_handover is None:
+            raise HeldElsewhereError(f"{volume.name} is in use by a program without a mount")
+        await self._sharing.on_handover(volume.record.id)
 
     async def run(
         self, volume: Volume, what: str, arguments: dict[str, str], on_progress: OnProgress
@@ -111,11 +126,13 @@ class HolderOperations:
             UsageError: there is no such operation, or its arguments are bad.
             SheepError: it could not be done.
         """
-        if request.what == GIVE_WAY:
+        if request.what in (GIVE_WAY, HAND_OVER):
             # The lock is visible before the attach completes, and the requester would not retry
             # soon. Other requests must not wait: another mount may run them meanwhile.
             await volume.settled()
-        if volume.attachment is None:
+        if volume.attached is not None:
+            await volume.revalidate()  # A holder that was replaced must not answer for the new one.
+        if volume.attached is None or volume.attached.replicator.fenced:
             return False
         operation = self._operations.get(request.what)
         if operation is None:

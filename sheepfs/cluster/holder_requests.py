@@ -12,7 +12,7 @@ from __future__ import annotations
 import dataclasses
 import logging
 import secrets
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 
 import trio
@@ -40,8 +40,9 @@ ANSWER_TIMEOUT_S = 30.0
 RENEW_S = ANSWER_TIMEOUT_S / 3
 RELEASE_S = 2.0
 GIVE_WAY = "give way"
+HAND_OVER = "hand over"
 WAY_TIMEOUT_S = 5.0
-WAY_LEASE_S = 15
+WAY_LEASE_S = 35
 """Longer than the requester waits for a reply."""
 PROGRESS_S = 1.0
 
@@ -87,6 +88,7 @@ async def ask(
     lease: int,
     on_progress: OnProgress,
     is_free: Callable[[], Awaitable[bool]],
+    watched: Sequence[str] = (),
 ) -> None:
     """Send a request to another host, and wait for its outcome.
 
@@ -94,6 +96,7 @@ async def ask(
         requests: key prefix of the requests for this subject.
         is_free: returns True if nobody will answer. (A holder that lost etcd for a moment answers
             when it is back.)
+        watched: keys on whose changes `is_free` is asked at once.
 
     Raises:
         RefusedByHolderError: it could not be done.
@@ -102,7 +105,7 @@ async def ask(
         UnreachableError: etcd does not answer.
     """
     key = requests + secrets.token_hex(8)
-    async with store.watch(key) as hints:
+    async with store.watch(key, *watched) as hints:
         put = Transaction([Unchanged(key, 0)], [Put(key, record.encode(), lease)])
         if await store.commit(put) is None:
             raise RetryableError("the request was there already")
@@ -141,14 +144,21 @@ async def make_way(catalog: Catalog, vdi: int) -> bool:
 
     Raises: UnreachableError.
     """
+    return await ask_to_release(catalog, vdi, GIVE_WAY, WAY_TIMEOUT_S)
+
+
+async def ask_to_release(catalog: Catalog, vdi: int, what: str, timeout_s: float) -> bool:
+    """Send a VDI's holder a request that makes it let go; otherwise like `make_way`."""
 
     async def has_no_lock() -> bool:
         return await catalog.store.get(catalog.keys.lock(vdi)) is None
 
     lease = await catalog.store.grant(WAY_LEASE_S)
     try:
-        with trio.move_on_after(WAY_TIMEOUT_S):
-            await ask_holder(catalog, vdi, GIVE_WAY, {}, lease, ignore_progress, has_no_lock)
+        with trio.move_on_after(timeout_s):
+            requests, lock = catalog.keys.requests_of(vdi), catalog.keys.lock(vdi)
+            record = RequestRecord(what, {})
+            await ask(catalog.store, requests, record, lease, ignore_progress, has_no_lock, [lock])
             return True
     except RefusedByHolderError as error:
         log.info("VDI %d: %s", vdi, error)

@@ -79,9 +79,10 @@ class OpenVolumes:
         return [volume for volume in self.vdis() if volume.attachment is not None]
 
     def holds(self, vdi: int) -> bool:
-        """Return whether this mount holds a VDI."""
+        """Return whether this mount holds a VDI, or is about to again."""
         volume = self._volumes.get(vdi)
-        return isinstance(volume, Volume) and volume.attachment is not None
+        is_attached = isinstance(volume, Volume) and volume.attachment is not None
+        return is_attached or self.attachments.resumes(vdi)
 
     def open(self, item: ListedFile) -> AnyVolume:
         """Return a VDI or snapshot, which is open from then on until its last handle is closed."""
@@ -92,8 +93,10 @@ class OpenVolumes:
                 volume = FrozenVolume(item.name, item.record, self._router, self._nursery)
             else:
                 volume = Volume(
-                    item.name, item.record, self._router, self.attachments, self._nursery
-                )
+                    item.name, item.record, self._router, self.attachments, self._nursery,
+                    self.attachments.reader_token,
+                )  # fmt: skip
+                volume.on_fenced = lambda: self.attachments.on_lost(vdi)
                 volume.on_attached = lambda held: self.changed(held.record.id)
             volume.on_idle = self._forget
             volume.traffic = self._accounts.open(vdi, item.name, self._volumes)

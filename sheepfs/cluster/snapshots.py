@@ -138,6 +138,7 @@ class Snapshots:
                 await replicator.unflushed.make_durable()
 
             async def more(draft: Draft) -> None:
+                await catalog.claims.check_not_open(volume.name, record.id)
                 await catalog.layers.finish(target, draft)
                 await catalog.layers.finish(layer, draft)
                 # If it was deleted during the copy, reclaim may have freed its objects.

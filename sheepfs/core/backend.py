@@ -6,7 +6,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -138,6 +138,44 @@ class OpenVolume(Protocol):
 
     async def close(self) -> None:
         """Close one file handle; the last one flushes and detaches."""
+
+
+class Sharing:
+    """How a mount's open disks are coordinated with other hosts, beyond attaching them.
+
+    A namespace may have one as its attribute `sharing`. This class is for those that have none.
+
+    Attributes:
+        on_lost: called with a VDI that another holder has taken over.
+        on_handover: awaited with a VDI that another host asks for; it raises to refuse.
+    """
+
+    def __init__(self) -> None:
+        self.on_lost: OnChange = lambda vdi: None
+        self.on_handover: Callable[[int], Awaitable[None]] | None = None
+
+    async def revalidate(self, vdi: int) -> None:
+        """Learn whether an open VDI was taken over or resized, if that takes only a moment."""
+
+    def announce(self, vdi: int, *, writable: bool, denies_writers: bool) -> None:
+        """Tell other hosts whether a VDI is open for writing here, and locked against writers."""
+
+    async def wait_announced(self, vdi: int) -> None:
+        """Wait, for a few seconds at most, until they know."""
+
+    async def restored(self) -> None:
+        """Withdraw what the previous process announced or locked, and this one has not."""
+
+    async def denies_writers(self, vdi: int) -> bool:
+        """Return whether a reader on another host has locked a VDI against writers."""
+        return False
+
+    async def request_handover(self, vdi: int) -> bool:
+        """Ask a VDI's holder for it, if hand-over is on; return whether to try attaching again."""
+        return False
+
+    async def wait_taken(self, vdi: int) -> None:
+        """Wait, for a few seconds at most, until another host has attached a VDI."""
 
 
 class Namespace(Protocol):

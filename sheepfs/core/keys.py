@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from urllib.parse import quote
+
 from sheepfs.core.names import DELETED, check_cluster_name
 
 
@@ -104,6 +106,13 @@ class Keys:
     def holder(self, vdi: int) -> str:
         """Key of the mount that has not detached a VDI cleanly; it outlives the lock."""
         return f"{self.holders}{vdi}"
+
+    def opener(self, vdi: int, owner: str = "") -> str:
+        """Leased key of a mount that has a VDI open; without `owner`, the prefix of all.
+
+        Below `holders/`, which the mounts of existing clusters may write.
+        """
+        return f"{self.holders}{vdi}/{quote(owner, safe=':/', errors='surrogateescape')}"
 
     def layer(self, layer: int) -> str:
         """Key of a layer's record."""

@@ -17,6 +17,8 @@ DELETED = ".deleted/"
 MAX_TAG_BYTES = 64
 MAX_ATTRIBUTES_BYTES = 80 << 10
 """All attributes of a VDI or snapshot together, names and values: the 50 tags that EC2 allows."""
+HANDOVER = "sheepfs.handover"
+"""A setting of a VDI or folder, `on` or `off`: other hosts may ask the holder for the VDI."""
 INTERNAL = "sheepfs."
 """Prefix of internal attributes, which a copy of a VDI or snapshot does not inherit."""
 
@@ -92,9 +94,14 @@ def check_attributes(attributes: Mapping[str, str]) -> None:
         )
 
 
+def is_internal(attribute: str) -> bool:
+    """Return whether an attribute is for sheepfs itself, and hidden from users."""
+    return attribute.startswith(INTERNAL) and attribute != HANDOVER
+
+
 def user_attributes(attributes: Mapping[str, str]) -> dict[str, str]:
     """Return the attributes that users may see and change."""
-    return {name: text for name, text in attributes.items() if not name.startswith(INTERNAL)}
+    return {name: text for name, text in attributes.items() if not is_internal(name)}
 
 
 def check_vdi_size(size_bytes: int) -> None:

@@ -326,6 +326,18 @@ class HolderRecord(Record):
     owner: str
     client: str = ""
     """The mount's id at the storage nodes; empty after an unclean detach."""
+    resumes: bool = field(default=False, metadata=LATER)
+    """Programs write to the VDI, and outlive the mount's process: its next one goes on."""
+
+
+@dataclass(frozen=True, slots=True)
+class OpenerRecord(Record):
+    """`holders/<vdi id>/<owner>`, leased: programs of a mount use a VDI, held or not."""
+
+    owner: str
+    writable: bool = False
+    denies_writers: bool = False
+    """A reader has locked it against writers, as QEMU does with a backing file."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -26,6 +26,7 @@ import trio
 
 from sheepfs.core.errors import (
     FencedError,
+    HeldElsewhereError,
     ProtocolError,
     SheepError,
     UnreachableError,
@@ -74,6 +75,7 @@ class Attachment:
     """State that the holder's next process needs if this one dies."""
     _changing: trio.Lock = field(default_factory=trio.Lock, repr=False)
     """Held during each change: a holder makes one at a time."""
+    _is_released: bool = field(default=False, repr=False)
 
     @property
     def vdi(self) -> int:
@@ -111,7 +113,12 @@ class Attachment:
         return self.record
 
     async def detach(
-        self, change: VdiChange, clean: bool = True, reclaim: bool = False, keep: bool = False
+        self,
+        change: VdiChange,
+        clean: bool = True,
+        reclaim: bool = False,
+        keep: bool = False,
+        offer: bool = False,
     ) -> None:
         """Write the record's final change and release the VDI, in one transaction.
 
@@ -121,6 +128,7 @@ class Attachment:
             clean: Everything is flushed, and all replicas agree.
             reclaim: Request a reclaim of the family.
             keep: Keep the lock for the next attach with the same owner and lease.
+            offer: Stay the last holder, for an attach that goes on if nobody else has come.
 
         Raises:
             FencedError: somebody else took it over before (`lost` is set).
@@ -130,7 +138,7 @@ class Attachment:
         async def more(draft: Draft) -> None:
             if not keep:
                 draft.delete(self.catalog.keys.lock(self.vdi))
-                if clean:
+                if clean and not offer:
                     draft.delete(self.catalog.keys.holder(self.vdi))
                 else:
                     self.put_holder("", draft)
@@ -140,23 +148,37 @@ class Attachment:
         def last(record: VdiRecord) -> VdiRecord:
             return dataclasses.replace(change(record), clean=clean)
 
+        self._is_released = True
         await self._change(last, more, releases=True)
 
     async def use(self) -> None:
         """Change the lock's purpose to `USE`: programs now use the VDI.
 
         Raises:
+            HeldElsewhereError: a reader on another host has locked it against writers.
             UnreachableError: etcd does not answer.
         """
+        before = self.purpose
         self.purpose = Purpose.USE  # Also if the lock is gone just now: it is put again.
 
         async def decide(draft: Draft) -> None:
             ours = await self._read_ours(draft)
-            if ours is not None and ours[2] is not None:
-                self.put_lock(ours[2].lease, draft)
+            if ours is None:
+                return
+            name, _, lock = ours
+            if before is not Purpose.USE:
+                await self.catalog.claims.check_writable(name, self.vdi)
+            self.put_holder(self.catalog.claims.client, draft)
+            if lock is not None:
+                self.put_lock(lock.lease, draft)
 
         async with self._changing:
-            await self.catalog.records.commit(decide)
+            try:
+                if not self._is_released:
+                    await self.catalog.records.commit(decide)
+            except HeldElsewhereError:
+                self.purpose = before
+                raise
 
     async def restore_lock(self, lease: LeaseKeeper) -> None:
         """Restore our lock with the same token, or set `lost` if somebody attached meanwhile.
@@ -265,7 +287,8 @@ class Attachment:
 
     def put_holder(self, client: str, draft: Draft) -> None:
         """Add the holder record, which outlives the lock, to a transaction."""
-        holder = HolderRecord(self.generation, self.owner, client)
+        resumes = bool(client) and self.purpose is Purpose.USE and self.journal.file >= 0
+        holder = HolderRecord(self.generation, self.owner, client, resumes)
         draft.put(self.catalog.keys.holder(self.vdi), holder)
 
 
@@ -278,6 +301,8 @@ async def attach(
     purpose: Purpose = Purpose.USE,
     goes_on: bool = False,
     on_left: Callable[[int], None] = lambda vdi: None,
+    journal: Journal | None = None,
+    grace_s: float = 0.0,
 ) -> Attachment:
     """Become the one holder of a VDI.
 
@@ -293,6 +318,8 @@ async def attach(
             on failure or cancellation, since programs still have the VDI open.
         on_left: Called with the VDI if a failure may have left the lock behind. The caller must
             then call `let_go_unused` once etcd answers.
+        journal: Of the mount, if a next process can go on with the VDI.
+        grace_s: Waited after fencing a holder that has not detached: it may read for that long.
 
     Cancellation: the lock is released (within a few seconds), as when `fence` fails.
 
@@ -309,11 +336,14 @@ async def attach(
             raise LeaseGoneError("attaching needs a lease in etcd; it has ended")
         draft = Draft(catalog.store)
         held, fencing = await _take(draft, catalog, which, owner, lease, purpose, goes_on)
+        held.journal = journal or held.journal
+        held.put_holder(catalog.claims.client, draft)
         try:
             attached = await catalog.store.commit(draft.transaction)
             if attached is not None:
                 held.token = fencing.token(attached)
                 await fence(held.vdi, held.token)
+                await trio.sleep(0 if held.was_clean or goes_on else grace_s)
                 if await held.is_locked() and not lease.lost.is_set():
                     return held
         except LeaseGoneError:
@@ -347,13 +377,14 @@ async def _take(
     lock = await draft.read(keys.lock(record.id))
     if lock is None or not _is_left_over(lock, owner, lease):
         await catalog.claims.check(name, record, lock, purpose)
+    if purpose is Purpose.USE and not goes_on:
+        await catalog.claims.check_writable(name, record.id)
     fencing = await draft.get(keys.fencing, FencingRecord) or FencingRecord()
     generation = fencing.generation_after(record.generation)
     mine = dataclasses.replace(record, generation=generation, clean=False)
     held = Attachment(mine, 0, record.clean, owner, purpose, catalog)
     draft.put(keys.vdi(name), mine)
     held.put_lock(lease.lease, draft)
-    held.put_holder(catalog.claims.client, draft)
     return held, fencing
 
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Mapping
 
 from sheepfs.core.errors import UsageError
 from sheepfs.core.keys import Keys
-from sheepfs.core.names import INTERNAL, check_attributes, split_name
+from sheepfs.core.names import HANDOVER, INTERNAL, check_attributes, is_internal, split_name
 from sheepfs.core.records import ClusterConfig, SnapshotRecord, VdiRecord
 from sheepfs.metadata.claims import Claims
 from sheepfs.metadata.entry_records import EntryRecords
@@ -31,8 +31,10 @@ def with_texts(old: Mapping[str, str], texts: Mapping[str, str | None]) -> dict[
     Raises:
         UsageError: a name is invalid or reserved, or the attributes become too large.
     """
-    if internal := [name for name in texts if name.startswith(INTERNAL)]:
+    if internal := [name for name in texts if is_internal(name)]:
         raise UsageError(f"attribute name {internal[0]!r}: {INTERNAL!r} is for sheepfs itself")
+    if texts.get(HANDOVER) not in (None, "on", "off"):
+        raise UsageError(f"{HANDOVER}={texts[HANDOVER]!r}: use on or off")
     result = {name: text for name, text in {**old, **texts}.items() if text is not None}
     check_attributes(result)
     return result

@@ -9,6 +9,10 @@ Always holds:
 - A host that is cut off looks like one without power. A holder counts as dead when a storage node
   saw it exit (the kernel closes the connections of a killed process), or when no node has heard
   from it for `GIVEN_UP_S`.
+- A mount outlives its process, and so do its programs and their acknowledged writes. So the exit
+  of a process that held the VDI for programs frees it only for a new mount at the same place.
+- A VDI that programs have open for writing, or locked against writers, is not rolled back or
+  deleted, whether it is held or not.
 Source: docs/etcd.md.
 """
 
@@ -21,7 +25,7 @@ from typing import Any
 from sheepfs.core.errors import HeldElsewhereError, ProtocolError, SheepError
 from sheepfs.core.keys import Keys
 from sheepfs.core.kv import KeyValue
-from sheepfs.core.records import HolderRecord, LockRecord, Purpose, VdiRecord
+from sheepfs.core.records import HolderRecord, LockRecord, OpenerRecord, Purpose, VdiRecord
 from sheepfs.core.wire import Op
 from sheepfs.metadata.store import Store
 from sheepfs.net.router import Router
@@ -44,6 +48,7 @@ class Claims:
 
     Attributes:
         client: this mount's id at the storage nodes; empty if it never holds a VDI.
+        owner: names this mount in locks.
         ask: queries some storage nodes; None if only etcd is available.
         is_used_here: returns whether this mount holds a VDI itself, whatever etcd knows.
     """
@@ -51,7 +56,7 @@ class Claims:
     def __init__(self, store: Store, keys: Keys) -> None:
         self._store = store
         self._keys = keys
-        self.client = ""
+        self.client = self.owner = ""
         self.ask: Ask | None = None
         self.is_used_here: Callable[[int], bool] = lambda vdi: False
 
@@ -70,11 +75,33 @@ class Claims:
         """
         if lock is not None:
             raise held_by(name, lock)
-        if purpose is Purpose.USE or record.clean:
+        if purpose is Purpose.USE:
             return
         refusal = await self._refusal(name, record)
         if refusal is not None and await self._is_as_read(name, record):
             raise refusal
+
+    async def check_not_open(self, name: str, vdi: int) -> None:
+        """Raise HeldElsewhereError if programs rely on the VDI's bytes. Conditions: see `check`."""
+        for opener in await self._openers(vdi):
+            how = "open for writing" if opener.writable else "locked against writers"
+            raise HeldElsewhereError(
+                f"VDI {name!r} is in use: it is {how} on {opener.owner}", opener.owner
+            )
+
+    async def check_writable(self, name: str, vdi: int) -> None:
+        """Raise HeldElsewhereError if `locked_against_writers`. Conditions: see `check`."""
+        if owner := await self.locked_against_writers(vdi):
+            raise HeldElsewhereError(f"VDI {name!r} is locked against writers on {owner}", owner)
+
+    async def locked_against_writers(self, vdi: int) -> str:
+        """Return another mount whose reader allows no writer; empty if there is none."""
+        owners = (opener.owner for opener in await self._openers(vdi) if opener.denies_writers)
+        return next((owner for owner in owners if owner != self.owner), "")
+
+    async def _openers(self, vdi: int) -> list[OpenerRecord]:
+        found, _ = await self._store.list(self._keys.opener(vdi))
+        return [OpenerRecord.decode(kv.value) for kv in found]
 
     async def _is_as_read(self, name: str, record: VdiRecord) -> bool:
         """Return False if the holder detached cleanly just after its record was read."""
@@ -82,8 +109,10 @@ class Claims:
         return found is not None and VdiRecord.decode(found.value) == record
 
     async def _refusal(self, name: str, record: VdiRecord) -> HeldElsewhereError | None:
-        """Return why an unclean VDI without a lock is not free, or None if it is."""
+        """Return why a VDI without a lock is not free, or None if it is."""
         last = await self._last_holder(record)
+        if last is None and record.clean:
+            return None
         if last is None:
             # A mount of an older version held it, and those register only with the storage nodes.
             answers = await self._answers({"holder": record.id})
@@ -92,7 +121,7 @@ class Claims:
             return None
         if not last.client:
             return None
-        if last.client == self.client:
+        if last.client == self.client or (last.resumes and last.owner == self.owner):
             is_used = self.is_used_here(record.id)
             return (
                 HeldElsewhereError(f"VDI {name!r} is in use here", last.owner) if is_used else None
@@ -102,7 +131,8 @@ class Claims:
             return HeldElsewhereError(
                 f"VDI {name!r} is in use by {last.owner}, which does not reach etcd", last.owner
             )
-        if _has_ended(answers):
+        may_return = last.resumes and _place(last.owner) != _place(self.owner)
+        if _is_given_up(answers) or (_has_exited(answers) and not may_return):
             return None
         return HeldElsewhereError(
             f"VDI {name!r} may be in use by {last.owner}, which no storage node hears: if that host"
@@ -118,23 +148,37 @@ class Claims:
         lock = await self._store.get(self._keys.lock(record.id))
         if lock is not None:
             return held_by("", lock).owner or "another version of sheepfs"
-        last = None if record.clean else await self._last_holder(record)
+        last = await self._last_holder(record)
         return last.owner if last is not None and last.client else ""
+
+    async def last_owner(self, vdi: int) -> str:
+        """Return who attached the VDI last; empty if that mount has released it cleanly."""
+        found = await self._store.get(self._keys.holder(vdi))
+        return "" if found is None else HolderRecord.decode(found.value).owner
 
     async def _last_holder(self, record: VdiRecord) -> HolderRecord | None:
         found = await self._store.get(self._keys.holder(record.id))
         last = None if found is None else HolderRecord.decode(found.value)
-        return last if last is not None and last.generation == record.generation else None
+        if last is None or last.generation != record.generation:
+            return None
+        # A process that ends in order leaves the VDI clean, and still held for the next one.
+        return last if last.resumes or not record.clean else None
 
     async def _answers(self, question: dict[str, Any]) -> list[Answer]:
         return [] if self.ask is None else await self.ask(question)
 
 
-def _has_ended(answers: list[Answer]) -> bool:
-    """Return whether a mount that none of these nodes hears has ended."""
-    return any(answer.get("ended") for answer in answers) or (
-        bool(answers) and all(answer.get("silent_s", 0.0) > GIVEN_UP_S for answer in answers)
-    )
+def _has_exited(answers: list[Answer]) -> bool:
+    return any(answer.get("ended") for answer in answers)
+
+
+def _is_given_up(answers: list[Answer]) -> bool:
+    return bool(answers) and all(answer.get("silent_s", 0.0) > GIVEN_UP_S for answer in answers)
+
+
+def _place(owner: str) -> list[str]:
+    """Return host and mount point of `host:pid:mountpoint`."""
+    return owner.split(":", 2)[::2]
 
 
 def asking(router: Router) -> Ask:

@@ -53,7 +53,7 @@ async def force_unlock(
         draft.unchanged(keys.vdi(name), revision)
         fencing = await draft.get(keys.fencing, FencingRecord) or FencingRecord()
         now = await draft.read(keys.lock(vdi))
-        if now is None and record.clean:
+        if now is None and record.clean and not await catalog.claims.holder(record):
             return owner  # It detached by itself.
         if now is not None and (lock is None or now.mod_revision != lock.mod_revision):
             holder = await catalog.claims.holder(record)
@@ -64,8 +64,10 @@ async def force_unlock(
             )
         generation = fencing.generation_after(record.generation)
         draft.put(keys.vdi(name), dataclasses.replace(record, generation=generation))
-        draft.put(keys.holder(vdi), HolderRecord(generation, owner))
+        # Without its name, or its next process would find itself the last holder, and go on.
+        draft.put(keys.holder(vdi), HolderRecord(generation, ""))
         draft.delete(keys.lock(vdi))
+        draft.delete(keys.opener(vdi, owner))  # Its files are fenced, though it may not know yet.
         return owner
 
     return await catalog.records.commit(decide)

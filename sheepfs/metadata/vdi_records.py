@@ -352,6 +352,7 @@ class VdiRecords:
         lock = await draft.read(keys.lock(record.id))
         try:
             await self._claims.check(name, record, lock, Purpose.WORK)
+            await self._claims.check_not_open(name, record.id)
         except HeldElsewhereError:
             if not lives_on:
                 raise

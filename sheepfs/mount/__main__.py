@@ -22,7 +22,7 @@ from sheepfs import __version__, poller
 from sheepfs.core.backend import Namespace
 from sheepfs.core.errors import SheepError, UnreachableError, UsageError
 from sheepfs.core.names import check_cluster_name
-from sheepfs.journal import Journal, create_file
+from sheepfs.journal import Journal, check_version, create_file
 from sheepfs.monitoring.exporter import Exporter
 from sheepfs.monitoring.logs import FORMATS, LEVELS, add_log_options, fields, log_to_stderr
 from sheepfs.mount import background as daemon
@@ -380,6 +380,7 @@ async def _take_journal(settings: Settings, place: Place, connect: Connect) -> J
     owner = f"{socket.gethostname()}:{os.getpid()}:{place.path}"
     file = create_file() if place.kept is None else place.kept.journal
     asked_at = None
+    check_version(file)  # Before the process that can serve it is asked to leave.
     if settings.replace and (process := keeper.server(file)):
         async with connect(settings.etcd, settings.cluster, owner, Journal()):
             log.info("process %d is asked to leave %s", process, place.path)

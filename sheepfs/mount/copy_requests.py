@@ -84,7 +84,7 @@ class CopyRequests:
             self._replies.send((protocol.encode_reply(unique, pack(copied)),))
 
     async def _copy(self, request: protocol.CopyRange) -> int:
-        source = self._handles.get(request.source_fh).node
+        source = self._handles.get(request.source_fh)
         target = self._handles.get(request.target_fh)
         if not target.writable:
             raise _error(errno.EBADF)
@@ -93,16 +93,12 @@ class CopyRequests:
         if request.target_offset >= MAX_VDI_SIZE:
             raise _error(errno.EFBIG)
         length = min(request.length, MAX_VDI_SIZE - request.target_offset)
-        code = await self._handles.attached(target.node)
-        if code:
-            raise _error(code)
-        return await self._handles.namespace.copy_range(
-            source.volume,
-            request.source_offset,
-            target.node.volume,
-            request.target_offset,
-            length,
-        )
+        await self._handles.sharing.revalidate(source.node.id)
+        async with self._handles.changing(target) as volume:
+            origin = self._handles.get(source.fh).node.volume  # It may be fenced by now.
+            return await self._handles.namespace.copy_range(
+                origin, request.source_offset, volume, request.target_offset, length
+            )
 
 
 def _error(code: int) -> OSError:

@@ -28,8 +28,9 @@ from sheepfs.core.geometry import MAX_VDI_SIZE
 from sheepfs.core.wire import Buffer
 from sheepfs.mount import protocol
 from sheepfs.mount.copy_requests import CopyRequests
-from sheepfs.mount.handles import Handles, Node
+from sheepfs.mount.handles import Handle, Handles, Node
 from sheepfs.mount.lock_requests import LockRequests
+from sheepfs.mount.locks import MAX_OFFSET
 from sheepfs.mount.protocol import FallocateMode, Op, Seek
 from sheepfs.mount.replies import Replies
 from sheepfs.mount.window import LARGE, Window
@@ -98,16 +99,19 @@ class Requests:
         fh, offset, size, _, _, _, _ = _transfer(request, _AT)
         handle = self._by_fh.get(fh)
         if handle is None:
-            self._replies.fail(unique, errno.EBADF)
+            self._replies.fail(unique, self._handles.refusal(fh))
+            return
+        if not handle.node.attached and handle.writable and handle.node.holder.hold.resumes:
+            self._nursery.start_soon(self._read_later, unique, handle.node, bytes(request))
             return
         began = _clock()
         meter = handle.node.traffic.read
         replies = self._replies
 
         def done(code: int, buffers: Sequence[Buffer]) -> None:
-            if code:
+            if code or fh not in self._by_fh:  # It may have been fenced while it waited.
                 meter.errors += 1
-                self._replies.fail(unique, code)
+                self._replies.fail(unique, code or errno.EIO)
                 return
             length = _OUT_SIZE
             for part in buffers:
@@ -125,11 +129,16 @@ class Requests:
         else:
             _in_turn(node, node.reads, size, partial(node.volume.read, offset, size), done)
 
+    async def _read_later(self, unique: int, node: Node, request: bytes) -> None:
+        """Read once it is clear whether another host has taken the disk that was offered."""
+        async with node.gate:
+            self._read(unique, memoryview(request))
+
     def _write(self, unique: int, request: memoryview) -> None:
         fh, offset, size, _, _, flags, _ = _transfer(request, _AT)
         handle = self._by_fh.get(fh)
         if handle is None:
-            self._replies.fail(unique, errno.EBADF)
+            self._replies.fail(unique, self._handles.refusal(fh))
             return
         if len(request) != protocol.WRITE_DATA + size:
             raise ProtocolError(f"WRITE of {size} bytes in a request of {len(request)}")
@@ -141,6 +150,7 @@ class Requests:
         node = handle.node
         meter = node.traffic.write
         replies = self._replies
+        holder = node.holder
 
         def replied(code: int) -> None:
             if code:
@@ -150,23 +160,33 @@ class Requests:
             replies.send_soon(protocol.encode_written(unique, size))
             meter.add(_clock() - began, size)
 
-        done = _flush_between(node, replied) if flags & _O_DSYNC else replied
+        def written(code: int) -> None:
+            holder.in_flight -= 1
+            holder.changes += 1
+            if flags & _O_DSYNC and not code:
+                holder.flush(replied)
+            else:
+                replied(code)
+
         appends = bool(flags & _O_APPEND and not unique & protocol.RESENT)
-        if node.attached and size <= LARGE and node.volume.throttle is None and not appends:
-            node.volume.write(offset, data, done)
+        if handle.may_change and size <= LARGE and node.volume.throttle is None and not appends:
+            holder.in_flight += 1
+            node.volume.write(offset, data, written)
         else:
-            self._queue_write(unique, node, offset, data, done, appends=appends)
+            self._queue_write(unique, handle, offset, data, written, appends=appends)
 
     def _queue_write(
-        self, unique: int, node: Node, offset: int, data: bytes, done: Done, *, appends: bool
+        self, unique: int, handle: Handle, offset: int, data: bytes, done: Done, *, appends: bool
     ) -> None:
         """Write once the VDI is attached and it is this write's turn, unless it was withdrawn.
 
         Args:
             appends: write at the end, which the kernel may not know (appends.py).
         """
+        node = handle.node
 
         def attached(code: int) -> None:
+            node.holder.in_flight += 1
             if code:
                 self.withdraw(unique)
                 done(code)
@@ -177,19 +197,21 @@ class Requests:
                 self._replies.changed(node.id)
 
         def start(place: int, done: Done) -> None:
-            if unique in self._queued:
-                self._queued.remove(unique)
+            is_wanted = unique in self._queued
+            self.withdraw(unique)
+            if is_wanted and handle.fh in self._by_fh:
                 node.volume.write(place, data, done)
             else:
-                done(errno.EINTR)
+                done(errno.EIO if is_wanted else errno.EINTR)
 
         self._queued.add(unique)
-        self._handles.when_attached(node, attached)
+        self._handles.when_writable(handle, attached)
 
     def _fsync(self, unique: int, request: memoryview) -> None:
-        handle = self._by_fh.get(protocol.decode_fh(request))
+        fh = protocol.decode_fh(request)
+        handle = self._by_fh.get(fh)
         if handle is None:
-            self._replies.fail(unique, errno.EBADF)
+            self._replies.fail(unique, self._handles.refusal(fh, flushes=True))
         elif handle.node.attached:
             began = _clock()
             meter = handle.node.traffic.flush
@@ -201,22 +223,18 @@ class Requests:
                 else:
                     meter.add(_clock() - began, 0)
 
-            handle.node.volume.flush(flushed)
+            handle.node.holder.flush(flushed)
         else:
-            self._unattached_flush(unique, handle.node)
+            self._replies.start(unique, partial(self._unattached_flush, handle), b"")
 
-    def _unattached_flush(self, unique: int, node: Node) -> None:
+    async def _unattached_flush(self, handle: Handle, _: bytes) -> bytes:
         """An unattached VDI has nothing to flush, but wait for a detach that is flushing."""
-        if node.gate.locked():
-            self._replies.start(unique, self._wait_gate, node.id.to_bytes(8, "little"))
-        else:
-            self._replies.fail(unique, 0)
-
-    async def _wait_gate(self, raw: bytes) -> bytes:
-        node = self._handles.nodes.get(int.from_bytes(raw, "little"))
-        if node is not None:
-            async with node.gate:
-                pass
+        async with handle.node.gate:
+            pass
+        if handle.fh not in self._by_fh and (
+            code := self._handles.refusal(handle.fh, flushes=True)
+        ):
+            raise OSError(code, os.strerror(code))
         return b""
 
     def _flush(self, unique: int, request: memoryview) -> None:
@@ -224,18 +242,12 @@ class Requests:
         fh, owner = protocol.decode_flush(request)
         handle = self._by_fh.get(fh)
         if handle is None:
-            self._replies.fail(unique, errno.EBADF)
+            self._replies.fail(unique, self._handles.refusal(fh, flushes=True))
             return
         node = handle.node
-
-        def done(code: int) -> None:
-            if self._handles.unlock(node, owner):
-                self._nursery.start_soon(self.locks.detach_and_reply, unique, node, code)
-            else:
-                self._replies.fail(unique, code)
-
+        done = partial(self.locks.unlock, unique, node, owner, 0, MAX_OFFSET)
         if handle.writable and node.attached:
-            node.volume.flush(done)
+            node.holder.flush(done)
         else:
             done(0)
 
@@ -257,7 +269,7 @@ class Requests:
         It reserves nothing, but fails where the space is not there even now.
         """
         fh, offset, length, mode = protocol.decode_fallocate(raw)
-        node = self._handles.get(fh).node
+        handle = self._handles.get(fh)
         known = FallocateMode.KEEP_SIZE | FallocateMode.PUNCH_HOLE | FallocateMode.ZERO_RANGE
         if mode & ~known:
             raise OSError(errno.EOPNOTSUPP, os.strerror(errno.EOPNOTSUPP))
@@ -265,19 +277,17 @@ class Requests:
         if end > MAX_VDI_SIZE:
             raise OSError(errno.EFBIG, os.strerror(errno.EFBIG))
         # The attach itself goes on if the program is interrupted.
-        if code := await self._handles.attached(node):
-            raise OSError(code, os.strerror(code))
-        volume = node.volume
-        if mode & (FallocateMode.PUNCH_HOLE | FallocateMode.ZERO_RANGE):
-            inside = min(end, volume.size) - offset
-            if inside > 0:
-                await volume.punch(offset, inside)
-        else:
-            missing = length - volume.attributes().allocated
-            if missing > 0 and missing > (await self._handles.namespace.capacity()).available:
-                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-        if not mode & FallocateMode.KEEP_SIZE and end > volume.size:
-            await volume.resize(end)
+        async with self._handles.changing(handle) as volume:
+            if mode & (FallocateMode.PUNCH_HOLE | FallocateMode.ZERO_RANGE):
+                inside = min(end, volume.size) - offset
+                if inside > 0:
+                    await volume.punch(offset, inside)
+            else:
+                missing = length - volume.attributes().allocated
+                if missing > 0 and missing > (await self._handles.namespace.capacity()).available:
+                    raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+            if not mode & FallocateMode.KEEP_SIZE and end > volume.size:
+                await volume.resize(end)
         return b""
 
     async def _lseek(self, raw: bytes) -> bytes:
@@ -316,15 +326,3 @@ def _in_turn(
         submit()
     else:
         node.volume.throttle.begin(size_bytes, submit)
-
-
-def _flush_between(node: Node, done: Done) -> Done:
-    """Return a callback for a write that flushes the volume before `done` is called."""
-
-    def written(code: int) -> None:
-        if code:
-            done(code)
-        else:
-            node.volume.flush(done)
-
-    return written

@@ -1,14 +1,14 @@
 """Open files of the mount: handles as the kernel numbers them, and the volumes behind them.
 
 Always holds:
-- A `Node` exists exactly as long as one of its handles is open; all handles of a VDI share it.
-- `Node.attached` is False while an attach or detach is in progress: a change that comes then waits
-  for `Node.gate`, so that none slips through to a volume that is being released.
+- All handles of a VDI share one `Node`, which lives until the last of them has finished closing.
+- The disk's state machine (`sheepfs.core.holding`) decides. `Node.attached` and `Handle.may_change`
+  only cache its answers for the data path, and `_follow` alone sets them.
+- A file that the machine has fenced is closed here at once, so no request finds its handle.
 - A snapshot is opened for reading alone, so no change of it can come this far.
 - State that the next process needs (files that programs have open, locks) is in the journal before
   the reply is sent.
-- Opening never attaches; the first change, or lock that means writing, does. The VDI is released
-  when the last such lock is dropped (live migration), or else with its last handle.
+- Opening never attaches; the first change, or lock that means writing, does.
 """
 
 from __future__ import annotations
@@ -18,32 +18,36 @@ import itertools
 import logging
 import os
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager
 from functools import partial
 
 import trio
 
-from sheepfs.core.backend import Namespace, OpenVolume
+from sheepfs.callbacks import OperationError, completion
+from sheepfs.core.backend import Done, Namespace, OpenVolume, Sharing
 from sheepfs.core.errors import (
-    FencedError,
     HeldElsewhereError,
     ReadOnlyError,
     SheepError,
     VdiNotFoundError,
     to_errno,
 )
+from sheepfs.core.holding import DEAD, Disk, Event, File, FileEvent
+from sheepfs.hold_table import FILES, LOCKS
 from sheepfs.journal import Journal
 from sheepfs.mount.appends import Appends
+from sheepfs.mount.holder import RETRY_S as RETRY_S
+from sheepfs.mount.holder import Holder
 from sheepfs.mount.interrupts import Interrupts
-from sheepfs.mount.locks import MAX_OFFSET, Lock, LockTable, means_writing
+from sheepfs.mount.locks import MAX_OFFSET, Lock, LockTable, denies_writers, means_writing
 from sheepfs.mount.window import Window
 
 log = logging.getLogger(__name__)
 
 CLOSING_S = 1.0
 """How long an open waits for the file's previous close to finish."""
-
-RETRY_S = 0.5
+OPEN_POLL_S = 0.01
 
 
 class Node:
@@ -51,12 +55,12 @@ class Node:
 
     __slots__ = (
         "appends",
+        "asks",
         "attached",
-        "gate",
         "handles",
         "held_elsewhere",
+        "holder",
         "id",
-        "leaving",
         "locks",
         "reads",
         "traffic",
@@ -76,6 +80,7 @@ class Node:
         self.handles = 0
         self.writable: set[int] = set()
         """Handles that are open for writing."""
+        self.holder: Holder
         self.attached = False
         self.appends = Appends()
         self.reads, self.writes = Window(), Window()
@@ -85,11 +90,29 @@ class Node:
         self.locks = LockTable(on_locks)
         self.unlocked = trio.Event()
         """Set, and replaced by a fresh one, whenever a lock is dropped."""
-        self.leaving = 0
-        """Detach tasks that are running because a closed handle had the last writer's lock."""
-        self.gate = trio.Lock()
         self.waiting: list[Callable[[int], None]] = []
         """Changes that came before the VDI was attached, in order."""
+        self.asks = False
+        """One of them is worth asking another host for the VDI."""
+
+    @property
+    def gate(self) -> trio.Lock:
+        """Held during an attach or detach."""
+        return self.holder.gate
+
+    @property
+    def leaving(self) -> bool:
+        """Whether the VDI is being released, or is about to be."""
+        hold = self.holder.hold
+        is_unneeded = self.attached and not hold.is_needed(locked=self.is_locked_by_writer())
+        return is_unneeded or hold.allows(Event.DETACHED)
+
+    def denies_writers(self) -> bool:
+        """Return whether a reader's lock says that nobody may write."""
+        return any(
+            denies_writers(lock) and not self.is_locked_by_writer(lock.owner)
+            for lock in self.locks.held
+        )
 
     def is_locked_by_writer(self, owner: int | None = None) -> bool:
         """Return whether a lock means writing: any, or one of this owner."""
@@ -103,12 +126,13 @@ class Node:
 class Handle:
     """One open file; `fh` is its number in the kernel's requests."""
 
-    __slots__ = ("fh", "node", "writable")
+    __slots__ = ("fh", "may_change", "node", "writable")
 
     def __init__(self, fh: int, node: Node, *, writable: bool) -> None:
         self.fh = fh
         self.node = node
         self.writable = writable
+        self.may_change = False
 
 
 def code_of(error: Exception, what: str) -> int:
@@ -137,6 +161,11 @@ class Handles:
         self.namespace = namespace
         self._nursery = nursery
         self._journal = journal
+        self._holds = journal.holds
+        self.sharing: Sharing = getattr(namespace, "sharing", None) or Sharing()
+        self.sharing.on_lost, self.sharing.on_handover = self._lose, self._hand_over
+        self._alive: dict[int, Node] = {}
+        """`nodes`, and those that are still closing."""
         # Start above any number that an earlier process of this mount used.
         self._numbers = itertools.count(time.monotonic_ns())
         self._closing: dict[int, int] = {}
@@ -154,76 +183,127 @@ class Handles:
         """
         if self.stopping:
             raise OSError(errno.ENOTCONN, "the mount is being stopped")
-        if vdi not in self.nodes:
-            # The previous user may have been fenced; that volume fails all I/O until it is closed.
-            with trio.move_on_after(CLOSING_S):
-                await self.wait_closed(vdi)
-        volume = await self.namespace.open(vdi, again=again)
+        volume = await self._open_volume(vdi, again=again)
         writable = flags & os.O_ACCMODE != os.O_RDONLY
         if volume.read_only and (writable or flags & os.O_TRUNC):
             await volume.close()
             raise ReadOnlyError(f"{volume.attributes().name} is a snapshot")
-        # No await from here on: the handle must not be lost.
-        return self._add(next(self._numbers), vdi, volume, writable=writable)
+        handle = self._new(vdi, volume, writable=writable)
+        try:
+            if writable and not handle.node.attached:
+                await self.sharing.wait_announced(vdi)
+        except BaseException:
+            self.release(handle.fh)
+            raise
+        return handle
+
+    async def _open_volume(self, vdi: int, *, again: bool) -> OpenVolume:
+        """Open a volume once it is clear whether the files that are open now have lost it."""
+        if vdi not in self.nodes:
+            with trio.move_on_after(CLOSING_S):
+                await self.wait_closed(vdi)
+        if self._holds[vdi].disk is not Disk.FREE:
+            await self.sharing.revalidate(vdi)
+        while not self._holds[vdi].admits_opens:  # noqa: ASYNC110
+            await trio.sleep(OPEN_POLL_S)
+        return await self.namespace.open(vdi, again=again)
+
+    def _new(self, vdi: int, volume: OpenVolume, *, writable: bool) -> Handle:
+        handle = self._add(next(self._numbers), vdi, volume, writable=writable)
+        handle.node.holder.step(self._holds[vdi].opened(handle.fh, writable=writable))
+        return handle
 
     def _add(self, fh: int, vdi: int, volume: OpenVolume, *, writable: bool) -> Handle:
-        node = self.nodes.get(vdi)
-        if node is None:
-            node = self.nodes[vdi] = Node(vdi, volume, partial(self._locked, vdi))
+        node = self._alive.get(vdi)
+        if node is None or node.volume is not volume:
+            node = self._alive[vdi] = Node(vdi, volume, partial(self._locked, vdi))
+            node.holder = Holder(
+                vdi, volume, self._holds, self.sharing, node.is_locked_by_writer,
+                partial(self._follow, node),
+            )  # fmt: skip
+        self.nodes[vdi] = node
         node.handles += 1
         if writable:
             node.writable.add(fh)
         handle = self.by_fh[fh] = Handle(fh, node, writable=writable)
         return handle
 
+    def _follow(self, node: Node) -> None:
+        """Make the handles, and what other hosts know, agree with the machine and the locks."""
+        hold = node.holder.hold
+        if hold.disk is Disk.HELD and not node.attached:
+            node.appends = Appends(node.volume.size)
+        node.attached = hold.disk is Disk.HELD
+        locked = node.is_locked_by_writer()
+        for fh, file in hold.files.items():
+            if handle := self.by_fh.get(fh):
+                handle.may_change = hold.may_change(fh, locked=locked)
+                if file in DEAD:
+                    self._nursery.start_soon(self._close, self._remove(handle))
+        if not node.volume.read_only:
+            denies = node.denies_writers()
+            self.sharing.announce(node.id, writable=bool(node.writable), denies_writers=denies)
+
     def get(self, fh: int) -> Handle:
-        """Return an open handle. Raises OSError (EBADF) if there is none of that number."""
+        """Return an open handle. Raises OSError (`refusal`) if there is none of that number."""
         handle = self.by_fh.get(fh)
         if handle is None:
-            raise OSError(errno.EBADF, os.strerror(errno.EBADF))
+            code = self.refusal(fh)
+            raise OSError(code, os.strerror(code))
         return handle
+
+    def refusal(self, fh: int, *, flushes: bool = False) -> int:
+        """Return the errno for a request whose handle is gone; for a flush it may be 0."""
+        file = self._holds[self._holds.find(fh)].files.get(fh)
+        if file is None:
+            return errno.EBADF
+        return 0 if flushes and file is File.REVOKED else errno.EIO
 
     def release(self, fh: int) -> None:
         """Forget a handle at once, drop its locks, and close the volume in a task."""
-        handle = self.by_fh.pop(fh, None)
-        if handle is None:
-            return
-        self._nursery.start_soon(self._close, self._remove(handle))
+        if node := self._forget(fh):
+            self._nursery.start_soon(self._close, node)
 
     async def close(self, handle: Handle) -> None:
         """Close a handle that the mount opened for itself."""
-        if self.by_fh.pop(handle.fh, None) is not None:
-            await self._close(self._remove(handle))
+        if node := self._forget(handle.fh):
+            await self._close(node)
+
+    def _forget(self, fh: int) -> Node | None:
+        """Tell the machine that a file is closed; return the node whose volume must follow."""
+        if handle := self.by_fh.get(fh):
+            node = self._remove(handle)
+            node.holder.step(node.holder.hold.closed(fh))
+            return node
+        if vdi := self._holds.find(fh):
+            self._holds[vdi] = self._holds[vdi].closed(fh)
+        return None
 
     def _remove(self, handle: Handle) -> Node:
-        node = handle.node
-        self._journal.change({"files": {str(handle.fh): None}})
+        node = self.by_fh.pop(handle.fh).node
+        handle.may_change = False
+        self._journal.change({FILES: {str(handle.fh): None}})
         node.handles -= 1
         if not node.handles:
             del self.nodes[node.id]
         self._closing[node.id] = self._closing.get(node.id, 0) + 1
-        if self._unlock(node, partial(node.locks.release_handle, handle.fh)) and node.handles:
-            node.leaving += 1
-            self._nursery.start_soon(self._leave, node)
         node.writable.discard(handle.fh)
+        node.locks.release_handle(handle.fh)
+        self.wake(node)
         return node
 
     def unlock(self, node: Node, owner: int, start: int = 0, end: int = MAX_OFFSET) -> bool:
         """Drop an owner's locks in a range; return whether the last writer's lock went too."""
-        return self._unlock(node, partial(node.locks.release, owner, start, end))
-
-    def _unlock(self, node: Node, release: Callable[[], bool]) -> bool:
         had_writer = node.is_locked_by_writer()
-        if release():
+        if node.locks.release(owner, start, end):
             self.wake(node)
         return had_writer and not node.is_locked_by_writer()
 
     async def _close(self, node: Node) -> None:
         try:
+            await self.detach(node)
             # Behind an attach or detach under way, so that the volume sees one thing at a time.
             async with node.gate:
-                if not node.handles:
-                    node.attached = False
                 await node.volume.close()
         except Exception as error:
             code_of(error, f"closing VDI {node.id}")
@@ -231,6 +311,8 @@ class Handles:
             self._closing[node.id] -= 1
             if not self._closing[node.id]:
                 del self._closing[node.id]
+                if node.id not in self.nodes:
+                    del self._alive[node.id]
             self._closed.set()
             self._closed = trio.Event()
 
@@ -251,63 +333,77 @@ class Handles:
 
     def opened(self, fh: int, request: int) -> None:
         """Note that a program is about to be given a handle, in the answer to this request."""
-        handle = self.by_fh[fh]
-        self._journal.change({"files": {str(fh): [handle.node.id, handle.writable, request]}})
+        if handle := self.by_fh.get(fh):
+            self._journal.change({FILES: {str(fh): [handle.node.id, handle.writable, request]}})
 
     def _locked(self, vdi: int, locks: Sequence[Lock]) -> None:
-        self._journal.change({"locks": {str(vdi): list(locks) or None}})
+        self._journal.change({LOCKS: {str(vdi): list(locks) or None}})
+        node = self._alive[vdi]
+        writers = [
+            lock.handle
+            for lock in locks
+            if means_writing(lock, writable=lock.handle in node.writable)
+        ]
+        node.holder.step(node.holder.hold.after_file(FileEvent.LOCK, *writers))
 
     async def restore(self) -> None:
         """Restore the open files and locks of the previous process.
 
         Raises: SheepError.
         """
-        files = self._journal.document.get("files", {})
-        locks = self._journal.document.get("locks", {})
-        for fh, (vdi, writable, _) in list(files.items()):
-            try:
-                volume = await self.namespace.open(vdi, again=True)
-            except VdiNotFoundError:
-                log.error("VDI %d, which a program has open, was deleted for good meanwhile", vdi)
+        for fh, (vdi, writable, _) in list(self._journal.document.get(FILES, {}).items()):
+            if volume := await self._reopen(vdi):
+                self._add(int(fh), vdi, volume, writable=writable)
             else:
-                node = self._add(int(fh), vdi, volume, writable=writable).node
-                node.locks.held = [Lock(*lock) for lock in locks.get(str(vdi), ())]
+                self._journal.change({FILES: {fh: None}})
+        for vdi, node in list(self.nodes.items()):
+            locks = [Lock(*row) for row in self._journal.document.get(LOCKS, {}).get(str(vdi), ())]
+            node.locks.held = [lock for lock in locks if lock.handle in self.by_fh]
+            self._locked(vdi, node.locks.held)
+        await self.sharing.restored()
+
+    async def _reopen(self, vdi: int) -> OpenVolume | None:
+        """Open a VDI that the previous process had open; if it is gone, its files are fenced."""
+        try:
+            return await self.namespace.open(vdi, again=True)
+        except VdiNotFoundError:
+            log.error("VDI %d, which a program has open, was deleted for good meanwhile", vdi)
+        for event in (Event.RESUME, Event.LOSE, Event.DETACHED):
+            if self._holds[vdi].allows(event):
+                self._holds[vdi] = self._holds[vdi].after(event)
+        self._journal.forget_held(vdi)
+        return None
+
+    def to_resume(self) -> set[int]:
+        """Return the VDIs that need `go_on` before any request."""
+        return {*self.namespace.held_before(), *self._holds.to_resume()}
 
     def forget_request(self, request: int) -> None:
         """Close what was opened for a request that the kernel has no answer to."""
-        for fh, (_, _, number) in list(self._journal.document.get("files", {}).items()):
+        for fh, (_, _, number) in list(self._journal.document.get(FILES, {}).items()):
             if number == request:
                 self.release(int(fh))
 
     async def go_on(self, vdi: int) -> None:
         """Reattach a VDI that the previous process held, as soon as possible.
 
-        If another host has taken it meanwhile, or it is gone, its files are closed here: programs
-        get EBADF, and do not see the other host's writes. Any other failure is retried, since a
-        program could never get its files back.
+        If another host has taken it meanwhile, or it is gone, its open files are fenced.
         """
         while not self.stopping:
             try:
-                return await self._hold_again(vdi)
-            except (FencedError, VdiNotFoundError) as error:
-                log.error("VDI %d is lost to the programs that have it open: %s", vdi, error)
-                for handle in [h for h in self.by_fh.values() if h.node.id == vdi]:
-                    self.release(handle.fh)
-                return None
+                volume = await self._reopen(vdi)
             except SheepError as error:
                 log.warning("VDI %d is waiting to be reattached: %s", vdi, error)
-            await trio.sleep(RETRY_S)
-        return None
+                await trio.sleep(RETRY_S)
+                continue
+            if volume is not None:
+                handle = self._new(vdi, volume, writable=False)
+                await handle.node.holder.resume(lambda: self.stopping)
+                # If no program needs it any more, this flushes and detaches it cleanly.
+                self.release(handle.fh)
+            return
 
-    async def _hold_again(self, vdi: int) -> None:
-        handle = await self.open(vdi, os.O_RDWR, again=True)
-        try:
-            await self.attach(handle.node)
-        finally:
-            # If no program has it open any more, this flushes and detaches it cleanly.
-            await self.close(handle)
-
-    # -- attach ---------------------------------------------------------------------------------
+    # -- holding a disk -------------------------------------------------------------------------
 
     async def attach(self, node: Node) -> None:
         """Make this mount the VDI's one writer, if it is not yet.
@@ -316,43 +412,48 @@ class Handles:
             HeldElsewhereError: another mount holds it.
             SheepError: the backend cannot tell or fence.
         """
-        if node.attached:
-            return
-        # The last handle may still be closing, and its detach would undo our attach.
-        await self.wait_closed(node.id)
-        async with node.gate:
-            if node.attached:
-                return
-            try:
-                await node.volume.attach()
-            except HeldElsewhereError:
-                node.held_elsewhere = True
-                raise
-            node.attached = True
-            node.appends = Appends(node.volume.size)
-            node.held_elsewhere = False
+        node.held_elsewhere = False
+        try:
+            await node.holder.claim(lambda: node.asks)
+        except HeldElsewhereError:
+            node.held_elsewhere = True
+            raise
 
     async def detach(self, node: Node) -> int:
-        """Flush a VDI and let others attach it, unless a writer has locked it again meanwhile.
+        """Flush a VDI and let others attach it, unless a program needs it.
+
+        On return other hosts also know what is still open and locked here.
 
         Returns:
             0, or the errno of a flush that failed.
         """
-        async with node.gate:
-            if not node.attached or node.is_locked_by_writer():
-                return 0
-            node.attached = False
-            try:
-                await node.volume.detach()
-            except Exception as error:
-                return code_of(error, f"detaching VDI {node.id}")
-            return 0
-
-    async def _leave(self, node: Node) -> None:
+        if self._alive.get(node.id) is not node:
+            return 0  # It is closed; the machine may be another node's by now.
         try:
-            await self.detach(node)
-        finally:
-            node.leaving -= 1
+            if node.denies_writers():
+                await self.sharing.wait_announced(node.id)  # No writer may get in between.
+            await node.holder.release()
+        except Exception as error:
+            return code_of(error, f"detaching VDI {node.id}")
+        await self.sharing.wait_announced(node.id)
+        return 0
+
+    def _lose(self, vdi: int) -> None:
+        if node := self._alive.get(vdi):
+            node.holder.fire(Event.LOSE)
+
+    async def _hand_over(self, vdi: int) -> None:
+        """Let another host have a VDI. Raises HeldElsewhereError: it is in use here."""
+        if node := self._alive.get(vdi):
+            await node.holder.wait_quiet()
+            detached = trio.Event()
+            # The request may be withdrawn, and half a hand-over would block the files for ever.
+            self._nursery.start_soon(self._offer, node, detached)
+            await detached.wait()
+
+    async def _offer(self, node: Node, detached: trio.Event) -> None:
+        await node.holder.offer(detached, lambda: self.stopping)
+        await self.detach(node)
 
     def when_attached(self, node: Node, then: Callable[[int], None]) -> None:
         """Call `then` with 0 once the VDI is attached, or with the errno why it cannot be."""
@@ -363,22 +464,51 @@ class Handles:
         if len(node.waiting) == 1:
             self._nursery.start_soon(self._attach_for_waiting, node)
 
+    def when_writable(self, handle: Handle, then: Done, *, asks: bool = True) -> None:
+        """Call `then` with 0 once a file may change its VDI, or with the errno why it may not.
+
+        Args:
+            asks: request a hand-over if another host holds it.
+        """
+        node = handle.node
+
+        def attached(code: int) -> None:
+            if not code and handle.fh in self.by_fh and not handle.may_change:
+                node.holder.step(node.holder.hold.after_file(FileEvent.WRITE, handle.fh))
+            then(code or (0 if handle.may_change else self.refusal(handle.fh)))
+
+        if handle.fh not in self.by_fh:
+            then(self.refusal(handle.fh))
+            return
+        node.asks |= asks and not node.attached
+        self.when_attached(node, attached)
+
     async def attached(self, node: Node) -> int:
         """Wait until the VDI is attached; return 0, or the errno why it cannot be.
 
         Cancellation: ends the waiting only; the attach itself goes on in a task of its own.
         """
-        tried = trio.Event()
-        result = 0
+        try:
+            await completion(partial(self.when_attached, node))
+        except OperationError as error:
+            return error.errno
+        return 0
 
-        def done(code: int) -> None:
-            nonlocal result
-            result = code
-            tried.set()
+    @asynccontextmanager
+    async def changing(
+        self, handle: Handle, *, asks: bool = True, is_durable: bool = False
+    ) -> AsyncIterator[OpenVolume]:
+        """Let the block change a file's volume; see `when_writable` and `Holder.changing`.
 
-        self.when_attached(node, done)
-        await tried.wait()
-        return result
+        Raises OSError: the file may not.
+        """
+        try:
+            while not handle.may_change:
+                await completion(partial(self.when_writable, handle, asks=asks))
+        except OperationError as error:
+            raise OSError(error.errno, os.strerror(error.errno)) from None
+        with handle.node.holder.changing(is_durable=is_durable):
+            yield handle.node.volume
 
     async def _attach_for_waiting(self, node: Node) -> None:
         code = 0
@@ -386,7 +516,7 @@ class Handles:
             await self.attach(node)
         except Exception as error:
             code = code_of(error, f"attaching VDI {node.id}")
-        waiting, node.waiting = node.waiting, []
+        waiting, node.waiting, node.asks = node.waiting, [], False
         for then in waiting:
             then(code)
 

@@ -2,8 +2,10 @@
 
 Always holds:
 - A lock that means writing (`locks.means_writing`) needs the VDI attached here; a VDI that another
-  mount holds is locked by a foreign owner. All other locks are this mount's alone: they attach
-  nothing, and stay when the VDI is released or held by another mount.
+  mount holds is locked by a foreign owner. All other locks attach nothing, and stay when the VDI is
+  released or held by another mount.
+- A reader's lock against writers (`locks.denies_writers`) keeps other hosts from attaching the VDI
+  for writing, from before its reply. The remaining locks are this mount's alone.
 - A snapshot is never attached: a lock of it that means writing fails (EROFS).
 - When the last lock that means writing is dropped, the VDI is released before the reply, so that
   the target of a live migration can attach it as soon as the source's unlock has returned.
@@ -21,7 +23,7 @@ import trio
 from sheepfs.core.errors import ProtocolError
 from sheepfs.mount import protocol
 from sheepfs.mount.handles import Handle, Handles, Node
-from sheepfs.mount.locks import Lock, foreign_conflict, means_writing
+from sheepfs.mount.locks import Lock, denies_writers, foreign_conflict, means_writing
 from sheepfs.mount.protocol import LockType, Op
 from sheepfs.mount.replies import Replies
 
@@ -57,6 +59,21 @@ class LockRequests:
         for scope in self.waiting.values():
             scope.cancel()
 
+    def unlock(
+        self, unique: int, node: Node, owner: int, start: int, end: int, code: int = 0
+    ) -> None:
+        """Drop an owner's locks in a range, and reply with `code` once other hosts can go on.
+
+        A migration's target attaches when this returns. QEMU may have reopened the file, closed the
+        handle with the locks, and be unlocking what it no longer has.
+        """
+        denied = node.denies_writers()
+        self._handles.unlock(node, owner, start, end)
+        if node.leaving or denied != node.denies_writers():
+            self._nursery.start_soon(self.detach_and_reply, unique, node, code)
+        else:
+            self._replies.fail(unique, code)
+
     async def detach_and_reply(self, unique: int, node: Node, code: int = 0) -> None:
         """Detach the VDI, then reply with `code`, or the errno of a flush that failed."""
         detached = await self._handles.detach(node)
@@ -79,36 +96,32 @@ class LockRequests:
         blocker = handle.node.locks.conflict(wanted)
         if blocker is None:
             foreign = foreign_conflict(wanted, writable=handle.writable)
-            if foreign is not None and await self._is_in_use_elsewhere(handle.node, wanted.owner):
+            if foreign is not None and await self._is_in_use_elsewhere(handle.node, wanted):
                 blocker = foreign
         if blocker is None:
             return protocol.pack_lock(request.start, request.end, LockType.UNLOCK, 0)
         kind = LockType.WRITE if blocker.exclusive else LockType.READ
         return protocol.pack_lock(blocker.start, blocker.end, kind, blocker.pid)
 
-    async def _is_in_use_elsewhere(self, node: Node, owner: int) -> bool:
+    async def _is_in_use_elsewhere(self, node: Node, wanted: Lock) -> bool:
         if node.attached:
             return False
-        if node.is_locked_by_writer(owner):
+        if node.is_locked_by_writer(wanted.owner):
             # It goes on to write if nothing is in its way.
             return await self._held_elsewhere(node)
+        if denies_writers(wanted) and await self._handles.sharing.denies_writers(node.id):
+            return True
         return await node.volume.is_used_elsewhere()
 
     def _set(self, unique: int, raw: bytes, *, wait: bool) -> None:
         request = protocol.decode_lock(raw)
         handle = self._handles.by_fh.get(request.fh)
         if handle is None:
-            self._replies.fail(unique, errno.EBADF)
+            # The locks of a fenced file are gone already.
+            unlocks = request.type == LockType.UNLOCK
+            self._replies.fail(unique, 0 if unlocks else self._handles.refusal(request.fh))
         elif request.type == LockType.UNLOCK:
-            node = handle.node
-            gave_up = self._handles.unlock(node, request.owner, request.start, request.end)
-            # The reply waits: a migration's target attaches when this returns. QEMU may have
-            # reopened the file, closed the handle with the locks, and be unlocking what it no
-            # longer has.
-            if gave_up or node.leaving:
-                self._nursery.start_soon(self.detach_and_reply, unique, node)
-            else:
-                self._replies.fail(unique, 0)
+            self.unlock(unique, handle.node, request.owner, request.start, request.end)
         else:
             wanted = _lock_of(request)
             scope = self.waiting[unique] = trio.CancelScope()
@@ -125,21 +138,24 @@ class LockRequests:
             code = error.errno or errno.EIO
         finally:
             del self.waiting[unique]
+        if not code and handle.node.denies_writers():
+            await self._handles.sharing.wait_announced(handle.node.id)
         if not self._replies.fail(unique, code) and not code:
             # The kernel gave up on the request, so nobody would ever unlock this.
-            gave_up = self._handles.unlock(handle.node, wanted.owner, wanted.start, wanted.end)
-            if gave_up:
-                await self._handles.detach(handle.node)
+            self._handles.unlock(handle.node, wanted.owner, wanted.start, wanted.end)
+        if code or handle.node.leaving:
+            await self._handles.detach(handle.node)  # It may have been attached for nothing.
 
     async def _acquire(self, handle: Handle, wanted: Lock, *, wait: bool) -> int:
         node = handle.node
-        while True:
+        while handle.fh in self._handles.by_fh:
             writes = means_writing(wanted, writable=handle.writable)
             if writes and node.volume.read_only:
                 return errno.EROFS
+            writes = writes and not node.locks.conflict(wanted)  # Or it attaches for nothing.
             foreign = writes and await self._held_elsewhere(node)
-            if writes and not foreign and not node.attached:
-                continue  # Another program has released it since.
+            if handle.fh not in self._handles.by_fh or (writes and not (foreign or node.attached)):
+                continue  # It was lost since, or another program has released it.
             blocker = foreign_conflict(wanted, writable=handle.writable) if foreign else None
             if blocker is None:
                 blocker = node.locks.acquire(wanted)
@@ -149,6 +165,7 @@ class LockRequests:
                 return errno.EAGAIN
             with trio.move_on_after(FOREIGN_LOCK_POLL_S if foreign else float("inf")):
                 await node.unlocked.wait()
+        return self._handles.refusal(handle.fh)
 
 
 def _lock_of(request: protocol.LockRequest) -> Lock:

@@ -130,6 +130,11 @@ def means_writing(lock: Lock, *, writable: bool) -> bool:
     return writable and (lock.start, lock.end) != _LIBVIRT_RANGE
 
 
+def denies_writers(lock: Lock) -> bool:
+    """Return whether a lock covers the byte by which QEMU says that nobody else may write."""
+    return _is_in_qemu_ranges(lock) and lock.overlaps(201, 201)
+
+
 _QEMU_RANGES = (range(100, 104), range(200, 204))
 _QEMU_WRITER = (101, 103, 201, 203)
 _LIBVIRT_RANGE = (1, 1)
@@ -145,8 +150,7 @@ def foreign_conflict(wanted: Lock, *, writable: bool) -> Lock | None:
     The other mount's locks are not known here. It is assumed to be a QEMU that writes: read locks
     on the bytes of the permissions it has (write 101, resize 103) and of those it does not share
     (201, 203), so that a QEMU here finds what it finds beside one on the same host and prints
-    `Failed to get "write" lock`. Any other writer finds everything locked; readers' locks are local
-    to this host.
+    `Failed to get "write" lock`. Any other writer finds everything locked.
 
     Source: QEMU block/file-posix.c, RAW_LOCK_PERM_BASE and RAW_LOCK_SHARED_BASE.
     """

@@ -168,9 +168,16 @@ class Directory(pyfuse3.Operations):
         entry.st_mtime_ns = entry.st_atime_ns = int(attributes.modified * 1e9)
         entry.st_ctime_ns = int(max(attributes.changed, attributes.modified) * 1e9)
         entry.entry_timeout = entry.attr_timeout = TIMEOUT_S
+        if self._follows_other_hosts(attributes.id):
+            entry.attr_timeout = 0
         if attributes.id == pyfuse3.ROOT_INODE and not attributes.changed:
             entry.st_uid, entry.st_gid = self._uid, self._gid
         return entry
+
+    def _follows_other_hosts(self, inode: int) -> bool:
+        """Return whether a file must show another host's size at once: a migration's target."""
+        node = self.handles.nodes.get(inode)
+        return node is not None and bool(node.writable) and not node.attached
 
     async def _path(self, parent_inode: int, name: bytes) -> str:
         """Return a name with its folders."""
@@ -202,6 +209,8 @@ class Directory(pyfuse3.Operations):
     @_by_inode
     async def getattr(self, inode: int, ctx: pyfuse3.RequestContext) -> pyfuse3.EntryAttributes:
         """Attributes by inode."""
+        if self._follows_other_hosts(inode):
+            await self.handles.sharing.revalidate(inode)
         return self._entry(await self._attributes(inode))
 
     async def _attributes(self, inode: int) -> Attributes:
@@ -221,7 +230,7 @@ class Directory(pyfuse3.Operations):
     ) -> pyfuse3.EntryAttributes:
         """Truncate or grow, chmod, chown, touch."""
         if fields.update_size:
-            await self._resize(inode, attr.st_size)
+            await self._resize(inode, attr.st_size, fh)
         changes = (
             stat.S_IMODE(attr.st_mode) if fields.update_mode else None,
             attr.st_uid if fields.update_uid else None,
@@ -242,9 +251,12 @@ class Directory(pyfuse3.Operations):
             return self._entry(await self._namespace.set_attributes(inode, *changes))
         return await self.getattr(inode, ctx)
 
-    async def _resize(self, inode: int, size: int) -> None:
+    async def _resize(self, inode: int, size: int, fh: int | None) -> None:
         if size > MAX_VDI_SIZE:
             raise _refuse(errno.EFBIG)
+        if fh is not None:
+            await self._resize_open(self.handles.get(fh), size, asks=True)
+            return
         handle = await self.handles.open(inode, os.O_RDWR)
         try:
             await self._resize_open(handle, size)
@@ -253,10 +265,10 @@ class Directory(pyfuse3.Operations):
             self.handles.release(handle.fh)
         await self.handles.wait_closed(inode)
 
-    async def _resize_open(self, handle: Handle, size: int) -> None:
-        if code := await self.handles.attached(handle.node):
-            raise _refuse(code)
-        await handle.node.volume.resize(size)
+    async def _resize_open(self, handle: Handle, size: int, *, asks: bool = False) -> None:
+        """`asks`: for a hand-over. `cp` or `>` onto the disk of an idle VM must not get one."""
+        async with self.handles.changing(handle, asks=asks, is_durable=True) as volume:
+            await volume.resize(size)
 
     @_replies
     async def statfs(self, ctx: pyfuse3.RequestContext) -> pyfuse3.StatvfsData:
@@ -333,7 +345,10 @@ class Directory(pyfuse3.Operations):
         handle = await self.handles.open(inode, flags)
         if flags & os.O_TRUNC:
             try:
-                await self._resize_open(handle, 0)
+                if handle.writable:
+                    await self._resize_open(handle, 0)
+                else:
+                    await self._resize(inode, 0, None)
             except BaseException:
                 self.handles.release(handle.fh)
                 raise
@@ -358,7 +373,9 @@ class Directory(pyfuse3.Operations):
             except VdiNotFoundError:
                 # The name is kept for the snapshots of a VDI that was deleted.
                 raise exists from None
-        return await self.open(made.id, flags & ~os.O_EXCL, ctx), self._entry(made)
+        opened, entry = await self.open(made.id, flags & ~os.O_EXCL, ctx), self._entry(made)
+        entry.attr_timeout = TIMEOUT_S  # A new file is no migration's target.
+        return opened, entry
 
     @_replies
     async def mknod(

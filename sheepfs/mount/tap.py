@@ -210,7 +210,7 @@ class Tap:
         self._take(Op.INIT, protocol.IN_HEADER.unpack_from(greeting)[2], greeting)
         self._asked = 0  # The kernel got its INIT reply long ago, and accepts no other.
         await self._handles.restore()
-        for vdi in self._handles.namespace.held_before():
+        for vdi in self._handles.to_resume():
             self._later[vdi] = []
             self._nursery.start_soon(self._hold_again, vdi)
         if not self._replies.notify(protocol.encode_resend()):
@@ -320,6 +320,9 @@ class Tap:
         opened = protocol.amend_open(reply, op)
         if opened is not None:
             self._handles.opened(opened.fh, unique | protocol.RESENT)
+            handle = self._handles.by_fh.get(opened.fh)
+            if op == Op.OPEN and handle is not None:
+                self.changed(handle.node.id)  # Another host may have changed its size just now.
         if not self._replies.send((reply,)) and opened is not None:
             # Interrupted meanwhile: no RELEASE will come for this handle.
             self._handles.release(opened.fh)

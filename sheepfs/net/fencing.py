@@ -8,9 +8,9 @@ from collections.abc import Awaitable, Callable, Collection
 import trio
 
 from sheepfs.core.clustermap import NodeState
-from sheepfs.core.errors import RetryableError, SheepError, UnreachableError
-from sheepfs.core.wire import Op
-from sheepfs.net.link import Link
+from sheepfs.core.errors import FencedError, RetryableError, SheepError, Status, UnreachableError
+from sheepfs.core.wire import Header, Op
+from sheepfs.net.link import Link, next_request
 from sheepfs.net.router import Router
 
 log = logging.getLogger(__name__)
@@ -74,6 +74,43 @@ async def fence_everywhere(
         f"VDI {vdi} cannot be taken: node {silent} does not answer, and has not been voted out or "
         "is among the last that hold a group of it: bring it back (sheepctl cluster status)"
     )
+
+
+async def is_token_accepted(
+    router: Router, vdi: int, token: int, pool: int, attempt: int = 0
+) -> bool:
+    """Return True if no later holder had completed its attach when this was called.
+
+    All sync members of one group must say so: one alone may have been voted out without knowing it,
+    and the next holder does not fence that one. False: not all of them have answered.
+
+    Args:
+        attempt: chooses the group.
+
+    Raises FencedError: there is a later holder.
+    """
+    groups = router.map.pools[pool]
+    pg = (vdi + attempt) % len(groups)
+    links = [link for node in groups[pg].sync if (link := router.link(node))]
+    statuses: list[int] = []
+    answered = trio.Event()
+
+    def answer(link: Link, header: Header | None, payload: memoryview | None) -> None:
+        statuses.append(Status.BUSY if header is None else header.status)
+        if len(statuses) == len(links) or Status.FENCED in statuses:
+            answered.set()
+
+    if not links:
+        return False
+    # There is no object 0, so NOT_FOUND means that token and epoch have passed.
+    address = {"epoch": router.map.epoch, "pool": pool, "pg": pg, "vdi": vdi, "token": token}
+    for link in links:
+        link.request(Op.STAT, next_request(), answer, b"", **address)
+    with trio.move_on_after(CALL_TIMEOUT_S):
+        await answered.wait()
+    if Status.FENCED in statuses:
+        raise FencedError("another mount took it over")
+    return statuses.count(Status.NOT_FOUND) == len(groups[pg].sync)
 
 
 def _is_down(router: Router, node: int) -> bool:

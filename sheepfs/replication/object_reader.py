@@ -57,12 +57,14 @@ class ObjectReader:
 
     Attributes:
         compares: members may differ, and nobody resyncs them: the newest copy is read each time.
+        token: sent without a holder, so that reads fail once the VDI is attached; 0: none.
         local: reads what members on this host have; None: they are asked like all others.
     """
 
     def __init__(self, router: Router, vdi: int, holder: Replicator | None = None) -> None:
         self.holder = holder
         self.compares = False
+        self.token = 0
         self.local: LocalCopies | None = None
         self._router = router
         self.vdi = vdi
@@ -74,7 +76,9 @@ class ObjectReader:
             **self._router.map.address(oid),
             "vdi": self.vdi,
             # After a detach, read like any other mount.
-            "token": 0 if self.holder is None or self.holder.is_over else self.holder.token,
+            "token": self.token
+            if self.holder is None or self.holder.is_over
+            else self.holder.token,
         }
 
     def source(self, oid: int, pool: int, pg: int) -> Link | None:
@@ -121,7 +125,7 @@ class ObjectReader:
         pool, pg = cluster_map.place(oid)
         link = self.source(oid, pool, pg)
         if holder is None:
-            token, is_good = 0, not self.compares
+            token, is_good = self.token, not self.compares
         else:
             token, is_good = holder.token, not holder.must_open(oid)
         if link is None or link.lost or not is_good:
@@ -245,6 +249,10 @@ class ObjectReader:
                     )
                 except (CorruptError, ObjectNotFoundError) as error:
                     bad[node] = error
+                except FencedError as error:
+                    if holder is not None:
+                        holder.fence(str(error))
+                    raise
                 except StaleEpochError:
                     with trio.move_on_after(RETRY_S):
                         await self._router.wait_map()

@@ -15,7 +15,7 @@ from __future__ import annotations
 import errno
 import logging
 from collections import deque
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from collections.abc import Set as AbstractSet
 from itertools import takewhile
 
@@ -67,6 +67,7 @@ class Replicator:
         self._turn: deque[int] = deque()
         """Objects, in the order in which they are considered for eviction."""
         self.fenced = False
+        self.on_fenced: Callable[[], None] = lambda: None
         self.is_over = False
         """Fenced or closed: every further write fails."""
         self.unflushed = Unflushed(self)
@@ -364,6 +365,7 @@ class Replicator:
                 extra=fields(event="fenced", vdi=self.vdi),
             )  # fmt: skip
             self.fenced = True
+            self.on_fenced()
             self._end()
 
     # -- what happens to the cluster ----------------------------------------------------------
@@ -407,6 +409,7 @@ class Replicator:
         self.sender.send_parked()
 
     def _links_end(self) -> None:
+        self.on_fenced = lambda: None  # The process ends; the next one goes on with the VDI.
         self.fence("the connection to the cluster has ended")
 
     # -- opening objects --------------------------------------------------------------------

@@ -2,26 +2,27 @@
 
 Always holds:
 - What exists only while this mount holds the VDI is in `attached`; nothing is changed without it.
-- A mount that does not hold the VDI reads what is stored. If the holder died, the replicas are
-  resynced first (I2), but a reader never takes the VDI from a holder that may be alive (I6).
-- Reads continue while etcd does not answer (I10), with the cached record.
+- A mount that does not hold the VDI reads what is stored (stored_reads.py).
+- Nothing that began under an attach that was fenced goes on under a later one.
 - A record older than the cached one is ignored.
 """
 
 from __future__ import annotations
 
 import dataclasses
+import errno
 import logging
 import math
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from functools import partial
 from typing import TypeVar
 
 import trio
 
 from sheepfs.callbacks import in_task
 from sheepfs.core.backend import Attributes, Done, ReadDone
-from sheepfs.core.errors import HeldElsewhereError, SheepError, UnreachableError
+from sheepfs.core.errors import FencedError, HeldElsewhereError, SheepError
 from sheepfs.core.names import check_vdi_size
 from sheepfs.core.records import Purpose, VdiRecord
 from sheepfs.core.traffic import Traffic
@@ -30,22 +31,21 @@ from sheepfs.metadata.attach import Attachment
 from sheepfs.metadata.store import NO_ANSWER
 from sheepfs.monitoring.logs import fields
 from sheepfs.net.router import Router
-from sheepfs.replication.object_reader import ObjectReader
 from sheepfs.volume.attached import Attached
 from sheepfs.volume.attacher import Attacher
-from sheepfs.volume.reading import MapReader, failed
+from sheepfs.volume.read_lease import ReadLease
+from sheepfs.volume.reading import failed
+from sheepfs.volume.stored_reads import LOOK_S, ReaderToken, StoredReads
+from sheepfs.volume.stored_reads import READER_MAP_S as READER_MAP_S
 from sheepfs.volume.throttle import Throttle
-from sheepfs.volume.vdimap import VdiMap
 from sheepfs.volume.write_gate import LetGoError
 
 log = logging.getLogger(__name__)
 
-READER_MAP_S = 1.0
-"""A reader that does not hold the VDI refreshes the map after this long."""
-LOOK_S = 2.0
-"""How long that refresh waits for etcd. Reads then use the cached record until etcd answers."""
 HEAD_START_S = 1.0
 """Delay before work reattaches a VDI that was yielded, so that the other mount gets it first."""
+
+_USE = Purpose.USE
 
 Result = TypeVar("Result")
 
@@ -53,12 +53,16 @@ Result = TypeVar("Result")
 class Volume:
     """An open VDI of this mount; implements `sheepfs.core.backend.OpenVolume`.
 
+    Args:
+        reader_token: see `StoredReads`.
+
     Attributes:
         attached: while this mount holds the VDI, else None.
         handles: how many files are open.
         on_idle: called when the last one was closed, and no visitor is there.
         on_attached: called when this mount has become the holder, since the previous holder may
             have changed the size after it was last reported.
+        on_fenced: called when it turns out that another holder has taken over.
     """
 
     read_only = False
@@ -70,6 +74,7 @@ class Volume:
         router: Router,
         attacher: Attacher,
         nursery: trio.Nursery,
+        reader_token: ReaderToken | None = None,
     ) -> None:
         self.name = name
         self.attached: Attached | None = None
@@ -79,27 +84,24 @@ class Volume:
         self.traffic = Traffic()
         self.on_idle: Callable[[Volume], None] = lambda volume: None
         self.on_attached: Callable[[Volume], None] = lambda volume: None
+        self.on_fenced: Callable[[], None] = lambda: None
         self._router = router
         self._attacher = attacher
         self._nursery = nursery
         self._record = record
         self.throttle: Throttle | None = None
         self.follow_limits()
-        self._reads = MapReader(name, nursery, *self._stored())
-        self._map_read = 0.0
-        self._looking = trio.Lock()
-        """Held while one task refreshes the map for all readers."""
-        self._is_cut_off = False
-        """Etcd does not answer: nobody waits for it."""
+        self._stored = StoredReads(self, router, attacher, nursery, reader_token)
+        self._reads = self._stored.reader
+        self._lease: ReadLease
+        """Of the last attach."""
+        self._now = trio.lowlevel.current_clock().current_time
         self._attaching = trio.Lock()
-        """Held during attach and detach; the record is not refreshed from etcd then."""
+        """Held during attach and detach."""
+        self._detached = -1
+        """The generation of the last attach here, whose final record etcd may not have yet."""
         self._map_lock = trio.Lock()
         """Held during work on the whole map, and during detach."""
-
-    def _stored(self) -> tuple[VdiMap, ObjectReader]:
-        """Return the map as it is stored, and what reads its objects without holding the VDI."""
-        objects = ObjectReader(self._router, self._record.id)
-        return VdiMap(self._record.map, self._record.maps, objects), objects
 
     # -- what is known of it ----------------------------------------------------------------
 
@@ -155,11 +157,15 @@ class Volume:
         known = self.record
         if record.generation < known.generation:
             return  # A stale record.
-        if self.attached is None and not self._attaching.locked():
+        is_behind = record.generation == known.generation and (
+            known.clean > record.clean
+            or (record.generation == self._detached and self._attaching.locked())
+        )
+        if self.attached is None and not is_behind:
             self._record = record
             self.follow_limits()
             if record.map == self._reads.map.layer:
-                self._reads.map.existing = record.maps
+                self._reads.map.existing |= record.maps
             else:
                 # Rolled back on another host.
                 self._reads.map.restart(record.map, record.maps)
@@ -191,7 +197,17 @@ class Volume:
         Raises:
             HeldElsewhereError: another mount holds it; at once.
         """
-        (await self._attach()).keep()
+        attached = await self._attach()
+        if attached.purpose is not Purpose.USE:
+            # It was borrowed, perhaps long ago. Without etcd, `keep` tells it later.
+            with suppress(*NO_ANSWER):
+                await self._attacher.use(attached.attachment)
+            if attached.attachment.lost.is_set():
+                attached.replicator.fence("another mount took it over")
+            if attached.replicator.fenced:
+                await self.give_back()
+            attached = await self._attach()
+        attached.keep()
 
     async def borrow(self, purpose: Purpose = Purpose.WORK) -> None:
         """Become the writer until `give_back`, unless somebody attaches meanwhile.
@@ -210,9 +226,24 @@ class Volume:
 
         Raises: HeldElsewhereError, SheepError.
         """
-        attached = await self._attach(Purpose.RESYNC)
+        await self._finish_resync(await self._attach(Purpose.RESYNC))
+
+    async def begin_resync(self) -> None:
+        """Like `resync`, but return as soon as the VDI can be read."""
+        finish = partial(self._finish_resync, await self._attach(Purpose.RESYNC))
+        in_task(self._nursery, self.name, finish, lambda code: None)
+
+    async def _finish_resync(self, attached: Attached) -> None:
         await attached.crash_resync.ended.wait()
-        await self.give_back()
+        await self._detach_if(lambda held: held is attached and held.purpose is not Purpose.USE)
+
+    async def revalidate(self) -> None:
+        """Learn what other hosts have done by now: taken the VDI over, or changed its size."""
+        if self.attached is None:
+            await self._stored.refresh_record()
+        else:
+            with trio.move_on_after(LOOK_S):
+                await self._lease.confirm()
 
     async def is_used_elsewhere(self) -> bool:
         """Return whether a program on another mount writes to the VDI, or may. (SheepError)"""
@@ -261,17 +292,8 @@ class Volume:
                 raise LetGoError(f"{self.name} was closed meanwhile")
             if purpose is not Purpose.USE:
                 await trio.sleep_until(self._gave_way + HEAD_START_S)
-            attachment = await self._attacher.attach(self._record.id, purpose)
-            attached = Attached(
-                self.name, attachment, self._attacher, self._router, self._nursery,
-                self._map_lock, self.write,
-            )  # fmt: skip
-            try:
-                await attached.start()
-            except BaseException:
-                attached.end()
-                raise
-            self.attached = attached
+            self.attached = attached = await self._start(purpose)
+            attachment = attached.attachment
             self.follow_limits()
             self._reads.use(attached.map, attached.objects)
             self.on_attached(self)
@@ -281,6 +303,36 @@ class Volume:
                 extra=fields(event="attach", vdi=attachment.vdi, token=attachment.token),
             )  # fmt: skip
             return attached
+
+    async def _start(self, purpose: Purpose) -> Attached:
+        def again(offset: int, data: Buffer, done: Done) -> None:
+            if attached.replicator.fenced:
+                done(errno.EIO)
+            else:
+                self.write(offset, data, done)
+
+        async def generation() -> int:
+            return (await self._attacher.read_record(attachment.vdi))[1].generation
+
+        began = self._now()
+        attachment = await self._attacher.attach(self._record.id, purpose)
+        attached = Attached(
+            self.name, attachment, self._attacher, self._router, self._nursery, self._map_lock,
+            again,
+        )  # fmt: skip
+        replicator, pool = attached.replicator, attachment.record.copies
+        replicator.on_fenced = self.on_fenced
+        try:
+            await attached.start()
+            if replicator.fenced:
+                raise FencedError(f"{self.name} was taken over by another holder")
+        except BaseException as error:
+            attached.end()
+            if isinstance(error, SheepError) and replicator.fenced:
+                await self._attacher.detach(attachment, None, clean=False, dropped=False)
+            raise
+        self._lease = ReadLease(replicator, self._nursery, pool, generation, began)
+        return attached
 
     # -- detach -----------------------------------------------------------------------------
 
@@ -315,7 +367,8 @@ class Volume:
                 record = attached.live.current(durable=is_stored)
                 record = dataclasses.replace(record, layer=attached.open_layer, next=0)
             self._record = dataclasses.replace(record, clean=clean)
-            self._reads.use(*self._stored())
+            self._detached = record.generation
+            self._stored.restart()
             await self._attacher.detach(
                 attachment,
                 # A fenced holder leaves the record untouched, as a killed one would.
@@ -365,126 +418,43 @@ class Volume:
         """Read up to the end of the VDI; buffers are valid during `done` only."""
         attached = self.attached
         if attached is None:
-            self._read_stored(offset, length, done)
-            return
-        length = min(length, attached.live.size - offset)
-        if length <= 0:
+            self._stored.read(offset, length, done)
+        elif self._now() > self._lease.renew_at:
+            self._lease.admit(partial(self._read_held, attached, offset, length, done))
+        else:
+            self._read_held(attached, offset, length, done)
+
+    def _read_held(self, attached: Attached, offset: int, length: int, done: ReadDone) -> None:
+        length_left = min(length, attached.live.size - offset)
+        if attached.purpose is not _USE:
+            done = self._outliving(attached, offset, length, done)
+        if attached.replicator.fenced:
+            done(errno.EIO, ())
+        elif attached is not self.attached:
+            self.read(offset, length, done)
+        elif length_left <= 0:
             done(0, ())
         else:
-            self._reads.read(offset, length, done)
+            self._reads.read(offset, length_left, done)
 
-    def _read_stored(self, offset: int, length: int, done: ReadDone) -> None:
-        """Read what is stored, refreshing the map first if it is stale."""
-        if self._is_map_usable():
-            self._read_to_end(offset, length, done)
-            return
-
-        async def look_and_read() -> None:
-            await self._look_together()
-            self._read_to_end(offset, length, done)
-
-        in_task(self._nursery, self.name, look_and_read, failed(done))
-
-    def _read_to_end(self, offset: int, length: int, done: ReadDone) -> None:
-        length = min(length, self.size - offset)
-        if length <= 0:
-            done(0, ())
-        else:
-            self._reads.read(offset, length, self._read_once_more(offset, length, done))
-
-    def _read_once_more(self, offset: int, length: int, done: ReadDone) -> ReadDone:
-        """The holder may have replaced what this reader's map names, and reclaim removed it."""
+    def _outliving(self, borrowed: Attached, offset: int, length: int, done: ReadDone) -> ReadDone:
+        """A reader does not fail because the mount's own work has lost the VDI."""
 
         async def again() -> None:
-            await self.look_again()
-            self._reads.read(offset, length, done)
+            await self._detach_if(lambda held: held is borrowed)
+            self.read(offset, length, done)
 
         def read(code: int, buffers: Sequence[Buffer]) -> None:
-            if code and self.attached is None:
+            if code and borrowed.replicator.is_over and borrowed.purpose is not _USE:
                 in_task(self._nursery, self.name, again, failed(done))
             else:
                 done(code, buffers)
 
         return read
 
-    def _is_map_new(self) -> bool:
-        return bool(self._map_read) and trio.current_time() - self._map_read < READER_MAP_S
-
-    def _is_map_usable(self) -> bool:
-        """Return whether reads may use the cached map."""
-        return self._is_cut_off or self._is_map_new()
-
-    async def _look_together(self) -> None:
-        """Refresh the map once for all readers. Raises like `look_again`."""
-        async with self._looking:
-            if not self._is_map_usable() and not await self.look_again(LOOK_S):
-                self._is_cut_off = True
-                in_task(self._nursery, self.name, self._wait_for_etcd, lambda code: None)
-
-    async def _wait_for_etcd(self) -> None:
-        """Use the cached record until etcd answers, but keep rereading the map from the nodes."""
-        try:
-            while self.handles and await self._ask_etcd() is None:
-                if self.attached is None:
-                    self._reads.objects.compares = not self._record.clean
-                    self._reads.map.forget_clean()
-                await trio.sleep(READER_MAP_S)
-        finally:
-            self._is_cut_off = False
-            self._map_read = 0.0
-
     async def look_again(self, patience_s: float = math.inf) -> bool:
-        """Refresh the record and map of a VDI not held here; after a crash, resync first (I2).
-
-        No resync is possible while the holder has lost etcd or may be dead, so each read compares
-        the replicas. The same applies if etcd cannot say whether anybody keeps them in sync.
-
-        Args:
-            patience_s: for how long to wait for etcd.
-
-        Returns:
-            Whether etcd has answered.
-
-        Raises:
-            SheepError: the VDI cannot be read: it was deleted, say.
-        """
-        if self.attached is not None:
-            return True
-        is_in_order = await self._ask_etcd(patience_s)
-        compares = not is_in_order and not self._record.clean
-        if compares and is_in_order is not None:
-            compares = not await self._see_to_replicas()
-        if self.attached is None:
-            self._reads.objects.compares = compares
-            self._reads.map.forget_clean()
-            self._map_read = trio.current_time()
-        return is_in_order is not None
-
-    async def _ask_etcd(self, patience_s: float = math.inf) -> bool | None:
-        """Refresh the record; return whether the VDI is clean or its holder keeps it in sync.
-
-        None: etcd does not answer.
-        """
-        vdi = self._record.id
-        with trio.move_on_after(patience_s):
-            try:
-                self.refresh(*await self._attacher.read_record(vdi))
-                return self._record.clean or await self._attacher.is_kept_in_order(vdi)
-            except UnreachableError as error:
-                log.debug("%s: its record cannot be read now: %s", self.name, error)
-        return None
-
-    async def _see_to_replicas(self) -> bool:
-        """Start a resync if needed; return False if the VDI cannot be attached for it."""
-        try:
-            # Its holder may have detached after the record was read.
-            self.refresh(*await self._attacher.read_record(self._record.id))
-            if not self.record.clean:
-                await self._attach(Purpose.RESYNC)
-            return True
-        except (HeldElsewhereError, *NO_ANSWER) as error:
-            log.debug("%s is read as it is: %s", self.name, error)
-            return False
+        """Refresh the record and map of a VDI not held here (see `StoredReads`)."""
+        return await self._stored.look_again(patience_s)
 
     async def seek_data(self, offset: int) -> int | None:
         """Return the first offset >= `offset` that may hold data; None if there is none."""
@@ -496,9 +466,14 @@ class Volume:
         return self.size if found is None else found
 
     async def _seek(self, offset: int, *, data: bool) -> int | None:
-        if self.attached is None and not self._is_map_usable():
-            await self._look_together()
-        return await self._reads.seek(offset, self.size, data=data)
+        attached = self.attached
+        if attached is None:
+            await self._stored.check()
+        elif self._now() > self._lease.renew_at:
+            await self._lease.confirm()
+        if attached is not None and attached.replicator.fenced:
+            raise FencedError(f"{self.name} was taken over by another holder")
+        return await self._stored.with_map(lambda: self._reads.seek(offset, self.size, data=data))
 
     # -- changes ----------------------------------------------------------------------------
 
@@ -545,6 +520,8 @@ class Volume:
             try:
                 return await work(attached)
             except LetGoError as error:
+                if attached.replicator.fenced and purpose is Purpose.USE:
+                    raise FencedError(f"{self.name} was taken over by another holder") from error
                 log.debug("%s is attached again: %s", self.name, error)
 
     async def entries(self, first: int, last: int) -> dict[int, int]:
@@ -552,7 +529,7 @@ class Volume:
 
         As it is stored, if another mount holds the VDI.
         """
-        return await self._reads.map.entries(first, last)
+        return await self._stored.with_map(lambda: self._reads.map.entries(first, last))
 
     @property
     def is_empty(self) -> bool:

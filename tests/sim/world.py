@@ -30,7 +30,7 @@ from sheepfs.core.kv import KeyValue, Put, Transaction
 from sheepfs.core.records import LeaderRecord, RecoveryRecord, ScrubRecord
 from sheepfs.net import connection, link, router
 from sheepfs.replication import sending
-from sheepfs.volume import crash_resync, flusher, vdimap, volume
+from sheepfs.volume import crash_resync, flusher, stored_reads, vdimap
 from sim.machine import HOST, KilledError, ProcessDisk, SimEtcd, SimEtcdServer, Threads
 from sim.network import SimHost, SimNetwork
 from storaged import server, wiring
@@ -61,7 +61,7 @@ KNOBS: dict[tuple[ModuleType, str], Sequence[float]] = {
     (turns, "TURN_S"): (-1.0, 0.002),
     (crash_resync, "PARALLEL_OPENS"): (1, 8),
     (vdimap, "PAGES_PER_LOAD"): (1, 16),
-    (volume, "READER_MAP_S"): (0.05, 1.0),
+    (stored_reads, "READER_MAP_S"): (0.05, 1.0),
     (membership, "ALIVE_TTL_S"): (3, 5, 10),
     (attachments, "LEASE_TTL_S"): (5, 10, 30),
 }

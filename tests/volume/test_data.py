@@ -30,7 +30,7 @@ from sheepfs.core.records import VdiRecord
 from sheepfs.core.wire import Header, Op
 from sheepfs.metadata.attach import Attachment
 from sheepfs.replication import replicator, sending
-from sheepfs.volume import attached, flusher, volume
+from sheepfs.volume import attached, flusher, stored_reads
 
 BLOCK = 4096
 A, B = b"a" * BLOCK, b"b" * BLOCK
@@ -198,8 +198,8 @@ async def test_a_mount_that_does_not_hold_the_vdi_reads_what_was_flushed(tmp_pat
 async def test_reads_go_on_while_etcd_hangs_and_see_what_is_new_once_it_answers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(volume, "LOOK_S", 0.05)
-    monkeypatch.setattr(volume, "READER_MAP_S", 0.01)
+    monkeypatch.setattr(stored_reads, "LOOK_S", 0.05)
+    monkeypatch.setattr(stored_reads, "READER_MAP_S", 0.01)
     async with mounted(tmp_path) as (_, here, there):
         await here.write(0, A)
         await here.volume.detach()

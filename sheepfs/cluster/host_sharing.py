@@ -1,0 +1,187 @@
+"""What mounts tell and ask each other about open disks, through etcd.
+
+Always holds:
+- A disk that is open for writing here, or locked against writers, has an `OpenerRecord` on this
+  mount's lease. It is put again when the lease was lost, and by the mount's next process.
+- Adding one touches the VDI's record. An attach, a rollback or a deletion depends on that record,
+  so it sees every opener that was there before it.
+- Without etcd, opening and locking go on after `ANNOUNCE_S` (I10); the record follows.
+"""
+
+from __future__ import annotations
+
+import logging
+from contextlib import suppress
+from dataclasses import dataclass, field
+
+import trio
+
+from sheepfs.cluster.holder_requests import HAND_OVER, ask_to_release
+from sheepfs.cluster.open_volumes import OpenVolumes
+from sheepfs.core.backend import Sharing
+from sheepfs.core.errors import SheepError, VdiNotFoundError
+from sheepfs.core.names import HANDOVER, folder_of
+from sheepfs.core.records import EntryRecord, OpenerRecord
+from sheepfs.metadata.catalog import Catalog
+from sheepfs.metadata.store import NO_ANSWER, RETRY_S, LeaseGoneError
+from sheepfs.metadata.transactions import Draft
+from sheepfs.volume.volume import Volume
+
+log = logging.getLogger(__name__)
+
+ANNOUNCE_S = 5.0
+RESTORE_S = 1.0
+HANDOVER_S = 30.0
+"""How long a write waits for a holder that does not answer. A dead one loses its lock sooner."""
+OFFER_S = 5.0
+"""How long a disk that was handed over waits for the other host to attach it."""
+OFFER_POLL_S = 0.05
+
+
+@dataclass
+class _Update:
+    """An opener's record on its way to etcd."""
+
+    deadline: float
+    is_stale: bool = True
+    done: trio.Event = field(default_factory=trio.Event)
+
+
+class HostSharing(Sharing):
+    """`Sharing` for one mount of a cluster; `owner` names it."""
+
+    def __init__(
+        self, catalog: Catalog, volumes: OpenVolumes, owner: str, nursery: trio.Nursery
+    ) -> None:
+        super().__init__()
+        self._catalog = catalog
+        self._volumes = volumes
+        self._attachments = volumes.attachments
+        self._owner = owner
+        self._nursery = nursery
+        self._wanted: dict[int, OpenerRecord] = {}
+        self._updates: dict[int, _Update] = {}
+        self._attachments.on_lost = lambda vdi: self.on_lost(vdi)
+        self._attachments.on_lease_lost = self._announce_again
+
+    async def revalidate(self, vdi: int) -> None:
+        """See `Sharing`."""
+        volume = self._volumes.get(vdi)
+        if isinstance(volume, Volume):
+            await volume.revalidate()
+
+    # -- openers ----------------------------------------------------------------------------
+
+    def announce(self, vdi: int, *, writable: bool, denies_writers: bool) -> None:
+        """See `Sharing`."""
+        before = self._wanted.pop(vdi, None)
+        if writable or denies_writers:
+            self._wanted[vdi] = OpenerRecord(self._owner, writable, denies_writers)
+        if before != self._wanted.get(vdi):
+            self._update(vdi)
+
+    async def wait_announced(self, vdi: int) -> None:
+        """See `Sharing`."""
+        if update := self._updates.get(vdi):
+            with trio.move_on_at(update.deadline):
+                await update.done.wait()
+
+    async def denies_writers(self, vdi: int) -> bool:
+        """See `Sharing`."""
+        return bool(await self._catalog.claims.locked_against_writers(vdi))
+
+    async def restored(self) -> None:
+        """See `Sharing`."""
+        done = trio.Event()
+
+        async def withdraw() -> None:
+            while True:
+                with suppress(SheepError):
+                    await self._withdraw_stale()
+                    return done.set()
+                await trio.sleep(RETRY_S)
+
+        self._nursery.start_soon(withdraw)
+        # The kernel may resend an unlock, after which another host expects to get the disk.
+        with trio.move_on_after(RESTORE_S):
+            await done.wait()
+
+    async def _withdraw_stale(self) -> None:
+        keys = self._catalog.keys
+        await self._attachments.resume_lease()
+        for kv in (await self._catalog.store.list(keys.holders))[0]:
+            vdi = kv.key.removeprefix(keys.holders).partition("/")[0]
+            is_ours = vdi.isdecimal() and kv.key == keys.opener(int(vdi), self._owner)
+            if is_ours and OpenerRecord.decode(kv.value) != self._wanted.get(int(vdi)):
+                self._update(int(vdi))
+                await self.wait_announced(int(vdi))
+
+    def _announce_again(self) -> None:
+        for vdi in self._wanted:
+            self._update(vdi)
+
+    def _update(self, vdi: int) -> None:
+        if vdi in self._updates:
+            self._updates[vdi].is_stale = True
+        else:
+            self._updates[vdi] = _Update(trio.current_time() + ANNOUNCE_S)
+            self._nursery.start_soon(self._send, vdi)
+
+    async def _send(self, vdi: int) -> None:
+        update = self._updates[vdi]
+        while update.is_stale:
+            update.is_stale = False
+            try:
+                await self._store(vdi, self._wanted.get(vdi))
+            except (LeaseGoneError, *NO_ANSWER) as error:
+                log.info("other hosts do not know yet how VDI %d is open here: %s", vdi, error)
+                update.is_stale = True
+                await trio.sleep(RETRY_S)
+            except SheepError as error:
+                log.warning("other hosts are not told how VDI %d is open here: %s", vdi, error)
+        self._updates.pop(vdi).done.set()
+
+    async def _store(self, vdi: int, opener: OpenerRecord | None) -> None:
+        catalog = self._catalog
+        key = catalog.keys.opener(vdi, self._owner)
+        lease = 0 if opener is None else (await self._attachments.lease()).lease
+
+        async def decide(draft: Draft) -> None:
+            found = await draft.read(key)
+            if opener is None:
+                draft.delete(key)
+            elif found is None or (found.value, found.lease) != (opener.encode(), lease):
+                draft.put(key, opener, lease)
+                with suppress(VdiNotFoundError):
+                    name, record, revision = await catalog.vdis.find(vdi)
+                    draft.unchanged(catalog.keys.vdi(name), revision)
+                    draft.put(catalog.keys.vdi(name), record)
+
+        await catalog.records.commit(decide)
+        if opener is None and not self._volumes.holds(vdi):
+            await self._attachments.bury(vdi)
+
+    # -- hand-over --------------------------------------------------------------------------
+
+    async def request_handover(self, vdi: int) -> bool:
+        """See `Sharing`."""
+        if not await self._is_switched_on(vdi) or await self.denies_writers(vdi):
+            return False
+        return await ask_to_release(self._catalog, vdi, HAND_OVER, HANDOVER_S)
+
+    async def _is_switched_on(self, vdi: int) -> bool:
+        """The disk's own attribute decides, else that of the nearest folder that has one."""
+        catalog = self._catalog
+        name, record, _ = await catalog.vdis.find(vdi)
+        value = record.attributes.get(HANDOVER)
+        while value is None and name:
+            name = folder_of(name)
+            folder = await catalog.records.get(catalog.keys.entry(name), EntryRecord)
+            value = None if folder is None else folder.attributes.get(HANDOVER)
+        return value == "on"
+
+    async def wait_taken(self, vdi: int) -> None:
+        """See `Sharing`."""
+        with trio.move_on_after(OFFER_S), suppress(SheepError):
+            while await self._catalog.claims.last_owner(vdi) == self._owner:  # noqa: ASYNC110
+                await trio.sleep(OFFER_POLL_S)

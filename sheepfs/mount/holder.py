@@ -1,0 +1,228 @@
+"""Drives one disk's state machine (`sheepfs.core.holding`): attach, detach, hand-over.
+
+Always holds:
+- Attaches and detaches take turns (`gate`). Only `LOSE` can happen in the middle of one.
+- No change begins outside `HELD`, and a release waits for those that have begun: a change that
+  outlived its attach would attach the disk behind the machine's back.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+import trio
+
+from sheepfs.core.backend import Done, OpenVolume, Sharing
+from sheepfs.core.errors import FencedError, HeldElsewhereError, SheepError, VdiNotFoundError
+from sheepfs.core.holding import Disk, Event, Hold
+from sheepfs.hold_table import HoldTable
+
+log = logging.getLogger(__name__)
+
+QUIET_S = 1.0
+"""A disk is handed over only after this long without a change. The source of a migration is
+stopped, but a VM that runs also has nothing unflushed, between any two commits."""
+HANDOVER_TRIES = 3
+RETRY_S = 0.5
+DRAIN_POLL_S = 0.005
+
+
+class Holder:
+    """Holds one disk for the programs of this mount.
+
+    Args:
+        is_locked: returns whether a writer's lock is held here.
+        on_step: called after each step of the machine.
+
+    Attributes:
+        in_flight: changes that have begun and not ended.
+        changes: counts the changes that have ended and need a flush.
+    """
+
+    def __init__(
+        self,
+        vdi: int,
+        volume: OpenVolume,
+        holds: HoldTable,
+        sharing: Sharing,
+        is_locked: Callable[[], bool],
+        on_step: Callable[[], None],
+    ) -> None:
+        self.gate = trio.Lock()
+        self.in_flight = 0
+        self.changes = 0
+        self._vdi = vdi
+        self._volume = volume
+        self._holds = holds
+        self._sharing = sharing
+        self._is_locked = is_locked
+        self._on_step = on_step
+        self._flushed = 0
+        self._quiet_since = -math.inf
+
+    @property
+    def hold(self) -> Hold:
+        """The machine's state."""
+        return self._holds[self._vdi]
+
+    def step(self, hold: Hold) -> None:
+        """Go to a new state."""
+        self._holds[self._vdi] = hold
+        self._on_step()
+
+    def fire(self, event: Event) -> bool:
+        """Apply an event; return False if it has no meaning in this state."""
+        is_allowed = self.hold.allows(event)
+        if is_allowed:
+            self.step(self.hold.after(event))
+        return is_allowed
+
+    # -- changes and flushes ----------------------------------------------------------------
+
+    @contextmanager
+    def changing(self, *, is_durable: bool = False) -> Iterator[None]:
+        """Count the block as a change; `is_durable`: it needs no flush."""
+        self.in_flight += 1
+        try:
+            yield
+        finally:
+            self.in_flight -= 1
+            self.changes += not is_durable
+
+    def flush(self, done: Done) -> None:
+        """Flush the volume for a program."""
+        changes = self.changes
+
+        def flushed(code: int) -> None:
+            if not code and changes > self._flushed:
+                self._flushed, self._quiet_since = changes, trio.current_time()
+            done(code)
+
+        self._volume.flush(flushed)
+
+    # -- getting the disk -------------------------------------------------------------------
+
+    async def claim(self, asks: Callable[[], bool]) -> None:
+        """Make the disk `HELD`, if it is not.
+
+        Args:
+            asks: returns whether to ask another host that holds it for a hand-over.
+
+        Raises:
+            HeldElsewhereError: another mount holds it.
+            SheepError: the backend cannot tell or fence.
+        """
+        async with self.gate:
+            if self.hold.disk is Disk.HELD:
+                return
+            # Without a file, nobody would release it again.
+            if not (self.hold.is_open and self.fire(Event.CLAIM)):
+                raise FencedError(f"VDI {self._vdi} was taken over by another holder")
+            try:
+                await self._attach_or_ask(asks)
+            except BaseException:
+                self.fire(Event.REFUSE)
+                raise
+            self._grant()
+
+    async def _attach_or_ask(self, asks: Callable[[], bool]) -> None:
+        for _ in range(HANDOVER_TRIES):
+            try:
+                return await self._volume.attach()
+            except HeldElsewhereError:
+                if not (asks() and await self._sharing.request_handover(self._vdi)):
+                    raise
+        return await self._volume.attach()
+
+    def _grant(self) -> None:
+        self._flushed, self._quiet_since = self.changes, trio.current_time()
+        self.fire(Event.GRANT)
+
+    async def resume(self, is_stopping: Callable[[], bool]) -> None:
+        """Attach the disk that the previous process held, or learn that it is lost."""
+        async with self.gate:
+            self.fire(Event.RESUME)
+            await self._resume(is_stopping)
+
+    async def _resume(self, is_stopping: Callable[[], bool]) -> None:
+        """Any failure but a loss is retried, since a program could never get its files back."""
+        while self.hold.resumes and not is_stopping():
+            try:
+                await self._volume.attach()
+            except (FencedError, VdiNotFoundError) as error:
+                if self.hold.disk is Disk.OFFERED:
+                    log.info("VDI %d is handed over to another host", self._vdi)
+                else:
+                    log.error(
+                        "VDI %d is lost to the programs that have it open: %s", self._vdi, error
+                    )
+                self.fire(Event.LOSE)
+            except SheepError as error:
+                log.warning("VDI %d is waiting to be reattached: %s", self._vdi, error)
+                await trio.sleep(RETRY_S)
+            else:
+                self._grant()
+
+    # -- giving it up -----------------------------------------------------------------------
+
+    async def release(self) -> None:
+        """Flush and detach the disk if it is lost, or if no program needs it.
+
+        Raises:
+            SheepError: not everything could be flushed; it is released anyway.
+        """
+        async with self.gate:
+            if not self.hold.is_needed(locked=self._is_locked()):
+                self.fire(Event.RELEASE)
+            while self._must_drain():  # noqa: ASYNC110
+                await trio.sleep(DRAIN_POLL_S)
+            if not self.hold.allows(Event.DETACHED):
+                return
+            try:
+                await self._volume.detach()
+            except Exception:  # Not if cancelled: the next process then finishes the flush.
+                self.fire(Event.DETACHED)
+                raise
+            self.fire(Event.DETACHED)
+
+    def _must_drain(self) -> bool:
+        """Without any open file, closing the volume ends the changes that are left."""
+        return bool(self.in_flight) and self.hold.disk is Disk.RELEASING and self.hold.is_open
+
+    async def wait_quiet(self) -> None:
+        """Wait until nothing was changed for `QUIET_S`.
+
+        Raises HeldElsewhereError: a program here is using the disk.
+        """
+        changes = self.changes
+        if self._may_offer():
+            await trio.sleep_until(self._quiet_since + QUIET_S)
+        if self.hold.disk is Disk.HELD and (changes != self.changes or not self._may_offer()):
+            why = "has it locked" if self._is_locked() else "is writing to it, or has not flushed"
+            raise HeldElsewhereError(f"a program on its host {why}")
+
+    def _may_offer(self) -> bool:
+        unflushed = bool(self.in_flight) or self.changes != self._flushed
+        return self.hold.may_offer(locked=self._is_locked(), unflushed=unflushed)
+
+    async def offer(self, detached: trio.Event, is_stopping: Callable[[], bool]) -> None:
+        """Let another host attach the disk, and take it back if none does.
+
+        Args:
+            detached: set when the other host can try.
+        """
+        async with self.gate:
+            try:
+                if not self._may_offer():
+                    return
+                self.fire(Event.OFFER)
+                await self._volume.detach()
+            except SheepError as error:
+                log.warning("VDI %d is handed over unclean: %s", self._vdi, error)
+            finally:
+                detached.set()
+            await self._sharing.wait_taken(self._vdi)
+            await self._resume(is_stopping)

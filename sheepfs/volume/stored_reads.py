@@ -1,0 +1,269 @@
+"""Reading a VDI that this mount does not hold.
+
+Always holds:
+- A read sees all that any host had flushed when it began. While nobody holds the VDI, the cached
+  map is good: requests carry a token that the next attach fences. While another mount holds it, the
+  record and the map are read again, once for all the reads that wait.
+- If the holder died, the replicas are resynced first (I2), but a reader never takes the VDI from a
+  holder that may go on (I6).
+- Reads continue while etcd does not answer (I10), with the cached record.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING, TypeVar
+
+import trio
+
+from sheepfs.callbacks import in_task
+from sheepfs.core.backend import ReadDone
+from sheepfs.core.errors import FencedError, HeldElsewhereError, UnreachableError, VdiNotFoundError
+from sheepfs.core.geometry import OBJECT_SIZE
+from sheepfs.core.wire import Buffer
+from sheepfs.metadata.store import NO_ANSWER
+from sheepfs.net.fencing import is_token_accepted
+from sheepfs.net.router import Router
+from sheepfs.replication.object_reader import ObjectReader
+from sheepfs.volume.attacher import Attacher
+from sheepfs.volume.reading import MapReader, failed
+from sheepfs.volume.vdimap import VdiMap
+
+if TYPE_CHECKING:
+    from sheepfs.volume.volume import Volume
+
+log = logging.getLogger(__name__)
+
+READER_MAP_S = 1.0
+"""The record and the map are refreshed after this long, even if no node refuses the token."""
+LOOK_S = 2.0
+"""How long a refresh waits for etcd. Reads then use the cached record until etcd answers."""
+TOKEN_CHECK_S = 0.1
+
+Result = TypeVar("Result")
+ReaderToken = Callable[[int], Awaitable[tuple[int, int]]]
+"""Returns a VDI's generation, and a token that nodes accept until its next attach."""
+
+
+class StoredReads:
+    """The reads of one open volume while it is not attached.
+
+    Args:
+        reader_token: None: no map is cached from one read to the next.
+
+    Attributes:
+        reader: also serves the volume while it is attached.
+    """
+
+    def __init__(
+        self,
+        volume: Volume,
+        router: Router,
+        attacher: Attacher,
+        nursery: trio.Nursery,
+        reader_token: ReaderToken | None,
+    ) -> None:
+        self._volume = volume
+        self._router = router
+        self._attacher = attacher
+        self._nursery = nursery
+        self._reader_token = reader_token
+        self.reader = MapReader(volume.name, nursery, *self._stored(0))
+        self._token = (-1, 0)
+        """The last result of `reader_token`."""
+        self._looked_at = self._resync_tried_at = -math.inf
+        self._checking = trio.Lock()
+        self._checks_begun = self._checks_ended = 0
+        self._is_cut_off = False
+        """Etcd does not answer: nobody waits for it."""
+
+    def _stored(self, token: int) -> tuple[VdiMap, ObjectReader]:
+        record = self._volume.record
+        objects = ObjectReader(self._router, record.id)
+        objects.token = token
+        return VdiMap(record.map, record.maps, objects), objects
+
+    def restart(self, token: int = 0) -> None:
+        """Begin with the stored map. A token never outlives the map that it vouches for."""
+        self.reader.use(*self._stored(token))
+
+    def read(self, offset: int, length: int, done: ReadDone) -> None:
+        """Read up to the end of the VDI."""
+
+        first_try = self._retrying(offset, length, done, None)
+        reaches_node = offset < self._volume.size and self.reader.map.get(offset // OBJECT_SIZE)
+        if reaches_node and self._has_token():
+            self._read_to_end(offset, length, first_try)
+            return
+
+        async def check_and_read() -> None:
+            await self.check()
+            self._read_to_end(offset, length, first_try)
+
+        in_task(self._nursery, self._volume.name, check_and_read, failed(done))
+
+    def _retrying(
+        self, offset: int, length: int, done: ReadDone, tried: ObjectReader | None
+    ) -> ReadDone:
+        """Somebody may have attached the VDI, or replaced what the map names, since reclaimed.
+
+        Args:
+            tried: reads a fresh map without a token, so its errors are final.
+        """
+
+        async def again() -> None:
+            await self._drop_cache()
+            retrying = self._retrying(offset, length, done, self.reader.objects)
+            self._read_to_end(offset, length, retrying)
+
+        def read(code: int, buffers: Sequence[Buffer]) -> None:
+            if code and self.reader.objects is not tried:
+                in_task(self._nursery, self._volume.name, again, failed(done))
+            else:
+                done(code, buffers)
+
+        return read
+
+    async def with_map(self, work: Callable[[], Awaitable[Result]]) -> Result:
+        """Do `work` on the map, and again if an attach fences its token meanwhile."""
+        while True:
+            is_stored = self._volume.attached is None
+            try:
+                return await work()
+            except FencedError:
+                if not is_stored:
+                    raise
+            await self._drop_cache()
+
+    def _read_to_end(self, offset: int, length: int, done: ReadDone) -> None:
+        if self._volume.attached is not None:
+            self._volume.read(offset, length, done)
+        elif (length := min(length, self._volume.size - offset)) > 0:
+            self.reader.read(offset, length, done)
+        else:
+            done(0, ())
+
+    def _has_token(self) -> bool:
+        is_recent = self._is_cut_off or trio.current_time() - self._looked_at < READER_MAP_S
+        return is_recent and bool(self.reader.objects.token)
+
+    async def _drop_cache(self) -> None:
+        """Like `check`, but go on without a token, which the next attach could fence again."""
+        self._looked_at = -math.inf
+        await self.check()
+        self._use(0, compares=self.reader.objects.compares)
+
+    async def check(self) -> None:
+        """Make sure that the map has all that was flushed by now. Raises like `look_again`."""
+        begun = self._checks_begun
+        async with self._checking:
+            if self._checks_ended > begun:
+                return
+            self._checks_begun += 1
+            if not await self._is_unchanged():
+                await self._refresh()
+            self._checks_ended = self._checks_begun
+
+    async def _is_unchanged(self) -> bool:
+        if self._has_token():
+            record, token = self._volume.record, self.reader.objects.token
+            with trio.move_on_after(TOKEN_CHECK_S), suppress(FencedError):
+                return await is_token_accepted(self._router, record.id, token, record.copies)
+        return False
+
+    async def _refresh(self) -> None:
+        if self._is_cut_off:
+            self._use(0, compares=not self._volume.record.clean)
+        elif not await self.look_again(LOOK_S):
+            self._cut_off()
+
+    def _cut_off(self) -> None:
+        async def wait_for_etcd() -> None:
+            try:
+                while self._volume.handles and await self._ask_etcd() is None:  # noqa: ASYNC110
+                    await trio.sleep(READER_MAP_S)
+            finally:
+                self._is_cut_off = False
+
+        if not self._is_cut_off:
+            self._is_cut_off = True
+            in_task(self._nursery, self._volume.name, wait_for_etcd, lambda code: None)
+
+    async def refresh_record(self) -> None:
+        """Learn the current size, unless etcd is away."""
+        with suppress(VdiNotFoundError):
+            if not self._is_cut_off and await self._ask_etcd(LOOK_S) is None:
+                self._cut_off()
+
+    async def look_again(self, patience_s: float = math.inf) -> bool:
+        """Refresh the record and the map; after a crash, resync first (I2).
+
+        No resync is possible while the holder has lost etcd or may come back, so each read compares
+        the replicas. The same applies if etcd cannot say whether anybody keeps them in sync.
+
+        Args:
+            patience_s: for how long to wait for etcd.
+
+        Returns:
+            Whether etcd has answered.
+
+        Raises:
+            SheepError: the VDI cannot be read: it was purged, say.
+        """
+        volume = self._volume
+        if volume.attached is not None:
+            return True
+        is_in_order = await self._ask_etcd(patience_s)
+        compares = not is_in_order and not volume.record.clean
+        if compares and is_in_order is not None:
+            compares = not await self._see_to_replicas()
+        generation, token = self._token
+        is_free = volume.record.clean and volume.record.generation == generation
+        self._use(token if is_free else 0, compares=compares)
+        self._looked_at = trio.current_time()
+        return is_in_order is not None
+
+    def _use(self, token: int, *, compares: bool) -> None:
+        if self._volume.attached is None:
+            if token != self.reader.objects.token:
+                self.restart(token)
+            self.reader.objects.compares = compares
+            self.reader.map.forget_clean()
+
+    async def _ask_etcd(self, patience_s: float = math.inf) -> bool | None:
+        """Refresh the record; return whether the VDI is clean or its holder keeps it in sync.
+
+        None: etcd does not answer.
+        """
+        volume, vdi = self._volume, self._volume.record.id
+        with trio.move_on_after(patience_s):
+            try:
+                name, record = await self._attacher.read_record(vdi)
+                is_in_order = record.clean or await self._attacher.is_kept_in_order(vdi)
+                if record.clean and self._reader_token and self._token[0] != record.generation:
+                    self._token = await self._reader_token(vdi)
+                # Last: a listing that began earlier may have brought an older one meanwhile.
+                volume.refresh(name, record)
+                return is_in_order
+            except UnreachableError as error:
+                log.debug("%s: its record cannot be read now: %s", volume.name, error)
+        return None
+
+    async def _see_to_replicas(self) -> bool:
+        """Start a resync if needed; return False if the VDI cannot be attached for it."""
+        volume = self._volume
+        if trio.current_time() - self._resync_tried_at < READER_MAP_S:
+            return False
+        try:
+            # Its holder may have detached after the record was read.
+            volume.refresh(*await self._attacher.read_record(volume.record.id))
+            if not volume.record.clean:
+                await volume.begin_resync()
+            return True
+        except (HeldElsewhereError, FencedError, VdiNotFoundError, *NO_ANSWER) as error:
+            log.debug("%s is read as it is: %s", volume.name, error)
+            self._resync_tried_at = trio.current_time()
+            return False
