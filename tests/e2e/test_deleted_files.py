@@ -97,7 +97,7 @@ def test_who_opened_a_file_before_it_was_deleted_elsewhere_may_write_to_it(
     path = mounted.create("late", "1M")
     with program(path) as late:
         (other / "late.raw").unlink()
-        assert not trash(mounted, "late.raw")[0]["in_use"]
+        assert trash(mounted, "late.raw")[0]["in_use"]
         assert late.write("one") == "one"
         assert trash(mounted, "late.raw")[0]["in_use"]
     wait_for(lambda: not trash(mounted, "late.raw")[0]["in_use"], 30, "the trash")

@@ -20,6 +20,11 @@ SETTINGS = "ebs"
 _Facts = TypeVar("_Facts", bound=Record)
 
 
+def tags_among(attributes: Mapping[str, str]) -> dict[str, str]:
+    """Return the attributes that are tags: neither records nor settings of sheepfs."""
+    return {name: text for name, text in attributes.items() if not name.startswith(INTERNAL)}
+
+
 @dataclass(frozen=True, slots=True)
 class KeyRecord(Record):
     """`ebs-keys/<access key id>`: an API user. Anyone who reads it can impersonate that user."""

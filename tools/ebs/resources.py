@@ -13,7 +13,7 @@ import trio
 
 from ebs.all_machines import AllMachines
 from ebs.api_errors import ApiError, invalid
-from ebs.api_records import PENDING, EbsSettings, SnapshotFacts, VolumeFacts, facts_of
+from ebs.api_records import PENDING, EbsSettings, SnapshotFacts, VolumeFacts, facts_of, tags_among
 from ebs.filters import Resource, page, select
 from ebs.ids import SNAPSHOT, VOLUME, Ids
 from ebs.local_machines import LocalMachines
@@ -23,7 +23,7 @@ from ebs.pulls import Pulls
 from ebs.writer_turns import WriterTurns
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.core.errors import VdiNotFoundError
-from sheepfs.core.names import DELETED, user_attributes
+from sheepfs.core.names import DELETED
 from sheepfs.core.records import LockRecord, Purpose, VdiRecord
 from sheepfs.metadata.snapshot_records import Snapshot
 
@@ -246,7 +246,7 @@ def tags_of(attributes: Mapping[str, str], default_name: str = "") -> list[dict[
     Args:
         default_name: the default for the `Name` tag.
     """
-    tags = user_attributes(attributes)
+    tags = tags_among(attributes)
     if default_name:
         tags = {"Name": default_name, **tags}
     return [{"Key": key, "Value": tags[key]} for key in sorted(tags)]

@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any
 
 from ebs.api_errors import ApiError, invalid, missing, unsupported
-from ebs.api_records import SnapshotFacts, facts_of, with_facts
+from ebs.api_records import SnapshotFacts, facts_of, tags_among, with_facts
 from ebs.filters import Resource
 from ebs.ids import SNAPSHOT
 from ebs.local_machines import no_instance
@@ -20,7 +20,6 @@ from ebs.tags import limited, specified
 from sheepfs.cluster.birth import Birth
 from sheepfs.cluster.group_snapshots import Wanted
 from sheepfs.core.errors import SnapshotNotFoundError, SnapshotProtectedError
-from sheepfs.core.names import user_attributes
 from sheepfs.metadata.snapshot_records import Snapshot
 
 FILTERS = {
@@ -130,7 +129,7 @@ async def create_snapshots(service: Service, call: Call) -> dict[str, Any]:
     call.checked()
     group = {}
     for volume in volumes:
-        copied = user_attributes(volume.record.attributes) if call.get("CopyTagsFromSource") else {}
+        copied = tags_among(volume.record.attributes) if call.get("CopyTagsFromSource") else {}
         item = await reserve_id(service)
         attributes = with_facts(limited({**copied, **specified_tags}), facts)
         group[volume.record.id] = Wanted(service.ids.snapshot(item), Birth(item, attributes))

@@ -6,10 +6,11 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
 from ebs.api_errors import ApiError, invalid, missing
+from ebs.api_records import tags_among
 from ebs.ids import VOLUME, kind_of
 from ebs.resources import Call, Service, no_snapshot, no_volume, tags_of, volume_tags
 from sheepfs.core.errors import VdiNotFoundError
-from sheepfs.core.names import INTERNAL, user_attributes
+from sheepfs.core.names import INTERNAL
 
 MOST_TAGS = 50
 MOST_RESOURCES = 100
@@ -98,7 +99,7 @@ async def create_tags(service: Service, call: Call) -> dict[str, Any]:
     tags, items = check_tags(call.get("Tags")), await _resources(service, call)
 
     def edit(old: dict[str, str]) -> dict[str, str]:
-        limited(user_attributes({**old, **tags}))
+        limited(tags_among({**old, **tags}))
         return {**old, **tags}
 
     call.checked()
@@ -111,7 +112,7 @@ async def delete_tags(service: Service, call: Call) -> dict[str, Any]:
     items, pairs = await _resources(service, call), call.get("Tags")
 
     def edit(old: dict[str, str]) -> dict[str, str]:
-        gone = set(user_attributes(old).items())
+        gone = set(tags_among(old).items())
         if pairs:
             wanted = {(pair.get("Key"), pair.get("Value")) for pair in pairs}
             gone = {(k, v) for k, v in gone if {(k, v), (k, None)} & wanted}

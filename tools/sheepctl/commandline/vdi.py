@@ -305,6 +305,7 @@ AREA = Area(
           sheepctl vdi set vm1 owner=anna ticket=4711
           sheepctl vdi set vm1@daily note='before the upgrade'
           sheepctl vdi set vm1 ticket=                     removes it
+          sheepctl vdi set vm1 sheepfs.handover=on         migration without locks
 
         Files in the mount have them as extended attributes user.KEY. If one
         cannot be set, none is.

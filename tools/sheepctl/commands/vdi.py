@@ -102,6 +102,7 @@ async def vdi_info(arguments: Namespace) -> int:
         name, record = await find_vdi(session.catalog, arguments.name)
         lock = (await session.catalog.vdis.locks()).get(record.id)
         last_holder = await session.catalog.claims.holder(record)
+        openers = await session.catalog.claims.openers(record.id)
         tags = [snapshot.tag for snapshot in await session.catalog.snapshots.of(record.id)]
     space = await _space(arguments, record)
     if arguments.json:
@@ -109,6 +110,7 @@ async def vdi_info(arguments: Namespace) -> int:
             {
                 **vdi_facts(name, record, lock.owner if lock else ""),
                 "snapshots": tags,
+                "open_on": [opener.content() for opener in openers],
                 "allocated": space.allocated if space else record.allocated,
                 "exclusive": space.exclusive if space else None,
                 "shared": space.shared if space else None,
@@ -127,6 +129,8 @@ async def vdi_info(arguments: Namespace) -> int:
             ("layer", f"{record.layer:#x} of family {record.family:#x}, map {record.map:#x}"),
             ("snapshots", ", ".join(tags) or "none"),
             ("held by", lock.owner if lock else "nobody"),
+            *(("open for writing on", one.owner) for one in openers if one.writable),
+            *(("locked against writers on", one.owner) for one in openers if one.denies_writers),
             ("last detach", _last_detach(record, bool(lock), last_holder)),
             ("created", moment(record.created)),
             ("modified", moment(record.modified)),
@@ -150,7 +154,7 @@ async def _space(arguments: Namespace, record: VdiRecord) -> Space | None:
 
 
 def _last_detach(record: VdiRecord, is_locked: bool, last_holder: str) -> str:
-    if record.clean or is_locked:
+    if is_locked or (record.clean and not last_holder):
         return "clean"
     if last_holder:
         return f"none: {last_holder} has died, or does not reach etcd"
