@@ -83,7 +83,7 @@ class Claims:
 
     async def check_not_open(self, name: str, vdi: int) -> None:
         """Raise HeldElsewhereError if programs rely on the VDI's bytes. Conditions: see `check`."""
-        for opener in await self._openers(vdi):
+        for opener in await self.openers(vdi):
             how = "open for writing" if opener.writable else "locked against writers"
             raise HeldElsewhereError(
                 f"VDI {name!r} is in use: it is {how} on {opener.owner}", opener.owner
@@ -96,10 +96,11 @@ class Claims:
 
     async def locked_against_writers(self, vdi: int) -> str:
         """Return another mount whose reader allows no writer; empty if there is none."""
-        owners = (opener.owner for opener in await self._openers(vdi) if opener.denies_writers)
+        owners = (opener.owner for opener in await self.openers(vdi) if opener.denies_writers)
         return next((owner for owner in owners if owner != self.owner), "")
 
-    async def _openers(self, vdi: int) -> list[OpenerRecord]:
+    async def openers(self, vdi: int) -> list[OpenerRecord]:
+        """Return the mounts that have a VDI open for writing, or locked against writers."""
         found, _ = await self._store.list(self._keys.opener(vdi))
         return [OpenerRecord.decode(kv.value) for kv in found]
 
