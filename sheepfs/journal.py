@@ -152,7 +152,9 @@ class Journal:
 
 def check_version(file: int) -> None:
     """Raise UsageError if this process cannot take over a journal."""
-    version = int.from_bytes(os.pread(file, 8, 8 * _VERSION), "little")
+    words = memoryview(os.pread(file, 32, 0).ljust(32, b"\0")).cast("Q")
+    # Before there was a write cache, records began right after the first word.
+    version = words[_VERSION] if words[0] >= _RECORDS else 0
     if version > VERSION:
         raise UsageError(
             f"the mount's journal has version {version}, and this sheepfs knows up to {VERSION}:"
