@@ -263,6 +263,9 @@ class FaultyDisk:
     def power_cut(self, rng: random.Random) -> None:
         """Lose any part of what was not synced; blocks may be torn between sectors."""
         self.kill()
+        # All of the cache, so that all copies lose the same: a peer would hide the loss otherwise.
+        for file in self._cache:
+            file.blocks = dict(file.durable_blocks)
         self._cache.clear()
         for group in self._pending:
             if rng.random() < 0.5:
