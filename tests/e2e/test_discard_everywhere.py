@@ -81,6 +81,7 @@ def mounted(tmp_path: Path, soak: bool) -> Iterator[Mounted]:
         cluster.destroy()
 
 
+@pytest.mark.alone
 def test_a_vm_writes_on_while_another_one_discards_its_disk(mounted: Mounted, soak: bool) -> None:
     """At full length 32 GiB on disks as they are; else few objects, each of which takes long."""
     count = 8192 if soak else 600

@@ -12,7 +12,7 @@ import pytest
 
 from e2e import debian_hosts
 from e2e.debian_hosts import Layer, run_in_tree
-from e2e.soak import slow
+from e2e.soak import always_or_at_full_length, slow
 
 USE = """
 for program in sheepctl sheep-cp sheepfs sheepfs-storaged sheepfs-ebs sheepfs-console; do
@@ -26,7 +26,7 @@ touch /var/lib/sheepfs/data
 """
 
 
-@pytest.fixture(params=["bookworm", "trixie"])
+@pytest.fixture(params=always_or_at_full_length(["bookworm"], ["trixie"]))
 def suite(request: pytest.FixtureRequest) -> str:
     """A release of Debian."""
     if reason := debian_hosts.missing():

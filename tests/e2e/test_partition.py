@@ -298,6 +298,7 @@ def test_a_disk_of_one_copy_keeps_no_other_from_being_opened_when_a_node_is_dead
     mounted.wait_healthy()
 
 
+@pytest.mark.alone
 @pytest.mark.parametrize("how", ["paused", "killed"])
 def test_io_goes_on_while_etcd_is_away_and_nothing_changes_when_it_is_back(
     place: Partitioned, mounted: Mounted, how: str, soak: bool, capsys: pytest.CaptureFixture[str]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from functools import partial
 
+import pytest
 import trio
 
 from e2e.mounted_cluster import Mounted, run, seconds
@@ -15,7 +16,7 @@ from sheepfs.core.kv import Delete, Put, Transaction
 from sheepfs.core.records import NameRecord, VdiRecord
 from sheepfs.metadata.etcd import Etcd
 
-pytestmark = slow
+pytestmark = [slow, pytest.mark.alone]
 
 LISTED_S = 1.0
 COUNT = 2000

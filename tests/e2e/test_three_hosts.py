@@ -234,6 +234,7 @@ def test_the_steps_are_those_that_are_tried() -> None:
     assert read_steps().install.startswith("apt")
 
 
+@pytest.mark.alone
 @slow
 def test_hosts_die_leave_and_join_under_a_virtual_machine(
     systems: list[System], steps: Steps, tmp_path: Path

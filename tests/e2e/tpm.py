@@ -8,6 +8,8 @@ import subprocess
 
 from local.processes import wait_for
 
+DISABLED_BY_FIRMWARE = "80010000000a00000185"
+"""TPM_RC_HIERARCHY: SeaBIOS disables a TPM that answers it late, until the next boot."""
 _COUNT = re.compile(r"^TPM (?:FOUND|COUNTED) (\d+)\r?\n", re.MULTILINE)
 
 

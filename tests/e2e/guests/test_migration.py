@@ -38,6 +38,7 @@ def machine(
     machine.kill()
 
 
+@pytest.mark.alone
 @pytest.mark.parametrize("disk_format", ["raw", "qcow2"])
 def test_a_guest_that_commits_moves_to_another_host_and_back(
     mounted: Mounted, mounts: tuple[Path, Path], machine: Machine, soak: bool
