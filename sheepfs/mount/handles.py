@@ -438,14 +438,20 @@ class Handles:
         await self.sharing.wait_announced(node.id)
         return 0
 
+    def _has_left(self) -> bool:
+        """Return whether the files are the next process's; this one is only flushing."""
+        return self._nursery.cancel_scope.cancel_called
+
     def _lose(self, vdi: int) -> None:
-        if node := self._alive.get(vdi):
+        if (node := self._alive.get(vdi)) and not self._has_left():
             node.holder.fire(Event.LOSE)
 
     async def _hand_over(self, vdi: int) -> None:
         """Let another host have a VDI. Raises HeldElsewhereError: it is in use here."""
         if node := self._alive.get(vdi):
             await node.holder.wait_quiet()
+            if self._has_left():
+                await trio.sleep_forever()  # The request stays in etcd for the next process.
             detached = trio.Event()
             # The request may be withdrawn, and half a hand-over would block the files for ever.
             self._nursery.start_soon(self._offer, node, detached)
