@@ -105,9 +105,10 @@ class LayerTransactions:
             async def begin(open_layer: int) -> tuple[int, int]:
                 """Return the next open layer, already in the VDI's record, and the map copy's."""
                 old, target = volume.record, 0
-                (upcoming,) = await layers.make(old.id, old.family, copies or old.copies)
-                if copy_map:
-                    (target,) = await layers.make(old.id, old.family, copies_of(old.map))
+                async with together.turn:
+                    (upcoming,) = await layers.make(old.id, old.family, copies or old.copies)
+                    if copy_map:
+                        (target,) = await layers.make(old.id, old.family, copies_of(old.map))
                 await self.commit(
                     volume,
                     lambda r: dataclasses.replace(r, layer=open_layer, next=upcoming),

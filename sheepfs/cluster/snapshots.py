@@ -63,7 +63,8 @@ class Snapshots:
         await check_free(Draft(self._catalog.store))
 
         async def publish(captured: Captured) -> None:
-            ident = birth.reserved or await self._catalog.vdis.new_id()
+            async with together.turn:
+                ident = birth.reserved or await self._catalog.vdis.new_id()
             frozen = _frozen(volume.record, captured, ident, volume.record.mode & 0o444)
             attributes = birth.attributes_after(frozen.attributes)
             record = dataclasses.replace(frozen, attributes=attributes)

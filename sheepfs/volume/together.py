@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
+
 import trio
 
 from sheepfs.metadata.attach import RecordChange, commit_together
@@ -19,6 +21,8 @@ class Together:
         self._here = 0
         self._all_here = trio.Event()
         self._changes: list[RecordChange] = []
+        self.turn = trio.Lock() if count > 1 else nullcontext()
+        """Held to allocate ids: of many that race for a counter in etcd, all but one must retry."""
 
     async def commit(self, change: RecordChange) -> None:
         """Commit the changes of all tasks in one transaction, which the last to come sends."""
