@@ -40,12 +40,14 @@ class Postponed:
         self._nursery = nursery
         self._since: dict[ObjectWrite, float] = {}
         """Changes that have not ended -> when they were first postponed."""
-        self._full_node = 0
+        self._full_nodes: set[int] = set()
         self._is_retrying = False
 
     def refused(self, writes: list[ObjectWrite], node: int) -> None:
         """Postpone withdrawn writes of one object; `node` had no room for the first."""
-        self._full_node = node
+        if not self._since:
+            self._full_nodes.clear()
+        self._full_nodes.add(node)
         for write in writes:
             self._add(write)
         writes[0].state.wake_reads()
@@ -83,6 +85,8 @@ class Postponed:
         while self._since:
             await trio.sleep(RETRY_S)
             for state in {write.state: None for write in self._since}:
+                if state.opening:
+                    continue  # The changes that queued behind the last attempt come first.
                 _apply_discards(state.postponed)
                 unacknowledged = (each for each in state.postponed if each.flags != FLAG_EARLY)
                 self._replicator.retry(state, list(filter(self._is_overdue, unacknowledged)))
@@ -95,7 +99,8 @@ class Postponed:
 
     def why_stalled(self) -> str:
         """Return why it waits."""
-        return f"node {self._full_node} is full: a cached write waits for space"
+        nodes = ", ".join(map(str, sorted(self._full_nodes)))
+        return f"node {nodes} is full: a cached write waits for space"
 
 
 def _apply_discards(changes: list[ObjectWrite]) -> None:

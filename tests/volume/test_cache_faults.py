@@ -22,7 +22,7 @@ HOLE = 5 * BLOCK
 
 @pytest.fixture(autouse=True)
 def quick_retries(monkeypatch):
-    monkeypatch.setattr(postponed, "RETRY_S", 0.05)
+    monkeypatch.setattr(postponed, "RETRY_S", 0.005)  # Less than it takes to undo an attempt.
 
 
 class Space:
