@@ -205,7 +205,7 @@ class Attachments:
         """Return whether another mount holds the VDI for programs that write to it."""
         lock = await self._catalog.store.get(self._catalog.keys.lock(vdi))
         if lock is None:
-            return False
+            return await self._catalog.claims.is_written_without_lock(vdi)
         holder = held_by("", lock)
         return holder.purpose not in (Purpose.WORK, Purpose.RESYNC) and holder.owner != self._owner
 

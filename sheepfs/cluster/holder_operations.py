@@ -28,6 +28,7 @@ from sheepfs.cluster.rewriting import Rewriting
 from sheepfs.cluster.snapshots import Snapshots
 from sheepfs.core.backend import Sharing
 from sheepfs.core.errors import HeldElsewhereError, RetryableError, UnreachableError, UsageError
+from sheepfs.core.names import check_vdi_size
 from sheepfs.core.records import RequestRecord, VdiRecord
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.volume.mapping import sweep
@@ -72,13 +73,19 @@ class HolderOperations:
             "copies": lambda volume, words, on_progress: rewriting.change_copies(
                 volume, int(words["copies"]), on_progress
             ),
-            "resize": lambda volume, words, _: volume.resize(int(words["size"])),
+            "resize": lambda volume, words, _: self._resize(volume, int(words["size"])),
             "grow": lambda volume, words, _: _grow(volume, int(words["size"])),
             "limit": lambda volume, words, _: _limit(volume, words),
             "sweep": lambda volume, words, _: volume.as_holder(sweep),
             GIVE_WAY: lambda volume, words, _: volume.give_way(),
             HAND_OVER: lambda volume, words, _: self._hand_over(volume),
         }
+
+    async def _resize(self, volume: Volume, size: int) -> None:
+        check_vdi_size(size)
+        if size < volume.size:
+            await self._catalog.claims.check_writable(volume.name, volume.record.id)
+        await volume.as_holder(lambda held: held.resize(size))
 
     async def _hand_over(self, volume: Volume) -> None:
         if self._sharing.on_handover is None:
@@ -132,7 +139,8 @@ class HolderOperations:
             await volume.settled()
         if volume.attached is not None:
             await volume.revalidate()  # A holder that was replaced must not answer for the new one.
-        if volume.attached is None or volume.attached.replicator.fenced:
+        attached = volume.attached
+        if attached is None or attached.replicator.fenced:
             return False
         operation = self._operations.get(request.what)
         if operation is None:
@@ -145,12 +153,18 @@ class HolderOperations:
             return False
         except (KeyError, ValueError) as error:
             raise UsageError(f"a bad request for {request.what!r}: {error}") from error
+        finally:
+            if volume.attached is not attached:
+                # Its programs released it meanwhile, and the operation has borrowed it again.
+                with trio.CancelScope(shield=True):
+                    await volume.give_back()
         return True
 
 
 async def _grow(volume: Volume, size: int) -> None:
+    check_vdi_size(size)
     if volume.size < size:
-        await volume.resize(size)
+        await volume.as_holder(lambda held: held.resize(max(size, held.live.size)))
 
 
 async def _limit(volume: Volume, words: Mapping[str, str]) -> None:

@@ -128,7 +128,7 @@ class Attachment:
             clean: Everything is flushed, and all replicas agree.
             reclaim: Request a reclaim of the family.
             keep: Keep the lock for the next attach with the same owner and lease.
-            offer: Stay the last holder, for an attach that goes on if nobody else has come.
+            offer: Stay the holder without a lock: only a writer takes it, or this mount goes on.
 
         Raises:
             FencedError: somebody else took it over before (`lost` is set).
@@ -141,7 +141,7 @@ class Attachment:
                 if clean and not offer:
                     draft.delete(self.catalog.keys.holder(self.vdi))
                 else:
-                    self.put_holder("", draft)
+                    self.put_holder(self.catalog.claims.client if offer else "", draft)
             if reclaim:
                 draft.put(self.catalog.keys.reclaim_family(self.record.family))
 

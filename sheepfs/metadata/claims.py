@@ -152,6 +152,14 @@ class Claims:
         last = await self._last_holder(record)
         return last.owner if last is not None and last.client else ""
 
+    async def is_written_without_lock(self, vdi: int) -> bool:
+        """Return whether another mount, which the storage nodes hear, holds it for programs."""
+        found = await self._store.get(self._keys.holder(vdi))
+        last = None if found is None else HolderRecord.decode(found.value)
+        if last is None or not last.resumes or last.client in ("", self.client):
+            return False
+        return any(answer.get("heard") for answer in await self._answers({"client": last.client}))
+
     async def last_owner(self, vdi: int) -> str:
         """Return who attached the VDI last; empty if that mount has released it cleanly."""
         found = await self._store.get(self._keys.holder(vdi))

@@ -2,8 +2,8 @@
 
 Always holds:
 - Attaches and detaches take turns (`gate`). Only `LOSE` can happen in the middle of one.
-- No change begins outside `HELD`, and a release waits for those that have begun: a change that
-  outlived its attach would attach the disk behind the machine's back.
+- No change begins outside `HELD`. A release waits for those that have begun, and a loss ends them:
+  a change that outlived its attach would attach the disk behind the machine's back.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from contextlib import contextmanager
 
 import trio
 
+from sheepfs.callbacks import completion
 from sheepfs.core.backend import Done, OpenVolume, Sharing
 from sheepfs.core.errors import FencedError, HeldElsewhereError, SheepError, VdiNotFoundError
 from sheepfs.core.holding import Disk, Event, Hold
@@ -60,6 +61,7 @@ class Holder:
         self._sharing = sharing
         self._is_locked = is_locked
         self._on_step = on_step
+        self._scopes: dict[trio.CancelScope, None] = {}
         self._flushed = 0
         self._quiet_since = -math.inf
 
@@ -71,6 +73,9 @@ class Holder:
     def step(self, hold: Hold) -> None:
         """Go to a new state."""
         self._holds[self._vdi] = hold
+        if hold.disk is Disk.LOST:
+            for scope in self._scopes:
+                scope.cancel()
         self._on_step()
 
     def fire(self, event: Event) -> bool:
@@ -84,13 +89,22 @@ class Holder:
 
     @contextmanager
     def changing(self, *, is_durable: bool = False) -> Iterator[None]:
-        """Count the block as a change; `is_durable`: it needs no flush."""
+        """Count the block as a change; `is_durable`: it needs no flush.
+
+        Raises FencedError: the disk was lost, which ends the block.
+        """
+        scope = trio.CancelScope()
+        self._scopes[scope] = None
         self.in_flight += 1
         try:
-            yield
+            with scope:
+                yield
         finally:
+            del self._scopes[scope]
             self.in_flight -= 1
             self.changes += not is_durable
+        if scope.cancelled_caught:
+            raise FencedError(f"VDI {self._vdi} was taken over by another holder")
 
     def flush(self, done: Done) -> None:
         """Flush the volume for a program."""
@@ -193,12 +207,16 @@ class Holder:
         return bool(self.in_flight) and self.hold.disk is Disk.RELEASING and self.hold.is_open
 
     async def wait_quiet(self) -> None:
-        """Wait until nothing was changed for `QUIET_S`.
+        """Wait until all is durable, and nothing was changed for `QUIET_S`.
 
-        Raises HeldElsewhereError: a program here is using the disk.
+        Raises:
+            HeldElsewhereError: a program here is using the disk.
+            SheepError: it cannot be flushed.
         """
         changes = self.changes
         if self._may_offer():
+            # The previous process may have left writes unflushed, or a loss to be reported.
+            await completion(self._volume.flush)
             await trio.sleep_until(self._quiet_since + QUIET_S)
         if self.hold.disk is Disk.HELD and (changes != self.changes or not self._may_offer()):
             why = "has it locked" if self._is_locked() else "is writing to it, or has not flushed"
@@ -216,7 +234,8 @@ class Holder:
         """
         async with self.gate:
             try:
-                if not self._may_offer():
+                # It may have been resumed since `wait_quiet`, and not be flushed.
+                if not self._may_offer() or trio.current_time() < self._quiet_since + QUIET_S:
                     return
                 self.fire(Event.OFFER)
                 await self._volume.detach()
