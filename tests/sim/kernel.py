@@ -28,6 +28,7 @@ from sheepfs.journal import Journal, create_file
 from sheepfs.mount import protocol
 from sheepfs.mount.file_requests import Requests
 from sheepfs.mount.handles import Handles
+from sheepfs.mount.namespace import Directory
 from sheepfs.mount.protocol import RESENT, FallocateMode, LockType, Op
 from sheepfs.mount.replies import Replies
 from sim.machine import HOST
@@ -75,7 +76,7 @@ class _Process(Replies):
     async def go_on(self) -> None:
         """See `Tap.go_on`."""
         await self.handles.restore()
-        for vdi in self.handles.namespace.held_before():
+        for vdi in self.handles.to_resume():
             self._later[vdi] = []
             self._nursery.start_soon(self._hold_again, vdi)
 
@@ -336,7 +337,10 @@ class File:
         await self.fallocate(offset, size, FallocateMode.PUNCH_HOLE | FallocateMode.KEEP_SIZE)
 
     async def size(self) -> int:
-        return (await self.mount.call(lambda cluster: cluster.get(self.vdi), self.vdi)).size
+        async def work(handles: Handles, unique: int) -> int:
+            return (await Directory(handles.namespace, handles).getattr(self.vdi, None)).st_size
+
+        return await self.mount.ask(self.vdi, 0, work)
 
     async def setlk(self, kind: LockType, start: int, end: int) -> None:
         """F_OFD_SETLK; `end` is the last byte."""

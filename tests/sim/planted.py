@@ -7,6 +7,9 @@ from collections.abc import Set as AbstractSet
 from contextlib import contextmanager
 from typing import Any
 
+import trio
+
+from sheepfs.core import holding
 from sheepfs.core.clustermap import PlacementGroup
 from sheepfs.core.errors import UnreachableError
 from sheepfs.core.kv import KeyValue, Transaction
@@ -14,7 +17,7 @@ from sheepfs.core.wire import Header
 from sheepfs.metadata import claims, outcomes
 from sheepfs.net import fencing, router
 from sheepfs.replication import object_writes
-from sheepfs.volume import write_back
+from sheepfs.volume import stored_reads, write_back
 from storaged.leader import decision as leader
 from storaged.leader import liveness
 from storaged.leader.decision import Groups
@@ -203,6 +206,27 @@ def flush_before_early_writes(put: Put) -> None:
     put(write_back.WriteBack, "send_all", lambda self: [])
 
 
+def free_the_disks_of_a_dead_process(put: Put) -> None:
+    """Readers and idle mounts take a disk whose programs wait for their mount's next process."""
+    put(claims, "_place", lambda owner: [])
+
+
+def let_the_source_write_again(put: Put) -> None:
+    """A file whose disk was handed over to another host is not fenced."""
+    table = dict(holding.FOR_ALL_FILES)
+    del table[holding.Disk.OFFERED, holding.Event.LOSE]
+    put(holding, "FOR_ALL_FILES", table)
+
+
+def trust_the_map_for_a_second(put: Put) -> None:
+    """A host that does not hold a disk misses what another has just flushed."""
+
+    async def is_unchanged(self: stored_reads.StoredReads) -> bool:
+        return trio.current_time() - self._looked_at < 1.0
+
+    put(stored_reads.StoredReads, "_is_unchanged", is_unchanged)
+
+
 IN_FAMILIES: dict[str, Callable[[Put], None]] = {
     take_lost_answers_for_failures.__name__: take_lost_answers_for_failures
 }
@@ -213,6 +237,7 @@ PLANTED: dict[str, Callable[[Put], None]] = {
     for plant in (
         keep_the_leader_key, serve_before_caught_up, fence_for_every_pool,
         take_whatever_has_no_lock, never_give_up_a_hung_disk,
+        free_the_disks_of_a_dead_process, let_the_source_write_again, trust_the_map_for_a_second,
     )
 }  # fmt: skip
 """What seeds find soon."""

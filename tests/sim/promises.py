@@ -60,5 +60,8 @@ PROMISES = {
         ("pause_mount", Wait(10, after=True), Wait(10, after=True)),
         ("isolate_mount", Wait(10, after=True), Wait(10, after=True)),
         ("cut_mount_from_etcd", Wait(1), Wait(10, after=True)),
+        ("kill_mount", Wait(3), Wait(10)),
+        ("replace_mount", Wait(3), Wait(10)),
+        ("restart_mount_late", Wait(3, after=True), Wait(10, after=True)),
     )
 }

@@ -16,6 +16,7 @@ import trio
 
 from sheepfs.callbacks import completion
 from sheepfs.cluster.connecting import join
+from sheepfs.volume import vdimap
 from sim import hangs
 from sim.clients import OBJECT_SECTORS, Shelf, SimClient
 from sim.faults import Faults
@@ -100,6 +101,9 @@ def run(seed: int, size: Size, scenario: Main) -> Outcome:
     size = size.of(seed)
     world = World(seed, size.nodes, harsh=size.harsh)
     world.has_write_cache = size.has_write_cache
+    if not size.harsh:
+        # Each take-over would read the map in 1,024 requests, for disks that fill one page.
+        del world.knobs[vdimap, "PAGES_PER_LOAD"]
     handlers = (HistoryLog(world.history), ScrubWatch(world))
     root = logging.getLogger()
     level = root.level
@@ -170,6 +174,7 @@ async def one_by_one(world: World, size: Size, outcome: Outcome) -> None:
     async with _running(world, 2, NO_FAMILIES) as shelf, _mounted(world, 3) as mounts:
         await world.wait_whole()
         faults = Tolerated(world, outcome.seed, size.left_out, size.only)
+        faults.mounts = mounts
         faults.vms = [
             Vm(mounts[:2], number, shelf, faults.deadline, disk)
             for number, disk in enumerate(shelf.models, 1)
@@ -232,6 +237,7 @@ async def _make_volumes(world: World, count: int) -> dict[str, Model]:
             # One whose group is its node's alone: nobody else may wait for that one.
             single = await cluster.catalog.vdis.create("single.raw", SECTOR, 1)
             for vdi in (single.id, *(model.number for model in models.values())):
+                await cluster.set_user_attribute(vdi, "sheepfs.handover", "on")
                 # The first flush of all needs etcd.
                 async with cluster.opened(vdi) as volume:
                     await completion(partial(volume.write, 0, bytes(SECTOR)))

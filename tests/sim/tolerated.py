@@ -17,6 +17,7 @@ import trio
 
 from sim.clients import SimClient
 from sim.faults import Faults
+from sim.kernel import SimMount
 from sim.promises import PROMISES, QUIET, Promise, Wait
 from sim.vm import Vm
 from sim.world import POLL_S, SimNode, World, down
@@ -51,6 +52,7 @@ class Tolerated(Faults):
     ) -> None:
         super().__init__(world, (), {})
         self.vms: Sequence[Vm] = ()
+        self.mounts: Sequence[SimMount] = ()
         self.troubles: list[Trouble] = []
         self._seed = seed
         self._names = only or [name for name in PROMISES if name not in left_out]
@@ -178,6 +180,43 @@ class Tolerated(Faults):
         with down(node):
             await node.kill(power=self.world.rng.random() < 0.5)
             await trio.sleep(self._some_time())
+
+    async def kill_mount(self) -> None:
+        """Processes of mounts are killed, a few times; the next one starts at once."""
+        for _ in range(6):
+            mount = await self._mount_at_work(self.mounts)
+            self.say(f"kill the process of {mount.name}")
+            mount.kill()
+            await mount.start(self.world.rng.choice((0.0, 0.3)))
+
+    async def replace_mount(self) -> None:
+        """Processes of mounts leave in order, a few times, as in an upgrade."""
+        for _ in range(6):
+            mount = await self._mount_at_work(self.mounts)
+            self.say(f"replace the process of {mount.name}")
+            await mount.leave()
+            await mount.start(self.world.rng.choice((0.0, 0.3)))
+
+    async def restart_mount_late(self) -> None:
+        """The next process starts when the lease has long expired."""
+        mount = await self._mount_at_work(self.vms[0].mounts)
+        self.troubles[-1].victim = mount.name
+        self.say(f"{mount.name} has no process for long")
+        if self.world.rng.random() < 0.3:
+            await mount.leave()
+        mount.kill()
+        await mount.start(self.world.rng.choice((11.0, 15.0, 30.0)))
+
+    async def _mount_at_work(self, mounts: Sequence[SimMount]) -> SimMount:
+        """Wait for some moment, mostly one of the few milliseconds in which a disk moves."""
+        rng = self.world.rng
+        vm = rng.choice(self.vms)
+        await trio.sleep(rng.uniform(0.5, 1.5))
+        with trio.move_on_after(1.5):
+            for _ in range(rng.randrange(4)):
+                await vm.hurry()
+        await trio.sleep(rng.expovariate(1 / 0.003))
+        return rng.choice((vm.mount, *mounts))
 
     async def pause_mount(self) -> None:
         """A host with a virtual machine hangs, and gets on."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -78,18 +79,24 @@ class Vm(PromisedClient):
         self._model = shelf.models[disk]
         self._file: File
         self._locks = True
+        self._moving = trio.Event()
+
+    async def hurry(self) -> None:
+        """Let it restart or move now; return as it takes the next step of that."""
+        self._turn = 0
+        await self._moving.wait()
 
     async def run(self) -> None:
         async with trio.open_nursery() as self._nursery:
             await self._start()
             while True:
                 self._needs = [self.mount]
-                await self._work(self._random.randint(10, 120))
+                await self._work(self._random.randint(5, 80))
                 if self.left <= 0:
                     break
                 (other,) = (mount for mount in self.mounts if mount is not self.mount)
-                move = self._random.choice((None, self._migrate, self._migrate))
-                if move is None or not self._locks:
+                move = self._random.choice((None, self._migrate, self._migrate, self._take_over))
+                if move is None:
                     await self._shut_down()
                     await self._start()
                 else:
@@ -103,6 +110,8 @@ class Vm(PromisedClient):
         """Take a step that needs etcd; only while there is a fault may it need several tries."""
         began = trio.current_time()
         self.say(f"{self._disk} opening: {what}")
+        self._moving.set()
+        self._moving = trio.Event()
         with self.doing(f"opening {self._disk}: {what}"):
             while True:
                 try:
@@ -151,7 +160,42 @@ class Vm(PromisedClient):
             await self._opening("the source unlocks", source.unlock)
         self.mount, self._needs = target, [*self.mounts]
         await self._resume(file)
-        self._nursery.start_soon(self._close, source)
+        self._nursery.start_soon(self._close if self._locks else self._stays_lost, source)
+
+    async def _take_over(self, target: SimMount) -> None:
+        """`vdi unlock --force`, and a start elsewhere, though the first QEMU is still there."""
+        source = self._file
+        self.mount, self._needs = target, [*self.mounts]
+        self._model.lost(holder=True)
+        await self._opening(
+            "by force",
+            lambda: target.call(lambda cluster: cluster.attachments.take_from_holder(source.vdi)),
+        )
+        await self._start()
+        self._nursery.start_soon(self._stays_lost, source)
+
+    async def _stays_lost(self, file: File) -> None:
+        """A file that has lost the disk fails, whatever happens on its host afterwards."""
+        for _ in range(3):
+            with trio.move_on_after(self._random.choice((0.0, 1.0, 10.0))):
+                while self.left > 0:
+                    await trio.sleep(LOOK_EVERY_S)
+            offset = self._range(self._model)[0] * SECTOR
+            file.mount.say(f"{self._disk} is tried through a file that has lost it")
+            # The model knows no such sector: whoever reads it fails the seed.
+            await self._fails("write", file.write(offset, b"?" * SECTOR, dsync=True))
+            await self._fails("read", file.read(offset, SECTOR))
+        await self._close(file)
+
+    async def _fails(self, what: str, request: Awaitable) -> None:
+        try:
+            await request
+            outcome = "succeeds"
+        except OSError as error:
+            if error.errno in (errno.EIO, errno.EBADF):
+                return
+            outcome = f"gives {error}"
+        self.world.fail(AssertionError(f"a {what} of a file that has lost {self._disk} {outcome}"))
 
     async def _close(self, file: File) -> None:
         with suppress(OSError):
