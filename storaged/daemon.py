@@ -9,9 +9,10 @@ from __future__ import annotations
 
 import logging
 import socket as stdlib_socket
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 import trio
@@ -29,6 +30,7 @@ from sheepfs.monitoring.exporter import Exporter
 from sheepfs.monitoring.logs import fields, watch_slow
 from sheepfs.net.transport import TCP, Network
 from sheepfs.tasks import sleep_about
+from storaged.leader.ping import ping
 from storaged.membership.epoch_memory import refuse_restored
 from storaged.membership.membership import (
     REMOVED,
@@ -37,6 +39,7 @@ from storaged.membership.membership import (
     refuse_removed,
     register,
 )
+from storaged.membership.twins import TwinError, refuse_twin
 from storaged.store.directory import DataDirectory
 from storaged.store.disk import Disk
 from storaged.store.objects import ObjectStore
@@ -90,6 +93,7 @@ class Daemon:
         self._stop = trio.Event()
         self._disk_error: SheepError | None = None
         self._is_removed = False
+        self._twin: TwinError | None = None
 
     def stop(self) -> None:
         """Begin a clean stop."""
@@ -130,6 +134,8 @@ class Daemon:
                 await store.aclose()
         if self._disk_error is not None:
             raise self._disk_error
+        if self._twin is not None:
+            raise self._twin
         if self._is_removed:
             raise UsageError(f"node {node} {REMOVED}")
 
@@ -156,6 +162,9 @@ class Daemon:
     ) -> None:
         options = self._options
         network = self._machine.network
+        pings = partial(ping, cluster=config.cluster, network=network)
+        alone = partial(refuse_twin, store, keys, node, pings)
+        await alone()
         listener = await network.listen(options.listen)
         address = options.advertise or _own_address(options.listen, options.etcd, listener.port)
         if network.identity is not None:
@@ -167,6 +176,7 @@ class Daemon:
             *(store, keys, config.cluster, node, address, zone, weight),
             ended=objects.directory.ended,
         )
+        announcer.claim = lambda: self._claim(alone(announcer.incarnation))
         async with trio.open_nursery() as nursery:
             parts = Services(
                 *(store, keys, config, objects, announcer, network, nursery),
@@ -179,14 +189,7 @@ class Daemon:
             nursery.start_soon(parts.epochs.run)
             objects.directory.run = await nursery.start(announcer.run)
             parts.replica.gate.set_incarnation(objects.directory.run)
-            for part in (
-                *(parts.router, parts.recovery, parts.follower, parts.leader, parts.rooms),
-                *(parts.hearsay, parts.curves),
-                *(parts.reclaimer, parts.leftovers, parts.quarantine, parts.scrubber),
-                *(parts.disk_watch, parts.disk_patience, parts.security),
-                *(parts.recovery_setting, parts.quarantine_setting),
-            ):
-                nursery.start_soon(part.run)
+            parts.start(nursery)
             nursery.start_soon(_watch_room, objects)
             if options.weight is None:
                 nursery.start_soon(_follow_capacity, objects, announcer)
@@ -202,6 +205,15 @@ class Daemon:
                 await self._leave(parts, announcer)
             nursery.cancel_scope.cancel()
 
+    async def _claim(self, alone: Awaitable[int]) -> int:
+        """Stop if another daemon has become this node: it started at the same time, say."""
+        try:
+            return await alone
+        except TwinError as error:
+            self._twin = error
+            self._stop.set()
+            await trio.sleep_forever()
+
     async def _leave(self, parts: Services, announcer: Announcer) -> None:
         """Keep serving until the leader has voted this node out, so that no write waits for it."""
         log.info("stopping: leaving the cluster", extra=fields(event="stopping"))
@@ -214,6 +226,8 @@ class Daemon:
         with trio.move_on_after(STOP_GRACE_S):
             while parts.is_serving() and len(parts.replica.gate.map.nodes) > 1:
                 await parts.replica.local.map_changed.wait()
+        with suppress(SheepError):  # A failed disk shows when the directory is closed.
+            await parts.notes.save()
 
     def _fail(self, error: SheepError) -> None:
         if self._disk_error is None:

@@ -29,6 +29,7 @@ _GAUGES = {
     "total": ("size_bytes", "Bytes of the disk's file system."),
     "disk_hangs_s": ("disk_hangs_seconds", "For how long the disk has hung; 0 while it does not."),
     "quarantined": ("quarantined_objects", "Objects in quarantine."),
+    "diverged": ("diverged_objects", "Objects in quarantine that the cluster went on without."),
     "suspects": ("suspect_objects", "Objects to be compared with a peer's before they are used."),
     "joining": ("joining_groups", "Placement groups that this node is resyncing."),
     "connections": ("connections", "Open connections of mounts, tools and peers."),
@@ -50,7 +51,7 @@ def node_metrics(
     for field, about in _COUNTERS.items():
         yield from family(f"sheepfs_node_{field}_total", "counter", about, [("", status[field])])
     for field, (name, about) in _GAUGES.items():
-        yield from family(f"sheepfs_node_{name}", "gauge", about, [("", int(status[field]))])
+        yield from family(f"sheepfs_node_{name}", "gauge", about, [("", int(status.get(field, 0)))])
     yield from family(
         "sheepfs_node_refused_total", "counter", "What others sent and this daemon refused.",
         [(labels(what=what), count) for what, count in status["refused"].items()],

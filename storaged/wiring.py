@@ -44,6 +44,12 @@ from storaged.membership.epoch_memory import EpochMemory, refuse_restored, seen_
 from storaged.membership.hearsay import Hearsay
 from storaged.membership.membership import Announcer, MapFollower
 from storaged.metrics import node_metrics
+from storaged.peering.divergence import Divergence
+from storaged.peering.named_objects import NamedObjects
+from storaged.peering.peer_queries import PeerQueries
+from storaged.peering.peering import Peering
+from storaged.peering.peering_notes import Notes
+from storaged.peering.restoring import Restoring
 from storaged.recovery.recovery import Recovery, encode_joined, parse_joined
 from storaged.refusals import Refusals, Refused
 from storaged.replica.joining import JoinedGroup
@@ -84,8 +90,7 @@ class Services:
         node = announcer.node
         self._on_removal = on_removal
         self._held_until = 0.0
-        self._objects = objects
-        self._store, self._keys = store, keys
+        self._objects, self._store, self._keys = objects, store, keys
         self._announcer = announcer
         self._network = network
         self.router = Router(config.cluster, self._no_map, node, network)
@@ -103,31 +108,54 @@ class Services:
         self.disk_watch = DiskWatch(
             objects, local.disk, announcer, lambda: self.disk_patience.value.limit_s
         )
-        self.recovery = Recovery(replica, self._tell_joined)
+        catalog = Catalog(store, keys)
+        families = FamilyReading(catalog, MapReading(replica))
+        self._make_peering(partial(NamedObjects, catalog, families))
+        self.recovery = Recovery(replica, self._tell_joined, self.divergence.examine)
         self.rooms = Rooms(node, objects.room, self.router, lambda: self.leader.is_leader)
         self.leader = self._make_leader(
             config, partial(ping_by_link, router=self.router, network=network)
         )
         self.router.on_lost.append(lambda link: self.leader.report(link.node, link.incarnation))
         self.removal = Removal(replica)
-        self.leftovers = Leftovers(replica)
-        catalog = Catalog(store, keys)
+        self.leftovers = Leftovers(replica, self.divergence.examine)
         self.curves = CurveKeeper(
             *(node, self._status, self.router, lambda: self.leader.is_leader),
             CurvePoints(catalog.records),
         )
-        families = FamilyReading(catalog, MapReading(replica))
         self.reclaimer = Reclaimer(
             catalog, replica, self.removal, self.leader, self.router, families, self._check_etcd
         )
         self.quarantine_setting = Setting(store, keys.setting("quarantine"), QuarantineRecord())
         self.quarantine = Quarantine(
-            replica, catalog, families, self.leftovers, self.quarantine_setting, self._check_etcd
+            replica, catalog, families, self.leftovers, self.quarantine_setting, self._check_expiry
         )
         scrubbing = Setting(store, keys.setting("scrub"), ScrubRecord())
         self.scrubber = Scrubber(replica, catalog, scrubbing)
         self.control = self._make_control()
         self.server = self._make_server(config.cluster)
+
+    def start(self, nursery: trio.Nursery) -> None:
+        """Start the parts that need this run's incarnation."""
+        self.peering.map_changed()
+        for part in (
+            *(self.router, self.recovery, self.follower, self.leader, self.rooms),
+            *(self.hearsay, self.curves, self.notes, self.divergence),
+            *(self.reclaimer, self.leftovers, self.quarantine, self.scrubber),
+            *(self.disk_watch, self.disk_patience, self.security),
+            *(self.recovery_setting, self.quarantine_setting),
+        ):
+            nursery.start_soon(part.run)
+
+    def _make_peering(self, named: Callable[[], NamedObjects]) -> None:
+        replica = self.replica
+        self.notes = notes = Notes(replica.local)
+        self.queries = queries = PeerQueries(replica, notes)
+        self.peering = Peering(
+            replica, notes, queries, named, lambda: self.recovery_setting.value.peer_wait_s
+        )
+        self.divergence = Divergence(replica, notes, queries, named)
+        self.restoring = Restoring(replica, notes, self.divergence)
 
     def _make_server(self, cluster: str) -> Server:
         return Server(
@@ -169,6 +197,8 @@ class Services:
             **self.control.handlers,
             **dict.fromkeys((Op.RECLAIM, Op.RECLAIM_PART), self.removal.handle),
             Op.USAGE: self.removal.usage,
+            Op.PEER: self.queries.handle,
+            Op.QUARANTINE: self.restoring.handle,
             Op.SCRUB: self.scrubber.handle,
             Op.TRAFFIC: self._tell_traffic,
             **self._certification(),
@@ -188,6 +218,11 @@ class Services:
         """Raise SheepError if etcd's state is older than this node's."""
         epoch = self.replica.gate.map.epoch
         await refuse_restored(self._store, self._keys, self._objects.directory, epoch)
+
+    async def _check_expiry(self) -> None:
+        """Raise SheepError if the maps may not name all that is needed of the quarantine."""
+        await self._check_etcd()
+        await self.divergence.check_none()
 
     def is_serving(self) -> bool:
         """Return whether the map still names this run as a member of anything."""
@@ -250,6 +285,7 @@ class Services:
             self._on_removal()
         self._note_hold(cluster_map.nodes.get(node))
         self.replica.local.set_map(cluster_map)
+        self.peering.map_changed()
         self.epochs.note(cluster_map.epoch)
         self.router.take_map(cluster_map)
         self.server.publish(cluster_map)
@@ -324,7 +360,8 @@ class Services:
             "quarantined": usage.quarantined,
             **counters,
             "suspects": len(self._objects.suspects),
-            "stalled": self.replica.resyncer.last_copy.waits(),
+            "stalled": [*self.peering.waits(), *self.replica.resyncer.last_copy.waits()],
+            "diverged": len(self.notes.diverged),
             "joining": progress["groups_left"],
             "recovery": progress,
             "scrub": self.scrubber.status(),

@@ -17,7 +17,7 @@ from __future__ import annotations
 import logging
 import time
 import uuid
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 
 import trio
@@ -165,6 +165,8 @@ class Announcer:
         self.address = address
         self.on_renewal: Callable[[], None] = lambda: None
         """Called whenever etcd has granted or renewed the lease."""
+        self.claim: Callable[[], Awaitable[int]] | None = None
+        """Returns the revision of the node's key once no other daemon that lives has it."""
         self._store = store
         self._cluster = cluster
         self._config = keys.config
@@ -245,7 +247,9 @@ class Announcer:
                 puts = [Put(self._key, self.record.encode(), lease)]
                 # In the same transaction: without these keys, this would look like a crash.
                 puts += [Put(key, b"", lease) for key in self._ended]
-                await self._store.commit(Transaction([], puts))
+                conditions = [Unchanged(self._key, await self.claim())] if self.claim else []
+                if await self._store.commit(Transaction(conditions, puts)) is None:
+                    continue
             except LeaseGoneError:
                 # The keeper finds out by itself within a third of the lease.
                 await trio.sleep(RETRY_S)

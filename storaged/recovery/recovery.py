@@ -39,7 +39,7 @@ from sheepfs.net.object_lists import learn_fences, list_piece
 from sheepfs.turns import Turn
 from storaged.recovery.progress import Progress
 from storaged.replica.joining import Join, JoinedGroup, Plan, plan, waves
-from storaged.replica.local import RETRY_DELAY_S
+from storaged.replica.local import RETRY_DELAY_S, Examine
 from storaged.replica.pacing import cost
 from storaged.replica.replica import Replica
 from storaged.replica.resync_from_peer import Transfer
@@ -72,8 +72,12 @@ class Recovery:
     """Resyncs groups, for one node. `tell_joined` tells the leader of those that are in sync."""
 
     def __init__(
-        self, replica: Replica, tell_joined: Callable[[list[JoinedGroup]], Awaitable[None]]
+        self,
+        replica: Replica,
+        tell_joined: Callable[[list[JoinedGroup]], Awaitable[None]],
+        examine: Examine | None = None,
     ) -> None:
+        self._examine = examine
         self.progress = Progress()
         self.fetcher = Fetcher(replica)
         self._replica = replica
@@ -319,6 +323,9 @@ class Recovery:
         its answer sends the fence to this node directly.
         """
         try:
+            if self._examine is not None:
+                ready = await self._examine(source, [join.group[:2] for join in joins])
+                joins = [join for join in joins if join.group[:2] in ready]
             fences = self._replica.fences
             await learn_fences(source, self._replica.gate.map.epoch, fences.table, fences.learn)
         except SheepError as error:

@@ -20,7 +20,7 @@ from storaged.replica.resync_from_peer import encode_layout
 from storaged.replica.trust import Trust
 from storaged.server import Client
 from storaged.store.doubts import Doubts
-from storaged.store.entry import CORRUPT, StoredObject
+from storaged.store.entry import CORRUPT, SUSPECT, StoredObject
 from storaged.store.format import TABLE_SIZE
 
 log = logging.getLogger(__name__)
@@ -30,7 +30,7 @@ AWAIT_S = 0.5
 
 
 class Comparing:
-    """STAT, EXTENTS, SUMS, LAYOUT, PULL, VOUCH, REPAIR and LIST.
+    """STAT, EXTENTS, SUMS, LAYOUT, PULL, ADOPT, VOUCH, REPAIR and LIST.
 
     `awaited`: objects for which a peer's STAT waits for a change.
     """
@@ -152,6 +152,25 @@ class Comparing:
         version, lineage, body = await self._local.disk.read(export)
         client.reply(header, body, version=version, span=lineage)
         return len(body)
+
+    def adopt(self, client: Client, header: Header, payload: Buffer) -> None:
+        """ADOPT: a PULL by a sync member that has less than this node, which need not be one."""
+        if len(payload) != TABLE_SIZE or header.offset or header.span:
+            raise Refusal(Status.BAD_REQUEST, "an adoption carries the hashes of all blocks")
+        if not self._gate.is_known or header.epoch > self._gate.map.epoch:
+            raise Refusal(Status.BUSY, f"this node only knows epoch {self._gate.map.epoch}")
+        self._requests.answer(client, header, self._hand_over, bytes(payload))
+
+    async def _hand_over(self, client: Client, header: Header, hashes: bytes) -> None:
+        oid, resyncer = header.oid, self._trust.resyncer
+        await self._local.load(oid)
+        if self._entry(oid).version < header.version:
+            raise Refusal(Status.NOT_FOUND, f"{describe_oid(oid)} is older here")
+        async with self._requests.holding(oid):
+            if self._entry(oid).state == SUSPECT:
+                better = await resyncer.last_copy.verify(oid, wait_for_away=False)
+                await resyncer.accept_unverified(oid, better)
+            await self._export(client, header, hashes)
 
     def vouch(self, client: Client, header: Header, payload: Buffer) -> None:
         """VOUCH: a peer has blocks in doubt. Any copy may answer, held or not, member or not."""

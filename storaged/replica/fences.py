@@ -81,5 +81,5 @@ class Fences:
             learned = dict(self._unsaved)
             await self._local.disk.write(self._local.store.directory.set_tokens, learned)
             for vdi, token in learned.items():
-                if self._unsaved[vdi] == token:
+                if self._unsaved.get(vdi) == token:
                     del self._unsaved[vdi]

@@ -5,12 +5,12 @@ Pure: takes the map, the tokens and a request's header, returns a verdict. Keeps
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from enum import Enum
 
 from sheepfs.core.clustermap import ClusterMap, PlacementGroup
 from sheepfs.core.errors import Status
-from sheepfs.core.geometry import pg_of, pool_of
+from sheepfs.core.geometry import is_map_object, pg_of, pool_of
 from sheepfs.core.wire import Header
 
 
@@ -51,11 +51,16 @@ class Gate:
 
     `is_known`: the map is about this run (`incarnation`). While it names a former one, nothing
     passes: a restarted node must not act on what the map says of its former self (I8).
+
+    `peering`: groups that serve nothing yet (storaged.peering) -> whether their maps may be read.
+    `on_first_use` is called when a holder first uses this node as a `sync` member, in each epoch.
     """
 
     def __init__(self, node: int, incarnation: int) -> None:
         self.node = node
         self.incarnation = incarnation
+        self.peering: dict[tuple[int, int], bool] = {}
+        self.on_first_use: Callable[[tuple[int, int]], None] = lambda group: None
         self.set_map(ClusterMap(0, ""))
 
     def set_map(self, cluster_map: ClusterMap) -> None:
@@ -64,8 +69,8 @@ class Gate:
         self._epoch = cluster_map.epoch
         known = cluster_map.nodes.get(self.node)
         self.is_known = known is not None and known.incarnation == self.incarnation
-        self._groups: dict[int, list[tuple[int, Role | None]]] = {
-            pool: [(group.changed, _role_of(group, self.node)) for group in groups]
+        self._groups: dict[int, list[tuple[int, Role | None, bool]]] = {
+            pool: [(group.changed, _role_of(group, self.node), False) for group in groups]
             for pool, groups in cluster_map.pools.items()
         }
 
@@ -88,7 +93,7 @@ class Gate:
         if epoch > self._epoch:
             raise Refusal(Status.BUSY, f"this node only knows epoch {self._epoch}")
         try:
-            changed, role = self._groups[header.pool][header.pg]
+            changed, role, is_used = self._groups[header.pool][header.pg]
         except (KeyError, IndexError):
             raise Refusal(
                 Status.BAD_REQUEST, f"there is no group {header.pg} in pool {header.pool}"
@@ -97,12 +102,24 @@ class Gate:
             raise Refusal(Status.STALE_EPOCH, f"group {header.pg} changed in epoch {changed}")
         if role is None:
             raise Refusal(Status.NOT_MEMBER, f"this node is not a member of group {header.pg}")
+        if not is_used and role is Role.SYNC:
+            group = header.pool, header.pg
+            if group in self.peering:
+                if header.token or not (self.peering[group] and is_map_object(header.oid)):
+                    raise Refusal(Status.BUSY, "this node compares its copies with the others'")
+            elif header.token:
+                self._groups[header.pool][header.pg] = changed, role, True
+                self.on_first_use(group)
         return role
 
     def check_sync(self, header: Header) -> None:
         """Like `check`, and only a member that has everything passes."""
         if self.check(header) is not Role.SYNC:
             raise Refusal(Status.NOT_MEMBER, "this node has not resynced yet")
+
+    def may_read_map(self, oid: int) -> bool:
+        """Return whether this node, as a `sync` member, may use its own copy of a map object."""
+        return self.is_known and self.peering.get(self.place_of(oid), True)
 
     def check_object(self, header: Header) -> None:
         """Refuse an object that is not of the group that the request names."""
@@ -124,7 +141,9 @@ class Gate:
         return self.map.pools[pool][pg]
 
     def sync_members(self, pool: int, pg: int) -> tuple[int, ...]:
-        """Return a group's members that have everything; none if the map is not about this run."""
+        """Return a group's members that have everything; none while this run cannot tell."""
+        if (pool, pg) in self.peering:
+            return ()
         groups = self.map.pools.get(pool, ())
         return groups[pg].sync if self.is_known and pg < len(groups) else ()
 

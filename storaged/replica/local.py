@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -32,6 +32,11 @@ TIMEOUT_S = 5.0
 RETRY_DELAY_S = 0.1
 PATIENCE_S = 2.0
 """How long to wait for a peer to be reachable while requests wait for its answer."""
+
+Groups = Collection[tuple[int, int]]
+Examine = Callable[[Link, Groups], Awaitable[Groups]]
+"""Keeps what this node has more than a sync member of these groups had (storaged.peering), and
+returns the groups that are done. Their copies here may then be changed."""
 
 
 class Peers:

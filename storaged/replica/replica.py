@@ -113,6 +113,7 @@ class Replica:
             Op.SUMS: self.comparing.tables,
             Op.LAYOUT: self.comparing.tables,
             Op.PULL: self.comparing.pull,
+            Op.ADOPT: self.comparing.adopt,
             Op.VOUCH: self.comparing.vouch,
             Op.REPAIR: self.comparing.repair,
             Op.LIST: self.comparing.list,
@@ -130,7 +131,7 @@ class Replica:
 
     def handle(self, client: Client, header: Header, payload: Buffer) -> None:
         """Carry out one request, now or when its object is free; always ends in one reply."""
-        if header.oid in self._waiting and header.op not in (Op.READ, Op.VOUCH):
+        if header.oid in self._waiting and header.op not in (Op.READ, Op.VOUCH, Op.ADOPT):
             problem = self.trust.why_not_wait(header.oid) if header.op == Op.PULL else None
             if problem is None:
                 self.requests.wait(client, header, payload)

@@ -2,7 +2,7 @@
 
 Always holds:
 - The source is a `sync` member of the group's current epoch, never this node's own memory of who
-  had what (I8).
+  had what (I8). Only a `sync` member that has lost data adopts the copy of another node.
 - A copy is patched block by block until it equals the source's at one version of it.
 - A copy is in sync only if it has every change that this node acknowledged (`Join.missed`).
 - A block of the last copy that differs from its last flush is accepted only after asking every node
@@ -29,6 +29,7 @@ from sheepfs.core.errors import (
     RetryableError,
     SheepError,
     UnreachableError,
+    UsageError,
 )
 from sheepfs.core.geometry import BLOCKS_PER_OBJECT, describe_oid
 from sheepfs.core.wire import FLAG_SALVAGE, Buffer, Header, Op
@@ -177,9 +178,41 @@ class Resyncer:
             raise
         await transfer.finish(header, exact=exact)
 
+    async def adopt(self, oid: int, node: int, version: int, flags: int = 0) -> None:
+        """Make a held object equal to any node's copy of at least this version.
+
+        Durability: none until the next flush.
+        Raises ObjectNotFoundError: that node has none; other SheepErrors as `Link.call`.
+        """
+        local = self._local
+        builder = PatchBuilder(await local.disk.read(local.store.digests, oid))
+        header, body = await self._peers.ask(
+            self._peers.link(node), Op.ADOPT, oid, builder.digests, version=version, flags=flags
+        )
+        await trio.to_thread.run_sync(builder.add, body)
+        await local.patch(oid, builder.patch(header.version, header.span))
+        local.counters.restored_objects += 1
+
+    async def _undo_rollback(self, own: StoredObject) -> bool:
+        """Fetch the version that the index names, if the file is older; return whether it did.
+
+        Raises RetryableError: a node that may have it is not back yet.
+        """
+        version = self._local.store.directory.files.indexed.get(own.oid, 0)
+        if not own.suspect or version <= own.version:
+            return False
+        group = self._gate.group_of(own.oid)
+        for node in (*group.joining, *group.away):
+            with suppress(ObjectNotFoundError, CorruptError, UsageError):
+                await self.adopt(own.oid, node, version)
+                return True
+        return False
+
     async def _repair_last_copy(self, own: StoredObject) -> SheepError | None:
         """Repair the last copy with blocks from other nodes; return the error if that fails."""
         try:
+            if await self._undo_rollback(own):
+                return None
             better = await self.last_copy.verify(own.oid)
             if own.suspect:
                 await self.accept_unverified(own.oid, better)
@@ -257,7 +290,7 @@ class LastCopy:
             for node, count in sorted(counts.items())
         ]
 
-    async def verify(self, oid: int) -> Patch | None:
+    async def verify(self, oid: int, *, wait_for_away: bool = True) -> Patch | None:
         """Return the patch that a held object needs before it is used; None if it needs none.
 
         Raises:
@@ -271,7 +304,7 @@ class LastCopy:
         if doubts is None or entry is None:
             return None
         builder = PatchBuilder(doubts.table)
-        newest = await self._ask_all(oid, doubts, builder)
+        newest = await self._ask_all(oid, doubts, builder, wait_for_away)
         if entry.state == SUSPECT and not doubts.has_header:
             await self._fill_holes(oid, doubts, builder)
         patch = builder.patch(doubts.version if doubts.has_header else newest, doubts.lineage)
@@ -289,7 +322,9 @@ class LastCopy:
         )  # fmt: skip
         return patch
 
-    async def _ask_all(self, oid: int, doubts: Doubts, builder: PatchBuilder) -> int:
+    async def _ask_all(
+        self, oid: int, doubts: Doubts, builder: PatchBuilder, wait_for_away: bool
+    ) -> int:
         """Ask the members, and those expected back, until nothing is in doubt any more.
 
         Returns the newest version that any has. Raises RecoveringError: one is not back yet.
@@ -306,7 +341,8 @@ class LastCopy:
                     if doubts.found and not doubts.is_behind(version):
                         # Content that two disks agree on is valid: let the next node match it, too.
                         doubts = doubts._replace(found=(*doubts.found, builder.digests))
-            missing = [node for node in (*group.members, *group.away) if node not in versions]
+            away = group.away if wait_for_away else ()
+            missing = [node for node in (*group.members, *away) if node not in versions]
             if not missing or doubts.blocks <= builder.changed:
                 self._waiting.pop(oid, None)
                 return max(versions.values())

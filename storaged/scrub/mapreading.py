@@ -101,6 +101,8 @@ class MapReading:
         for node in nodes:
             try:
                 if node == replica.gate.node:
+                    if not replica.gate.may_read_map(oid):
+                        raise UnreachableError("this node's copy is not known to be current")
                     await replica.trust.resolve(oid)
                     return await self._read_here(oid, op, offset, span)
                 link = replica.peers.link(node)

@@ -19,6 +19,7 @@ from sheepfs.core.geometry import describe_oid, layer_of, serial_of
 from sheepfs.net.object_lists import list_objects
 from sheepfs.tasks import sleep_about
 from sheepfs.turns import Turn
+from storaged.replica.local import Examine
 from storaged.replica.replica import Replica
 
 log = logging.getLogger(__name__)
@@ -40,7 +41,8 @@ def is_whole(cluster_map: ClusterMap, copies: int, group: PlacementGroup) -> boo
 class Leftovers:
     """Removes what this node still has of groups that it has left."""
 
-    def __init__(self, replica: Replica) -> None:
+    def __init__(self, replica: Replica, examine: Examine | None = None) -> None:
+        self._examine = examine
         self._replica = replica
         self._gate = replica.gate
 
@@ -84,6 +86,9 @@ class Leftovers:
     async def _clear(self, copies: int, pg: int, group: PlacementGroup) -> None:
         replica, store = self._replica, self._replica.store
         theirs = [await self.versions(node, copies, pg) for node in group.sync]
+        source = replica.peers.source(copies, pg)
+        if self._examine is not None and not await self._examine(source, [(copies, pg)]):
+            raise UnreachableError("the group is peering")
         ours = await replica.local.list_group(copies, pg)
         # Children before their parents: then nothing has to be copied for them.
         ours = sorted(ours, key=lambda own: serial_of(layer_of(own.oid)), reverse=True)

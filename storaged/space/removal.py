@@ -74,7 +74,7 @@ class Removal:
                     if store.dependents(oid):
                         await self._replica.children.part(oid)
                         turn.begin()
-                    if not self._replica.requests.is_held(oid):
+                    if not (self._replica.requests.is_held(oid) or self._is_uncompared(oid)):
                         store.delete(oid)
                         removed += 1
                     await turn.give_way()
@@ -86,6 +86,13 @@ class Removal:
                 left += len(_dead(oids, order, in_use))
                 await turn.give_way()
             return RemovalCounts(removed, left)
+
+    def _is_uncompared(self, oid: int) -> bool:
+        """Return whether peering may need a copy: the order may stem from outdated maps."""
+        gate = self._replica.gate
+        if gate.node in gate.map.group(oid).joining:
+            return not self._replica.local.joins.of(oid).knows_fences
+        return gate.place_of(oid) in gate.peering
 
     def usage(self, client: Client, header: Header, payload: Buffer) -> None:
         """USAGE: the objects that this node has, of some layers or of all."""

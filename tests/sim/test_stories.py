@@ -316,6 +316,8 @@ def test_disks_that_hang_all_at_once_lose_nothing_and_the_status_says_who_waits(
         async with cluster.opened((await cluster.lookup("v1.raw")).id) as volume:
             await volume.attach()
             await completion(lambda done: volume.write(0, b"a" * 4096, done))
+            # Disks are looked at each full second: all must see the flush before the same look.
+            await trio.sleep_until(int(trio.current_time()) + 2.1)
             async with trio.open_nursery() as nursery:
                 with world.threads.hanging("n1", "n2", "n3"):
                     nursery.start_soon(completion, volume.flush)

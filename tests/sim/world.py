@@ -31,6 +31,7 @@ from sheepfs.core.records import LeaderRecord, RecoveryRecord, ScrubRecord
 from sheepfs.net import connection, link, router
 from sheepfs.replication import sending
 from sheepfs.volume import crash_resync, flusher, stored_reads, vdimap
+from sim.directories import copy_of
 from sim.machine import HOST, KilledError, ProcessDisk, SimEtcd, SimEtcdServer, Threads
 from sim.network import SimHost, SimNetwork
 from storaged import server, wiring
@@ -209,6 +210,12 @@ class SimNode:
     async def ended(self) -> None:
         """Wait until it has ended by itself."""
         await self._ended.wait()
+
+    def clone(self) -> SimNode:
+        """Return another host with a copy of this one's disk; no service manager starts it."""
+        other = SimNode(self.world, 100 + len(self.world.network.hosts))
+        other.disk = copy_of(self.disk)
+        return other
 
     async def replace_disk(self) -> None:
         """End it, and put in an empty disk: it comes back as another node."""

@@ -2,6 +2,7 @@
 
 Always holds:
 - It only reads; `repair` just triggers existing mechanisms (reclaim, replica repair).
+- `restore` replaces no write that is newer than the copy in quarantine, unless it is told to.
 - A live cluster changes during a scan, so only what consecutive scans find is reported.
 """
 
@@ -15,6 +16,7 @@ from typing import Any
 
 import trio
 
+from sheepctl.analysis.quarantined_copies import QuarantinedCopy, list_quarantine, release, restore
 from sheepfs.cluster.abandoned import abandoned, resync
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.cluster.space_used import stored_entries
@@ -22,9 +24,10 @@ from sheepfs.core.errors import (
     CorruptError,
     HeldElsewhereError,
     ObjectNotFoundError,
+    RetryableError,
     VdiNotFoundError,
 )
-from sheepfs.core.geometry import data_object, layer_of, map_object
+from sheepfs.core.geometry import data_object, describe_oid, layer_of, map_object
 from sheepfs.core.runs import set_bits
 from sheepfs.core.wire import Op
 from sheepfs.metadata.roots import Roots
@@ -55,18 +58,35 @@ class CheckFindings:
     """These nodes have it but are not members of its group."""
     unanswered: dict[int, str] = field(default_factory=dict)
     """Nodes that could not be asked, and why."""
+    diverged: dict[int, list[str]] = field(default_factory=dict)
+    """The cluster went on without a copy of it: the maps that name it, and who keeps the copy."""
+    quarantined: dict[int, list[int]] = field(default_factory=dict)
+    """No sync member has it, and these nodes have a copy in quarantine."""
 
     @property
     def clean(self) -> bool:
         """Whether maps and objects were seen to agree."""
         return not (
-            self.dangling or self.missing or self.orphans or self.misplaced or self.unanswered
+            self.dangling
+            or self.missing
+            or self.orphans
+            or self.misplaced
+            or self.unanswered
+            or self.diverged
         )
 
     def both(self, other: CheckFindings) -> CheckFindings:
         """Return the problems that both this scan and an earlier one found."""
         both: dict[str, Any] = {}
-        for kind in ("dangling", "missing", "orphans", "misplaced", "unanswered"):
+        for kind in (
+            "dangling",
+            "missing",
+            "orphans",
+            "misplaced",
+            "unanswered",
+            "diverged",
+            "quarantined",
+        ):
             there = getattr(other, kind)
             both[kind] = {key: found for key, found in getattr(self, kind).items() if key in there}
         return replace(self, **both)
@@ -119,7 +139,74 @@ class ClusterCheck:
                 findings.missing[oid] = lacking
             if stray := [node for node in have if node not in group.members]:
                 findings.misplaced[oid] = stray
+        for oid, copies in (await self._quarantine(findings.unanswered)).items():
+            if keepers := sorted({copy.node for copy in copies if copy.is_diverged}):
+                findings.diverged[oid] = [*named.get(oid, ()), *(f"node {n}" for n in keepers)]
+            if oid in findings.dangling:
+                findings.quarantined[oid] = sorted({copy.node for copy in copies})
         return findings
+
+    async def _quarantine(self, unanswered: dict[int, str]) -> dict[int, list[QuarantinedCopy]]:
+        """Return object -> its copies in quarantine; add to `unanswered` who does not tell."""
+        found = defaultdict(list)
+        for link in list(self._cluster.router.links.values()):
+            try:
+                for copy in [] if link.node in unanswered else await list_quarantine(link):
+                    found[copy.oid].append(copy)
+            except RetryableError as error:
+                unanswered[link.node] = str(error)
+        return found
+
+    async def restore(self, keep: str | None = None) -> list[int]:
+        """Restore from quarantine what maps name and the members lack; return these objects.
+
+        Args:
+            keep: which side of diverged histories wins, "current" or "quarantined". Without it,
+                objects that were written on both sides are left as they are.
+
+        Raises:
+            SheepError: etcd or a node does not answer.
+        """
+        router = self._cluster.router
+        quarantine = await self._quarantine({})
+        copies = [copy for some in quarantine.values() for copy in some if copy.is_diverged]
+        restored: list[int] = []
+        # A map that is restored may name more.
+        while quarantine and (due := await self._to_restore(quarantine, keep)):
+            for oid, (chosen, versions) in sorted(due.items()):
+                del quarantine[oid]
+                try:
+                    await restore(router, chosen, versions)
+                    restored.append(oid)
+                except (CorruptError, RetryableError) as error:
+                    log.warning("%s is not restored: %s", describe_oid(oid), error)
+        done = set(restored)
+        await release(router, [copy for copy in copies if keep == "current" or copy.oid in done])
+        return restored
+
+    async def _to_restore(
+        self, quarantine: dict[int, list[QuarantinedCopy]], keep: str | None
+    ) -> dict[int, tuple[list[QuarantinedCopy], dict[int, int]]]:
+        """Return object -> the copies to restore it from, and the versions of its members."""
+        router = self._cluster.router
+        found = await take_inventory(router)
+        families = await self._cluster.catalog.roots.all()
+        # Bytes must not change under a running guest, nor a map under its holder.
+        in_use = {layer for roots in families.values() if roots.held for layer in roots.layers}
+        due = {}
+        for oid in quarantine.keys() & await self._named(families):
+            have = {replica.node: replica.version for replica in found.replicas.get(oid, ())}
+            versions = {node: have.get(node, 0) for node in router.map.group(oid).sync}
+            diverged = [copy for copy in quarantine[oid] if copy.is_diverged]
+            if not found.unanswered.keys().isdisjoint(versions):
+                continue
+            if have.keys().isdisjoint(versions):
+                due[oid] = quarantine[oid], versions
+            elif diverged and keep != "current" and layer_of(oid) not in in_use:
+                is_newest = max(copy.version for copy in diverged) >= max(versions.values())
+                if is_newest or keep == "quarantined":
+                    due[oid] = diverged, versions
+        return due
 
     async def _named(self, families: dict[int, Roots]) -> dict[int, list[str]]:
         """Return object id -> the maps that name it; map objects included."""

@@ -247,6 +247,11 @@ def _node_reasons(
     if isinstance(status, str):
         return [f"node {node.id} at {node.address} does not answer: {status}"]
     reasons = [] if node.state is NodeState.ACTIVE else [f"node {node.id} is {node.state}"]
+    if count := int(status.get("diverged") or 0):
+        reasons.append(
+            f"histories diverged: the cluster went on without {count} objects of node {node.id},"
+            " which keeps them in quarantine: sheepctl cluster check"
+        )
     if (count := int(status.get("unreadable_blocks") or 0)) >= MANY_UNREADABLE:
         reasons.append(
             f"the disk of node {node.id} could not read blocks {count} times since its daemon"

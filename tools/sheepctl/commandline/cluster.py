@@ -78,8 +78,13 @@ AREA = Area(
 
         Finds objects that a map names but no node has, and objects that no map
         names. VDIs may be in use meanwhile. Exits with 1 if something is found.
+
+        It also names diverged objects: a node came back with data that the cluster
+        had gone on without. --repair restores them from quarantine, unless they
+        were written since. For those, --keep chooses a side.
         """,
         flag("--repair", "remove what no map names; copy what a replica lacks"),
+        Argument("--keep", metavar="SIDE", help="of diverged objects: current or quarantined"),
     ),
     Command(
         "recovery",
@@ -105,6 +110,9 @@ AREA = Area(
             "--out-after",
             metavar="TIME",
             help="give up a node after this time (default 10m)",
+        ),
+        Argument(
+            "--peer-wait", metavar="TIME", help="wait for nodes after a total outage (default 1m)"
         ),
         flag("--pause", "stop copying"),
         flag("--resume", "resume copying"),

@@ -180,17 +180,31 @@ def _print_status(cluster: str, found: _Status) -> None:
 
 
 async def cluster_check(arguments: Namespace) -> int:
+    keep = getattr(arguments, "keep", None)
+    if keep is not None and not (arguments.repair and keep in ("current", "quarantined")):
+        raise UsageError("--keep goes with --repair, and is 'current' or 'quarantined'")
     go_first_without_memory()  # It takes a kilobyte for each object.
     async with open_cluster(arguments) as cluster:
         check = ClusterCheck(cluster)
+        restored = await check.restore(keep) if arguments.repair else []
         findings = await check.run()
         if arguments.repair and not findings.clean:
             await check.repair(findings)
             findings = await check.run()
     if arguments.json:
-        print_json(_as_json(findings))
+        done = {"restored": [describe_oid(oid) for oid in restored]} if restored else {}
+        print_json({**_as_json(findings), **done})
     else:
+        if restored:
+            print(f"{len(restored)} objects restored from quarantine")
         _print_findings(findings)
+        if (findings.diverged or findings.quarantined) and not arguments.repair:
+            print("sheepctl cluster check --repair restores from quarantine")
+        elif findings.diverged:
+            print(
+                "What is still diverged is in use, or was written on both sides. Close these disks"
+                " and repeat; to choose a side, add --keep current or --keep quarantined"
+            )
         if findings.orphans and not arguments.repair:
             print("sheepctl cluster check --repair removes what no map names")
     return 0 if findings.clean else 1
@@ -199,6 +213,8 @@ async def cluster_check(arguments: Namespace) -> int:
 def _print_findings(findings: CheckFindings) -> None:
     rows = [
         *_rows("named, and no node has it", findings.dangling),
+        *_rows("in quarantine on nodes", findings.quarantined),
+        *_rows("diverged, kept in quarantine", findings.diverged),
         *_rows("missing on nodes", findings.missing),
         *_rows("named by no map, on nodes", findings.orphans),
         *_rows("on nodes that are not members", findings.misplaced),
@@ -237,6 +253,8 @@ def _as_json(findings: CheckFindings) -> dict[str, object]:
         "missing": objects(findings.missing),
         "orphans": objects(findings.orphans),
         "misplaced": objects(findings.misplaced),
+        **({"diverged": objects(findings.diverged)} if findings.diverged else {}),
+        **({"quarantined": objects(findings.quarantined)} if findings.quarantined else {}),
         "unanswered": findings.unanswered,
     }
 
@@ -250,7 +268,7 @@ async def cluster_recovery(arguments: Namespace) -> int:
         if changes:
             setting = await session.change_setting("recovery", RecoveryRecord(), **changes)
             if arguments.json:
-                print_json(setting.content())
+                print_json(_limits(setting))
             else:
                 _print_limits(setting)
             return 0
@@ -279,6 +297,8 @@ def _changes(arguments: Namespace) -> dict[str, Any]:
             raise UsageError("--bandwidth 0: use --pause to stop, or 'unlimited'")
     if arguments.out_after is not None:
         changes["out_after_s"] = parse_duration(arguments.out_after, "--out-after")
+    if (peer_wait := getattr(arguments, "peer_wait", None)) is not None:
+        changes["peer_wait_s"] = parse_duration(peer_wait, "--peer-wait")
     try:
         replace(RecoveryRecord(), **changes)
     except ValueError as error:
@@ -296,7 +316,7 @@ async def _show_recovery(session: Session, as_json: bool) -> bool:
     if as_json:
         rows = [{**asdict(node), "left_s": node.left_s} for node in nodes]
         in_all = None if whole is None else asdict(whole)
-        print_json({"setting": setting.content(), "recovery": in_all, "nodes": rows})
+        print_json({"setting": _limits(setting), "recovery": in_all, "nodes": rows})
         return whole is not None
     print("nothing to recover" if whole is None else sentence(whole))
     _print_limits(setting)
@@ -318,6 +338,14 @@ async def _show_recovery(session: Session, as_json: bool) -> bool:
     return whole is not None
 
 
+def _limits(setting: RecoveryRecord) -> dict[str, Any]:
+    """Return the setting as etcd has it: with the peer wait only if that was changed."""
+    content = setting.content()
+    if setting.peer_wait_s == RecoveryRecord().peer_wait_s:
+        del content["peer_wait_s"]
+    return content
+
+
 def _print_limits(setting: RecoveryRecord) -> None:
     bandwidth = f"{format_size(setting.bandwidth)}/s" if setting.bandwidth else "unlimited"
     print_facts(
@@ -325,5 +353,6 @@ def _print_limits(setting: RecoveryRecord) -> None:
             ("limits", f"{setting.parallel} objects at once, {bandwidth}, for each node"),
             ("paused", "yes: sheepctl cluster recovery --resume" if setting.paused else "no"),
             ("given up", f"a node that is down for {format_duration(setting.out_after_s)}"),
+            ("peer wait", f"{format_duration(setting.peer_wait_s)}, after all were down"),
         )
     )

@@ -1,0 +1,1 @@
+"""After all members of a group were down: comparing their copies, and keeping what diverged."""

@@ -1,0 +1,180 @@
+"""A node that returns after its group went on without comparing with it keeps what it has more.
+
+Always holds:
+- Before a node takes a change of a group, resyncs it or frees it, its copies are compared with the
+  baseline that the group left for it. Those that the group lacked go to quarantine, as *diverged*.
+- They are reported, and no node's quarantine expires, until the group has them, no map names them,
+  or an operator gives them up (I4).
+- A node that joins takes over the baselines for other nodes: it may be their source.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Collection
+
+import trio
+
+from sheepfs.core.errors import DiskError, ObjectNotFoundError, RecoveringError, SheepError
+from sheepfs.core.geometry import describe_oid
+from sheepfs.core.wire import Op
+from sheepfs.monitoring.logs import fields
+from sheepfs.net.link import Link
+from sheepfs.turns import Turn
+from storaged.peering.evidence import Baseline, Group, Served, is_behind
+from storaged.peering.named_objects import NamedObjects
+from storaged.peering.peer_queries import PeerQueries
+from storaged.peering.peering_notes import Kept, Notes
+from storaged.replica.local import TIMEOUT_S
+from storaged.replica.replica import Replica
+
+log = logging.getLogger(__name__)
+
+FIRST_REVIEW_S = 0.5
+LAST_REVIEW_S = 60.0
+
+
+class Divergence:
+    """Finds and keeps this node's diverged copies."""
+
+    def __init__(
+        self,
+        replica: Replica,
+        notes: Notes,
+        queries: PeerQueries,
+        named: Callable[[], NamedObjects],
+    ) -> None:
+        self._replica = replica
+        self._gate = replica.gate
+        self._notes = notes
+        self._queries = queries
+        self._named = named
+        self._news = trio.Event()
+        self._examining = trio.Lock()
+
+    async def examine(self, source: Link, groups: Collection[Group]) -> Collection[Group]:
+        """Apply the baselines of a `sync` member; return those groups that it is not peering.
+
+        Raises SheepError: try again.
+        """
+        overview = await self._queries.overview(source)
+        ready = [group for group in groups if group not in overview.peering]
+        try:
+            for group in ready:
+                for node in overview.baselines.get(group, ()):
+                    await self._learn(source, group, node)
+            if overview.baselines:
+                await self._notes.save()
+        except DiskError as error:
+            self._replica.local.disk.failed(error)
+            raise
+        return set(ready)
+
+    async def _learn(self, source: Link, group: Group, node: int) -> None:
+        baseline = await self._queries.baseline(source, group, node)
+        notes = self._notes
+        if node != self._gate.node:
+            known = notes.baselines.get(group, {})
+            if known.get(node) != baseline:
+                notes.set_baselines(group, {**known, node: baseline})
+            return
+        async with self._examining:
+            served = notes.served.get(group, Served())
+            # Only once: what this node resyncs afterwards is newer than the baseline, too.
+            if baseline.epoch > max(served.epoch, notes.examined.get(group, 0)):
+                await self._keep(group, baseline, is_behind(node, served, baseline.witnesses))
+                notes.examined[group] = baseline.epoch
+                notes.served_changed()
+
+    async def _keep(self, group: Group, baseline: Baseline, was_behind: bool) -> None:
+        """Quarantine the copies that the group lacked when it went on."""
+        replica = self._replica
+        await self._queries.forget_missing(group)
+        kept = {}
+        for copy in await replica.local.list_group(*group):
+            had = baseline.versions.get(copy.oid)
+            # A copy without a header (0) waits for this one to vouch for its blocks.
+            if copy.version and (had is None or (0 < had < copy.version and not was_behind)):
+                kept[copy.oid, copy.version] = Kept(had is not None, copy.suspect)
+        if not kept:
+            return
+        self._notes.diverged |= kept
+        self._notes.diverged_changed()
+        self._news.set()
+        await self._notes.save()
+        turn = Turn()
+        for oid, version in sorted(kept, reverse=True):
+            await replica.children.part(oid)
+            await replica.requests.until_free(oid)
+            if replica.local.version(oid) == version and not replica.local.is_in_sync(oid):
+                replica.store.quarantine(oid)
+                log.info("%s: the group went on without this copy; kept", describe_oid(oid))
+            await turn.give_way()
+        await replica.durability.flush()
+
+    async def run(self) -> None:
+        """Review the diverged copies, less and less often, for as long as there are any."""
+        pause_s, told = FIRST_REVIEW_S, 0
+        while True:
+            with trio.move_on_after(pause_s if self._notes.diverged else float("inf")):
+                await self._news.wait()
+                await trio.sleep(FIRST_REVIEW_S)
+                self._news, pause_s = trio.Event(), FIRST_REVIEW_S
+            pause_s = min(2 * pause_s, LAST_REVIEW_S)
+            try:
+                await self.review()
+            except SheepError as error:
+                log.debug("cannot review the diverged copies yet: %s", error)
+                continue
+            if len(self._notes.diverged) > told:
+                log.error(
+                    "the cluster went on without %d objects that this node had; they are kept in"
+                    " quarantine: sheepctl cluster check", len(self._notes.diverged),
+                    extra=fields(event="diverged"),
+                )  # fmt: skip
+            told = len(self._notes.diverged)
+
+    async def review(self) -> None:
+        """Release the copies that nobody misses. Raises SheepError: that is not known now."""
+        if not self._gate.is_known:
+            raise RecoveringError("this node is not in the map yet")
+        named = self._named()
+        items = dict(self._notes.diverged)
+        restored, is_missed = [], False
+        for (oid, version), kept in items.items():
+            await named.read(oid)
+            if named.may_name(oid):
+                versions = {await self._version(n, oid) for n in self._gate.group_of(oid).sync}
+                if versions == {version}:
+                    restored.append((oid, version))
+                else:
+                    is_missed |= kept.is_newer or 0 in versions
+        # All or none: a diverged map may name those that no current map does.
+        self.release(restored if is_missed else items)
+
+    def release(self, items: Collection[tuple[int, int]]) -> None:
+        """Let copies, by object and version, expire like any other in quarantine."""
+        for item in items:
+            if self._notes.diverged.pop(item, None) is not None:
+                self._notes.diverged_changed()
+
+    async def _version(self, node: int, oid: int) -> int:
+        peers = self._replica.peers
+        if node == self._gate.node:
+            await trio.lowlevel.checkpoint()
+            return self._replica.local.version(oid)
+        try:
+            return (await peers.ask(peers.link(node), Op.STAT, oid))[0].version
+        except ObjectNotFoundError:
+            return 0
+
+    async def check_none(self) -> None:
+        """Raise SheepError if a node has diverged copies: their maps may name any stray."""
+        peers = self._replica.peers
+        if self._notes.diverged:
+            raise RecoveringError("this node has diverged copies: sheepctl cluster check")
+        for node in list(self._gate.map.nodes):
+            if peers.can_reach(node):
+                status = await peers.link(node).call_json(Op.STATUS, timeout_s=TIMEOUT_S)
+                if status.get("diverged"):
+                    raise RecoveringError(f"node {node} has diverged copies")

@@ -1,0 +1,148 @@
+"""PEER: what nodes ask each other about a group, whether they are `sync` members or not."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from itertools import islice
+from typing import Any, NamedTuple
+
+from sheepfs.core.errors import MALFORMED, ProtocolError, Status, UsageError
+from sheepfs.core.geometry import format_oid
+from sheepfs.core.wire import Buffer, Header, Op
+from sheepfs.net.link import Link
+from sheepfs.net.object_lists import PIECE, TIMEOUT_S
+from storaged.peering.evidence import Baseline, Group, Offer, Served
+from storaged.peering.peering_notes import Notes
+from storaged.replica.gate import Refusal
+from storaged.replica.replica import Replica
+from storaged.server import Client
+from storaged.store.disk import disk_error
+
+BASELINE_PIECE = 4000
+
+
+class Holdings(NamedTuple):
+    """What a node has of a group. `serves`: it is a `sync` member that is not peering."""
+
+    served: Served
+    serves: bool
+    offers: dict[int, Offer]
+
+
+class Overview(NamedTuple):
+    """The groups that a node is peering, and for each group the nodes that it has baselines for."""
+
+    peering: set[Group]
+    baselines: dict[Group, list[int]]
+
+
+class PeerQueries:
+    """Asks and answers. Asking raises SheepError, as `Link.call`."""
+
+    def __init__(self, replica: Replica, notes: Notes) -> None:
+        self._replica = replica
+        self._gate = replica.gate
+        self._notes = notes
+        self.vanished: dict[int, int] = {}
+        """Objects that were here at the last clean stop and have no file -> their versions."""
+        self._listed: set[Group] = set()
+
+    async def holdings(self, node: int, group: Group) -> Holdings:
+        """Return what a node has of a group; nothing if its version cannot tell."""
+        link = self._replica.peers.link(node)
+        offers: dict[int, Offer] = {}
+        least = 0
+        with _parsing(link), suppress(UsageError):
+            while True:
+                served, serves, rows = await self._ask(link, group, prev=least)
+                offers.update((int(o), Offer(int(v), not suspect, node)) for o, v, suspect in rows)
+                if len(rows) < PIECE:
+                    return Holdings(Served.parse(served), bool(serves), offers)
+                least = int(rows[-1][0]) + 1
+        return Holdings(Served(), node in self._gate.map.pools[group[0]][group[1]].sync, {})
+
+    async def overview(self, link: Link) -> Overview:
+        """Return a node's overview; an empty one if its version does not peer."""
+        with _parsing(link), suppress(UsageError):
+            peering, baselines = await self._ask(link, (0, 0))
+            return Overview(
+                {(pool, pg) for pool, pg in peering},
+                {(pool, pg): [int(n) for n in nodes] for pool, pg, nodes in baselines},
+            )
+        return Overview(set(), {})
+
+    async def baseline(self, link: Link, group: Group, node: int) -> Baseline:
+        """Return the baseline that a peer keeps for a node."""
+        versions: list[Any] = []
+        with _parsing(link):
+            while True:
+                epoch, witnesses, rows = await self._ask(link, group, span=node, prev=len(versions))
+                versions += rows
+                if len(rows) < BASELINE_PIECE:
+                    return Baseline.parse(epoch, witnesses, versions)
+
+    async def _ask(self, link: Link, group: Group, **fields: int) -> Any:
+        pool, pg = group
+        return await link.call_json(
+            Op.PEER, pool=pool, pg=pg, epoch=self._gate.map.epoch, timeout_s=TIMEOUT_S, **fields
+        )
+
+    def handle(self, client: Client, header: Header, payload: Buffer) -> None:
+        """PEER: see docs/wire.md."""
+        self._replica.requests.answer(client, header, self._answer)
+
+    async def _answer(self, client: Client, header: Header) -> None:
+        gate, notes, group = self._gate, self._notes, (header.pool, header.pg)
+        if not gate.is_known or header.epoch > gate.map.epoch:
+            raise Refusal(Status.BUSY, f"this node only knows epoch {gate.map.epoch}")
+        answer: Any
+        if not header.pool:
+            answer = list(gate.peering), [(*g, list(of)) for g, of in notes.baselines.items()]
+        elif header.pg >= len(gate.map.pools.get(header.pool, ())):
+            raise Refusal(Status.BAD_REQUEST, "there is no such group")
+        elif header.span:
+            found = notes.baselines.get(group, {}).get(header.span)
+            if found is None:
+                raise Refusal(Status.NOT_FOUND, "there is no such baseline")
+            start = min(header.prev, len(found.versions))
+            piece = islice(found.versions.items(), start, start + BASELINE_PIECE)
+            answer = found.epoch, found.witnesses, list(piece)
+        else:
+            await self.forget_missing(group)
+            count = len(gate.map.pools[header.pool])
+            copies = self._replica.store.list(*group, count, least=header.prev, most=PIECE)
+            rows = [(copy.oid, copy.version, int(copy.suspect)) for copy in copies]
+            answer = notes.served.get(group, Served()), gate.node in gate.sync_members(*group), rows
+        client.reply_json(header, answer)
+
+    async def forget_missing(self, group: Group) -> None:
+        """Drop objects without a file from the catalog: the index of a clean stop lists them."""
+        local = self._replica.local
+        directory = local.store.directory
+        if group in self._listed or not directory.was_clean:
+            return
+
+        def missing(oids: list[int]) -> list[int]:
+            path = "objects/{}/{:04x}".format(*group)
+            try:
+                names = set(directory.disk.listdir(path))
+            except FileNotFoundError:
+                return oids
+            except OSError as error:
+                raise disk_error(error, path) from error
+            return [oid for oid in oids if format_oid(oid) not in names]
+
+        if oids := [copy.oid for copy in await local.list_group(*group)]:
+            for oid in await local.disk.read(missing, oids):
+                self.vanished.setdefault(oid, local.version(oid))
+                await local.load(oid)
+        self._listed.add(group)
+
+
+@contextmanager
+def _parsing(link: Link) -> Iterator[None]:
+    try:
+        yield
+    except MALFORMED as error:
+        raise ProtocolError(f"node {link.node} sent a bad reply to PEER: {error}") from error

@@ -1,0 +1,295 @@
+"""Peering: a daemon that starts as a `sync` member compares with the group's other nodes first.
+
+The map only knows what the node's former run had. Its data directory may hold less by now.
+
+Always holds:
+- A group that is peering serves neither clients nor joining nodes (I8).
+- It ends with the newest copy of each object among the nodes that are not behind, and their fences.
+  An object that is absent here is taken only if a map or the index of a clean stop names it: else
+  it was deleted.
+- It waits a bounded time for absent nodes, and leaves a baseline for each that it did not compare.
+- If such a node returns before a holder or another member relies on the group, it peers again.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+
+import trio
+
+from sheepfs.core.clustermap import ClusterMap, PlacementGroup
+from sheepfs.core.errors import (
+    CorruptError,
+    DiskError,
+    NoSpaceError,
+    ObjectNotFoundError,
+    RecoveringError,
+    RetryableError,
+    SheepError,
+)
+from sheepfs.core.geometry import describe_oid, is_map_object
+from sheepfs.core.wire import FLAG_SALVAGE
+from sheepfs.monitoring.logs import fields
+from sheepfs.net.link import Link
+from sheepfs.net.object_lists import learn_fences
+from storaged.peering.evidence import Baseline, Group, Offer, Served, better_copies, is_behind
+from storaged.peering.named_objects import NamedObjects
+from storaged.peering.peer_queries import Holdings, PeerQueries
+from storaged.peering.peering_notes import Notes
+from storaged.replica.replica import Replica
+
+log = logging.getLogger(__name__)
+
+PARALLEL_GROUPS = 8
+RETRY_S = 0.2
+MAPS_PATIENCE_S = 10.0
+"""If the maps cannot be read for so long, absent objects are taken: at worst they are orphans."""
+
+
+@dataclass(slots=True)
+class _Wait:
+    """One group's peering.
+
+    Attributes:
+        began: when this run first saw the group; nodes that are away are waited for from then on.
+        resumed: when it last began to peer; likewise for nodes that are up.
+        nodes: all others that the group has named since.
+        absent: those that it waits for.
+        maps_since: when it first asked what the maps name.
+    """
+
+    began: float
+    resumed: float
+    nodes: set[int] = field(default_factory=set)
+    absent: set[int] = field(default_factory=set)
+    maps_since: float | None = None
+
+
+class Peering:
+    """Peers this node's groups. `wait_s` returns how long absent nodes are waited for."""
+
+    def __init__(
+        self,
+        replica: Replica,
+        notes: Notes,
+        queries: PeerQueries,
+        named: Callable[[], NamedObjects],
+        wait_s: Callable[[], float],
+    ) -> None:
+        self._replica = replica
+        self._gate = replica.gate
+        self._notes = notes
+        self._queries = queries
+        self._read_named = named
+        self._named = named()
+        self._wait_s = wait_s
+        self._waits: dict[Group, _Wait] = {}
+        """Groups that are peering, or may do so again."""
+        self._map: ClusterMap | None = None
+        """The last map that named this run."""
+        self._fences_from: set[Link] = set()
+        self._slots = trio.CapacityLimiter(PARALLEL_GROUPS)
+        self._gate.on_first_use = self._record
+
+    def map_changed(self) -> None:
+        """Follow the gate's new map, before any request is judged by it."""
+        gate, before = self._gate, self._map
+        if not gate.is_known:
+            return
+        self._map, self._named = gate.map, self._read_named()
+        now = trio.current_time()
+        for pool, groups in gate.map.pools.items():
+            former = before.pools.get(pool) if before else None
+            for pg, members in enumerate(groups):
+                group = pool, pg
+                if gate.node not in members.sync:
+                    self._waits.pop(group, None)
+                    gate.peering.pop(group, None)
+                elif before is None:
+                    self._begin(group, _Wait(now, now))
+                elif former is None or gate.node not in former[pg].sync:
+                    self._record(group)
+                elif (wait := self._waits.get(group)) and group not in gate.peering:
+                    if members.sync != (gate.node,):
+                        del self._waits[group]
+                    elif members.changed != former[pg].changed and members.joining:
+                        self._begin(group, _Wait(wait.began, now, wait.nodes))
+        for group, baselines in list(self._notes.baselines.items()):
+            sync = self._members(group).sync if group[0] in gate.map.pools else ()
+            left = {n: b for n, b in baselines.items() if n in gate.map.nodes and n not in sync}
+            if len(left) < len(baselines):
+                self._notes.set_baselines(group, left)
+
+    def waits(self) -> list[str]:
+        """Describe the groups that are peering (I12)."""
+        waits = [self._waits[group] for group in self._gate.peering]
+        if not waits:
+            return []
+        text = f"node {self._gate.node} compares {len(waits)} groups with their other nodes"
+        if absent := sorted({node for wait in waits for node in wait.absent}):
+            left_s = max(wait.resumed for wait in waits) + self._wait_s() - trio.current_time()
+            text += (
+                f", and waits up to {max(left_s, 0):.0f} s more for node"
+                f" {', '.join(map(str, absent))}, which may have newer data"
+            )
+        return [text]
+
+    def _members(self, group: Group) -> PlacementGroup:
+        return self._gate.map.pools[group[0]][group[1]]
+
+    def _record(self, group: Group) -> None:
+        """Note that a holder uses the group with its current members, or this node joined them."""
+        members = self._members(group)
+        self._waits.pop(group, None)
+        served = Served(members.changed, members.sync)
+        if self._notes.served.get(group) != served:
+            self._notes.served[group] = served
+            self._notes.served_changed()
+
+    def _begin(self, group: Group, wait: _Wait) -> None:
+        members = self._members(group)
+        wait.nodes |= {*members.members, *members.away} - {self._gate.node}
+        if wait.nodes:
+            self._waits[group] = wait
+            self._gate.peering[group] = False
+            self._replica.requests.nursery.start_soon(self._peer, group, wait)
+
+    async def _peer(self, group: Group, wait: _Wait) -> None:
+        while self._waits.get(group) is wait:
+            changed = self._replica.local.map_changed
+            try:
+                async with self._slots:
+                    await self._compare(group, wait)
+                return
+            except DiskError as error:
+                self._replica.local.disk.failed(error)
+                return
+            except SheepError as error:
+                log.debug("group %s is still peering: %s", group, error)
+            with trio.move_on_after(RETRY_S):
+                await changed.wait()
+
+    async def _compare(self, group: Group, wait: _Wait) -> None:
+        """Take what the others have more, and begin to serve. Raises SheepError: not yet."""
+        members, local = self._members(group), self._replica.local
+
+        def check_unchanged() -> None:
+            if self._waits.get(group) is not wait or self._members(group) != members:
+                raise RecoveringError("the group changed meanwhile")
+
+        heard = await self._hear(group, wait)
+        await self._queries.forget_missing(group)
+        own = {copy.oid: copy.version for copy in await local.list_group(*group)}
+        served = self._notes.served.get(group, Served())
+        records = [served, *(holdings.served for holdings in heard.values())]
+        compared = {n for n in heard if not is_behind(n, heard[n].served, records)}
+        # Unless holders are told of a loss, they take a version for proof that its write is there.
+        # That of a suspect is none.
+        is_lost = members.lost > served.epoch
+        vanished = self._queries.vanished
+        offers = (
+            (oid, offer)
+            for node, holdings in heard.items()
+            for oid, offer in holdings.offers.items()
+            if (node in compared or offer.version == vanished.get(oid))
+            and (is_lost or offer.is_clean or oid in vanished)
+        )
+        better = better_copies(own, offers)
+        absent = {oid for oid in better if oid not in own and oid not in vanished}
+        # Maps first: they say which of the absent objects were lost, here and in other groups.
+        first = [o for o in better if o not in absent or await self._named.is_live_map(o)]
+        check_unchanged()
+        compared -= await self._take_all(group, {oid: better[oid] for oid in first}, own)
+        check_unchanged()
+        self._gate.peering[group] = True
+        lost = [o for o in absent if not is_map_object(o) and await self._is_named(o, wait)]
+        compared -= await self._take_all(group, {oid: better[oid] for oid in lost}, own)
+        # Nodes that are behind have nothing to add, unless it is the only copy that is left.
+        behind = {n for n in heard if is_behind(n, heard[n].served, records)}
+        settled = compared | {n for n in behind if heard[n].offers.keys() <= own.keys()}
+        check_unchanged()
+        baselines = dict.fromkeys(wait.nodes - settled, Baseline(members.changed, records, own))
+        earlier = self._notes.baselines.get(group, {})
+        baselines |= {n: baseline for n, baseline in earlier.items() if n not in compared}
+        self._notes.set_baselines(group, baselines)
+        with suppress(NoSpaceError):  # A full disk stays operable (I14).
+            await self._replica.fences.save()
+            await self._notes.save()
+        check_unchanged()
+        self._end(group, wait.nodes - heard.keys())
+
+    def _end(self, group: Group, unheard: set[int]) -> None:
+        del self._gate.peering[group]
+        if not unheard or len(self._members(group).sync) > 1:
+            del self._waits[group]
+        if unheard and not self._gate.peering:
+            log.warning(
+                "going on without node %s: if it has newer data, that is kept when it returns",
+                ", ".join(map(str, sorted(unheard))), extra=fields(event="went-on-alone"),
+            )  # fmt: skip
+
+    async def _hear(self, group: Group, wait: _Wait) -> dict[int, Holdings]:
+        """Ask the group's other nodes. Raises RecoveringError: one is still waited for."""
+        members, peers, fences = self._members(group), self._replica.peers, self._replica.fences
+        wait.nodes |= {*members.members, *members.away} - {self._gate.node}
+        since = trio.current_time() - self._wait_s()
+        expected = set(members.members if wait.resumed > since else ()) & wait.nodes
+        expected.update(members.away if wait.began > since else ())
+        wait.absent = {node for node in expected if not peers.can_reach(node)}
+        heard: dict[int, Holdings] = {}
+        for node in sorted(wait.nodes):
+            if wait.absent and node not in members.sync:
+                continue  # Its answer could not end the wait.
+            with suppress(SheepError):
+                if (link := peers.link(node)) not in self._fences_from:
+                    await learn_fences(link, self._gate.map.epoch, fences.table, fences.learn)
+                    self._fences_from.add(link)
+                heard[node] = await self._queries.holdings(node, group)
+        # A member that serves has either never stopped, or done the waiting.
+        if expected - heard.keys() and not any(holdings.serves for holdings in heard.values()):
+            wait.absent = wait.absent or expected - heard.keys()
+            raise RecoveringError(f"waiting for node {sorted(wait.absent)}")
+        return heard
+
+    async def _is_named(self, oid: int, wait: _Wait) -> bool:
+        """Return whether a map may name an object. Raises RetryableError: ask again."""
+        if wait.maps_since is None:
+            wait.maps_since = trio.current_time()
+        if trio.current_time() > wait.maps_since + MAPS_PATIENCE_S:
+            return self._named.may_name(oid)
+        await self._named.read(oid)
+        return self._named.may_name(oid)
+
+    async def _take_all(
+        self, group: Group, wanted: Mapping[int, list[Offer]], own: dict[int, int]
+    ) -> set[int]:
+        """Fetch objects durably, and update `own`; return the nodes whose copies found no room."""
+        left: set[int] = set()
+        for oid in sorted(wanted):
+            try:
+                await self._take(group, oid, wanted[oid])
+            except NoSpaceError:
+                left.update(offer.node for offer in wanted[oid])
+            if (version := self._replica.local.version(oid)) > own.get(oid, 0):
+                own[oid] = version
+                for baseline in self._notes.baselines.get(group, {}).values():
+                    baseline.versions[oid] = version
+        if wanted:
+            await self._replica.durability.flush()
+        return left
+
+    async def _take(self, group: Group, oid: int, offers: list[Offer]) -> None:
+        """Fetch the newest copy. A damaged one beats an older one: an error, not a wrong byte."""
+        tries = [(offer, 0) for offer in offers]
+        tries += [(offer, FLAG_SALVAGE) for offer in offers if offer.is_clean]
+        async with self._replica.requests.holding(oid):
+            for offer, flags in sorted(tries, key=lambda each: -each[0].version):
+                if group not in self._gate.peering:
+                    raise RetryableError("this node has left the group")
+                with suppress(CorruptError, ObjectNotFoundError):
+                    await self._replica.resyncer.adopt(oid, offer.node, offer.version, flags)
+                    log.warning("%s: took the newer copy of node %d", describe_oid(oid), offer.node)
+                    return

@@ -1,0 +1,170 @@
+"""Copies in quarantine, for `sheepctl cluster check`: listed, restored or given up.
+
+Always holds:
+- An object is replaced only at the version that the operator's command saw, and the replaced copy
+  goes to quarantine itself.
+- A block that fails its checksum is restored as damaged, unless the copy was a suspect.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+from contextlib import suppress
+from heapq import nsmallest
+from typing import Any
+
+from sheepfs.core.errors import (
+    MALFORMED,
+    CorruptError,
+    ObjectNotFoundError,
+    RecoveringError,
+    RetryableError,
+    UsageError,
+)
+from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, describe_oid
+from sheepfs.core.wire import Buffer, Header, Op
+from sheepfs.monitoring.logs import fields
+from storaged.peering.divergence import Divergence
+from storaged.peering.peering_notes import Notes
+from storaged.replica.replica import Replica
+from storaged.server import Client, json_object
+from storaged.store.disk import read_around, read_error
+from storaged.store.format import (
+    EMPTY_TABLE,
+    META_OFFSET,
+    META_SIZE,
+    SUMS,
+    block_sum,
+    cluster_hash,
+    decode_meta,
+)
+from storaged.store.patch import Difference, Patch, PatchBuilder
+from storaged.store.startup import quarantined
+
+log = logging.getLogger(__name__)
+
+LISTED_AT_ONCE = 10_000
+
+
+class Restoring:
+    """QUARANTINE: see docs/wire.md."""
+
+    def __init__(self, replica: Replica, notes: Notes, divergence: Divergence) -> None:
+        self._replica = replica
+        self._local = replica.local
+        self._notes = notes
+        self._divergence = divergence
+
+    def handle(self, client: Client, header: Header, payload: Buffer) -> None:
+        """Answer a request in a task."""
+        request = json_object(payload)
+        answer = self._replica.requests.answer
+        try:
+            if "read" in request:
+                answer(client, header, self._send, str(request["read"]))
+            elif "restore" in request:
+                copies = [(int(node), str(name)) for node, name in request["restore"]]
+                answer(client, header, self._restore, copies)
+            elif "release" in request:
+                items = [(int(oid), int(version)) for oid, version in request["release"]]
+                answer(client, header, self._release, items)
+            else:
+                answer(client, header, self._list, str(request["after"]))
+        except MALFORMED as error:
+            raise UsageError(f"not a request about the quarantine: {error}") from error
+
+    async def _list(self, client: Client, header: Header, after: str) -> None:
+        def piece() -> list[Any]:
+            found = (item for item in self._local.store.put_aside() if item.name > after)
+            diverged = self._notes.diverged
+            return [(*item, item[1:] in diverged) for item in nsmallest(LISTED_AT_ONCE, found)]
+
+        client.reply_json(header, await self._local.disk.read(piece))
+
+    async def _release(self, client: Client, header: Header, items: list[tuple[int, int]]) -> None:
+        there = {item[1:] for item in await self._local.disk.read(self._local.store.put_aside)}
+        if not self._local.joins.current():  # Else some may be on their way to quarantine.
+            items += self._notes.diverged.keys() - there
+        self._divergence.release(items)
+        with suppress(RetryableError):
+            await self._divergence.review()
+        await self._notes.save()
+        client.reply(header)
+
+    async def _send(self, client: Client, header: Header, name: str) -> None:
+        client.reply(header, await self._local.disk.read(self._read, name))
+
+    def _read(self, name: str) -> bytes:
+        """Return a file in quarantine, as the reply to a PULL of an absent object. Blocks."""
+        item = quarantined(name)
+        if item is None:
+            raise UsageError("not the name of a file in quarantine")
+        directory = self._local.store.directory
+        try:
+            fd = directory.disk.open(f"quarantine/{name}")
+            try:
+                meta, _ = read_around(directory.disk, fd, META_SIZE, META_OFFSET)
+                data, unreadable = read_around(directory.disk, fd, OBJECT_SIZE, 0)
+            finally:
+                directory.disk.close(fd)
+        except FileNotFoundError:
+            raise ObjectNotFoundError(f"{name} is not in quarantine") from None
+        except OSError as error:
+            raise read_error(error, name) from error
+        _, table, sources = decode_meta(item[0], cluster_hash(directory.superblock.cluster), meta)
+        kept = self._notes.diverged.get(item)
+        may_differ = kept is not None and kept.was_suspect and not unreadable
+        good, damaged = {}, {}
+        for i, flushed in enumerate(SUMS[OBJECT_SIZE // BLOCK_SIZE].unpack(table)):
+            if flushed:
+                block = data[i * BLOCK_SIZE : (i + 1) * BLOCK_SIZE]
+                found = block_sum(block)
+                is_own = sources is None or not sources.sources[i]
+                if found == flushed or (may_differ and found and is_own):
+                    good[i] = block
+                else:
+                    damaged[i] = flushed
+        return Difference(0, 0, list(good), (), damaged, list(good.values())).encode()
+
+    async def _restore(self, client: Client, header: Header, copies: list[tuple[int, str]]) -> None:
+        replica, oid = self._replica, header.oid
+        replica.gate.check_sync(header)
+        replica.gate.check_object(header)
+        if any(quarantined(name) != (oid, header.version) for _, name in copies):
+            raise UsageError("these files are not copies of that object and version")
+        patch = await self._best(header, copies)
+        await replica.children.part(oid)
+        async with replica.requests.holding(oid):
+            replica.gate.check_sync(header)
+            if self._local.version(oid) != header.prev or replica.gate.group_of(oid).joining:
+                raise RecoveringError(f"{describe_oid(oid)} is being written or resynced")
+            replica.store.quarantine(oid)
+            await self._local.patch(oid, patch)
+        await replica.durability.flush()
+        replica.counters.restored_objects += 1
+        log.warning(
+            "%s: restored from quarantine", describe_oid(oid),
+            extra=fields(event="restored", object=describe_oid(oid)),
+        )  # fmt: skip
+        client.reply(header)
+
+    async def _best(self, header: Header, copies: list[tuple[int, str]]) -> Patch:
+        """Read the copy with the most good blocks; every member chooses the same one."""
+        patches = []
+        for node, name in copies:
+            with suppress(CorruptError):
+                if node == self._local.gate.node:
+                    body = await self._local.disk.read(self._read, name)
+                else:
+                    peers, request = self._local.peers, json.dumps({"read": name}).encode()
+                    _, body = await peers.ask(peers.link(node), Op.QUARANTINE, header.oid, request)
+                builder = PatchBuilder(EMPTY_TABLE)
+                builder.add(body)
+                # A new lineage: other copies of this version may hold other unflushed writes.
+                patches.append(builder.patch(header.version, header.epoch))
+                if not patches[-1].damaged:
+                    break
+        if not patches:
+            raise CorruptError(f"{describe_oid(header.oid)}: no copy in quarantine can be read")
+        return max(patches, key=lambda patch: len(patch.differs))

@@ -1,0 +1,257 @@
+"""Stories in which the first node back has less than it acknowledged."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import pytest
+import trio
+
+from sheepctl.analysis.cluster_check import ClusterCheck
+from sheepctl.analysis.health import assess
+from sheepfs.callbacks import OperationError, completion, read_bytes
+from sheepfs.core.kv import Put, Transaction
+from sheepfs.core.records import QuarantineRecord, RecoveryRecord
+from sheepfs.core.wire import Op
+from sim.directories import copy_of, put_file, remove_file
+from sim.test_stories import MIB, change, tell
+
+OLD, NEW, LATER, ZEROS = (byte * 4096 for byte in (b"o", b"n", b"l", b"\0"))
+WAIT_S = 10.0
+
+
+def configure(world, name, record):
+    world.etcd.commit(Transaction([], [Put(world.keys.setting(name), record.encode())]))
+
+
+async def prepare(world, cluster):
+    """Write two objects, then overwrite them and add a third; return the disks of in between."""
+    configure(world, "recovery", RecoveryRecord(peer_wait_s=WAIT_S))
+    await cluster.catalog.vdis.create("v.raw", 16 * MIB, min(3, len(world.nodes)))
+    for place in range(2):
+        await change(cluster, "v.raw", place * 4 * MIB, OLD)
+    before = {node: copy_of(node.disk) for node in world.nodes}
+    for place in range(3):
+        await change(cluster, "v.raw", place * 4 * MIB, NEW)
+    await trio.sleep(2)
+    return before
+
+
+async def end(nodes, how="kill"):
+    async with trio.open_nursery() as nursery:
+        for node in nodes:
+            node.kept_down += 1
+            if how == "stop in turn":
+                await node.stop()
+            else:
+                nursery.start_soon(node.stop if how == "stop" else partial(node.kill, power=False))
+
+
+async def start(nodes, then_s=3.0):
+    for node in nodes:
+        node.kept_down -= 1
+    await trio.sleep(then_s)
+
+
+async def content(cluster):
+    async with cluster.opened((await cluster.lookup("v.raw")).id) as volume:
+        return [await read_bytes(volume, place * 4 * MIB, 4096) for place in range(3)]
+
+
+async def health(cluster):
+    links = dict(cluster.router.links)
+    statuses = {node: await link.call_json(Op.STATUS) for node, link in links.items()}
+    return "; ".join(assess(cluster.router.map, statuses).reasons)
+
+
+async def assert_well(world, cluster, expected):
+    await world.wait_whole()
+    await trio.sleep(5)
+    assert await content(cluster) == expected
+    findings = await ClusterCheck(cluster).run()
+    assert findings.clean, findings
+    assert await health(cluster) == ""
+
+
+def spoil(node, before, loss):
+    if loss == "snapshot":
+        node.disk = before
+        return
+    for path in node.disk.paths("objects"):
+        if loss == "truncated":
+            put_file(node.disk, path, None)
+        elif loss == "old files" and path in before.paths("objects"):
+            put_file(node.disk, path, before)
+        else:
+            remove_file(node.disk, path)
+
+
+@pytest.mark.parametrize("loss", ["snapshot", "missing", "truncated", "old files"])
+@pytest.mark.parametrize(
+    ("nodes", "how"), [(2, "kill"), (2, "stop"), (3, "kill"), (3, "stop in turn")]
+)
+def test_one_good_copy_wins_although_it_returns_last(nodes, how, loss):
+    async def story(world, cluster):
+        before = await prepare(world, cluster)
+        good, *stale = world.nodes
+        await end(world.nodes, how)
+        for node in stale:
+            spoil(node, before[node], loss)
+        await start(stale)
+
+        async with trio.open_nursery() as nursery:
+
+            @nursery.start_soon
+            async def read_early():
+                assert await content(cluster) == [NEW] * 3
+
+            await trio.sleep(2)
+            await start([good])
+        await world.wait_whole()
+        assert await content(cluster) == [NEW] * 3
+
+    tell(story, groups=2, nodes=nodes, as_it_is=True)
+
+
+@pytest.mark.parametrize("older", [0, 1])
+def test_the_holes_of_an_older_copy_do_not_vouch_for_a_truncated_file(older):
+    async def story(world, cluster):
+        before = await prepare(world, cluster)
+        await change(cluster, "v.raw", 4096, LATER)
+        await end(world.nodes, "stop in turn")
+        for node, loss in (world.nodes[older], "snapshot"), (world.nodes[2], "truncated"):
+            spoil(node, before[node], loss)
+        await start(world.nodes, 0)
+        assert await content(cluster) == [NEW] * 3
+        async with cluster.opened((await cluster.lookup("v.raw")).id) as volume:
+            assert await read_bytes(volume, 4096, 4096) == LATER
+
+    tell(story, groups=1, as_it_is=True)
+
+
+def test_the_wait_is_bounded_and_a_late_node_still_wins_if_nothing_was_written():
+    async def story(world, cluster):
+        before = await prepare(world, cluster)
+        stale, *good = world.nodes
+        await end(world.nodes)
+        stale.disk = before[stale]
+        await start([stale], 6)
+        assert "which may have newer data" in await health(cluster)
+        with trio.fail_after(WAIT_S):
+            assert await content(cluster) == [OLD, OLD, ZEROS]
+        await start(good)
+        await assert_well(world, cluster, [NEW] * 3)
+
+    tell(story, as_it_is=True)
+
+
+def test_a_node_that_is_honestly_late_raises_no_alarm():
+    async def story(world, cluster):
+        await prepare(world, cluster)
+        await end(world.nodes)
+        await start(world.nodes[1:])
+        await change(cluster, "v.raw", 0, LATER)
+        await start(world.nodes[:1])
+        await assert_well(world, cluster, [LATER, NEW, NEW])
+
+    tell(story, as_it_is=True)
+
+
+def test_what_was_deleted_while_a_node_was_away_stays_deleted():
+    async def story(world, cluster):
+        await prepare(world, cluster)
+        await end(world.nodes[:1])
+        async with cluster.opened((await cluster.lookup("v.raw")).id) as volume:
+            await volume.attach()
+            await volume.punch(0, 4 * MIB)
+            await completion(volume.flush)
+        await end(world.nodes[1:])
+        await start(world.nodes)
+        await assert_well(world, cluster, [ZEROS, NEW, NEW])
+
+    tell(story, as_it_is=True)
+
+
+def test_a_copy_that_missed_writes_replaces_a_lost_one_only_on_request():
+    async def story(world, cluster):
+        await prepare(world, cluster)
+        away, last = world.nodes
+        await end([away])
+        await change(cluster, "v.raw", 0, LATER)
+        await trio.sleep(1)
+        await end([last])
+        remove_file(last.disk, min(last.disk.paths("objects")))
+        await start(world.nodes, 10)
+        with pytest.raises(OperationError):
+            await content(cluster)
+        assert "diverged" in await health(cluster)
+        assert len(await ClusterCheck(cluster).restore()) == 1
+        await assert_well(world, cluster, [NEW] * 3)
+
+    tell(story, groups=1, nodes=2, as_it_is=True)
+
+
+@pytest.mark.parametrize(("keep", "first"), [("current", LATER), ("quarantined", NEW)], ids="cq")
+def test_diverged_histories_are_both_kept_until_an_operator_chooses(keep, first):
+    async def story(world, cluster):
+        configure(world, "quarantine", QuarantineRecord(keep_s=1))
+        before = await prepare(world, cluster)
+        good, *stale = world.nodes
+        await end(world.nodes)
+        for node in stale:
+            node.disk = before[node]
+        await start(stale)
+        await change(cluster, "v.raw", 0, LATER)
+        await start([good], 5)
+        await end([good])
+        await start([good], 150)  # Neither a restart nor the quarantine's expiry forgets them.
+        check = ClusterCheck(cluster)
+        assert "histories diverged" in await health(cluster)
+        assert len((await check.run()).diverged) == 4
+        assert await content(cluster) == [LATER, OLD, ZEROS]
+        async with cluster.opened((await cluster.lookup("v.raw")).id) as volume:
+            await volume.attach()
+            assert await check.restore() == []
+        await trio.sleep(2)
+        assert len(await check.restore()) == 3
+        assert await content(cluster) == [LATER, NEW, NEW]
+        assert len((await check.run()).diverged) == 1
+        await check.restore(keep)
+        await assert_well(world, cluster, [first, NEW, NEW])
+
+    tell(story, groups=2, as_it_is=True)
+
+
+@pytest.mark.parametrize("original", ["answers", "is unreachable", "has no lease"])
+def test_a_clone_of_a_running_node_is_refused(original):
+    async def story(world, cluster):
+        await prepare(world, cluster)
+        node = world.nodes[0]
+        clone = node.clone()
+        if original == "is unreachable":
+            world.network.cut(clone.name, node.name)
+        elif original == "has no lease":
+            world.clients[node.name].partition(silent=False)
+            await trio.sleep(15)
+        epoch = world.map().epoch
+        clone.start()
+        with trio.fail_after(30):
+            await clone.ended()
+        assert any("is already running at n1:" in line for line in world.history.lines)
+        assert world.map().epoch == epoch
+
+    tell(story, as_it_is=True)
+
+
+def test_of_two_copies_that_start_at_once_one_stays():
+    async def story(world, cluster):
+        await prepare(world, cluster)
+        node = world.nodes[0]
+        await end([node], "stop")
+        clone = node.clone()
+        clone.start()
+        node.start()
+        await trio.sleep(10)
+        assert node.is_up != clone.is_up
+
+    tell(story, as_it_is=True)
