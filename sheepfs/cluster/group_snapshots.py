@@ -23,6 +23,9 @@ from sheepfs.tasks import plain_errors
 from sheepfs.volume.together import Together
 from sheepfs.volume.volume import Volume
 
+TAKE_BACK_S = 5.0
+"""Not used; kept for existing callers."""
+
 
 class Wanted(NamedTuple):
     """A snapshot that is to be made."""

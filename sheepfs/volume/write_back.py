@@ -139,6 +139,18 @@ class WriteBack:
                 self._cache.remove(write.place)
         return [write for write in found if write.end <= size]
 
+    def finished(self, write: Unfinished, done: Done) -> Done:
+        """Return the callback for a caller that replays an unfinished write without `resume`."""
+
+        def finish(code: int) -> None:
+            if not code:
+                self._cache.remove(write.place)
+            elif not self._replicator.is_over:
+                self.lose(write.place)
+            done(0)
+
+        return finish
+
     def resume(self, state: ObjectState, write: Unfinished) -> None:
         """Send an unfinished write again. It keeps its place in the cache, and so its order."""
         self._cache.adopt(write.place)
