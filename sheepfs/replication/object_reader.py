@@ -29,7 +29,7 @@ from sheepfs.core.errors import (
     SheepError,
     StaleEpochError,
 )
-from sheepfs.core.geometry import describe_oid
+from sheepfs.core.geometry import BLOCK_SIZE, describe_oid
 from sheepfs.core.wire import Buffer, Header, Op, prepare
 from sheepfs.net.link import Link, ignore_answer, next_request
 from sheepfs.net.router import Router
@@ -180,7 +180,12 @@ class ObjectReader:
 
     async def extents(self, oid: int) -> bytes:
         """Return the 128-byte bitmap of the object's blocks that may hold data."""
-        return await self._ask(oid, Op.EXTENTS, 0, 0)
+        state = None if self.holder is None else self.holder.objects.get(oid)
+        cached = 0
+        for start, end, _ in () if state is None else state.early.values():
+            cached |= (1 << end // BLOCK_SIZE) - (1 << start // BLOCK_SIZE)
+        stored = await self._ask(oid, Op.EXTENTS, 0, 0)
+        return (int.from_bytes(stored, "little") | cached).to_bytes(len(stored), "little")
 
     async def sums(self, oid: int) -> bytes:
         """Return the 8 KiB table of the object's block checksums; 0 for a block of zeros."""
@@ -231,7 +236,7 @@ class ObjectReader:
                     raise LostWritesError(f"{describe_oid(oid)}: what it held may be lost")
                 if holder.must_open(oid):
                     await holder.open(holder.state(oid))
-                if op in (Op.EXTENTS, Op.SUMS) and (state := holder.objects.get(oid)):
+                if op == Op.SUMS and (state := holder.objects.get(oid)):
                     await holder.wait_early(state)
             fields = self._fields(oid)
             sync = self._router.map.pools[fields["pool"]][fields["pg"]].sync

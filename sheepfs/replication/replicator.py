@@ -503,6 +503,11 @@ class Replicator:
         while self.busy or any(s.opening for s in self.objects.values()):
             await self._wait_idle()
 
+    async def wait_undone(self) -> None:
+        """Wait for a moment at which no member has a write that is postponed."""
+        while self.sender.under_way or any(s.opening for s in self.objects.values()):
+            await self._wait_idle()
+
     async def _wait_idle(self) -> None:
         self.sender.send_gathered()
         if self._idle.is_set():

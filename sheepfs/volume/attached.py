@@ -290,6 +290,9 @@ class Attached:
             await self.gate.settle()
         except NoSpaceError:
             await completion(self.flusher.flush)  # Keep what did find room.
+            # The next holder would take the newest copy, and wait until the full node has it.
+            with trio.move_on_after(DISCARD_PATIENCE_S):
+                await self.replicator.wait_undone()
             raise
         await completion(self.flusher.flush)
 

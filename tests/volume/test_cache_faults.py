@@ -119,6 +119,26 @@ async def test_a_disk_is_released_although_a_node_stays_full(tmp_path, monkeypat
         assert not mount.etcd.record.clean
 
 
+async def test_a_disk_released_while_a_node_is_full_stays_readable(tmp_path, monkeypatch):
+    monkeypatch.setattr("sheepfs.volume.attached.DISCARD_PATIENCE_S", 10)
+    monkeypatch.setattr(postponed, "PATIENCE_S", 0.1)
+    async with refused_once(tmp_path) as (space, mount):
+        mount.cluster.nodes[1].store.directory.space.check = space.take  # Repairs need room too.
+        replicator = mount.held.replicator
+        with trio.fail_after(15), pytest.raises(NoSpaceError):
+            await mount.volume.detach()
+        assert not replicator.has_uneven
+        mount = await restart(mount)
+        assert await mount.read(0, BLOCK) == b"a" * BLOCK
+
+
+async def test_a_seek_finds_a_write_that_waits_for_room(tmp_path):
+    async with refused_once(tmp_path) as (_, mount):
+        with trio.fail_after(15):
+            assert await mount.volume.seek_data(3 * BLOCK) == HOLE
+            assert await mount.volume.seek_hole(HOLE) == HOLE + BLOCK
+
+
 @pytest.mark.parametrize("seed", range(4))
 async def test_changes_keep_their_order_through_full_nodes_and_restarts(tmp_path, seed):
     rng = random.Random(seed)
