@@ -1,0 +1,178 @@
+"""Releases, hand-overs and fences that race other work on the same disk."""
+
+from __future__ import annotations
+
+import errno
+import os
+import struct
+from contextlib import suppress
+
+import pytest
+import trio
+
+from sheepfs.cluster.holder_requests import HAND_OVER, ask_to_release
+from sheepfs.core.errors import SheepError
+from sheepfs.mount.protocol import Op
+from sim.kernel import BACKING
+from sim.test_open_files import (
+    BLOCK,
+    DISK,
+    allow_handover,
+    close,
+    commit,
+    fails,
+    letter_at,
+    on_two_hosts,
+    restart,
+    written,
+)
+from sim.test_stories import MIB
+
+
+def test_a_snapshot_does_not_take_a_disk_that_was_offered():
+    @on_two_hosts
+    async def story(a, b, tool):
+        await allow_handover(tool)
+        old = await written(a)
+        assert await ask_to_release(tool.catalog, old.vdi, HAND_OVER, 30)  # The asker then dies.
+        with suppress(SheepError):
+            await tool.snapshot(old.vdi, "daily")
+        await commit(old, b"c")
+
+
+@pytest.mark.parametrize("taken", [True, False])
+def test_a_hand_over_does_not_hide_lost_writes(taken):
+    @on_two_hosts
+    async def story(a, b, tool):
+        await allow_handover(tool)
+        old = await written(a)
+        await old.write(0, b"x" * BLOCK)
+        a.cluster.volumes.get(old.vdi).attached.flusher.lose()
+        await restart(a)
+        with fails(errno.EIO):
+            await old.fsync()
+        if taken:
+            with suppress(OSError):
+                await written(b, b"b")
+        else:
+            await ask_to_release(tool.catalog, old.vdi, HAND_OVER, 30)
+        await trio.sleep(8)
+        with fails(errno.EIO):
+            await old.fsync()
+
+
+def test_what_the_previous_process_left_unflushed_is_flushed_before_a_hand_over():
+    @on_two_hosts
+    async def story(a, b, tool):
+        await allow_handover(tool)
+        old = await written(a)
+        await old.write(8 * MIB, b"x" * BLOCK)
+        await restart(a)
+        await old.read(0, 1)
+        there = await b.open(DISK)
+        async with trio.open_nursery() as nursery:
+
+            async def take():
+                with suppress(OSError):
+                    await commit(there, b"b")
+
+            nursery.start_soon(take)
+            with trio.move_on_after(3):
+                while a.journal.holds[old.vdi].disk != "offered":
+                    await trio.sleep(0.0001)
+            a.kill()
+        await a.start()
+        await old.fsync()
+        assert await there.read(8 * MIB, 1) == b"x"
+
+
+def test_a_backing_file_is_not_shrunk():
+    @on_two_hosts
+    async def story(a, b, tool):
+        f = await a.open(DISK)
+        await commit(f, b"n", 8 * MIB)
+        await close(f)
+        base = await a.open(DISK, os.O_RDONLY)
+        await base.lock(BACKING)
+        with suppress(SheepError):
+            await tool.resize(f.vdi, MIB)
+        assert await base.read(8 * MIB, 1) == b"n"
+
+
+@pytest.mark.parametrize("what", ["snapshot", "resize", "copies"])
+def test_a_request_that_races_the_last_close_leaves_no_lock(what):
+    @on_two_hosts
+    async def story(a, b, tool):
+        await a.open(DISK, os.O_RDONLY)
+        for moment in range(16):
+            f = await written(a)
+
+            async def work(f=f, moment=moment):
+                with suppress(SheepError):
+                    if what == "snapshot":
+                        await tool.snapshot(f.vdi, f"s{moment}")
+                    elif what == "copies":
+                        await tool.change_copies(f.vdi, 2 + moment % 2)
+                    else:
+                        await tool.resize(f.vdi, (60 - moment) * MIB)
+
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(work)
+                await trio.sleep(moment * 0.001)
+                await close(f)
+            await trio.sleep(1)
+            assert not await tool.attachments.is_held(f.vdi)
+
+
+def test_a_copy_ends_when_its_target_is_fenced():
+    @on_two_hosts
+    async def story(a, b, tool):
+        await tool.catalog.vdis.create("s.raw", 64 * MIB, 3)
+        src = await a.open("s.raw")
+        await commit(src, b"s")
+        old = await written(a)
+        volume = a.cluster.volumes.get(src.vdi)
+        held = []
+        volume.read = lambda *args: held.append(args)  # The source's read is slow.
+        body = struct.pack("<7Q", src._fh, 0, old.vdi, old._fh, 0, BLOCK, 0)
+        request = a.send(src.vdi, Op.COPY_FILE_RANGE, body)
+        await trio.sleep(0.2)
+        assert held
+        await tool.attachments.take_from_holder(old.vdi)
+        await close(await written(b, b"b"))
+        with fails(errno.EIO):
+            await old.read(0, 1)
+        while a.cluster.volumes.get(old.vdi).attached is not None:
+            await trio.sleep(0.00005)
+        held[0][2](0, (b"s" * BLOCK,))  # It ends while the target is being detached.
+        await request.answered.wait()
+        await trio.sleep(5)
+        assert await letter_at(b) == b"b"
+
+
+def test_a_writer_without_etcd_still_refuses_a_backing_lock():
+    @on_two_hosts
+    async def story(a, b, tool):
+        old = await a.open(DISK)
+        await old.lock()
+        await commit(old, b"a")
+        a.world.clients["a"].partition(silent=True)
+        await trio.sleep(15)
+        base = await b.open(DISK, os.O_RDONLY)
+        with fails(errno.EAGAIN):
+            await base.lock(BACKING)
+
+
+def test_a_snapshot_that_races_the_unlock_does_not_fail_a_migration():
+    @on_two_hosts
+    async def story(a, b, tool):
+        here, there = await a.open(DISK), await b.open(DISK)
+        for moment in range(24):
+            await here.lock()
+            await commit(here, b"a")
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(tool.snapshot, here.vdi, f"s{moment}")
+                await trio.sleep(moment * 0.0005)
+                await here.unlock()
+            await there.lock()
+            await there.unlock()
