@@ -34,7 +34,9 @@ class VolatileDevice:
             options = f"fd=0,rootmode={stat.S_IFREG:o},user_id=0,group_id=0,allow_other"
             mount = ["mount", "-i", "-t", "fuse", "-o", options, "volatile", served]
             subprocess.run(mount, stdin=fuse, check=True)
-            self._server = subprocess.Popen([sys.executable, "-IS", __file__, image], stdin=fuse)
+            # Out of reach of Ctrl-C: cleaning up needs disks that still work.
+            server = [sys.executable, "-IS", __file__, image]
+            self._server = subprocess.Popen(server, stdin=fuse, start_new_session=True)
         try:
             losetup = ["losetup", "--find", "--show", served]
             self.path = subprocess.check_output(losetup, text=True).strip()
