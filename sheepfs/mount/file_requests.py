@@ -212,7 +212,7 @@ class Requests:
         handle = self._by_fh.get(fh)
         if handle is None:
             self._replies.fail(unique, self._handles.refusal(fh, flushes=True))
-        elif handle.node.attached:
+        elif handle.node.attached and fh not in handle.node.holder.unreported:
             began = _clock()
             meter = handle.node.traffic.flush
 
@@ -228,12 +228,12 @@ class Requests:
             self._replies.start(unique, partial(self._unattached_flush, handle), b"")
 
     async def _unattached_flush(self, handle: Handle, _: bytes) -> bytes:
-        """An unattached VDI has nothing to flush, but wait for a detach that is flushing."""
+        """An unattached VDI has nothing to flush, but its last detach may still fail."""
         async with handle.node.gate:
-            pass
-        if handle.fh not in self._by_fh and (
-            code := self._handles.refusal(handle.fh, flushes=True)
-        ):
+            code = handle.node.holder.unreported.pop(handle.fh, 0)
+        if handle.fh not in self._by_fh:
+            code = self._handles.refusal(handle.fh, flushes=True)
+        if code:
             raise OSError(code, os.strerror(code))
         return b""
 

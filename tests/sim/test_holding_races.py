@@ -176,3 +176,17 @@ def test_a_snapshot_that_races_the_unlock_does_not_fail_a_migration():
                 await here.unlock()
             await there.lock()
             await there.unlock()
+
+
+def test_fsync_reports_writes_that_a_release_could_not_flush():
+    @on_two_hosts
+    async def story(a, b, tool):
+        file = await a.open(DISK)
+        await file.lock((101,))
+        await file.write(0, b"x" * BLOCK)
+        a.cluster.volumes.get(file.vdi).attached.flusher.lose()
+        with fails(errno.EIO):
+            await file.unlock((101,))
+        with fails(errno.EIO):
+            await file.fsync()
+        await commit(file, b"y")
