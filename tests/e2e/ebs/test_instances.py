@@ -198,6 +198,7 @@ def libvirt(ebs: Ebs) -> Iterator[Hypervisor]:
         host.end()
 
 
+@pytest.mark.alone  # On a busy machine libvirt answers later than the service waits.
 def test_libvirt_keeps_what_is_attached_to_its_machines(ebs: Ebs, libvirt: Hypervisor) -> None:
     ec2 = ebs.client()
     eventually(lambda: DOMAIN_ID in instances(ebs), "the machine to be found")

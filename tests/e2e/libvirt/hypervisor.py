@@ -37,6 +37,9 @@ ln -s /run /var/run
 mkdir {DISKS} {FILES}
 mount --bind "$2" {DISKS}
 mount --bind "$3" {FILES}
+# A copy of another test's mount would keep its file system alive after that test unmounts it.
+cut -d ' ' -f 2 /proc/mounts | grep /pytest-of- | grep -vxF "$2" | tac |
+    xargs -r umount --lazy --no-canonicalize --internal-only || true
 cp /etc/passwd /etc/group /run
 echo libvirt-qemu:x:{QEMU_USER}:{QEMU_USER}::/var/lib/libvirt:/usr/sbin/nologin >>/run/passwd
 echo libvirt-qemu:x:{QEMU_USER}: >>/run/group
