@@ -39,8 +39,6 @@ class Unfinished(NamedTuple):
     place: int
     offset: int
     data: bytes
-    has_failed: bool = False
-    """Newer changes may have overtaken it, so it must not be replayed."""
 
     @property
     def end(self) -> int:
@@ -151,10 +149,14 @@ class WriteCache:
         places = [place for place, owner in self._unfinished.items() if owner == vdi]
         left = []
         for place in sorted(places, key=lambda place: (self._words[place // 8], place)):
-            state, offset, _, length = _HEADER.unpack_from(self._memory, place + 8)
+            _, offset, _, length = _HEADER.unpack_from(self._memory, place + 8)
             data = bytes(self._memory[place + _DATA : place + _DATA + length])
-            left.append(Unfinished(place, offset, data, state == _FAILED))
+            left.append(Unfinished(place, offset, data))
         return left
+
+    def has_failed(self, write: Unfinished) -> bool:
+        """Return whether newer changes may have overtaken it, so that it must not be replayed."""
+        return self._words[write.place // 8 + 1] == _FAILED
 
     def forget(self, vdi: int) -> None:
         """Drop a VDI's unfinished writes: another mount may write now, so never replay them."""

@@ -179,7 +179,8 @@ class Attached:
         for write in writes:
             index = write.offset // OBJECT_SIZE
             layer = self.map.get(index) or 0
-            if write.has_failed or layer not in (self.open_layer, self.attachment.record.layer):
+            has_failed = self.attachment.journal.writes.has_failed(write)
+            if has_failed or layer not in (self.open_layer, self.attachment.record.layer):
                 self.write_back.lose(write.place)
             else:
                 self.write_back.resume(self.replicator.state(data_object(layer, index)), write)

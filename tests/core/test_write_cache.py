@@ -114,9 +114,9 @@ def test_failed_writes_of_an_earlier_version_are_told_from_pending_ones() -> Non
     for place, is_needed, offset in (64, 1, 0), (128, 1, 4 << 20), (192, 0, 4096), (256, 1, 0):
         struct.pack_into("<QQQII4s", memory, place, 1, is_needed, offset, 7, 4, b"data")
     cache = WriteCache(memory)
-    assert [write.has_failed for write in cache.unfinished(7)] == [True, False, False]
+    assert list(map(cache.has_failed, cache.unfinished(7))) == [True, False, False]
     cache.add(7, 0, b"new")
     cache.fail_legacy()
     following = WriteCache(memory)
     following.fail_legacy()
-    assert [write.has_failed for write in following.unfinished(7)] == [True, True, True, False]
+    assert list(map(following.has_failed, following.unfinished(7))) == [True, True, True, False]
