@@ -80,10 +80,15 @@ class Divergence:
             return
         async with self._examining:
             served = notes.served.get(group, Served())
+            epoch = baseline.epoch
+            if epoch <= served.epoch:
+                # An older directory may bring back a baseline that this node has outlived. It then
+                # stands in for that of the last outage.
+                epoch = self._gate.map.pools[group[0]][group[1]].lost
             # Only once: what this node resyncs afterwards is newer than the baseline, too.
-            if baseline.epoch > max(served.epoch, notes.examined.get(group, 0)):
+            if epoch > max(served.epoch, notes.examined.get(group, 0)):
                 await self._keep(group, baseline, is_behind(node, served, baseline.witnesses))
-                notes.examined[group] = baseline.epoch
+                notes.examined[group] = epoch
                 notes.served_changed()
 
     async def _keep(self, group: Group, baseline: Baseline, was_behind: bool) -> None:

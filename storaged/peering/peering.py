@@ -14,7 +14,7 @@ Always holds:
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 
@@ -183,6 +183,7 @@ class Peering:
         heard = await self._hear(group, wait)
         await self._queries.forget_missing(group)
         own = {copy.oid: copy.version for copy in await local.list_group(*group)}
+        readable = {oid for oid, version in own.items() if version}
         served = self._notes.served.get(group, Served())
         records = [served, *(holdings.served for holdings in heard.values())]
         compared = {n for n in heard if not is_behind(n, heard[n].served, records)}
@@ -207,6 +208,9 @@ class Peering:
         self._gate.peering[group] = True
         lost = [o for o in absent if not is_map_object(o) and await self._is_named(o, wait)]
         compared -= await self._take_all(group, {oid: better[oid] for oid in lost}, own)
+        # A node that lost objects is no witness that higher versions were never acknowledged.
+        records = [served] if own.keys() <= readable else []
+        records += [holdings.served for holdings in heard.values() if _has_all(holdings, own)]
         # Nodes that are behind have nothing to add, unless it is the only copy that is left.
         behind = {n for n in heard if is_behind(n, heard[n].served, records)}
         settled = compared | {n for n in behind if heard[n].offers.keys() <= own.keys()}
@@ -293,3 +297,8 @@ class Peering:
                     await self._replica.resyncer.adopt(oid, offer.node, offer.version, flags)
                     log.warning("%s: took the newer copy of node %d", describe_oid(oid), offer.node)
                     return
+
+
+def _has_all(holdings: Holdings, oids: Iterable[int]) -> bool:
+    """Return whether a node has a copy with a header of each object."""
+    return all(oid in holdings.offers and holdings.offers[oid].version for oid in oids)

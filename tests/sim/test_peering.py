@@ -191,6 +191,47 @@ def test_a_copy_that_missed_writes_replaces_a_lost_one_only_on_request():
     tell(story, groups=1, nodes=2, as_it_is=True)
 
 
+def test_a_node_that_lost_its_files_does_not_let_an_older_copy_overrule_a_newer_one():
+    async def story(world, cluster):
+        before = await prepare(world, cluster)
+        good, emptied, stale = world.nodes
+        await end([good], "stop")
+        await change(cluster, "v.raw", 4096, LATER)
+        await trio.sleep(1)
+        await end([emptied, stale])
+        spoil(emptied, before[emptied], "missing")
+        spoil(stale, before[stale], "snapshot")
+        await start([stale])
+        await start([good, emptied], 10)
+        assert "diverged" in await health(cluster)
+        await ClusterCheck(cluster).restore()
+        await assert_well(world, cluster, [NEW] * 3)
+
+    tell(story, groups=1, as_it_is=True)
+
+
+def test_a_baseline_in_an_older_directory_does_not_hide_the_next_outage():
+    async def story(world, cluster):
+        await prepare(world, cluster)
+        stale, good = world.nodes
+        await end(world.nodes)
+        await start([stale], WAIT_S + 8)
+        with_baseline = copy_of(stale.disk)
+        await start([good])
+        await world.wait_whole()
+        await change(cluster, "v.raw", 0, LATER)
+        await end(world.nodes)
+        stale.disk = with_baseline
+        await start([stale])
+        await change(cluster, "v.raw", 4 * MIB, LATER)
+        await start([good], 10)
+        assert "diverged" in await health(cluster)
+        await ClusterCheck(cluster).restore()
+        await assert_well(world, cluster, [LATER, LATER, NEW])
+
+    tell(story, groups=1, nodes=2, as_it_is=True)
+
+
 @pytest.mark.parametrize(("keep", "first"), [("current", LATER), ("quarantined", NEW)], ids="cq")
 def test_diverged_histories_are_both_kept_until_an_operator_chooses(keep, first):
     async def story(world, cluster):
