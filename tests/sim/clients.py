@@ -52,6 +52,7 @@ class SimClient:
         """Mean time between two operations."""
         self.under_way: dict[object, tuple[float, str]] = {}
         """Operations: when they began, and what they are."""
+        self._last_written = (0, 1)
         self._turn = 0
         """Operations until it lets go of the disk."""
         self._random = Random(self.world.rng.random())
@@ -172,7 +173,7 @@ class SimClient:
 
     async def write(self, file: File, model: Model, name: str) -> None:
         """Write sectors with a value of their own."""
-        first, count = self._range(model)
+        first, count = self._last_written = self._range(model)
         self._values += 1
         value = self._values
         data = b"".join(stamp(model.number, first + i, value) for i in range(count))
@@ -196,7 +197,9 @@ class SimClient:
 
     async def read(self, file: File, model: Model, name: str) -> None:
         """Read sectors and check them."""
-        first, count = self._range(model)
+        await self._read(file, model, name, *self._range(model))
+
+    async def _read(self, file: File, model: Model, name: str, first: int, count: int) -> None:
         issued = self.world.history.event()
         with model.reading():
             data = await file.read(first * SECTOR, count * SECTOR)

@@ -134,7 +134,7 @@ class Vm(PromisedClient):
             self._file = file = file or await self.mount.open(self._disk)
             if self._locks:
                 await file.lock()
-            await self.read(file, self._model, self._disk)
+            await self._read(file, self._model, self._disk, *self._last_written)
             await self.write(file, self._model, self._disk)
 
         await self._opening(f"start {'with' if self._locks else 'without'} locks", step)
