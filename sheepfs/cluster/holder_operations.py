@@ -151,6 +151,10 @@ class HolderOperations:
             # The last program closed it. The requester does the rest, or asks the next holder.
             log.info("%s of %s: %s", request.what, volume.name, error)
             return False
+        except HeldElsewhereError:
+            if volume.attached is not None:
+                raise
+            return False  # It was handed over meanwhile: the next holder answers.
         except (KeyError, ValueError) as error:
             raise UsageError(f"a bad request for {request.what!r}: {error}") from error
         finally:

@@ -35,6 +35,8 @@ log = logging.getLogger(__name__)
 
 DONE = "done"
 ERROR = "error: "
+ANSWER_POLL_S = 1.0
+"""If a watch misses it: a holder soon takes back a disk that it has offered."""
 ANSWER_TIMEOUT_S = 30.0
 """A server silent for this long has died or lost etcd. The work itself may take longer."""
 RENEW_S = ANSWER_TIMEOUT_S / 3
@@ -105,7 +107,7 @@ async def ask(
         UnreachableError: etcd does not answer.
     """
     key = requests + secrets.token_hex(8)
-    async with store.watch(key, *watched) as hints:
+    async with store.watch(key, *watched, poll_s=ANSWER_POLL_S) as hints:
         put = Transaction([Unchanged(key, 0)], [Put(key, record.encode(), lease)])
         if await store.commit(put) is None:
             raise RetryableError("the request was there already")

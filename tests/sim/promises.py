@@ -34,6 +34,8 @@ class Promise:
     opening: Wait
 
 
+MOVING_S = {"compact_etcd": 5.0}
+"""So much longer may it take if the disk's holder must be asked: it polls for requests."""
 QUIET = Promise("nothing", Wait(1), Wait(3))
 PROMISES = {
     fault: Promise(fault, io, opening)

@@ -531,3 +531,19 @@ def test_a_vm_that_is_started_twice_leaves_the_disk_to_the_one_that_commits() ->
                 await commit(first, b"c")
             await first.write(0, b"d")
         assert await first.read(0, 2) == b"dc"
+
+
+def test_a_snapshot_and_a_hand_over_that_the_holder_finds_by_polling_both_succeed() -> None:
+    @on_two_hosts
+    async def story(a, b, tool) -> None:
+        await allow_handover(tool)
+        source = await written(a)
+        for client in a.world.clients.values():
+            client.lose_watches()
+        for turn, mount in enumerate((b, a, b, a)):
+            target = await mount.open(DISK)
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(tool.snapshot, source.vdi, f"s{turn}")
+                with trio.fail_after(8):
+                    await commit(target, b"t")
+        assert len(await tool.catalog.snapshots.all()) == 4

@@ -18,7 +18,7 @@ import trio
 from sim.clients import SimClient
 from sim.faults import Faults
 from sim.kernel import SimMount
-from sim.promises import PROMISES, QUIET, Promise, Wait
+from sim.promises import MOVING_S, PROMISES, QUIET, Promise, Wait
 from sim.vm import Vm
 from sim.world import POLL_S, SimNode, World, down
 
@@ -89,7 +89,7 @@ class Tolerated(Faults):
             await trio.sleep(POLL_S)
             looks = looks + 1 if self.world.is_whole() else 0
 
-    def deadline(self, client: str, began: float, opening: bool) -> float:
+    def deadline(self, client: str, began: float, opening: bool, moving: bool) -> float:
         """Return until when an operation that began then must be done."""
         latest = began + (QUIET.opening if opening else QUIET.io).seconds
         now = trio.current_time()
@@ -100,6 +100,8 @@ class Tolerated(Faults):
             since = max(began, trouble.began)
             if wait.after:
                 since = max(since, min(trouble.over, now))
+            if moving:
+                since += MOVING_S.get(trouble.promise.fault, 0.0)
             latest = max(latest, since + wait.seconds)
         return latest
 

@@ -17,8 +17,8 @@ from sim.registers import Volume as Model
 
 LOOK_EVERY_S = 0.5
 RETRY_S = 0.2
-Deadline = Callable[[str, float, bool], float]
-"""Host, when an operation began, whether it opens a disk -> until when it must be done."""
+Deadline = Callable[[str, float, bool, bool], float]
+"""Host, when an operation began, whether it opens a disk, and moves it -> when it must be done."""
 
 
 class PromisedClient(SimClient):
@@ -43,7 +43,8 @@ class PromisedClient(SimClient):
         self._check(what, began)
 
     def _allowed(self, began: float, *, opening: bool) -> float:
-        return max(self._deadline(mount.name, began, opening) for mount in self._needs)
+        moving = len(self._needs) > 1
+        return max(self._deadline(mount.name, began, opening, moving) for mount in self._needs)
 
     def _check(self, what: str, began: float) -> None:
         now = trio.current_time()
