@@ -72,7 +72,8 @@ def _parser() -> argparse.ArgumentParser:
         ("--moves", MOVES, MOVES, f"one VM for each way to move (default: {','.join(MOVES)})"),
     ):
         add(option, metavar="NAME,...", type=partial(_names, known), default=default, help=text)
-    add("--keep", action="store_true", help="keep history and logs (in $TMPDIR) even if it passes")
+    add("--directory", default=tempfile.gettempdir(), help="for its files (default: %(default)s)")
+    add("--keep", action="store_true", help="keep history, logs and disks even if it passes")
     add("--json", action="store_true", help="print the result as JSON")
     return parser
 
@@ -152,7 +153,10 @@ def main(argv: Sequence[str] | None = None) -> int:
     for reason in partition.missing(), missing_for_mount(), *map(power.missing, options.filesystem):
         if reason:
             parser.exit(EXIT_CODES["error"], f"{parser.prog}: cannot run here: {reason}\n")
-    root = Path(tempfile.mkdtemp(prefix=f"sheepfs-torture-{options.seed}-")).resolve()
+    try:
+        root = Path(tempfile.mkdtemp(prefix="sheepfs-torture-", dir=options.directory)).resolve()
+    except OSError as error:
+        parser.error(f"cannot write to {options.directory}: {error.strerror}")
     recorder = _run(options, root)
     result, message = _verdict(recorder)
     keep = options.keep or message

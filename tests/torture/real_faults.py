@@ -85,7 +85,7 @@ def _flush_without(trial: Trial, *, leader: bool) -> None:
     nodes = json.loads(trial.remote(Testbed.sheepctl, "cluster", "status", "--json"))["nodes"]
     # For a moment after a fault, nobody may lead.
     node = trial.rng.choice([node for node in nodes if bool(node["leader"]) == leader] or nodes)
-    with _paused(trial, trial.remote(Testbed.node_at, node["address"])):
+    with _paused(trial, NODES[node["node"] - 1]):
         trial.flush_all()
         trial.wait(4)
 

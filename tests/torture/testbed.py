@@ -33,13 +33,19 @@ ETCD = "etcd"
 T = TypeVar("T")
 
 
+class _Cluster(HostsCluster):
+    def start_node(self, number: int, wait: bool = True) -> None:
+        """Always wait: ids follow the order of joining, and node1 must be node 1 in the logs."""
+        super().start_node(number)
+
+
 class Testbed:
     """etcd, three nodes and two mounts, each on a host of its own and known by the names above."""
 
     def __init__(self, directory: Path, cleanup: ExitStack) -> None:
         self._directory = directory
         self._cleanup = cleanup
-        self._cluster = HostsCluster(directory / "cluster")
+        self._cluster = _Cluster(directory / "cluster")
         self._cluster.run = directory / "logs"
         self._mounted = Mounted(self._cluster, directory / MOUNTS[0])
         self._disks: dict[str, LosableDisk] = {}
@@ -84,10 +90,6 @@ class Testbed:
             self._mounted.wait_healthy(0)
             return True
         return False
-
-    def node_at(self, address: str) -> str:
-        """Return the name of the node that listens at host:port."""
-        return next(name for name in NODES if self._cluster.address(name) == address)
 
     def _process(self, name: str) -> ManagedProcess:
         return next(process for process in self._cluster.processes() if process.name == name)

@@ -41,6 +41,8 @@ class Trial:
 
     def do(self, method: Callable[..., object], *arguments: Any) -> None:
         """Call a method of the testbed, and note that in the history."""
+        if self._recorder.ended.is_set():
+            raise SystemExit  # Ends this thread quietly, before it disturbs the evidence.
         self._recorder.note(" ".join([method.__name__, *map(str, arguments)]))
         self.remote(method, *arguments)
 
