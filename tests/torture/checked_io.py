@@ -146,9 +146,14 @@ class CheckedIo:
 
     def wide_flush(self, block: int) -> None:
         """Write to every object and flush: a node may sync many files differently from few."""
-        for first in range(block * BLOCK, OBJECTS * OBJECT, OBJECT):
-            self.request("write", range(first, first + BLOCK))
+        self.wide_write(block)
         self.flush()
+
+    def wide_write(self, block: int) -> None:
+        """Write one block in each region, `block` (-16 to 15) blocks from the object's start."""
+        for first in range(block * BLOCK, OBJECTS * OBJECT, OBJECT):
+            if first in USED:
+                self.request("write", range(first, first + BLOCK))
 
 
 def _random_sectors(rng: Random) -> range:

@@ -41,10 +41,14 @@ class DirectFile:
 
     def read(self, sectors: range) -> Image:
         """Return what the sectors hold."""
+        return decode(sectors.start, self.read_bytes(sectors))
+
+    def read_bytes(self, sectors: range) -> bytes:
+        """Return the sectors' data."""
         with mmap.mmap(-1, len(sectors) * SECTOR) as buffer:
             if os.preadv(self._fd, [buffer], sectors.start * SECTOR) != len(buffer):
                 raise Violation(f"short read of {self.path} at sector {sectors.start}")
-            return decode(sectors.start, buffer[:])
+            return buffer[:]
 
     def read_regions(self) -> Image:
         """Return what all regions hold."""

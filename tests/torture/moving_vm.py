@@ -15,8 +15,8 @@ from random import Random
 from typing import TypeVar
 
 from torture.checked_io import USED, CheckedIo
-from torture.direct_file import BLOCK, OBJECT, REGIONS, SCRATCH, DirectFile
-from torture.disk_model import FORBIDDEN, ZEROS, DiskModel, Image, Violation, check
+from torture.direct_file import BLOCK, REGIONS, SCRATCH, DirectFile
+from torture.disk_model import FORBIDDEN, ZEROS, DiskModel, Image, Violation, check, decode
 from torture.recorder import Recorder
 from torture.testbed import Remote, Testbed
 
@@ -252,10 +252,11 @@ class MovingVm:
         self.io.flush()
         self.io.read_regions()
         self._check_snapshots()
-        for first in range(0, SCRATCH.start, OBJECT):
-            found = self.io.file.read(range(first, first + OBJECT))
-            unused = {sector: found[sector] for sector in found.keys() - USED}
-            check(unused, dict.fromkeys(unused, ZEROS), "data appeared that nobody wrote there")
+        for before, after in itertools.pairwise([*REGIONS, SCRATCH]):
+            data = self.io.file.read_bytes(range(before.stop, after.start))
+            if data != bytes(len(data)):
+                found = decode(before.stop, data)
+                check(found, dict.fromkeys(found, ZEROS), "data appeared that nobody wrote there")
         for file in (self.io.file, *self._fenced):
             file.close()
 

@@ -7,10 +7,13 @@ Times are chosen on both sides of the leases: 5 s for a node, 10 s for a mount.
 from __future__ import annotations
 
 import json
+import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from signal import SIGCONT, SIGSTOP
 
+from torture.direct_file import BLOCK
 from torture.testbed import ETCD, MOUNTS, NODES, Testbed
 from torture.trial import Trial
 
@@ -229,10 +232,23 @@ def power_cut_after_flush(trial: Trial) -> None:
             stack.enter_context(vm.pinned)
             stack.enter_context(vm.quiet())
             vm.io.flush()
-        io = trial.rng.choice(trial.vms).io
-        # So would the commit of a file system's journal: the last writes allocate nothing.
+        io, *neighbors = (vm.io for vm in trial.rng.sample(trial.vms, len(trial.vms)))
+        # So would a commit of the file system's journal at its end. Hence the last round
+        # allocates nothing, and a neighbor's small flush commits the journal earlier.
+        took_s = 0.0
         for _ in range(3):
-            io.wide_flush(0)
+            for block in range(-16, 16, 2):
+                io.wide_write(block)
+            for neighbor in neighbors[:1]:
+                neighbor.request("write", range(BLOCK))
+            began = time.monotonic()
+            with ThreadPoolExecutor(1) as pool:
+                flush = pool.submit(io.flush)
+                trial.wait(took_s / 2)
+                for neighbor in neighbors[:1]:
+                    neighbor.flush()
+                flush.result()
+            took_s = time.monotonic() - began
         power_cut_nodes(trial)
 
 

@@ -1,0 +1,107 @@
+"""Short runs of `tools/torture`: each fault once, and how the tool ends."""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+from torture.real_faults import FAULTS
+
+from e2e import partition, power
+from e2e.mounted_cluster import missing_for_mount
+from e2e.soak import SOAK, slow
+
+ROOT = Path(__file__).parents[2]
+QUICK = ["kill_mount", "take_over", "power_cut_after_flush"]
+POWER = ["power_cut_node", "power_cut_nodes", "power_cut_site"]
+OTHERS = [name for name in FAULTS if name not in QUICK + POWER]
+
+
+@contextmanager
+def torture(tmp_path, *arguments):
+    """Run the tool; however it ends, it must leave no mount."""
+    if reason := partition.missing() or missing_for_mount() or power.missing("xfs"):
+        pytest.skip(reason)
+    path = f"{ROOT / 'tests'}:{ROOT / 'tools'}"
+    with subprocess.Popen(
+        [sys.executable, "-m", "torture", "--json", f"--directory={tmp_path}", *arguments],
+        env={**os.environ, "PYTHONPATH": path},
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
+        process_group=0,
+    ) as process:
+        try:
+            yield process
+        finally:
+            process.terminate()
+    assert f"{tmp_path}/" not in Path("/proc/mounts").read_text()
+
+
+def wait_for_line(process, word):
+    assert any(word in line for line in process.stderr), process.stdout.read()
+
+
+@pytest.mark.parametrize(
+    ("filesystem", "faults"),
+    [
+        pytest.param("xfs", QUICK, id="quick"),
+        pytest.param("ext4,xfs", POWER, id="power", marks=slow),
+        pytest.param("ext4", OTHERS, id="others", marks=slow),
+    ],
+)
+def test_no_fault_causes_a_wrong_byte(tmp_path, filesystem, faults):
+    options = f"--filesystem={filesystem}", f"--faults={','.join(faults)}"
+    with torture(tmp_path, "1", "600" if SOAK else "0", *options) as process:
+        output, progress = process.communicate()
+    assert process.returncode == 0, progress + output
+    report = json.loads(output)
+    assert report["faults"].keys() == set(faults)
+    assert report["operations"].keys() >= {"reads", "writes", "discards", "flushes"}
+    assert not list(tmp_path.iterdir())
+
+
+@slow
+def test_wrong_data_fails_the_run_and_keeps_the_logs(tmp_path):
+    with torture(tmp_path, "1", "120", "--moves=locks", "--faults=kill_node") as process:
+        wait_for_line(process, "kill_node")
+        (kept,) = tmp_path.iterdir()
+        # Locks are advisory: the mount that holds the disk takes these writes.
+        for mount in ("mount", "mount2") * 2:
+            disk = kept / "ext4" / mount / "locks.raw"
+            zero = ["dd", "if=/dev/zero", f"of={disk}", "bs=1M", "count=9", "conv=notrunc,nocreat"]
+            if subprocess.run(zero, capture_output=True, check=False).returncode == 0:
+                break
+        report = json.loads(process.communicate()[0])
+    assert (process.returncode, report["result"], report["directory"]) == (1, "failed", str(kept))
+    assert "Violation" in (kept / "history.log").read_text()
+    assert (kept / "ext4/logs/node1.log").stat().st_size
+
+
+@slow
+def test_ctrl_c_while_a_mount_is_away_leaves_nothing(tmp_path):
+    with torture(tmp_path, "1", "600", "--moves=locks", "--faults=late_mount") as process:
+        wait_for_line(process, "late_mount")
+        os.killpg(process.pid, signal.SIGINT)
+        output, progress = process.communicate(timeout=120)
+    assert (process.returncode, json.loads(output)["result"]) == (130, "interrupted")
+    assert "Traceback" not in progress
+    assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize(
+    ("arguments", "hint"),
+    [
+        (["10m"], "number of seconds"),
+        (["10", "--faults=flood"], "choose from kill_node"),
+        (["10", "--directory=/dev/null"], "cannot write to /dev/null"),
+    ],
+)
+def test_a_wrong_argument_is_explained(tmp_path, arguments, hint):
+    with torture(tmp_path, "1", *arguments) as process:
+        assert hint in process.communicate()[1]
+    assert process.returncode == 2
