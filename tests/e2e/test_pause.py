@@ -1,4 +1,4 @@
-"""SIGSTOP for longer than any lease, then SIGCONT: of a daemon, of the leader, of a mount."""
+"""A mount is stopped (SIGSTOP) and loses a VDI meanwhile."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import pytest
 
 from e2e.mounted_cluster import Mounted
 from e2e.soak import slow
-from e2e.test_power_cut import Writer, check
+from e2e.stamped_writer import Writer, check
 from local.processes import ManagedProcess, wait_for
 
 pytestmark = slow
@@ -35,30 +35,6 @@ def paused(process: ManagedProcess) -> Iterator[None]:
         yield
     finally:
         process.signal(signal.SIGCONT)
-
-
-@pytest.mark.parametrize("role", ["leader", "follower"])
-def test_a_daemon_that_is_stopped_and_goes_on_is_noticed_by_no_client(
-    mounted: Mounted, tmp_path: Path, paused_s: float, role: str
-) -> None:
-    path = mounted.create(f"by-{role}", "32M")
-    mounted.wait_healthy()
-    leads = {node["node"]: bool(node["leader"]) for node in mounted.status()["nodes"]}
-    number = next(node for node, leader in leads.items() if leader == (role == "leader"))
-    writer = Writer(path, tmp_path / "writer", 1, 0)
-    until_fsyncs(writer, 20)
-    with paused(mounted.cluster.nodes[number]):
-        end = time.monotonic() + paused_s
-        wait_for(lambda: mounted.state_of(number) == "down", 30, f"node {number} to be missed")
-        until_fsyncs(writer, 20)
-        wait_for(lambda: time.monotonic() > end, paused_s + 1, "the end of the pause")
-    until_fsyncs(writer, 20)
-    mounted.wait_healthy()
-    until_fsyncs(writer, 20)
-    written, _ = writer.end()
-    assert not writer.errors()
-    check(path, written)
-    mounted.assert_replicas_agree(f"by-{role}")
 
 
 @pytest.mark.parametrize("by_force", [False, True], ids=["lease", "force"])

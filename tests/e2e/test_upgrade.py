@@ -18,8 +18,8 @@ from e2e.committing import Machine
 from e2e.guest import build_guest, missing_for_guest
 from e2e.mounted_cluster import Mounted, QuickCluster, missing_for_mount
 from e2e.soak import slow
+from e2e.stamped_writer import Writer, check
 from e2e.test_failing_disk import until_fsyncs
-from e2e.test_power_cut import Writer, check
 
 OURS: dict[str, str] = {}
 """Environment of programs of this version."""
