@@ -45,6 +45,8 @@ def test_only_who_has_all_writes_serves_whatever_the_order(
     cluster: Mounted, tmp_path: Path, soak: bool
 ) -> None:
     cluster.cluster.sheepctl("node", "patience", "--longest", "0")
+    # The last node to go serves without the others only once it has waited for them.
+    cluster.cluster.sheepctl("cluster", "recovery", "--peer-wait", "2s")
     nodes = tuple(cluster.cluster.nodes)
     orders = ORDERS[len(nodes)]
     orders = orders if soak else orders[::3][:2]

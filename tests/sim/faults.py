@@ -16,10 +16,12 @@ import trio
 
 from fakes.faulty_disk import BLOCK, FaultyDisk
 from sheepfs.core.geometry import BLOCKS_PER_OBJECT as OBJECT_BLOCKS
+from sheepfs.core.records import RecoveryRecord
 from sim import damage
 from sim.clients import SimClient
+from sim.directories import copy_of, put_file, remove_file
 from sim.registers import Volume as Model
-from sim.world import POLL_S, SimNode, World, down
+from sim.world import POLL_S, PORT, SimNode, World, down
 
 ONLY_COPIES = "objects/1/"
 """Where a node keeps objects of which there is one copy: nobody could repair them."""
@@ -58,6 +60,7 @@ class Faults:
             self.fail_syncs_of_all, self.cut_from_etcd, self.kill_client, self.pause_client,
             self.cut_power_of_all, self.slow_link, self.replace_disk, self.fill_disk, self.rot,
             self.spoil_write, self.set_clock, self.hang_disk,
+            self.stale_directory, self.incomplete_directory, self.clone_node, self.restart_late,
         ]  # fmt: skip
         # Each seed has its own few troubles, so that some are rare and others the rule.
         self._weights = [rng.choice((0, 0, 1, 1, 4)) for _ in self._kinds]
@@ -71,6 +74,11 @@ class Faults:
     async def run(self, count: int) -> None:
         """Bring so many; returns when the last one is over."""
         rng = self.world.rng
+        if self._weights[self._kinds.index(self.stale_directory)] and self.world.out_after_s >= 60:
+            # It needs a whole cluster, which is rare once faults overlap.
+            await trio.sleep(self.gap_s)
+            self.brought += 1
+            await self.stale_directory()
         async with trio.open_nursery() as nursery:
             while self.brought < count:
                 await trio.sleep(rng.expovariate(1 / self.gap_s))
@@ -153,19 +161,23 @@ class Faults:
                 await node.kill(power=True)
                 await trio.sleep(self._some_time())
 
-    async def cut_power_of_all(self) -> None:
+    async def restart_late(self) -> None:
+        """All nodes lose power, and some return only after the others have stopped waiting."""
+        await self.cut_power_of_all(late_s=RecoveryRecord().peer_wait_s + 10)
+
+    async def cut_power_of_all(self, late_s: float = 0.0) -> None:
         """Of all nodes at once; one of their disks may rot meanwhile."""
         if self.world.spoiled is not None or self._is_short:
             return
         # Who else has what is damaged then must not be given up before it is back.
-        may_rot = self._may_spoil() and self.world.out_after_s >= 60
+        may_rot = self._may_spoil() and self.world.out_after_s >= 60 + late_s
         self.say("cut the power of all nodes")
         self._lost()
         up = [node for node in self.world.nodes if node.is_up]
 
         async def come_back(node: SimNode) -> None:
             with down(node):
-                await trio.sleep(self._some_time())
+                await trio.sleep(self._some_time() + self.world.rng.choice((0, 0, late_s)))
 
         async with trio.open_nursery() as nursery:
             with down(*up):
@@ -195,6 +207,82 @@ class Faults:
             await trio.sleep(self.world.rng.choice((0.5, 3.0, 15.0, 40.0)))
             self.say(f"{node.name} goes on")
             node.host.resume()
+
+    # -- data directories -------------------------------------------------------------------
+
+    async def stale_directory(self) -> None:
+        """A node comes back with a snapshot of its disk."""
+        if node := self._losing():
+            disk, snapshot = node.disk, copy_of(node.disk)
+            snapshot.capacity = self._capacities.get(disk, disk.capacity)
+            await trio.sleep(5 + self._some_time())  # Long enough for some flushes.
+            if node.disk is disk and "sheepfs.json" in snapshot.listdir(""):
+                await self._back_with_less(node, "stale", partial(setattr, node, "disk", snapshot))
+
+    async def incomplete_directory(self) -> None:
+        """A node comes back without some of its object files, or without their content."""
+
+        def lose_files(node: SimNode) -> None:
+            for path in node.disk.paths("objects"):
+                if not path.startswith(ONLY_COPIES) and (chance := self.world.rng.random()) < 0.6:
+                    if chance < 0.4:
+                        remove_file(node.disk, path)
+                    else:
+                        put_file(node.disk, path, None)
+            self.world.spoiled = node  # A truncated file may show only when it is read.
+
+        if node := self.world.spoiled or self._node():
+            await self._back_with_less(node, "incomplete", partial(lose_files, node))
+
+    async def _back_with_less(self, node: SimNode, what: str, lose: Callable[[], None]) -> None:
+        """All nodes crash. The first one back has lost data; the others follow while it waits."""
+        world, disk = self.world, node.disk
+        give_up = trio.current_time() + 30
+        while not self._is_calm():
+            if world.spoiled or world.out_after_s < 60 or trio.current_time() > give_up:
+                return
+            await trio.sleep(POLL_S)
+        if node.disk is not disk:
+            return
+        self.say(f"kill all nodes; {node.name} is back first, its directory is {what}")
+        self._is_short = True
+        self._lost()
+        with down(*(other for other in world.nodes if other is not node)):
+            with down(node):
+                async with trio.open_nursery() as killing:
+                    for each in world.nodes:
+                        killing.start_soon(partial(each.kill, power=False))
+                lose()
+            await trio.sleep(3 + self._some_time())
+        await trio.sleep(5)  # Until then the map may not know that they were gone.
+        await world.wait_whole()
+        self._is_short = False
+
+    def _is_calm(self) -> bool:
+        """Return whether all nodes have good copies, and would be back in time after a crash."""
+        world = self.world
+        return (
+            not (world.spoiled or self._is_short or world.threads.hung or world.out_after_s < 60)
+            and not any(n.host.paused or n.kept_down or n.disk.is_short for n in world.nodes)
+            and world.network.is_well
+            and self._may_spoil()
+        )
+
+    async def clone_node(self) -> None:
+        """A copy of a host is switched on beside it, and is refused."""
+        node = self._node()
+        world = self.world
+        if node is None or node.kept_down or node.host.paused or not world.is_whole():
+            return
+        self.say(f"start a clone of {node.name}")
+        clone, process = node.clone(), node.process
+        clone.start()
+        # Once the original is silent or gone, nothing tells a clone from a disk that was moved.
+        while clone.is_up and process.alive and world.network.is_well and not node.host.paused:
+            await trio.sleep(0.001)
+            addresses = [known.address for known in world.map().nodes.values()]
+            assert f"{clone.name}:{PORT}" not in addresses, "a clone has displaced a running node"
+        await clone.kill(power=False)
 
     # -- disks ------------------------------------------------------------------------------
 

@@ -21,6 +21,7 @@ from sheepfs.volume import stored_reads, write_back
 from storaged.leader import decision as leader
 from storaged.leader import liveness
 from storaged.leader.decision import Groups
+from storaged.peering import peering
 from storaged.recovery import recovery
 from storaged.replica import diskwork, gate
 from storaged.replica import joining as catchup
@@ -64,6 +65,11 @@ def serve_before_caught_up(put: Put) -> None:
     async def resync_group(self: recovery.Recovery, *_: Any) -> None: ...
 
     put(recovery.Recovery, "_resync_group", resync_group)
+
+
+def trust_the_first_node_back(put: Put) -> None:
+    """After a total outage, the first node back serves what it has, without peering."""
+    put(peering.Peering, "_begin", lambda self, group, wait: None)
 
 
 def forget_dirty_marks(put: Put) -> None:
@@ -235,6 +241,7 @@ IN_FAMILIES: dict[str, Callable[[Put], None]] = {
 PLANTED: dict[str, Callable[[Put], None]] = {
     plant.__name__: plant
     for plant in (
+        trust_the_first_node_back,
         keep_the_leader_key, serve_before_caught_up, fence_for_every_pool,
         take_whatever_has_no_lock, never_give_up_a_hung_disk,
         free_the_disks_of_a_dead_process, let_the_source_write_again, trust_the_map_for_a_second,

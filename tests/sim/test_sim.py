@@ -18,6 +18,7 @@ FINDERS = {
     "let_the_source_write_again": "0",
     "never_give_up_a_hung_disk": "5",
     "serve_before_caught_up": "1",
+    "trust_the_first_node_back": "h0",
     "take_whatever_has_no_lock": "8",
     "trust_the_map_for_a_second": "0",
 }

@@ -8,13 +8,14 @@ Always holds:
 from __future__ import annotations
 
 import errno
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from math import inf
 from random import Random
 
 import trio
 
+from sheepfs.core.records import RecoveryRecord
 from sim.clients import SimClient
 from sim.faults import Faults
 from sim.kernel import SimMount
@@ -227,6 +228,44 @@ class Tolerated(Faults):
         host.pause()
         await trio.sleep(self._some_time())
         host.resume()
+
+    async def _back_with_less(self, node: SimNode, what: str, lose: Callable[[], None]) -> None:
+        """A stale node crashes alone: if all did, unflushed writes would be lost."""
+        if what == "incomplete":
+            await self._first_back_with_less(node, lose)
+            return
+        self.say(f"kill {node.name}; its directory is {what} afterwards")
+        with down(node):
+            await node.kill(power=False)
+            lose()
+            await trio.sleep(self._some_time())
+
+    async def _first_back_with_less(self, node: SimNode, lose: Callable[[], None]) -> None:
+        """Stop all daemons in good order. The last to stop loses files, and starts first."""
+        self.say(f"stop all nodes; {node.name} is back first, its directory is incomplete")
+        hosts = self.world.network.hosts
+        names = {each.name for each in self.world.nodes}
+        mounts = [host for name, host in hosts.items() if name not in names]
+        for host in mounts:
+            host.pause()  # What only the last node got would really be lost.
+        await trio.sleep(1)
+        others = [other for other in self.world.nodes if other is not node]
+        with down(*others):
+            with down(node):
+                async with trio.open_nursery() as nursery:
+                    for other in others:
+                        nursery.start_soon(other.stop)
+                await node.stop()
+                lose()
+            for host in mounts:
+                host.resume()
+            await trio.sleep(3)
+
+    async def restart_late(self) -> None:
+        """Stop all daemons in good order; one starts after the others have stopped waiting."""
+        with down(self._node()):
+            await self.restart_all()
+            await trio.sleep(RecoveryRecord().peer_wait_s + 10)
 
     async def restart_all(self) -> None:
         """Stop all daemons in good order, and start them."""
