@@ -244,7 +244,7 @@ PLANTED: dict[str, Callable[[Put], None]] = {
         trust_the_first_node_back,
         keep_the_leader_key, serve_before_caught_up, fence_for_every_pool,
         take_whatever_has_no_lock, never_give_up_a_hung_disk,
-        free_the_disks_of_a_dead_process, let_the_source_write_again, trust_the_map_for_a_second,
+        free_the_disks_of_a_dead_process, let_the_source_write_again,
     )
 }  # fmt: skip
 """What seeds find soon."""
@@ -256,6 +256,7 @@ IN_STORIES: dict[str, Callable[[Put], None]] = {
         free_deleted_objects_in_the_loop, skip_epoch_check, delete_strays_unconfirmed,
         level_from_the_stale_side, keep_links_to_the_voted_out, acknowledge_early,
         ask_nobody_about_doubts, flush_before_early_writes,
+        trust_the_map_for_a_second,
     )
 }  # fmt: skip
 """What a story finds in a second; most need what few seeds bring, like the loss of all copies."""

@@ -13,6 +13,7 @@ from sheepfs.cluster.holder_requests import delete_vdi
 from sheepfs.core.errors import HeldElsewhereError, SheepError
 from sheepfs.tasks import plain_errors
 from sim.kernel import BACKING, SimMount
+from sim.planted import planted
 from sim.test_stories import MIB, tell
 
 DISK = "v1.raw"
@@ -322,6 +323,11 @@ def test_a_file_open_for_writing_sees_at_once_what_was_flushed_elsewhere() -> No
         assert await there.read(64 * MIB, 1) == b"e"
         await commit(here, b"e", 65 * MIB)
         assert await there.size() == 65 * MIB + BLOCK
+
+
+def test_a_reader_that_trusts_its_map_is_found_out() -> None:
+    with planted("trust_the_map_for_a_second"), pytest.raises(AssertionError, match="== b'n'"):
+        test_a_file_open_for_writing_sees_at_once_what_was_flushed_elsewhere()
 
 
 def test_any_file_sees_what_was_flushed_before_it_was_opened() -> None:

@@ -20,7 +20,6 @@ FINDERS = {
     "serve_before_caught_up": "1",
     "trust_the_first_node_back": "h0",
     "take_whatever_has_no_lock": "8",
-    "trust_the_map_for_a_second": "0",
 }
 """A seed that finds the bug, to begin with. Any change of the code moves them; the test then takes
 longer, and a run of `python -m sim 0-199 h0-199 --bug NAME --first` gives the new one."""
