@@ -227,6 +227,16 @@ async def test_a_block_that_is_bad_everywhere_is_named_until_it_is_overwritten(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(selfcheck, "RETRY_S", 0.2)
+    check, checking = selfcheck.SelfCheck.check, []
+
+    async def counted(self, oid):
+        checking.append(oid)
+        try:
+            return await check(self, oid)
+        finally:
+            checking.remove(oid)
+
+    monkeypatch.setattr(selfcheck.SelfCheck, "check", counted)
     async with scrubbed(tmp_path) as whole:
         for number in (1, 2, 3):
             spoil(whole.nodes[number], OID, 5 * BLOCK)
@@ -235,6 +245,8 @@ async def test_a_block_that_is_bad_everywhere_is_named_until_it_is_overwritten(
         for number in (1, 2, 3):
             (problem,) = whole.status(number)["problems"]
             assert (problem["oid"], problem["blocks"]) == (OID, [5])
+        # An attempt that is under way would take the write for its own repair.
+        await wait_until(lambda: not checking)
         whole.fill(OID, b"b" * BLOCK, at=5 * BLOCK)
         await wait_until(lambda: whole.total("unrepairable") == 0)
         assert whole.total("repaired") == 0
