@@ -50,6 +50,8 @@ BASE = struct.Struct("<Q")
 """Precedes the data of a change with `FLAG_COPY`: the layer that is copied."""
 FLAG_EARLY = 4
 """A write already acknowledged to its program: it may use up a part of the reserve."""
+FLAG_READER = 8
+"""READ, EXTENTS, STAT of object 0: the token is only checked; no holder relies on the data."""
 FLAG_ROOM = 1
 """In ACKS: a mount may acknowledge writes before this node has them; its disk is far from full."""
 FLAG_BEHIND = 1

@@ -9,7 +9,7 @@ import trio
 
 from sheepfs.core.clustermap import NodeState
 from sheepfs.core.errors import FencedError, RetryableError, SheepError, Status, UnreachableError
-from sheepfs.core.wire import Header, Op
+from sheepfs.core.wire import FLAG_READER, Header, Op
 from sheepfs.net.link import Link, next_request
 from sheepfs.net.router import Router
 
@@ -105,7 +105,7 @@ async def is_token_accepted(
     # There is no object 0, so NOT_FOUND means that token and epoch have passed.
     address = {"epoch": router.map.epoch, "pool": pool, "pg": pg, "vdi": vdi, "token": token}
     for link in links:
-        link.request(Op.STAT, next_request(), answer, b"", **address)
+        link.request(Op.STAT, next_request(), answer, b"", flags=FLAG_READER, **address)
     with trio.move_on_after(CALL_TIMEOUT_S):
         await answered.wait()
     if Status.FENCED in statuses:

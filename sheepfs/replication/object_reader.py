@@ -30,7 +30,7 @@ from sheepfs.core.errors import (
     StaleEpochError,
 )
 from sheepfs.core.geometry import BLOCK_SIZE, describe_oid
-from sheepfs.core.wire import Buffer, Header, Op, prepare
+from sheepfs.core.wire import FLAG_READER, Buffer, Header, Op, prepare
 from sheepfs.net.link import Link, ignore_answer, next_request
 from sheepfs.net.router import Router
 from sheepfs.replication.local_copies import LocalCopies
@@ -125,9 +125,9 @@ class ObjectReader:
         pool, pg = cluster_map.place(oid)
         link = self.source(oid, pool, pg)
         if holder is None:
-            token, is_good = self.token, not self.compares
+            flags, token, is_good = FLAG_READER, self.token, not self.compares
         else:
-            token, is_good = holder.token, not holder.must_open(oid)
+            flags, token, is_good = 0, holder.token, not holder.must_open(oid)
         if link is None or link.lost or not is_good:
             later(lambda: self._read_slowly(oid, offset, length, done), _failed(done))
             return
@@ -143,7 +143,7 @@ class ObjectReader:
         request = next_request()
         link.pending[request] = answer
         unsealed = prepare(
-            Op.READ, 0, request, cluster_map.epoch, self.vdi, pool, pg, token, oid,
+            Op.READ, flags, request, cluster_map.epoch, self.vdi, pool, pg, token, oid,
             offset, length, 0, 0, 0, 0,
         )  # fmt: skip
         link.connection.send_prepared(unsealed)
@@ -250,8 +250,9 @@ class ObjectReader:
                     continue
                 try:
                     _, body = await link.call(
-                        op, b"", offset=offset, span=span, timeout_s=CALL_TIMEOUT_S, **fields
-                    )
+                        op, b"", offset=offset, span=span, flags=FLAG_READER if self.token else 0,
+                        timeout_s=CALL_TIMEOUT_S, **fields,
+                    )  # fmt: skip
                 except (CorruptError, ObjectNotFoundError) as error:
                     bad[node] = error
                 except FencedError as error:

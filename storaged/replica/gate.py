@@ -11,7 +11,7 @@ from enum import Enum
 from sheepfs.core.clustermap import ClusterMap, PlacementGroup
 from sheepfs.core.errors import Status
 from sheepfs.core.geometry import is_map_object, pg_of, pool_of
-from sheepfs.core.wire import Header
+from sheepfs.core.wire import FLAG_READER, Header
 
 
 class Role(Enum):
@@ -107,7 +107,7 @@ class Gate:
             if group in self.peering:
                 if header.token or not (self.peering[group] and is_map_object(header.oid)):
                     raise Refusal(Status.BUSY, "this node compares its copies with the others'")
-            elif header.token:
+            elif header.token and not header.flags & FLAG_READER:
                 self._groups[header.pool][header.pg] = changed, role, True
                 self.on_first_use(group)
         return role
