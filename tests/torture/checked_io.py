@@ -26,6 +26,7 @@ class CheckedIo:
         lock: guards the model.
         may_fail: the present fault may cause errors, and lose unflushed writes.
         crashed: such an error has happened; no more requests are made.
+        idle: the threads make no requests for now.
     """
 
     def __init__(self, file: DirectFile, model: DiskModel, recorder: Recorder) -> None:
@@ -34,6 +35,7 @@ class CheckedIo:
         self.lock = threading.Lock()
         self.may_fail = False
         self.crashed = False
+        self.idle = False
         self._recorder = recorder
         self._in_flight: list[range] = []
         self._threads: list[threading.Thread] = []
@@ -72,6 +74,8 @@ class CheckedIo:
         weights |= {"flush": flushes, "wide_flush": flushes / 16}
         with self.judging_errors():
             while not self._stopping.wait(rng.uniform(0, THINK_S)):
+                if self.idle:
+                    continue
                 for kind in rng.choices([*weights], [*weights.values()], k=rng.randint(1, 6)):
                     if self.crashed or self._recorder.ended.is_set():
                         return

@@ -16,6 +16,8 @@ from torture.recorder import Recorder
 from torture.testbed import MOUNTS, Remote, Testbed
 
 HEAL_S = 180.0
+BUSY_S = 12.0
+"""Recovery yields to VMs. After this time they go idle, so that a run gets to more faults."""
 
 
 class Trial:
@@ -52,11 +54,15 @@ class Trial:
 
     def wait_healthy(self) -> None:
         """Wait until all data has all its copies, and both mounts answer."""
-        deadline = time.monotonic() + HEAL_S
+        began = time.monotonic()
         while not self.remote(Testbed.is_healthy) and not self._recorder.ended.wait(0.5):
-            if time.monotonic() > deadline:
+            for vm in self.vms:
+                vm.io.idle = time.monotonic() > began + BUSY_S
+            if time.monotonic() > began + HEAL_S:
                 status = self.remote(Testbed.sheepctl, "cluster", "status")
                 raise Violation(f"the cluster did not heal within {HEAL_S:g} s:\n{status}")
+        for vm in self.vms:
+            vm.io.idle = False
         for mount in self._mounts:
             os.statvfs(mount)
 
