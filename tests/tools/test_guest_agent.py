@@ -246,12 +246,15 @@ async def test_junk_instead_of_an_answer_is_told(path: Path) -> None:
 
 
 def test_ctrl_c_during_a_thaw_that_fails_keeps_the_warning(monkeypatch: pytest.MonkeyPatch) -> None:
+    signals = [signal.SIGINT]
+
     def connect(_: str) -> None:
-        signal.raise_signal(signal.SIGINT)
+        if signals:
+            signal.raise_signal(signals.pop())
         raise GuestAgentError("gone")
 
     monkeypatch.setattr(guest_agent, "_connect", connect)
-    monkeypatch.setattr(guest_agent, "THAW_S", 0.01)
+    monkeypatch.setattr(guest_agent, "THAW_S", 1.0)
     before = signal.signal(signal.SIGINT, signal.default_int_handler)
     try:
         with pytest.raises(KeyboardInterrupt, match="MAY STILL BE FROZEN"):
