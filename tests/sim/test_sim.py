@@ -33,10 +33,10 @@ def test_no_seed_finds_a_violation(seeds: Seeds) -> None:
 @pytest.mark.parametrize("seed", ["6", "h1", "f1"])
 def test_a_seed_is_one_run_whatever_the_real_time(seed: str, tmp_path: Path) -> None:
     histories = []
-    for now in (1_800_000_001.0, 1_800_000_059.5):
+    for now, speed in (1_800_000_001.0, 1), (1_800_000_059.5, 10_000):
         history = tmp_path / str(now)
         options = ("--faults", "2", "--operations", "400", "--history", str(history))
-        simulate(seed, *options, real_time=now)
+        simulate(seed, *options, real_time=now, speed=speed)
         histories.append(history.read_text().splitlines())
     assert histories[0] == histories[1]
     assert len(histories[0]) > 50

@@ -28,6 +28,7 @@ from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT
 from sheepfs.core.keys import Keys
 from sheepfs.core.kv import KeyValue, Put, Transaction
 from sheepfs.core.records import LeaderRecord, RecoveryRecord, ScrubRecord
+from sheepfs.mount import file_requests
 from sheepfs.net import connection, link, router
 from sheepfs.replication import sending
 from sheepfs.volume import crash_resync, flusher, stored_reads, vdimap
@@ -529,6 +530,9 @@ def determined(world: World, seed: int) -> Iterator[None]:
     put(time, "time", wall_clock)
     for module in (connection, server):
         put(module, "perf_counter_ns", lambda: int(world.network.now * 1e9))
+    put(file_requests, "_clock", connection.perf_counter_ns)
+    # A mount's process numbers its file handles from there on.
+    put(time, "monotonic_ns", count(10**9, 10**9).__next__)
     setting = partial(RecoveryRecord, out_after_s=world.out_after_s, parallel=world.parallel)
     put(wiring, "RecoveryRecord", setting)
     for (module, name), value in world.knobs.items():
