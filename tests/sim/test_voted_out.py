@@ -15,6 +15,7 @@ from e2e.soak import slow
 from sheepfs.callbacks import completion, read_bytes
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.core.clustermap import NodeState
+from sheepfs.core.records import RecoveryRecord
 from sim.test_stories import (
     LONGEST_WAIT_S,
     MIB,
@@ -84,16 +85,23 @@ def test_who_missed_writes_does_not_speak_for_those_that_took_them() -> None:
         await cluster.catalog.vdis.create("v1.raw", 16 * MIB, 3)
         await change(cluster, "v1.raw", 0, b"a" * 4096)
         first, *others = world.nodes
-        with down(*others):
-            async with without(world, [first]):
-                await change(cluster, "v1.raw", 0, b"b" * 4096)
-                async with trio.open_nursery() as nursery:
-                    for node in others:
-                        nursery.start_soon(partial(node.kill, power=False))
-            await trio.sleep(10)
+
+        async def read() -> None:
+            async with cluster.opened((await cluster.lookup("v1.raw")).id) as volume:
+                assert await read_bytes(volume, 0, 4096) == b"b" * 4096
+
+        async with trio.open_nursery() as readers:
+            with down(*others):
+                async with without(world, [first]):
+                    await change(cluster, "v1.raw", 0, b"b" * 4096)
+                    async with trio.open_nursery() as nursery:
+                        for node in others:
+                            nursery.start_soon(partial(node.kill, power=False))
+                readers.start_soon(read)
+                # Longer than peering waits, which would cover up a wrong choice of the leader.
+                await trio.sleep(RecoveryRecord().peer_wait_s + 20)
         await world.wait_whole()
-        async with cluster.opened((await cluster.lookup("v1.raw")).id) as volume:
-            assert await read_bytes(volume, 0, 4096) == b"b" * 4096
+        await read()
 
     tell(story)
 
