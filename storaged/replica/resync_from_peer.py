@@ -39,7 +39,7 @@ from storaged.replica.local import PATIENCE_S, RETRY_DELAY_S, Local
 from storaged.replica.requests import Requests
 from storaged.store.doubts import Doubts
 from storaged.store.entry import CORRUPT, SUSPECT, StoredObject, sibling
-from storaged.store.format import EMPTY_TABLE, SUMS, Sources
+from storaged.store.format import EMPTY_TABLE, SUMS, Sources, SourcesLostError
 from storaged.store.patch import Patch, PatchBuilder
 
 log = logging.getLogger(__name__)
@@ -199,13 +199,25 @@ class Resyncer:
         Raises RetryableError: a node that may have it is not back yet.
         """
         version = self._local.store.directory.files.indexed.get(own.oid, 0)
-        if not own.suspect or version <= own.version:
-            return False
-        group = self._gate.group_of(own.oid)
+        return own.suspect and version > own.version and await self._adopt_any(own.oid, version)
+
+    async def _adopt_any(self, oid: int, version: int) -> bool:
+        """Fetch a whole copy of at least this version; return whether any node has one.
+
+        Raises RetryableError: a node that may have it is not back yet.
+        """
+        group = self._gate.group_of(oid)
+        silent: RetryableError | None = None
         for node in (*group.joining, *group.away):
-            with suppress(ObjectNotFoundError, CorruptError, UsageError):
-                await self.adopt(own.oid, node, version)
+            try:
+                await self.adopt(oid, node, version)
                 return True
+            except (ObjectNotFoundError, CorruptError, UsageError):
+                continue
+            except RetryableError as error:
+                silent = error
+        if silent is not None:
+            raise silent
         return False
 
     async def _repair_last_copy(self, own: StoredObject) -> SheepError | None:
@@ -213,7 +225,13 @@ class Resyncer:
         try:
             if await self._undo_rollback(own):
                 return None
-            better = await self.last_copy.verify(own.oid)
+            try:
+                better = await self.last_copy.verify(own.oid)
+            except SourcesLostError:
+                # No block of this overlay can be found, so none can be compared.
+                if own.version and await self._adopt_any(own.oid, own.version):
+                    return None
+                raise
             if own.suspect:
                 await self.accept_unverified(own.oid, better)
             elif better is not None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
+from unittest.mock import patch
 
 import pytest
 import trio
@@ -15,6 +16,7 @@ from sheepfs.core.records import QuarantineRecord, RecoveryRecord
 from sheepfs.core.wire import Op
 from sim.directories import copy_of, put_file, remove_file
 from sim.test_stories import MIB, change, tell
+from storaged.recovery.recovery import Recovery
 
 OLD, NEW, LATER, ZEROS = (byte * 4096 for byte in (b"o", b"n", b"l", b"\0"))
 WAIT_S = 10.0
@@ -111,6 +113,26 @@ def test_one_good_copy_wins_although_it_returns_last(nodes, how, loss):
         assert await content(cluster) == [NEW] * 3
 
     tell(story, groups=2, nodes=nodes, as_it_is=True)
+
+
+@pytest.mark.parametrize("how", ["kill", "stop in turn"])
+def test_a_truncated_overlay_of_the_first_node_back_is_fetched_whole(how):
+    async def story(world, cluster):
+        await prepare(world, cluster)
+        await cluster.snapshot("v.raw", "s")
+        for place in range(3):
+            await change(cluster, "v.raw", place * 4 * MIB + 4096, LATER)
+        await trio.sleep(2)
+        *good, first = world.nodes
+        await end(world.nodes, how)
+        spoil(first, None, "truncated")
+        await start([first])
+        # They answer the first node, but get no further than joining.
+        with patch.object(Recovery, "_resync_group", lambda *_: trio.sleep_forever()):
+            await start(good)
+            assert await content(cluster) == [NEW] * 3
+
+    tell(story, groups=2, as_it_is=True)
 
 
 @pytest.mark.parametrize("older", [0, 1])
