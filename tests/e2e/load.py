@@ -8,8 +8,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from e2e.mounted_cluster import run
 from e2e.soak import SOAK
 from local.processes import wait_for
+
+PACING = ("--time_based", "--thinktime", "--verify_backlog")
 
 
 def fio_argv(path: Path, block: str, runtime_s: float, size: str = "192M") -> list[str]:
@@ -65,10 +68,19 @@ def end_fio(fio: subprocess.Popen[str]) -> None:
         fio.stdout.close()
 
 
+def verify_saved_state(path, block, directory):
+    """Read back all that fio had written when its trigger file stopped it."""
+    argv = [word for word in fio_argv(path, block, 3600) if not word.startswith(PACING)]
+    output = run(*argv, "--verify_only", "--verify_state_load=1", f"--aux-path={directory}")
+    assert json.loads(output[output.index("{") :])["jobs"][0]["read"]["total_ios"] > 0
+
+
 @contextmanager
-def verifying(path: Path, block: str, runtime_s: float) -> Iterator[subprocess.Popen[str]]:
+def verifying(
+    path: Path, block: str, runtime_s: float, *more: str
+) -> Iterator[subprocess.Popen[str]]:
     """Run fio on a file, as `fio_argv` says; it is ended with the block."""
-    fio = start_fio(path, block, runtime_s)
+    fio = start_fio(path, block, runtime_s, "192M", *more)
     try:
         yield fio
     finally:

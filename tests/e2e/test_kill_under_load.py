@@ -6,32 +6,36 @@ import subprocess
 
 import pytest
 
-from e2e.load import longest_wait_s, verifying
+from e2e.load import longest_wait_s, verify_saved_state, verifying
 from e2e.mounted_cluster import Mounted, object_bytes
 from e2e.soak import quick_or_slow
 from local.processes import wait_for
 
 LONGEST_STALL_S = 2.0
+RECOVERY_S = 180.0
+"""Recovery yields to fio, so each return takes a while."""
 
 
 @pytest.mark.parametrize("block", quick_or_slow(["4k"], ["64k"]))
 def test_fio_sees_no_error_and_no_long_stall_while_a_daemon_is_killed_and_restarted(
-    mounted: Mounted, block: str, soak: bool
+    mounted, block, soak, tmp_path
 ) -> None:
     mounted.cluster.sheepctl("node", "patience", "--longest", "0")
-    # Recovery yields to fio: each return takes a while, in blocks of 64k up to half a minute.
-    kills, runtime_s = (10, 300.0) if soak else (1, 25.0)
     name = f"load{block}"
     path = mounted.create(name, "256M")
-    with verifying(path, block, runtime_s) as fio:
-        for turn in range(kills):
+    stop = tmp_path / "stop"
+    until_stopped = (f"--trigger-file={stop}", f"--aux-path={tmp_path}")
+    with verifying(path, block, 3600, *until_stopped) as fio:
+        for turn in range(10 if soak else 1):
             number = turn % mounted.cluster.node_count + 1
             mounted.cluster.nodes[number].kill()
             wait_for(lambda: mounted.status()["verdict"] != "ok", 30, f"node {number} to be missed")
             mounted.cluster.start_node(number)
-            mounted.wait_healthy()
+            mounted.wait_healthy(RECOVERY_S)
         assert fio.poll() is None, "fio was done before the last kill"
-        assert longest_wait_s(fio, runtime_s * 3 + 120) < LONGEST_STALL_S
+        stop.touch()
+        assert longest_wait_s(fio, 120) < LONGEST_STALL_S
+    verify_saved_state(path, block, tmp_path)
     mounted.assert_replicas_agree(name)
 
 

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import json
 import os
 import subprocess
 import time
 from pathlib import Path
 
-from e2e.mounted_cluster import Mounted, run
+from e2e.mounted_cluster import Mounted
 from local.processes import wait_for
 
 WRITES = 60
@@ -41,19 +40,25 @@ def test_a_limit_holds_at_once_and_ends_at_once(mounted: Mounted) -> None:
         os.close(fd)
 
 
-def test_the_deep_queue_of_a_limited_disk_holds_up_no_other(mounted: Mounted) -> None:
+def test_the_deep_queue_of_a_limited_disk_holds_up_no_other(mounted, tmp_path):
     limited, other = (mounted.create(name, str(64 << 20)) for name in ("limited", "other"))
-    mounted.cluster.sheepctl("vdi", "limit", "limited", "--iops", "100")
-    output = run(
-        *("fio", "--ioengine=libaio", "--direct=1", "--rw=randread", "--output-format=json"),
-        *("--name=limited", f"--filename={limited}", "--iodepth=400", "--number_ios=400"),
-        *("--name=other", f"--filename={other}", "--startdelay=1", "--runtime=1", "--time_based"),
-    )
-    slow, fast = (job["read"] for job in json.loads(output[output.index("{") :])["jobs"])
-    assert slow["iops"] < 150
-    # The kernel blocks in io_submit while the mount's queue is full: for 10 ms, until one ends.
-    assert slow["slat_ns"]["mean"] < 2e6
-    assert fast["iops"] > slow["iops"]
+    mounted.cluster.sheepctl("vdi", "limit", "limited", "--iops", "1")
+    requests = [
+        *(f"{path} {action}" for action in ("add", "open") for path in (limited, other)),
+        *(f"{limited} read {number * 4096} 4096" for number in range(400)),
+        f"{other} write 0 4096",
+    ]
+    iolog = tmp_path / "iolog"
+    iolog.write_text("\n".join(["fio version 2 iolog", *requests, ""]))
+    queued = ("--ioengine=libaio", "--direct=1", "--iodepth=512", f"--read_iolog={iolog}")
+    with subprocess.Popen(["fio", "--name=both", *queued]) as fio:
+        try:
+            # The kernel blocks in io_submit while the mount's queue is full: here, for minutes.
+            wait_for(lambda: other.stat().st_blocks > 0, 60, "the write behind the reads")
+            assert fio.poll() is None
+        finally:
+            mounted.cluster.sheepctl("vdi", "limit", "limited", "--iops", "unlimited")
+        assert fio.wait(60) == 0
 
 
 def test_a_restart_of_the_mount_does_not_wait_for_a_limit(mounted: Mounted) -> None:

@@ -382,6 +382,7 @@ def test_what_ran_on_a_host_that_lost_power_has_ended_once_the_host_is_back(
         wait_for(lambda: not mounted.holder(name), LEASE_TTL_S + 5, "the lease to end")
         assert mounted.cluster.sheepctl("vdi", "delete", name, check=False).returncode == 1
         place.hosts.heal()
+        mounted.start()
 
         def is_deleted() -> bool:
             return mounted.cluster.sheepctl("vdi", "delete", name, check=False).returncode == 0
@@ -390,7 +391,7 @@ def test_what_ran_on_a_host_that_lost_power_has_ended_once_the_host_is_back(
     finally:
         place.hosts.heal()
         writer.kill()
-    mounted.start()
+        mounted.start()
 
 
 def _check_holders(writer: StampingWriter, taker: Taker) -> None:
@@ -400,6 +401,9 @@ def _check_holders(writer: StampingWriter, taker: Taker) -> None:
     """
     # Held by the other host; or etcd does not answer.
     assert taker.refusals() <= {errno.EBUSY, errno.EAGAIN, errno.EHOSTUNREACH}
+    if writer.failed():
+        # The former holder is fenced before the first write of the next one returns.
+        wait_for(lambda: taker.taken, TAKE_S, "the host that fenced the writer to have the VDI")
     if taker.taken is None:
         told_by = "d"
         assert writer.failed() is None
