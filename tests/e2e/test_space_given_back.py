@@ -103,6 +103,11 @@ def test_without_any_mount_left_it_goes_by_repair(mounted: Mounted) -> None:
     lonely(mounted)
     found = cluster.sheepctl("cluster", "check", "--json", check=False)
     assert (found.returncode, len(json.loads(found.stdout)["orphans"])) == (1, 1), found.stdout
+    # No tool can tell a dead mount from one whose programs wait for its next process (I6).
+    refused = cluster.sheepctl("cluster", "check", "--repair", check=False)
+    assert refused.returncode == 1
+    assert "sheepctl vdi unlock --force lonely.raw" in refused.stdout
+    cluster.sheepctl("vdi", "unlock", "--force", "lonely.raw")
     cluster.sheepctl("cluster", "check", "--repair")
     assert objects(mounted, 1) == objects(mounted, 2) == objects(mounted, 3) == 0
     cluster.mount(mounted.path)

@@ -93,11 +93,16 @@ class CheckFindings:
 
 
 class ClusterCheck:
-    """Compares all maps of a cluster with all objects of its nodes."""
+    """Compares all maps of a cluster with all objects of its nodes.
+
+    Attributes:
+        left_alone: VDI -> why `repair` did not open it: its holder has no lock, but may go on (I6).
+    """
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._reader = ObjectReader(cluster.router, 0)
+        self.left_alone: dict[int, str] = {}
 
     async def run(self) -> CheckFindings:
         """Scan, and scan again to confirm any problems.
@@ -232,9 +237,15 @@ class ClusterCheck:
         Raises:
             SheepError: etcd or a node does not answer.
         """
+        self.left_alone = {}
         for vdi in await abandoned(self._cluster):
-            with suppress(VdiNotFoundError, HeldElsewhereError):
+            try:
                 await resync(self._cluster, vdi)
+            except VdiNotFoundError:
+                continue
+            except HeldElsewhereError as error:
+                if not error.purpose:  # Its holder has no lock, so it would not answer either.
+                    self.left_alone[vdi] = str(error)
         await self._sweep({layer_of(oid) for oid in findings.orphans})
         router = self._cluster.router
         for oid, nodes in findings.missing.items():
@@ -253,6 +264,6 @@ class ClusterCheck:
     async def _sweep(self, layers: set[int]) -> None:
         """Have holders sweep their open layers: only they know which objects are unused."""
         for _, record, _ in await self._cluster.catalog.vdis.all_alive():
-            if layers.intersection((record.layer, record.map)):
+            if layers.intersection((record.layer, record.map)) and record.id not in self.left_alone:
                 with suppress(VdiNotFoundError):
                     await self._cluster.sweep(record.id)

@@ -193,11 +193,14 @@ async def cluster_check(arguments: Namespace) -> int:
             findings = await check.run()
     if arguments.json:
         done = {"restored": [describe_oid(oid) for oid in restored]} if restored else {}
-        print_json({**_as_json(findings), **done})
+        left = {"left_alone": list(check.left_alone.values())} if check.left_alone else {}
+        print_json({**_as_json(findings), **done, **left})
     else:
         if restored:
             print(f"{len(restored)} objects restored from quarantine")
         _print_findings(findings)
+        for reason in check.left_alone.values():
+            print(f"left alone: {reason}")
         if (findings.diverged or findings.quarantined) and not arguments.repair:
             print("sheepctl cluster check --repair restores from quarantine")
         elif findings.diverged:
