@@ -458,6 +458,9 @@ class Handles:
             await detached.wait()
 
     async def _offer(self, node: Node, detached: trio.Event) -> None:
+        if self.nodes.get(node.id) is not node:
+            # All its files were closed meanwhile; it knows nothing of later locks and writes.
+            return detached.set()
         await node.holder.offer(detached, lambda: self.stopping)
         await self.detach(node)
 

@@ -21,6 +21,7 @@ from sim.test_open_files import (
     close,
     commit,
     fails,
+    is_busy,
     letter_at,
     on_two_hosts,
     restart,
@@ -190,3 +191,19 @@ def test_fsync_reports_writes_that_a_release_could_not_flush():
         with fails(errno.EIO):
             await file.fsync()
         await commit(file, b"y")
+
+
+def test_a_request_that_outlasts_all_files_does_not_take_the_disk_from_a_later_one():
+    @on_two_hosts
+    async def story(a, b, tool):
+        await allow_handover(tool)
+        old, there = await written(a), await b.open(DISK)
+        b.world.clients["b"].lose_watches()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(is_busy, there)
+            await trio.sleep(0.3)
+            await close(old)
+            new = await a.open(DISK)
+            await new.lock()
+            await new.write(0, b"n" * BLOCK)
+        await commit(new, b"m")
