@@ -292,7 +292,10 @@ class Requests:
 
     async def _lseek(self, raw: bytes) -> bytes:
         fh, offset, whence = protocol.decode_lseek(raw)
-        volume = self._handles.get(fh).node.volume
+        node = self._handles.get(fh).node
+        volume = node.volume
+        if offset >= volume.size and not node.attached:
+            await self._handles.sharing.revalidate(node.id)  # Another host may have grown it.
         found: int | None = None
         if offset < volume.size:
             if whence == Seek.DATA:

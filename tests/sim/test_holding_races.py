@@ -207,3 +207,13 @@ def test_a_request_that_outlasts_all_files_does_not_take_the_disk_from_a_later_o
             await new.lock()
             await new.write(0, b"n" * BLOCK)
         await commit(new, b"m")
+
+
+def test_seeking_finds_data_that_another_host_has_flushed_beyond_the_former_end():
+    @on_two_hosts
+    async def story(a, b, tool):
+        here, there = await written(a), await b.open(DISK)
+        b.world.clients["b"].lose_watches()
+        await commit(here, b"e", 64 * MIB)
+        found = await there._ask(Op.LSEEK, "QI4x", 64 * MIB, os.SEEK_DATA)
+        assert struct.unpack("<Q", found) == (64 * MIB,)
