@@ -73,6 +73,7 @@ class Attached:
         unstored: what the next process of this mount must know if this one dies.
         live: size, space in use and time of the last change, as they are now.
         open_layer: takes writes; in etcd it may still be the record's `next`.
+        rewrites: how many are under way; each can go on under the next holder.
     """
 
     def __init__(
@@ -90,6 +91,7 @@ class Attached:
         self.attachment = attachment
         self.purpose = attachment.purpose
         self.open_layer = record.next or record.layer
+        self.rewrites = 0
         self.replicator = replicator = Replicator(
             router, nursery, record.id, attachment.token, attachment.generation
         )
@@ -231,12 +233,13 @@ class Attached:
 
     @property
     def gives_way(self) -> bool:
-        """Whether another mount may take the VDI, because this one only waits for the resync.
+        """Whether another mount may take the VDI, because this one only resyncs or rewrites it.
 
-        That takes minutes after a crash, and a VM must be able to start meanwhile.
+        That takes minutes, and a VM must be able to start or write meanwhile.
         """
         is_waiting = not (self.crash_resync.ended.is_set() or self.gate.is_busy)
-        return self.purpose is Purpose.RESYNC or (self.purpose is Purpose.WORK and is_waiting)
+        takes_long = is_waiting or bool(self.rewrites)
+        return self.purpose is Purpose.RESYNC or (self.purpose is Purpose.WORK and takes_long)
 
     @property
     def stalled(self) -> str:

@@ -111,19 +111,31 @@ async def rewrite(held: Attached, chosen: Callable[[int], bool], progress: Progr
 
     Raises:
         OperationError: an object could not be copied; those copied before stay so.
+        LetGoError: the VDI was released in the middle.
     """
     await held.map.load_all()
     indexes = [index for index, layer in held.map.named() if chosen(layer)]
     done = 0
 
+    async def let_detach_pass() -> None:
+        """A detach waits for a moment without changes, which would come only at the end."""
+        async with held.whole_map():
+            pass
+
     async def copy_up(index: int) -> None:
         nonlocal done
+        await let_detach_pass()
         async with held.gate.passing():
             await completion(partial(_copy_up, held, index))
         done += 1
         progress(done, len(indexes))
 
-    await for_each(copy_up, indexes, PARALLEL_COPIES)
+    held.rewrites += 1
+    try:
+        await for_each(copy_up, indexes, PARALLEL_COPIES)
+        await let_detach_pass()
+    finally:
+        held.rewrites -= 1
 
 
 def _copy_up(held: Attached, index: int, done: Completed) -> None:

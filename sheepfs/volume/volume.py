@@ -256,7 +256,7 @@ class Volume:
             pass
 
     async def give_way(self) -> None:
-        """Yield the VDI to another mount, if it is only being resynced here.
+        """Yield the VDI to another mount, if it is only being resynced or rewritten here.
 
         Raises:
             HeldElsewhereError: it is in use here.

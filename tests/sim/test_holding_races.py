@@ -6,13 +6,16 @@ import errno
 import os
 import struct
 from contextlib import suppress
+from functools import partial
 
 import pytest
 import trio
 
 from sheepfs.cluster.holder_requests import HAND_OVER, ask_to_release
 from sheepfs.core.errors import SheepError
+from sheepfs.core.geometry import copies_of
 from sheepfs.mount.protocol import Op
+from sheepfs.volume import mapping
 from sim.kernel import BACKING
 from sim.test_open_files import (
     BLOCK,
@@ -217,3 +220,39 @@ def test_seeking_finds_data_that_another_host_has_flushed_beyond_the_former_end(
         await commit(here, b"e", 64 * MIB)
         found = await there._ask(Op.LSEEK, "QI4x", 64 * MIB, os.SEEK_DATA)
         assert struct.unpack("<Q", found) == (64 * MIB,)
+
+
+@pytest.mark.parametrize("before", ["idle", "written elsewhere", "locked elsewhere"])
+def test_a_long_rewrite_follows_the_program_that_needs_the_disk(before, monkeypatch):
+    copy_up = mapping._copy_up
+
+    @on_two_hosts
+    async def story(a, b, tool):
+        async def slowly(*arguments):
+            await trio.sleep(4)
+            copy_up(*arguments)
+
+        monkeypatch.setattr(mapping, "PARALLEL_COPIES", 1)
+        monkeypatch.setattr(mapping, "_copy_up", partial(a.world.nursery.start_soon, slowly))
+        await allow_handover(tool, value="on" if before == "written elsewhere" else "off")
+        source, target = await a.open(DISK), await b.open(DISK)
+        offsets = range(0, 64 * MIB, 4 * MIB)
+        for offset in offsets:
+            await commit(source, b"a", offset)
+        if before == "idle":
+            await close(source)
+        elif before == "locked elsewhere":
+            await source.lock()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(tool.change_copies, target.vdi, 2)
+            await trio.sleep(5)
+            with trio.fail_after(15):
+                if before == "locked elsewhere":
+                    await source.unlock()
+                    await target.lock()
+                await commit(target, b"b", BLOCK)
+        for offset in offsets:
+            assert await target.read(offset, 1) == b"a"
+        assert await target.read(BLOCK, 1) == b"b"
+        entries = await b.cluster.volumes.get(target.vdi).entries(0, len(offsets))
+        assert set(map(copies_of, entries.values())) == {2}
