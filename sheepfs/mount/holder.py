@@ -20,7 +20,9 @@ from sheepfs.core.backend import Done, OpenVolume, Sharing
 from sheepfs.core.errors import (
     FencedError,
     HeldElsewhereError,
+    OutcomeUnknownError,
     SheepError,
+    UnreachableError,
     VdiNotFoundError,
     to_errno,
 )
@@ -33,6 +35,8 @@ QUIET_S = 1.0
 """A disk is handed over only after this long without a change. The source of a migration is
 stopped, but a VM that runs also has nothing unflushed, between any two commits."""
 HANDOVER_TRIES = 3
+OUTAGE_S = 30.0
+"""How long a change waits for etcd. Without a lock, a VM that has long run attaches at a write."""
 RETRY_S = 0.5
 DRAIN_POLL_S = 0.005
 
@@ -131,7 +135,7 @@ class Holder:
         """Make the disk `HELD`, if it is not.
 
         Args:
-            asks: returns whether to ask another host that holds it for a hand-over.
+            asks: returns whether a change waits, which is worth a hand-over or waiting for etcd.
 
         Raises:
             HeldElsewhereError: another mount holds it.
@@ -144,11 +148,22 @@ class Holder:
             if not (self.hold.is_open and self.fire(Event.CLAIM)):
                 raise FencedError(f"VDI {self._vdi} was taken over by another holder")
             try:
-                await self._attach_or_ask(asks)
+                await self._attach_patiently(asks)
             except BaseException:
                 self.fire(Event.REFUSE)
                 raise
             self._grant()
+
+    async def _attach_patiently(self, asks: Callable[[], bool]) -> None:
+        give_up = trio.current_time() + OUTAGE_S
+        while True:
+            try:
+                return await self._attach_or_ask(asks)
+            except (UnreachableError, OutcomeUnknownError) as error:
+                if not (asks() and self.hold.is_open) or trio.current_time() >= give_up:
+                    raise
+                log.info("VDI %d is waiting to be attached: %s", self._vdi, error)
+            await trio.sleep(RETRY_S)
 
     async def _attach_or_ask(self, asks: Callable[[], bool]) -> None:
         for _ in range(HANDOVER_TRIES):

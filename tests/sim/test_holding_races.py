@@ -256,3 +256,20 @@ def test_a_long_rewrite_follows_the_program_that_needs_the_disk(before, monkeypa
         assert await target.read(BLOCK, 1) == b"b"
         entries = await b.cluster.volumes.get(target.vdi).entries(0, len(offsets))
         assert set(map(copies_of, entries.values())) == {2}
+
+
+@pytest.mark.parametrize(("away_s", "silent"), [(2, False), (8, True), (25, False)])
+@pytest.mark.parametrize("is_held", [False, True])
+def test_a_first_write_waits_out_a_short_outage_of_etcd(is_held, away_s, silent):
+    @on_two_hosts
+    async def story(a, b, tool):
+        await allow_handover(tool)
+        if is_held:
+            await written(a)
+        file, client = await b.open(DISK), b.world.clients["b"]
+        client.partition(silent=silent)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(commit, file, b"b")
+            await trio.sleep(away_s)
+            client.heal()
+        assert await letter_at(a) == b"b"
