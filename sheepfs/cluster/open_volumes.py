@@ -150,6 +150,8 @@ class OpenVolumes:
         On a handover, stalled volumes are skipped, because all programs of the host are waiting for
         the next process. It recovers them as after a crash.
         """
+        for each in self.vdis():
+            each.is_ending = True
         async with trio.open_nursery() as nursery:
             for volume in list(self._volumes.values()):
                 if self.attachments.is_leaving and volume.stalled:

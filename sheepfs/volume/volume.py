@@ -59,6 +59,7 @@ class Volume:
     Attributes:
         attached: while this mount holds the VDI, else None.
         handles: how many files are open.
+        is_ending: the process ends, so its own work attaches the VDI no more.
         on_idle: called when the last one was closed, and no visitor is there.
         on_attached: called when this mount has become the holder, since the previous holder may
             have changed the size after it was last reported.
@@ -79,6 +80,7 @@ class Volume:
         self.name = name
         self.attached: Attached | None = None
         self.handles = 0
+        self.is_ending = False
         self._visitors = 0
         self._gave_way = -math.inf
         self.traffic = Traffic()
@@ -288,7 +290,7 @@ class Volume:
             if self.attached is not None:
                 self.attached.need(purpose)
                 return self.attached
-            if not self.handles:
+            if not self.handles or (self.is_ending and purpose is not Purpose.USE):
                 raise LetGoError(f"{self.name} was closed meanwhile")
             if purpose is not Purpose.USE:
                 await trio.sleep_until(self._gave_way + HEAD_START_S)

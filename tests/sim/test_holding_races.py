@@ -6,7 +6,6 @@ import errno
 import os
 import struct
 from contextlib import suppress
-from functools import partial
 
 import pytest
 import trio
@@ -20,6 +19,7 @@ from sim.kernel import BACKING
 from sim.test_open_files import (
     BLOCK,
     DISK,
+    LATE_S,
     allow_handover,
     close,
     commit,
@@ -222,18 +222,25 @@ def test_seeking_finds_data_that_another_host_has_flushed_beyond_the_former_end(
         assert struct.unpack("<Q", found) == (64 * MIB,)
 
 
+def slow_down_rewrites(monkeypatch):
+    copy_up = mapping._copy_up
+
+    async def slowly(*arguments):
+        await trio.sleep(4)
+        copy_up(*arguments)
+
+    monkeypatch.setattr(mapping, "PARALLEL_COPIES", 1)
+    monkeypatch.setattr(
+        mapping, "_copy_up", lambda held, *more: held._nursery.start_soon(slowly, held, *more)
+    )
+
+
 @pytest.mark.parametrize("before", ["idle", "written elsewhere", "locked elsewhere"])
 def test_a_long_rewrite_follows_the_program_that_needs_the_disk(before, monkeypatch):
-    copy_up = mapping._copy_up
+    slow_down_rewrites(monkeypatch)
 
     @on_two_hosts
     async def story(a, b, tool):
-        async def slowly(*arguments):
-            await trio.sleep(4)
-            copy_up(*arguments)
-
-        monkeypatch.setattr(mapping, "PARALLEL_COPIES", 1)
-        monkeypatch.setattr(mapping, "_copy_up", partial(a.world.nursery.start_soon, slowly))
         await allow_handover(tool, value="on" if before == "written elsewhere" else "off")
         source, target = await a.open(DISK), await b.open(DISK)
         offsets = range(0, 64 * MIB, 4 * MIB)
@@ -273,3 +280,32 @@ def test_a_first_write_waits_out_a_short_outage_of_etcd(is_held, away_s, silent)
             await trio.sleep(away_s)
             client.heal()
         assert await letter_at(a) == b"b"
+
+
+def test_a_process_that_leaves_during_a_rewrite_keeps_the_disk_for_its_programs(monkeypatch):
+    slow_down_rewrites(monkeypatch)
+
+    @on_two_hosts
+    async def story(a, b, tool):
+        file = await a.open(DISK)
+        for offset in range(0, 64 * MIB, 4 * MIB):
+            await commit(file, b"a", offset)
+        other = await tool.catalog.vdis.create("other.raw", 64 * MIB, 3)
+        await commit(await a.open("other.raw"), b"o")
+        volume = a.cluster.volumes.get(other.id)
+        detach = volume.detach
+
+        async def slowly():
+            await trio.sleep(6)
+            await detach()
+
+        volume.detach = slowly
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(tool.change_copies, file.vdi, 2)
+            await trio.sleep(5)
+            await a.leave()
+            nursery.cancel_scope.cancel()
+        await trio.sleep(LATE_S)
+        assert await letter_at(b) == b"a"
+        await a.start()
+        await commit(file, b"c")
