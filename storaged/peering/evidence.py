@@ -58,6 +58,16 @@ class Baseline:
         records = [Served.parse(row) for row in witnesses]
         return cls(int(epoch), records, {int(oid): int(version) for oid, version in versions})
 
+    def hides(self, offers: Mapping[int, Offer], own: Mapping[int, int]) -> bool:
+        """Return whether the group has written over less than a node offers.
+
+        The record of that use may be missing: it is saved in the background.
+        """
+        return any(
+            self.versions.get(oid, 0) < offer.version < own.get(oid, 0)
+            for oid, offer in offers.items()
+        )
+
 
 def is_behind(node: int, own: Served, others: Iterable[Served]) -> bool:
     """Return whether the group is known to have served without a node since its record `own`."""

@@ -217,7 +217,11 @@ class Peering:
         check_unchanged()
         baselines = dict.fromkeys(wait.nodes - settled, Baseline(members.changed, records, own))
         earlier = self._notes.baselines.get(group, {})
-        baselines |= {n: baseline for n, baseline in earlier.items() if n not in compared}
+        baselines |= {
+            n: baseline
+            for n, baseline in earlier.items()
+            if n not in compared or baseline.hides(heard[n].offers, own)
+        }
         self._notes.set_baselines(group, baselines)
         with suppress(NoSpaceError):  # A full disk stays operable (I14).
             await self._replica.fences.save()

@@ -15,7 +15,7 @@ from sheepfs.core.kv import Put, Transaction
 from sheepfs.core.records import QuarantineRecord, RecoveryRecord
 from sheepfs.core.wire import Op
 from sim.directories import copy_of, put_file, remove_file
-from sim.test_stories import MIB, change, tell
+from sim.test_stories import MIB, change, tell, write
 from storaged.recovery.recovery import Recovery
 
 OLD, NEW, LATER, ZEROS = (byte * 4096 for byte in (b"o", b"n", b"l", b"\0"))
@@ -250,6 +250,26 @@ def test_a_baseline_in_an_older_directory_does_not_hide_the_next_outage():
         assert "diverged" in await health(cluster)
         await ClusterCheck(cluster).restore()
         await assert_well(world, cluster, [LATER, LATER, NEW])
+
+    tell(story, groups=1, nodes=2, as_it_is=True)
+
+
+def test_a_crash_right_after_the_first_flush_does_not_hide_that_histories_diverged():
+    async def story(world, cluster):
+        before = await prepare(world, cluster)
+        stale = world.nodes[0]
+        await end(world.nodes)
+        stale.disk = before[stale]
+        await start([stale], 0)
+        async with cluster.opened((await cluster.lookup("v.raw")).id) as volume:
+            await volume.attach()
+            await write(volume, 4096, LATER)
+            await completion(volume.flush)
+            await end([stale])
+        await start(world.nodes, 20)
+        assert "diverged" in await health(cluster)
+        await ClusterCheck(cluster).restore("quarantined")
+        await assert_well(world, cluster, [NEW] * 3)
 
     tell(story, groups=1, nodes=2, as_it_is=True)
 
