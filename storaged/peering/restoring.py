@@ -140,7 +140,7 @@ class Restoring:
             if self._local.version(oid) != header.prev or replica.gate.group_of(oid).joining:
                 raise RecoveringError(f"{describe_oid(oid)} is being written or resynced")
             replica.store.quarantine(oid)
-            await self._local.patch(oid, patch)
+            await self._local.patch(oid, patch, data_first=True)
         await replica.durability.flush()
         replica.counters.restored_objects += 1
         log.warning(

@@ -166,8 +166,12 @@ class Local:
         with suppress(ObjectNotFoundError, CorruptError, RecoveringError):
             await self.disk.read(self.store.sums, oid)
 
-    async def patch(self, oid: int, patch: Patch) -> None:
-        """Change a held object. Cancellation: it is a suspect. Raises NoSpaceError, DiskError."""
+    async def patch(self, oid: int, patch: Patch, *, data_first: bool = False) -> None:
+        """Change a held object. Cancellation: it is a suspect. Raises NoSpaceError, DiskError.
+
+        `data_first`: no crash leaves the new version with old blocks. For a copy that may be
+        accepted as it is afterwards.
+        """
         store = self.store
         if store.dependents(oid):
             await self.disk.read(store.open_heirs, oid)
@@ -175,6 +179,7 @@ class Local:
             await self.disk.write(store.mark, [oid])
         pool, pg = self.gate.place_of(oid)
         job = store.begin_patch(oid, patch, pool=pool, pg=pg)
+        job.data_first = store.health if data_first else None
         try:
             await self.disk.write(job.run)
         except BaseException:

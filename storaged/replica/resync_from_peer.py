@@ -190,7 +190,7 @@ class Resyncer:
             self._peers.link(node), Op.ADOPT, oid, builder.digests, version=version, flags=flags
         )
         await trio.to_thread.run_sync(builder.add, body)
-        await local.patch(oid, builder.patch(header.version, header.span))
+        await local.patch(oid, builder.patch(header.version, header.span), data_first=True)
         local.counters.restored_objects += 1
 
     async def _undo_rollback(self, own: StoredObject) -> bool:

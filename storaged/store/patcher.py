@@ -20,7 +20,7 @@ from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, format_oid
 from sheepfs.core.runs import runs
 from sheepfs.core.wire import Buffer
 from storaged.store.directory import DataDirectory
-from storaged.store.disk import Disk, closed_on_error, read_error, write_all
+from storaged.store.disk import Disk, DiskHealth, closed_on_error, read_error, write_all
 from storaged.store.entry import CORRUPT, OK, SUSPECT, OpenFile, Overlay, StoredObject
 from storaged.store.format import (
     EMPTY_TABLE,
@@ -49,11 +49,15 @@ class PatchJob:
     patch: Patch
     is_new: bool
     error: OSError | None = None
+    data_first: DiskHealth | None = None
+    """If given, the blocks are synced through it before the header gets the patch's version."""
 
     def run(self) -> None:
-        """Write the blocks that change. Blocks; `end_patch` raises any error."""
+        """Write the blocks that change. Blocks; `end_patch` raises any error but a failed sync."""
         try:
             _write(self.disk, self.file.fd, self.patch)
+            if self.data_first is not None:
+                self.data_first.sync(self.disk.fdatasync, self.file.fd)
         except OSError as error:
             self.error = error
 
@@ -211,6 +215,8 @@ class Patcher:
             if job.error is not None:
                 raise job.error
             self._update_ownership(entry, file, _ALL.unpack(patch.table), patch.differs)
+            if job.data_first is not None and file.overlay is not None and file.overlay.pending:
+                file.overlay.pending = {}
             file.table[:] = patch.table
             entry.version, entry.lineage = patch.version, patch.lineage
             entry.damaged = patch.damaged

@@ -17,6 +17,8 @@ from sheepfs.core.wire import Op
 from sim.directories import copy_of, put_file, remove_file
 from sim.test_stories import MIB, change, tell, write
 from storaged.recovery.recovery import Recovery
+from storaged.replica.resync_from_peer import Resyncer
+from storaged.store.format import META_OFFSET
 
 OLD, NEW, LATER, ZEROS = (byte * 4096 for byte in (b"o", b"n", b"l", b"\0"))
 WAIT_S = 10.0
@@ -271,6 +273,44 @@ def test_a_crash_right_after_the_first_flush_does_not_hide_that_histories_diverg
         await ClusterCheck(cluster).restore("quarantined")
         await assert_well(world, cluster, [NEW] * 3)
 
+    tell(story, groups=1, nodes=2, as_it_is=True)
+
+
+@pytest.mark.parametrize("is_overlay", [False, True], ids=["plain", "overlay"])
+def test_a_power_cut_while_a_newer_copy_is_taken_brings_no_zeroed_block_back(
+    is_overlay, monkeypatch
+):
+    adopt, adopted = Resyncer.adopt, trio.Event()
+
+    async def adopt_and_tell(*arguments):
+        await adopt(*arguments)
+        adopted.set()
+
+    async def story(world, cluster):
+        await prepare(world, cluster)
+        stale, good = world.nodes
+        if is_overlay:
+            await cluster.snapshot((await cluster.lookup("v.raw")).id, "base")
+        await change(cluster, "v.raw", 4096, LATER)
+        before = copy_of(stale.disk)
+        await change(cluster, "v.raw", 0, ZEROS)
+        await end(world.nodes)
+        stale.disk = before
+        await start([stale])
+        await start([good], 0)
+        await adopted.wait()
+        # Of what is not synced, only headers and tables reach the disk.
+        in_memory = copy_of(stale.disk)
+        stale.disk.lose_dirty_pages()
+        await end([stale])
+        for path in stale.disk.paths("objects"):
+            meta = in_memory.pread(in_memory.open(path), MIB, META_OFFSET)
+            stale.disk.pwrite(stale.disk.open(path), meta, META_OFFSET)
+        stale.disk.kill()
+        await start([stale])
+        await assert_well(world, cluster, [ZEROS, NEW, NEW])
+
+    monkeypatch.setattr(Resyncer, "adopt", adopt_and_tell)
     tell(story, groups=1, nodes=2, as_it_is=True)
 
 
