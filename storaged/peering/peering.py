@@ -93,6 +93,7 @@ class Peering:
         self._fences_from: set[Link] = set()
         self._slots = trio.CapacityLimiter(PARALLEL_GROUPS)
         self._gate.on_first_use = self._record
+        replica.resyncer.on_rollback = self._note_rollback
 
     def map_changed(self) -> None:
         """Follow the gate's new map, before any request is judged by it."""
@@ -148,6 +149,12 @@ class Peering:
         if self._notes.served.get(group) != served:
             self._notes.served[group] = served
             self._notes.served_changed()
+
+    async def _note_rollback(self, oid: int, version: int) -> None:
+        """Correct the baselines, which took the index's word for an object's version."""
+        self._notes.lower_baselines(self._gate.place_of(oid), {oid: version})
+        with suppress(NoSpaceError):
+            await self._notes.save()
 
     def _begin(self, group: Group, wait: _Wait) -> None:
         members = self._members(group)
@@ -223,6 +230,7 @@ class Peering:
             if n not in compared or baseline.hides(heard[n].offers, own)
         }
         self._notes.set_baselines(group, baselines)
+        self._notes.lower_baselines(group, own)
         with suppress(NoSpaceError):  # A full disk stays operable (I14).
             await self._replica.fences.save()
             await self._notes.save()

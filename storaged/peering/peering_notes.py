@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 import logging
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
@@ -111,6 +111,13 @@ class Notes:
         elif self.baselines.pop(group, None) is None:
             return
         self._changed("baseline.{}.{}".format(*group), partial(_baseline_rows, baselines))
+
+    def lower_baselines(self, group: Group, versions: Mapping[int, int]) -> None:
+        """Make no baseline of a group claim more than these versions; 0 is none."""
+        baselines = self.baselines.get(group, {})
+        for had in (baseline.versions for baseline in baselines.values()):
+            had.update({oid: now for oid, now in versions.items() if 0 < now < had.get(oid, 0)})
+        self.set_baselines(group, baselines)
 
     def _changed(self, name: str, content: Callable[[], Any]) -> None:
         self._unsaved[name] = content

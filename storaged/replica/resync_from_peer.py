@@ -14,6 +14,7 @@ from __future__ import annotations
 import logging
 import struct
 from collections import Counter
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
 import trio
@@ -61,10 +62,12 @@ class Resyncer:
     """Resyncs objects that a request waits for.
 
     `asking`: held objects that are being requested from other nodes.
+    `on_rollback` is awaited before an object goes on with an older version than the index named.
     """
 
     def __init__(self, local: Local, children: Children) -> None:
         self.asking: set[int] = set()
+        self.on_rollback: Callable[[int, int], Awaitable[None]] | None = None
         self.last_copy = LastCopy(local)
         self._local = local
         self._gate = local.gate
@@ -199,7 +202,13 @@ class Resyncer:
         Raises RetryableError: a node that may have it is not back yet.
         """
         version = self._local.store.directory.files.indexed.get(own.oid, 0)
-        return own.suspect and version > own.version and await self._adopt_any(own.oid, version)
+        if not own.suspect or version <= own.version:
+            return False
+        if await self._adopt_any(own.oid, version):
+            return True
+        if self.on_rollback is not None:
+            await self.on_rollback(own.oid, own.version)
+        return False
 
     async def _adopt_any(self, oid: int, version: int) -> bool:
         """Fetch a whole copy of at least this version; return whether any node has one.

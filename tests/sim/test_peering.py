@@ -314,6 +314,30 @@ def test_a_power_cut_while_a_newer_copy_is_taken_brings_no_zeroed_block_back(
     tell(story, groups=1, nodes=2, as_it_is=True)
 
 
+@pytest.mark.parametrize("restarts", [False, True], ids=["runs on", "restarts"])
+def test_an_old_file_under_a_current_index_does_not_overrule_a_late_node(restarts):
+    async def story(world, cluster):
+        before = await prepare(world, cluster)
+        configure(world, "recovery", RecoveryRecord(peer_wait_s=WAIT_S, out_after_s=2 * WAIT_S))
+        good, stale = world.nodes
+        await end(world.nodes, "stop in turn")
+        put_file(stale.disk, min(stale.disk.paths("objects")), before[stale])
+        await start([stale], WAIT_S + 3)
+        if restarts:
+            with trio.move_on_after(3):
+                await content(cluster)
+            await end([stale], "stop")
+            await start([stale])
+        await trio.sleep(2 * WAIT_S)
+        await change(cluster, "v.raw", 4096, LATER)
+        await start([good], 10)
+        assert "diverged" in await health(cluster)
+        await ClusterCheck(cluster).restore("quarantined")
+        await assert_well(world, cluster, [NEW] * 3)
+
+    tell(story, groups=1, nodes=2, as_it_is=True)
+
+
 @pytest.mark.parametrize(("keep", "first"), [("current", LATER), ("quarantined", NEW)], ids="cq")
 def test_diverged_histories_are_both_kept_until_an_operator_chooses(keep, first):
     async def story(world, cluster):
