@@ -157,8 +157,12 @@ class Peering:
             await self._notes.save()
 
     def _begin(self, group: Group, wait: _Wait) -> None:
-        members = self._members(group)
-        wait.nodes |= {*members.members, *members.away} - {self._gate.node}
+        members, gate = self._members(group), self._gate
+        wait.nodes |= {*members.members, *members.away} - {gate.node}
+        if members.sync == (gate.node,):
+            # Those that were given up are not waited for, but may have more than this directory.
+            former = self._notes.served.get(group, Served()).sync
+            wait.nodes |= {node for node in former if node in gate.map.nodes} - {gate.node}
         if wait.nodes:
             self._waits[group] = wait
             self._gate.peering[group] = False

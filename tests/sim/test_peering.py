@@ -338,6 +338,30 @@ def test_an_old_file_under_a_current_index_does_not_overrule_a_late_node(restart
     tell(story, groups=1, nodes=2, as_it_is=True)
 
 
+def test_a_node_that_was_given_up_is_not_overruled_by_an_older_directory():
+    async def story(world, cluster):
+        configure(world, "recovery", RecoveryRecord(peer_wait_s=WAIT_S, out_after_s=5, paused=True))
+        await cluster.catalog.vdis.create("v.raw", 16 * MIB, 2)
+        await change(cluster, "v.raw", 0, OLD)
+        await trio.sleep(1)
+        stale, good = (node for node in world.nodes if node.disk.paths("objects"))
+        before = copy_of(stale.disk)
+        await change(cluster, "v.raw", 0, NEW)
+        await end([good], "stop")
+        await trio.sleep(15)
+        await end([stale])
+        stale.disk = before
+        await start([stale], 5)
+        await start([good], 5)
+        configure(world, "recovery", RecoveryRecord(peer_wait_s=WAIT_S))
+        await trio.sleep(40)
+        assert "diverged" in await health(cluster)
+        await ClusterCheck(cluster).restore()
+        await assert_well(world, cluster, [NEW, ZEROS, ZEROS])
+
+    tell(story, groups=1, as_it_is=True)
+
+
 @pytest.mark.parametrize(("keep", "first"), [("current", LATER), ("quarantined", NEW)], ids="cq")
 def test_diverged_histories_are_both_kept_until_an_operator_chooses(keep, first):
     async def story(world, cluster):
