@@ -4,8 +4,8 @@ Always holds:
 - Only `sync` members are asked; the request carries the epoch, so a member that was voted out
   and does not know it yet is never believed by a holder that does.
 - Missing is never zeros (I3): an object that no member can give is an error.
-- Reads see every acknowledged write: if the members may not have one yet, the read waits, or takes
-  its bytes from the cache.
+- Reads see every acknowledged write: if the members may not have one yet, the read takes its bytes
+  from the cache.
 """
 
 from __future__ import annotations
@@ -14,7 +14,6 @@ import errno
 import logging
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import trio
@@ -115,11 +114,8 @@ class ObjectReader:
         if holder is not None:
             state = holder.objects.get(oid)
             if state and state.early and state.is_early_in(offset, offset + length):
-                if state.postponed:
-                    later(lambda: self._read_slowly(oid, offset, length, done), _failed(done))
-                    return
-                state.later.append(partial(self.read, oid, offset, length, done, later))
-                holder.sender.send_gathered()
+                # It must not wait for the cached writes: a busy range always has some.
+                later(lambda: self._read_slowly(oid, offset, length, done), _failed(done))
                 return
         cluster_map = self._router.map
         pool, pg = cluster_map.place(oid)

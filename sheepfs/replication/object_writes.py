@@ -107,7 +107,7 @@ class ObjectState:
             self.wake_reads()
 
     def wake_reads(self) -> None:
-        """Have the reads that wait for cached writes look again."""
+        """Have those who wait for cached writes look again."""
         later, self.later = self.later, []
         for read in later:
             read()

@@ -50,7 +50,6 @@ class Postponed:
         self._full_nodes.add(node)
         for write in writes:
             self._add(write)
-        writes[0].state.wake_reads()
         if self._is_overdue(writes[0]):
             self.timeouts += 1
             self.on_timeout()

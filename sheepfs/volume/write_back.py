@@ -3,8 +3,8 @@
 Always holds:
 - Such a write is on its way to all members, and what they do not have yet is in the mount's write
   cache. If this process dies, the next one of the mount writes it again before anything else.
-- A flush ends only when all that was acknowledged before it is complete and durable (I1). A read
-  of an object's bytes waits for the writes to them; so does whatever settles the volume.
+- A flush ends only when all that was acknowledged before it is complete and durable (I1), and so
+  does whatever settles the volume. A read takes the bytes of incomplete writes from the cache.
 - Only writes of whole blocks to objects whose replicas are known to be equal are acknowledged
   early, and only as long as no node is full. One that meets a full node all the same waits for room
   (sheepfs.replication.postponed). It fails only if its object is lost; every later flush reports

@@ -70,23 +70,15 @@ async def test_a_write_is_done_at_once_and_a_flush_waits_for_it(tmp_path: Path) 
             await flushed.wait()
 
 
-async def test_a_read_sees_what_is_written(tmp_path: Path) -> None:
-    async with written_once(tmp_path) as (cluster, mount), trio.open_nursery() as nursery:
-        found: list[bytes] = []
-
-        async def read(offset: int) -> None:
-            found.append(await mount.read(offset, BLOCK))
-
-        with held_up(cluster) as go_on:
-            await mount.write_back(0, b"b" * BLOCK)
-            for _ in range(3):
-                nursery.start_soon(read, 0)
-            assert await mount.read(BLOCK, BLOCK) == b"a" * BLOCK, "others do not wait"
-            await trio.testing.wait_all_tasks_blocked(0.01)
-            assert not found
-            go_on()
-        await wait_until(lambda: len(found) == 3)
-        assert set(found) == {b"b" * BLOCK}
+async def test_a_read_sees_what_is_written_without_waiting_for_it(tmp_path):
+    async with written_once(tmp_path) as (cluster, mount):
+        await mount.write(2 * BLOCK, b"a" * BLOCK)
+        await mount.flush()
+        with held_up(cluster), trio.fail_after(30):
+            await mount.write_back(0, b"b" * 2 * BLOCK)
+            await mount.write_back(BLOCK, b"c" * BLOCK)
+            assert await mount.read(0, 3 * BLOCK) == b"b" * BLOCK + b"c" * BLOCK + b"a" * BLOCK
+            assert await mount.read(BLOCK - 512, 1024) == b"b" * 512 + b"c" * 512
 
 
 async def test_the_next_process_writes_what_the_last_one_had_not_sent(tmp_path: Path) -> None:
