@@ -20,7 +20,7 @@ import trio
 
 from sheepfs.callbacks import Completed, in_task
 from sheepfs.core.backend import ReadDone
-from sheepfs.core.errors import LostWritesError
+from sheepfs.core.errors import LostWritesError, ObjectNotFoundError
 from sheepfs.core.geometry import OBJECT_SIZE, data_object, split
 from sheepfs.core.wire import Buffer
 from sheepfs.replication.object_reader import ObjectReader
@@ -102,7 +102,7 @@ class MapReader:
         elif data := objects.read_here(data_object(layer, index), within, length):
             done(0, (data,))
         else:
-            slowly = partial(self._read_slowly, index, within, length, done)
+            slowly = partial(self._read_slowly, layer, index, within, length, done)
             objects.read(data_object(layer, index), within, length, done, slowly)
 
     def _read_after(
@@ -121,6 +121,7 @@ class MapReader:
 
     def _read_slowly(
         self,
+        layer: int,
         index: int,
         within: int,
         length: int,
@@ -128,14 +129,22 @@ class MapReader:
         work: Callable[[], Awaitable[None]],
         fail: Completed,
     ) -> None:
-        """Read in a task; if writes are lost meanwhile, read what is left."""
+        """Read in a task; if the object is lost or discarded meanwhile, read what is left."""
 
         async def read() -> None:
-            try:
-                await work()
-            except LostWritesError as error:
-                log.info("%s: %s", self._name, error)
-                self._read_piece(index, within, length, done)
+            # Twice: a discarded object may have been made again since a member missed it.
+            for is_last in (False, True):
+                try:
+                    return await work()
+                except LostWritesError as error:
+                    log.info("%s: %s", self._name, error)
+                    break
+                except ObjectNotFoundError:
+                    if self.map.get(index) != layer or index in self.map.creating:
+                        break
+                    if is_last:
+                        raise
+            self._read_piece(index, within, length, done)
 
         in_task(self._nursery, self._name, read, fail)
 

@@ -81,6 +81,30 @@ async def test_a_read_sees_what_is_written_without_waiting_for_it(tmp_path):
             assert await mount.read(BLOCK - 512, 1024) == b"b" * 512 + b"c" * 512
 
 
+@pytest.mark.parametrize("then", [bytes(BLOCK), b"c" * BLOCK], ids=["hole", "made again"])
+async def test_a_slow_read_outlives_the_object_that_a_discard_frees(tmp_path, monkeypatch, then):
+    async with written_once(tmp_path) as (_, mount):
+        await mount.write(OBJECT_SIZE, b"a" * BLOCK)
+        await mount.flush()
+        objects = mount.volume._reads.objects
+        ask = objects._ask
+
+        async def late(oid, *arguments, **options):
+            monkeypatch.setattr(objects, "_ask", ask)
+            await mount.volume.punch(0, OBJECT_SIZE)
+            await mount.flush()
+            try:
+                while True:
+                    await ask(oid, *arguments, **options)
+            finally:
+                if any(then):
+                    await mount.write(0, then)
+
+        monkeypatch.setattr(objects, "_ask", late)
+        await mount.write_back(0, b"b" * BLOCK)
+        assert await mount.read(0, BLOCK) == then
+
+
 async def test_the_next_process_writes_what_the_last_one_had_not_sent(tmp_path: Path) -> None:
     async with written_once(tmp_path) as (cluster, mount):
         with held_up(cluster) as go_on:
