@@ -64,6 +64,8 @@ class Roots:
     """All layers that still have a record."""
     held: set[int] = field(default_factory=set)
     """Open layers, and maps, of VDIs that are attached: what is stored there changes."""
+    unsettled: set[int] = field(default_factory=set)
+    """Open layers of VDIs that are not clean: a holder may be about to name any object there."""
 
     @property
     def frozen(self) -> set[int]:
@@ -259,6 +261,8 @@ class RootReader:
                     roots.maps.append(RootMap(record.map, record.maps, what, settled, touched))
                 if isinstance(record, VdiRecord):
                     roots.open |= {record.layer, record.next} - {0}
+                    if not record.clean:
+                        roots.unsettled |= {record.layer, record.next} - {0}
                     if keys.lock(record.id) in locks:
                         roots.held |= {record.layer, record.next, record.map} - {0}
             if count % RECORDS_AT_ONCE == 0:

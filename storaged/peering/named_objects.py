@@ -19,6 +19,8 @@ class NamedObjects:
         """Layer -> its family; None: it is gone."""
         self._seen: dict[int, References | None] = {}
         """Family -> what it names; None: a map is lost."""
+        self._unsettled: dict[int, set[int]] = {}
+        """Family -> `Roots.unsettled`."""
 
     async def _family_of(self, layer: int) -> int | None:
         if layer not in self._family:
@@ -32,6 +34,15 @@ class NamedObjects:
             return False
         roots = await self._catalog.roots.of(family)
         return layer in {*roots.open, *roots.building, *(root.map for root in roots.maps)}
+
+    async def is_unsettled(self, oid: int) -> bool:
+        """Return whether a holder may have flushed an object, and not yet the map that names it."""
+        layer = layer_of(oid)
+        if (family := await self._family_of(layer)) is None:
+            return False
+        if family not in self._unsettled:
+            self._unsettled[family] = (await self._catalog.roots.of(family)).unsettled
+        return layer in self._unsettled[family]
 
     async def read(self, oid: int) -> None:
         """Read the maps that could name an object."""

@@ -5,8 +5,8 @@ The map only knows what the node's former run had. Its data directory may hold l
 Always holds:
 - A group that is peering serves neither clients nor joining nodes (I8).
 - It ends with the newest copy of each object among the nodes that are not behind, and their fences.
-  An object that is absent here is taken only if a map or the index of a clean stop names it: else
-  it was deleted.
+  An object that is absent here is taken only if a map or the index of a clean stop names it, or a
+  holder may be about to: else it was deleted.
 - It waits a bounded time for absent nodes, and leaves a baseline for each that it did not compare.
 - If such a node returns before a holder or another member relies on the group, it peers again.
 """
@@ -276,6 +276,8 @@ class Peering:
 
     async def _is_named(self, oid: int, wait: _Wait) -> bool:
         """Return whether a map may name an object. Raises RetryableError: ask again."""
+        if await self._named.is_unsettled(oid):
+            return True
         if wait.maps_since is None:
             wait.maps_since = trio.current_time()
         if trio.current_time() > wait.maps_since + MAPS_PATIENCE_S:

@@ -14,6 +14,7 @@ from sheepfs.callbacks import OperationError, completion, read_bytes
 from sheepfs.core.kv import Put, Transaction
 from sheepfs.core.records import QuarantineRecord, RecoveryRecord
 from sheepfs.core.wire import Op
+from sheepfs.volume import flusher
 from sim.directories import copy_of, put_file, remove_file
 from sim.test_stories import MIB, change, tell, write
 from storaged.recovery.recovery import Recovery
@@ -179,6 +180,28 @@ def test_a_node_that_is_honestly_late_raises_no_alarm():
         await assert_well(world, cluster, [LATER, NEW, NEW])
 
     tell(story, as_it_is=True)
+
+
+def test_an_object_is_kept_that_was_flushed_just_before_its_map():
+    async def story(world, cluster):
+        before = await prepare(world, cluster)
+        store_pages = flusher.store_pages
+
+        async def after_an_outage(*arguments):
+            stale, *good = world.nodes
+            await end(world.nodes)
+            spoil(stale, before[stale], "snapshot")
+            await start([stale])
+            await start(good)
+            await world.wait_whole()
+            await store_pages(*arguments)
+
+        with patch.object(flusher, "store_pages", after_an_outage):
+            await change(cluster, "v.raw", 12 * MIB, LATER)
+        async with cluster.opened((await cluster.lookup("v.raw")).id) as volume:
+            assert await read_bytes(volume, 12 * MIB, 4096) == LATER
+
+    tell(story, groups=1, as_it_is=True)
 
 
 def test_what_was_deleted_while_a_node_was_away_stays_deleted():
