@@ -1,7 +1,8 @@
 """The metadata store on etcd: only the modules `etcd*` know etcd3, grpc and protobuf.
 
 Always holds:
-- Every call ends within the deadline, also when etcd is missing or silent.
+- Every call ends within the deadline, also when etcd is missing or silent. A slow member may use
+  all of it (`etcd_call.py`).
 - A transaction is sent only once. A failure after sending counts as a lost reply and is never
   retried here; `outcomes.py` determines whether it committed.
 - Nothing is connected, and no thread runs, before the first call: the process may fork until then.
@@ -22,6 +23,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
+from functools import partial
 from itertools import chain
 from pathlib import Path
 from typing import Any, Self, TypeVar
@@ -31,6 +33,8 @@ import trio
 
 from sheepfs.core.errors import SheepError, UnreachableError, UsageError
 from sheepfs.core.kv import KeyValue, Transaction
+from sheepfs.metadata.etcd_call import Call
+from sheepfs.metadata.etcd_errors import DeniedError, refusal_of
 from sheepfs.metadata.etcd_identity import EtcdMember, Identity, SeparateError, describe
 from sheepfs.metadata.etcd_member import Member, etcdrpc, grpc
 from sheepfs.metadata.etcd_transaction import PART_FAILED, encode_key, encode_transaction
@@ -50,7 +54,15 @@ from sheepfs.metadata.store import (
 from sheepfs.monitoring.logs import Complaint
 from sheepfs.net.transport import TCP
 
-__all__ = ["Etcd", "Hints", "LeaseGoneError", "LeaseKeeper", "Store", "parse_endpoints"]
+__all__ = [
+    "DeniedError",
+    "Etcd",
+    "Hints",
+    "LeaseGoneError",
+    "LeaseKeeper",
+    "Store",
+    "parse_endpoints",
+]
 
 log = logging.getLogger(__name__)
 
@@ -66,18 +78,16 @@ MAX_BACKOFF_S = 3.0
 MOMENT_S = 0.5
 """How long startup waits for unresponsive members when comparing them."""
 
-_REFUSED = (grpc.StatusCode.INVALID_ARGUMENT, grpc.StatusCode.FAILED_PRECONDITION)
+_RACES = 5
 _USERS_CHANGED = "revision of auth store is old"
 _NEEDS_LEADER = (("hasleader", "true"),)
 
 _T = TypeVar("_T")
+_Send = Callable[[Member, Any, float], _T]
 
 
-class DeniedError(UnreachableError):
-    """Etcd does not let this program do that; nothing was changed.
-
-    Routine work treats this as an unreachable etcd, since access may be granted again.
-    """
+class _QueuedError(Exception):
+    """The deadline passed while another call was comparing the members."""
 
 
 class Etcd:
@@ -112,7 +122,7 @@ class Etcd:
         self._calls = trio.CapacityLimiter(16)
         self._leases = trio.CapacityLimiter(8)
         self._watches = trio.CapacityLimiter(math.inf)
-        self._outcomes = Outcomes(self, self._send, _role(identity))
+        self._outcomes = Outcomes(self, self._send, _role(identity), deadline_s)
 
     async def __aenter__(self) -> Self:
         return self
@@ -318,7 +328,7 @@ class Etcd:
                 await trio.to_thread.run_sync(
                     stream.run, abandon_on_cancel=True, limiter=self._watches
                 )
-            except (WentBackError, SeparateError) as error:
+            except (WentBackError, SeparateError, _QueuedError) as error:
                 stream.failure = str(error)
             finally:
                 stream.stop()
@@ -340,80 +350,102 @@ class Etcd:
             self._current = (number + 1) % len(self._members)
 
     async def _run(
-        self,
-        call: Callable[[Member, Any, float], _T],
-        send_once: bool = False,
-        limiter: trio.CapacityLimiter | None = None,
+        self, send: _Send[_T], send_once: bool = False, limiter: trio.CapacityLimiter | None = None
     ) -> _T:
-        """Run `call(member, client, timeout_s)` in a thread, trying the members in turn."""
-        until = time.monotonic() + self.deadline_s
-        # The thread ends by itself at the deadline; this one covers the queue for a thread, and
-        # leaves the thread a moment to say why.
-        with trio.move_on_after(self.deadline_s + 0.5):
-            return await trio.to_thread.run_sync(
-                self._try_members,
-                call,
-                until,
-                send_once,
-                abandon_on_cancel=True,
-                limiter=limiter or self._calls,
-            )
-        if send_once:
+        """Run `send(member, client, timeout_s)` in a thread, trying the members in turn."""
+        if self._is_closed:
+            raise trio.ClosedResourceError("this Etcd was closed")
+        call: Call[_T] = Call(self.deadline_s, send_once=send_once)
+        try:
+            # The threads end by themselves at the deadline; this one covers the queue of calls,
+            # and leaves the threads a moment to say why.
+            with trio.move_on_after(self.deadline_s + 0.5):
+                async with limiter or self._calls, trio.open_nursery() as nursery:
+                    await self._try_members(call, send, nursery)
+        finally:
+            call.end()
+        if call.answers:
+            return call.answers[0]
+        if call.error is not None:
+            raise call.error
+        if send_once and call.was_sent:
             raise AnswerLostError(f"etcd at {self.endpoints} did not answer in time")
-        raise self._unreachable("too many calls wait for it")
+        raise call.refused or self._unreachable(call.reason)
 
-    def _try_members(
-        self, call: Callable[[Member, Any, float], _T], until: float, send_once: bool
-    ) -> _T:
-        reason = "no time left"
-        refused: UnreachableError | None = None
+    async def _try_members(self, call: Call[_T], send: _Send[_T], nursery: trio.Nursery) -> None:
         for left in range(ATTEMPTS * len(self._members), 0, -1):
-            if self._is_closed:
-                raise trio.ClosedResourceError("this Etcd was closed")
+            if not call.needs_try:
+                return
             number = self._current
             member = self._members[number]
-            was_sent = False
-            try:
-                client = self._connect(member, max(until - time.monotonic(), 0) / left)
-                was_sent = True
-                left_s = max(until - time.monotonic(), 0)
-                return call(member, client, left_s if send_once else left_s / left)
-            except grpc.RpcError as error:
-                reason = f"{member.name}: {reason_of(error)}"
-                if was_sent and _USERS_CHANGED in reason:
-                    continue  # A transient race; nothing was done.
-                if error.code() == grpc.StatusCode.PERMISSION_DENIED:
-                    member.forget()  # The next connection has this program's newest certificate.
-                    _raise_refusal(error)
-                if was_sent:
-                    _raise_refusal(error)
-                if was_sent:
-                    member.forget(client)
-                self._leave(number)
-                if was_sent and send_once:
-                    raise AnswerLostError(
-                        f"etcd at {self.endpoints} took a change and did not answer ({reason})"
-                    ) from error
+            if member in call.overdue and member.heard < call.began:
+                member.forget()  # Perhaps only the connection is dead.
+            elif call.overdue:
+                # The request is repeated only where a read is answered sooner than the first try.
+                # Or an etcd that is slow as a whole would get all its work several times.
+                member.doubt()
+            call.reason = f"{member.name}: no answer in {self.deadline_s:g} s"
+            if await call.start(partial(self._try, number, call, send), nursery, left):
                 if self._current == 0 and left > 1:
-                    time.sleep(min(PAUSE_S, max(until - time.monotonic(), 0)))
-            except (WentBackError, SeparateError) as error:
-                refused = error
-                for other in self._members:
-                    other.compared = None
+                    await trio.sleep(min(PAUSE_S, call.left_s))
+            elif call.needs_try:
+                call.overdue.add(member)
+                member.doubt()
                 self._leave(number)
-                if was_sent and send_once:
-                    raise AnswerLostError(str(error)) from error
-            except ValueError as error:
-                if self._is_closed:  # grpc says so when aclose() came in between
-                    raise trio.ClosedResourceError("this Etcd was closed") from error
-                raise
-        raise refused or self._unreachable(reason)
+
+    def _try(self, number: int, call: Call[_T], send: _Send[_T]) -> None:
+        """Try one member, and leave the outcome in `call`. Blocks."""
+        member = self._members[number]
+        client = None
+        try:
+            if self._is_closed:
+                raise trio.ClosedResourceError("this Etcd was closed")
+            connected = self._connect(member, call.left_s)
+            if call.may_send():
+                client = connected
+                answer = _despite_new_users(lambda: send(member, client, call.left_s))
+                if member in call.overdue and not call.answers:
+                    self._current = number  # It was slow, but no other was faster.
+                call.answers.append(answer)
+            return
+        except grpc.RpcError as error:
+            reason = call.reason = f"{member.name}: {reason_of(error)}"
+            is_denied = error.code() == grpc.StatusCode.PERMISSION_DENIED
+            if is_denied:
+                member.forget()  # The next connection has this program's newest certificate.
+            if (is_denied or client is not None) and (refusal := refusal_of(error)):
+                # Only the try that has sent a transaction knows what became of it.
+                if client is not None or call.may_send():
+                    call.error = refusal
+                return
+            if client is not None:
+                member.forget(client)
+            lost = f"etcd at {self.endpoints} took a change and did not answer ({reason})"
+        except (WentBackError, SeparateError) as error:
+            call.refused, lost = error, str(error)
+            for other in self._members:
+                other.compared = None
+        except _QueuedError as error:
+            call.reason = str(error)
+            return
+        except Exception as error:
+            if client is not None or call.may_send():
+                # grpc raises ValueError when aclose() came in between.
+                is_closed = self._is_closed and isinstance(error, ValueError)
+                call.error = (
+                    trio.ClosedResourceError("this Etcd was closed") if is_closed else error
+                )
+            return
+        self._leave(number)
+        if client is not None and call.send_once:
+            call.error = AnswerLostError(lost)
 
     def _connect(self, member: Member, timeout_s: float) -> Any:
         """Connect to a member, and make sure that it belongs to the etcd cluster in use.
 
-        Raises grpc.RpcError, ValueError, WentBackError, SeparateError.
+        Raises grpc.RpcError, ValueError, WentBackError, SeparateError, _QueuedError.
         """
+        until = time.monotonic() + timeout_s
         if member.guard.went_back:
             if not member.guard.may_look():
                 member.guard.check()
@@ -422,11 +454,15 @@ class Etcd:
         client = member.client()
         if client is not member.compared and len(self._members) > 1:
             member.reach(client, timeout_s)  # If it is down, fail before waiting for the others.
-            with self._comparing:
+            if not self._comparing.acquire(timeout=max(until - time.monotonic(), 0)):
+                raise _QueuedError("its members are still being compared")
+            try:
                 if client is not member.compared:
                     self._compare(member)
                     member.compared = client
-        client = member.connect(timeout_s)
+            finally:
+                self._comparing.release()
+        client = member.connect(max(until - time.monotonic(), 0))
         member.is_used = True
         return client
 
@@ -526,18 +562,15 @@ def _describe(found: Mapping[Member, Identity]) -> str:
     return describe({member.name: identity for member, identity in found.items()})
 
 
-def _raise_refusal(error: grpc.RpcError) -> None:
-    """Raise for a definite refusal, which every other member would repeat."""
-    details = reason_of(error)
-    if error.code() == grpc.StatusCode.NOT_FOUND and "lease" in details:
-        raise LeaseGoneError(f"etcd: {details}") from error
-    if error.code() == grpc.StatusCode.PERMISSION_DENIED:
-        raise DeniedError(
-            "etcd does not let this program do that: its certificate was revoked, or its role "
-            "does not allow it"
-        ) from error
-    if error.code() in _REFUSED:
-        raise UsageError(f"etcd refuses the request: {details}") from error
+def _despite_new_users(send: Callable[[], _T]) -> _T:
+    """Send again what etcd refused, undone, only because its users were changing just then."""
+    for _ in range(_RACES):
+        try:
+            return send()
+        except grpc.RpcError as error:
+            if _USERS_CHANGED not in reason_of(error):
+                raise
+    return send()
 
 
 def _range(prefix: str) -> tuple[bytes, bytes]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import threading
+import time
 import warnings
 from collections.abc import Callable
 from contextlib import suppress
@@ -70,6 +71,8 @@ class Member:
         self.compared: Any = None
         """The client through which it was found to be in the same cluster as the others."""
         self.is_used = False
+        self.heard = 0.0
+        """When it last answered a read or a change, by the monotonic clock."""
         self.is_separate = False
         """It seemed rolled back, and is known not to belong to the etcd in use."""
         self.fencing = b"\0"
@@ -79,6 +82,7 @@ class Member:
         self._client: Any = None
         self._connected: Any = None
         """The client, once it has reached etcd."""
+        self._doubted = 0.0
         self._lock = threading.Lock()
 
     def client(self) -> Any:
@@ -108,7 +112,7 @@ class Member:
         sent only once, goes to it.
         """
         client = self.client()
-        if client is self._connected:
+        if client is self._connected and self.heard >= self._doubted:
             return client
         self.look(client, timeout_s)
         self._connected = client
@@ -123,17 +127,24 @@ class Member:
     def reach(self, client: Any, timeout_s: float) -> Any:
         """Read the `fencing` record linearizably. Raises grpc.RpcError."""
         try:
-            return client.kvstub.Range(etcdrpc.RangeRequest(key=self.fencing), timeout_s)
+            reply = client.kvstub.Range(etcdrpc.RangeRequest(key=self.fencing), timeout_s)
         except grpc.RpcError:
             self.forget(client)
             raise
+        self.heard = time.monotonic()
+        return reply
 
     def linear(self, send: Callable[[Any, float], Any], request: Any, timeout_s: float) -> Any:
         """Send a linearizable request. Raises grpc.RpcError, WentBackError."""
         known = self.guard.known
         reply = send(request, timeout_s)
+        self.heard = time.monotonic()
         self.guard.note(reply.header.revision, known)
         return reply
+
+    def doubt(self) -> None:
+        """Have the next `connect` read first, unless the member answers something until then."""
+        self._doubted = time.monotonic()
 
     def forget(self, client: Any = None) -> None:
         """Connect afresh next time (if `client` is still in use here); its calls go on.

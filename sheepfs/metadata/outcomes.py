@@ -14,6 +14,7 @@ Source: docs/etcd.md.
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Awaitable, Callable
 from itertools import count
 from typing import NamedTuple
@@ -63,9 +64,11 @@ class Outcomes:
 
     Args:
         role: from the client's certificate, if any; etcd denies writes to other roles' marks.
+        queue_s: how long a transaction waits while others ask for the lease of the marks.
     """
 
-    def __init__(self, store: Store, send: Send, role: str = "") -> None:
+    def __init__(self, store: Store, send: Send, role: str = "", queue_s: float = math.inf) -> None:
+        self._queue_s = queue_s
         self._marks = marks_of(role)
         self._store = store
         self._send = send
@@ -129,13 +132,16 @@ class Outcomes:
             await trio.sleep(ASK_AGAIN_S)
 
     async def _lease_of_marks(self) -> int:
-        """Return a lease that outlasts any transaction in flight."""
-        async with self._granting:
-            now = trio.current_time()
-            if not self._lease or now >= self._renew_at:
-                self._lease = await self._store.grant(MARK_TTL_S)
-                self._renew_at = now + MARK_TTL_S / 2
-            return self._lease
+        """Return a lease that outlasts any transaction in flight. Raises UnreachableError."""
+        with trio.move_on_after(self._queue_s) as queue:
+            async with self._granting:
+                queue.deadline = math.inf  # The store has a deadline of its own.
+                now = trio.current_time()
+                if not self._lease or now >= self._renew_at:
+                    self._lease = await self._store.grant(MARK_TTL_S)
+                    self._renew_at = now + MARK_TTL_S / 2
+                return self._lease
+        raise UnreachableError("etcd does not answer (earlier changes still wait for it)")
 
 
 def _unknown(lost: AnswerLostError) -> OutcomeUnknownError:
