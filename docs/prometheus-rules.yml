@@ -96,7 +96,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The database of the etcd at {{ $labels.instance }} is nearly full"
-          description: "When it is full, etcd refuses all changes. Compact and defragment it; see etcd's maintenance guide."
+          description: "When it is full, etcd refuses all changes. sheepctl metadata compact makes room."
       - alert: EtcdSlowDisk
         expr: histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket[5m])) > 0.5
         for: 10m

@@ -18,16 +18,14 @@ from __future__ import annotations
 
 import logging
 import math
-import secrets
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from functools import partial
 from itertools import chain
 from pathlib import Path
 from typing import Any, Self, TypeVar
-from urllib.parse import urlsplit
 
 import trio
 
@@ -37,6 +35,8 @@ from sheepfs.metadata.etcd_call import Call
 from sheepfs.metadata.etcd_errors import DeniedError, refusal_of
 from sheepfs.metadata.etcd_identity import EtcdMember, Identity, SeparateError, describe
 from sheepfs.metadata.etcd_member import Member, etcdrpc, grpc
+from sheepfs.metadata.etcd_space import make_room
+from sheepfs.metadata.etcd_survey import MOMENT_S, are_one, identify, survey
 from sheepfs.metadata.etcd_transaction import PART_FAILED, encode_key, encode_transaction
 from sheepfs.metadata.etcd_watch import WatchStream, reason_of
 from sheepfs.metadata.history import History, WentBackError
@@ -55,6 +55,7 @@ from sheepfs.monitoring.logs import Complaint
 from sheepfs.net.transport import TCP
 
 __all__ = [
+    "MOMENT_S",
     "DeniedError",
     "Etcd",
     "Hints",
@@ -75,11 +76,12 @@ PAGE_KEYS = 1000
 _READS = 100
 """Keys read in one transaction; etcd takes 128 operations."""
 MAX_BACKOFF_S = 3.0
-MOMENT_S = 0.5
-"""How long startup waits for unresponsive members when comparing them."""
+SHRINK_S = 120.0
+"""For each step of `make_room`: a member rewrites its whole file."""
 
 _RACES = 5
 _USERS_CHANGED = "revision of auth store is old"
+_CORRUPT = "corrupt cluster"
 _NEEDS_LEADER = (("hasleader", "true"),)
 
 _T = TypeVar("_T")
@@ -272,22 +274,26 @@ class Etcd:
         await self._run(call, limiter=self._leases)
 
     async def members(self) -> Sequence[EtcdMember]:
-        """Return all members of this etcd."""
+        """Return all members of this etcd, with their alarms and what they use."""
+        return await self._run(partial(survey, self._members))
 
-        def call(member: Member, client: Any, timeout_s: float) -> Sequence[EtcdMember]:
-            request = etcdrpc.MemberListRequest()
-            there = {identity.member for identity in self._identify().values()}
-            asked = {urlsplit(f"//{known.name}").hostname for known in self._members}
-            found = []
-            for one in client.clusterstub.MemberList(request, timeout_s).members:
-                hosts = tuple(filter(None, (urlsplit(url).hostname for url in one.clientURLs)))
-                is_there = one.ID in there
-                found.append(
-                    EtcdMember(one.name, hosts, is_there, is_there or not asked.isdisjoint(hosts))
-                )
-            return found
+    async def make_room(self) -> None:
+        """Drop etcd's old revisions, shrink its files, and clear its alarms for lack of space.
 
-        return await self._run(call)
+        Members that do not answer, or are not among the endpoints, keep their size.
+        Raises UnreachableError.
+        """
+
+        def reach(member: Member, client: Any, timeout_s: float) -> Sequence[Member]:
+            found = identify(self._members, timeout_s / 4)
+            others = [m for m in found if member in found and are_one(found, member, m)]
+            return [*{found[m].member: m for m in others}.values()] or [member]
+
+        members = await self._run(reach)
+        try:
+            await trio.to_thread.run_sync(make_room, members, SHRINK_S, abandon_on_cancel=True)
+        except grpc.RpcError as error:
+            raise refusal_of(error) or self._unreachable(reason_of(error)) from error
 
     async def administer(self, what: str, **fields: Any) -> None:
         """Change etcd's users, or what they may do: one request of its service `Auth`.
@@ -474,7 +480,7 @@ class Etcd:
         for pause_s in (PAUSE_S, 0):
             found = self._identify()
             both = found if member in found else {}
-            apart = [other for other in both if not self._are_one(found, member, other)]
+            apart = [other for other in both if not are_one(found, member, other)]
             if not apart:
                 break
             time.sleep(pause_s)  # One that was just added or removed is not known everywhere yet.
@@ -497,51 +503,15 @@ class Etcd:
             raise SeparateError(_describe(found))
 
     def _identify(self) -> dict[Member, Identity]:
-        """Query the identity of all members concurrently, skipping slow ones."""
-
-        def ask(members: Iterable[Member], send: Callable[[Any], Any]) -> dict[Member, Any]:
-            answers = {}
-            clients = [(member, member.client()) for member in members]
-            for member, client, answer in [(m, client, send(client)) for m, client in clients]:
-                try:
-                    answers[member] = answer.result()
-                except grpc.RpcError as error:
-                    if error.code() == grpc.StatusCode.UNAVAILABLE:
-                        # The next connection has this program's newest certificate.
-                        member.forget(client)
-            return answers
-
-        read, members = etcdrpc.RangeRequest(key=b"\0"), etcdrpc.MemberListRequest()
-        latest = ask(self._members, lambda client: client.kvstub.Range.future(read, MOMENT_S))
-        # Only after that read is each member list sure to include all that answered it.
-        lists = ask(latest, lambda client: client.clusterstub.MemberList.future(members, MOMENT_S))
-        return {
-            member: Identity(
-                latest[member].header.cluster_id,
-                latest[member].header.member_id,
-                latest[member].header.revision,
-                {one.ID: one.name or "one without a name" for one in answer.members},
-            )
-            for member, answer in lists.items()
-        }
-
-    def _are_one(self, found: Mapping[Member, Identity], one: Member, other: Member) -> bool:
-        """Return whether two members appear to belong to the same cluster."""
-        if one is other:
-            return True
-        if found[one].member != found[other].member:
-            return found[one].knows(found[other]) and found[other].knows(found[one])
-        # One member under two names, or two standalone Debian installs? Probe with a lease.
-        lease = secrets.randbits(62) + 1
-        try:
-            request = etcdrpc.LeaseGrantRequest(ID=lease, TTL=1)
-            one.client().leasestub.LeaseGrant(request, MOMENT_S)
-            question = etcdrpc.LeaseTimeToLiveRequest(ID=lease)
-            return bool(other.client().leasestub.LeaseTimeToLive(question, MOMENT_S).TTL >= 0)
-        except grpc.RpcError:
-            return True
+        return identify(self._members)
 
     def _unreachable(self, reason: str) -> SheepError:
+        if _CORRUPT in reason:
+            return UnreachableError(
+                f"etcd at {self.endpoints} refuses all requests, as its members' data differs"
+                " (alarm CORRUPT): replace the member that `etcdctl alarm list` names, then"
+                " `etcdctl alarm disarm`"
+            )
         return UnreachableError(
             f"etcd at {self.endpoints} does not answer ({reason}). "
             "Check that etcd runs and that the address is right"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from sheepfs.core.errors import SheepError, UnreachableError, UsageError
 from sheepfs.metadata.etcd_member import grpc
 from sheepfs.metadata.etcd_watch import reason_of
-from sheepfs.metadata.store import LeaseGoneError
+from sheepfs.metadata.store import MAKE_ROOM, LeaseGoneError, StoreFullError
 
 _REFUSED = (grpc.StatusCode.INVALID_ARGUMENT, grpc.StatusCode.FAILED_PRECONDITION)
 
@@ -27,6 +27,8 @@ def refusal_of(error: grpc.RpcError) -> SheepError | None:
             "etcd does not let this program do that: its certificate was revoked, or its role "
             "does not allow it"
         )
+    if error.code() == grpc.StatusCode.RESOURCE_EXHAUSTED and "space exceeded" in details:
+        return StoreFullError(f"etcd is out of space, and takes no changes: {MAKE_ROOM}")
     if error.code() in _REFUSED:
         return UsageError(f"etcd refuses the request: {details}")
     return None

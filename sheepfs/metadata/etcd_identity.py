@@ -23,7 +23,7 @@ class Identity(NamedTuple):
     member: int
     revision: int
     members: Mapping[int, str]
-    """Id -> name, of all members that it knows."""
+    """Id -> name, of all members that it knows; empty if it does not tell this program."""
 
     def knows(self, other: Identity) -> bool:
         """Return whether another one is a member of this one's cluster, to its knowledge."""
@@ -37,18 +37,26 @@ class EtcdMember(NamedTuple):
         hosts: where clients reach it: addresses or names.
         answers: whether it did just now.
         is_asked: False if it is not among the endpoints; it then counts as not answering.
+        alarms: that it has raised, by etcd's names: NOSPACE, CORRUPT.
+        size_bytes, quota_bytes: of its database; 0 if unknown.
+        open_files, most_files: its file descriptors, and their limit; 0 if unknown.
     """
 
     name: str
     hosts: tuple[str, ...]
     answers: bool
     is_asked: bool = True
+    alarms: tuple[str, ...] = ()
+    size_bytes: int = 0
+    quota_bytes: int = 0
+    open_files: int = 0
+    most_files: int = 0
 
 
 def describe(found: Mapping[str, Identity]) -> str:
     """Return what is wrong with endpoints that lead to several clusters, and what to do."""
     clusters = "; ".join(
-        f"{endpoint} leads to {', '.join(sorted(identity.members.values()))}"
+        f"{endpoint} leads to {', '.join(sorted(identity.members.values())) or 'its own'}"
         for endpoint, identity in found.items()
     )
     return (

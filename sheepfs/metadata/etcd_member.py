@@ -13,11 +13,14 @@ import warnings
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from sheepfs.identity.files import AUTHORITY, CERTIFICATE, KEY
 from sheepfs.metadata.history import History, RevisionGuard, base_of
 from sheepfs.metadata.store import Endpoint
+
+if TYPE_CHECKING:
+    from http.client import HTTPConnection
 
 # etcd3's generated code dates from 2019: current protobuf loads it in the pure Python
 # implementation only, and warns. Both concern only this import, so the environment is restored
@@ -67,6 +70,7 @@ class Member:
 
     def __init__(self, endpoint: Endpoint, identity: Path | None, history: History) -> None:
         self.name = f"{endpoint.host}:{endpoint.port}"
+        self.host = endpoint.host.strip("[]").lower()
         self.guard = RevisionGuard(f"etcd at {self.name}", history)
         self.compared: Any = None
         """The client through which it was found to be in the same cluster as the others."""
@@ -96,6 +100,18 @@ class Member:
                     **self._credentials(),
                 )
             return self._client
+
+    def http(self, timeout_s: float) -> HTTPConnection:
+        """Return an HTTP connection to the member's client port; it never goes through a proxy."""
+        # Imported late: programs start faster.
+        from http.client import HTTPConnection, HTTPSConnection
+
+        if not self._endpoint.is_secure or self._identity is None:
+            return HTTPConnection(self.host, self._endpoint.port, timeout=timeout_s)
+        from sheepfs.identity.credentials import Identity
+
+        context = Identity(self._identity).client()
+        return HTTPSConnection(self.host, self._endpoint.port, timeout=timeout_s, context=context)
 
     def _credentials(self) -> dict[str, str]:
         if not self._endpoint.is_secure or self._identity is None:

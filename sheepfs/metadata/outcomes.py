@@ -23,7 +23,7 @@ import trio
 
 from sheepfs.core.errors import OutcomeUnknownError, SheepError, UnreachableError
 from sheepfs.core.kv import Delete, Put, Transaction, Unchanged
-from sheepfs.metadata.store import LeaseGoneError, Store
+from sheepfs.metadata.store import LeaseGoneError, Store, StoreFullError
 
 log = logging.getLogger(__name__)
 
@@ -97,6 +97,11 @@ class Outcomes:
                     self._lease = 0
                 is_new_lease = True
                 continue
+            except StoreFullError as error:
+                # Etcd may carry out the transaction that exceeds its quota, and report this anyway.
+                if found := await self._look_up(mark, error):
+                    return found
+                raise
             except AnswerLostError as error:
                 give_up = give_up or trio.current_time() + patience_s
                 found = await self._settle(mark, give_up, error)
@@ -108,6 +113,18 @@ class Outcomes:
                 continue
             self._spent += spent if revision is None else [mark.key]
             return revision
+
+    async def _look_up(self, mark: _Mark, refusal: StoreFullError) -> int:
+        """Return the revision in which an answered transaction committed; 0: it did not.
+
+        Raises:
+            OutcomeUnknownError: the store does not answer any more.
+        """
+        try:
+            found = await self._store.get(mark.key)
+        except UnreachableError as error:
+            raise _unknown(refusal) from error
+        return found.mod_revision if found is not None and found.value == HAPPENED else 0
 
     async def _settle(self, mark: _Mark, give_up: float, lost: AnswerLostError) -> int:
         """Return the revision in which a transaction committed; 0: it never will.
@@ -126,6 +143,12 @@ class Outcomes:
                 return found.mod_revision if found.value == HAPPENED else 0
             except LeaseGoneError as error:
                 raise _unknown(lost) from error
+            except StoreFullError as error:
+                # Without a mark the transaction may yet arrive, when there is room again.
+                if revision := await self._look_up(mark, error):
+                    return revision
+                if trio.current_time() >= give_up:
+                    raise _unknown(error) from error
             except (AnswerLostError, UnreachableError) as error:
                 if trio.current_time() >= give_up:
                     raise _unknown(lost) from error
@@ -144,7 +167,7 @@ class Outcomes:
         raise UnreachableError("etcd does not answer (earlier changes still wait for it)")
 
 
-def _unknown(lost: AnswerLostError) -> OutcomeUnknownError:
+def _unknown(lost: SheepError) -> OutcomeUnknownError:
     return OutcomeUnknownError(
         f"{lost}. Nobody can tell whether the change was made: look before you repeat it"
     )

@@ -11,6 +11,7 @@ Always holds:
 
 from __future__ import annotations
 
+import errno
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
@@ -33,6 +34,16 @@ RETRY_S = 1.0
 PATIENCE_S = 30.0
 NO_ANSWER = (UnreachableError, OutcomeUnknownError)
 """Safe to catch for callers that reread all state, whatever their last transaction's outcome."""
+MAKE_ROOM = "`sheepctl metadata compact` makes room"
+
+
+class StoreFullError(UnreachableError):
+    """The store is at its quota, and takes no changes and no new leases; nothing was changed.
+
+    Routine work treats this as an unreachable store, and goes on once there is room.
+    """
+
+    errno = errno.ENOSPC
 
 
 class LeaseGoneError(RetryableError):
@@ -93,6 +104,7 @@ class Store(Protocol):
 
         Raises:
             UnreachableError: the store does not answer. Nothing was changed, and nothing will be.
+                Also its subclass StoreFullError.
             OutcomeUnknownError: it does not answer any more. The transaction **may have happened,
                 or may yet happen**. Callers that reread everything before deciding can catch
                 `NO_ANSWER`; all others must not assume an outcome.

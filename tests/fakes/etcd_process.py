@@ -57,6 +57,8 @@ class EtcdProcess:
         self.peer = advertised or self._listens
         self._cluster = f"{name}={self.peer}"
         self._state = "new"
+        self.options: list[str] = []
+        """Further options of etcd, from its next start on."""
         self._process: subprocess.Popen[bytes] | None = None
 
     def join(self, others: Iterable[EtcdProcess], state: str = "new") -> None:
@@ -81,7 +83,7 @@ class EtcdProcess:
             f"--initial-cluster {self._cluster} --initial-cluster-state {self._state} "
             "--heartbeat-interval 50 --election-timeout 500 --unsafe-no-fsync "
             "--strict-reconfig-check=false"
-        ).split()
+        ).split() + self.options
         if self._identity is not None:
             command += [
                 *("--client-cert-auth", "--trusted-ca-file", f"{self._identity}/authority.crt"),

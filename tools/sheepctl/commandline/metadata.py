@@ -61,4 +61,17 @@ AREA = Area(
         DATA,
         flag("--yes", "do not ask"),
     ),
+    Command(
+        "compact",
+        """
+        Make room in an etcd that is full, or nearly.
+
+          sheepctl metadata compact
+          sheepctl metadata compact --json
+
+        Drops etcd's old revisions, shrinks each member's file, and clears the
+        alarm NOSPACE. All keys keep their values, and VMs go on. Other users of
+        the same etcd lose its history, too.
+        """,
+    ),
 )

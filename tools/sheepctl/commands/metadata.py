@@ -15,6 +15,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from sheepctl.analysis.export_age import reasons_for_older, refuse_older
+from sheepctl.analysis.shortages import etcd_alarms, etcd_shortages
 from sheepctl.cluster_session import Session, open_session, open_store
 from sheepctl.output import answer, confirm, moment
 from sheepctl.progress_bar import progress
@@ -26,6 +27,7 @@ from sheepctl.transfer.foreign_files import (
     read_stream,
     write_file,
 )
+from sheepctl.units import format_size
 from sheepfs.core.errors import ProtocolError, SheepError, UsageError
 from sheepfs.core.metadata_export import EPOCH_GAP, Export
 from sheepfs.metadata.transfer import accept, export_metadata, import_metadata, propose_acceptance
@@ -37,6 +39,21 @@ The cluster will go on with that. VDIs and snapshots made later lose their names
 cluster check --repair frees their space. Older VDIs keep their data, but have the size they had.
 If a part of 2 TiB was first written to later, it reads as zeros. Ids, tokens and epochs continue
 beyond all that may have been used."""
+_STILL_FULL = """\
+If a member stays full, name it in --etcd, or raise ETCD_QUOTA_BACKEND_BYTES in its settings."""
+
+
+async def metadata_compact(arguments: Namespace) -> int:
+    async with open_store(arguments) as (store, _):
+        await store.make_room()
+        members = await store.members()
+    left = [*etcd_alarms(members), *etcd_shortages(members)]
+    sizes = {member.name: member.size_bytes for member in members if member.size_bytes}
+    lines = [f"etcd on {name} now takes {format_size(size)}" for name, size in sizes.items()]
+    if left:
+        lines += [*(f"still: {reason}" for reason in left), _STILL_FULL]
+    answer(arguments, {"size_bytes": sizes, "problems": left}, "Compacted etcd", *lines)
+    return 1 if left else 0
 
 
 async def metadata_export(arguments: Namespace) -> int:
