@@ -35,6 +35,7 @@ from sheepfs.net.router import Router
 from sheepfs.net.transport import Network
 from storaged.control import Control
 from storaged.diskwatch import DiskWatch
+from storaged.headroom import headroom
 from storaged.leader.curve_keeper import CurveKeeper
 from storaged.leader.leader import Leader
 from storaged.leader.liveness import Ping
@@ -355,6 +356,7 @@ class Services:
             "total": usage.total,
             "free": usage.free,
             "full": Room(usage.total, usage.free).used > FULL,
+            **headroom(self._objects.directory),
             "disk_hangs_s": self.disk_watch.hangs_s,
             "unreadable_blocks": self._objects.health.unreadable,
             "quarantined": usage.quarantined,

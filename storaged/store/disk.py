@@ -44,12 +44,20 @@ _WRITES = (4, 11, 15)
 """Columns of writes, discards and flushes in a block device's statistics."""
 _Target = TypeVar("_Target", int, str)
 _NO_SPACE = frozenset({errno.ENOSPC, errno.EDQUOT})
+_NO_DESCRIPTORS = frozenset({errno.EMFILE, errno.ENFILE})
 _UNREADABLE = frozenset({errno.EIO, errno.ENODATA, errno.EILSEQ, errno.EUCLEAN, errno.EBADMSG})
 """Errors from a bad sector, or from damage that the file system has detected."""
 
 
 class DiskSpace(NamedTuple):
     """Size of the file system and what an ordinary user may still write, in bytes."""
+
+    total: int
+    free: int
+
+
+class Inodes(NamedTuple):
+    """How many files a file system can have, and how many more; a total of 0: no fixed limit."""
 
     total: int
     free: int
@@ -123,6 +131,9 @@ class Disk(Protocol):
     def space(self) -> DiskSpace:
         """Ask the file system how full it is."""
 
+    def inodes(self) -> Inodes:
+        """Ask the file system how many more files it takes."""
+
     def activity(self) -> Activity | None:
         """Return the disk's I/O counters without blocking on it; None if unknown."""
 
@@ -139,6 +150,10 @@ class FileDisk:
         # One descriptor for the life of the store: syncfs(2) reports a write-back error once to
         # each descriptor that was open when it happened, so a fresh one could miss it.
         self._root_fd = os.open(self.root, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        # For `fsync_dir` when no descriptor is left. Its errors are not taken from the first one.
+        self._spare_fd = os.open(self.root, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        self._spare_lock = threading.Lock()
+        self._spare_error = 0
         self._libc = ctypes.CDLL(None, use_errno=True)
         self._libc.fallocate.argtypes = [ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64]
         statfs = (ctypes.c_ulong * 32)()  # Room for a struct statfs, which begins with the type.
@@ -146,9 +161,9 @@ class FileDisk:
         self.has_reliable_syncfs = statfs[0] in _RELIABLE_SYNCFS
 
     def __del__(self) -> None:
-        fd = getattr(self, "_root_fd", -1)
-        if fd >= 0:
-            os.close(fd)
+        for fd in (getattr(self, "_root_fd", -1), getattr(self, "_spare_fd", -1)):
+            if fd >= 0:
+                os.close(fd)
 
     # Straight to the system call: a Python frame here would cost a tenth of a 4 KiB write.
     close = staticmethod(os.close)
@@ -193,11 +208,28 @@ class FileDisk:
         os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
 
     def fsync_dir(self, path: str) -> None:
-        fd = os.open(path or ".", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC, dir_fd=self._root_fd)
+        flags = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
+        try:
+            fd = os.open(path or ".", flags, dir_fd=self._root_fd)
+        except OSError as error:
+            if error.errno not in _NO_DESCRIPTORS or not self.has_reliable_syncfs:
+                raise
+            self._sync_all_directories()
+            return
         try:
             os.fsync(fd)
         finally:
             os.close(fd)
+
+    def _sync_all_directories(self) -> None:
+        """Sync without opening anything: a sync that fails takes the disk out for good (I5)."""
+        with self._spare_lock:
+            # The kernel reports an error only once, so later callers are told from here.
+            if not self._spare_error and self._libc.syncfs(self._spare_fd) != 0:
+                self._spare_error = ctypes.get_errno()
+            if self._spare_error:
+                raise OSError(self._spare_error, os.strerror(self._spare_error))
+            os.fsync(self._spare_fd)
 
     def syncfs(self) -> None:
         if self._libc.syncfs(self._root_fd) != 0:
@@ -219,6 +251,12 @@ class FileDisk:
     def space(self) -> DiskSpace:
         stat = os.fstatvfs(self._root_fd)
         return DiskSpace(stat.f_blocks * stat.f_frsize, stat.f_bavail * stat.f_frsize)
+
+    def inodes(self) -> Inodes:
+        stat = os.fstatvfs(self._root_fd)
+        # Some file systems say -1 for "unlimited".
+        is_limited = 0 <= stat.f_favail <= stat.f_files
+        return Inodes(stat.f_files, stat.f_favail) if is_limited else Inodes(0, 0)
 
     def activity(self) -> Activity | None:
         """See Disk; a file system on several devices, or on none, has no such figures."""
@@ -254,6 +292,11 @@ def closed_on_error(disk: Disk, fd: int) -> Iterator[None]:
 def trusts_syncfs(disk: Disk) -> bool:
     """Return `Disk.has_reliable_syncfs`; an implementation that does not say is not trusted."""
     return getattr(disk, "has_reliable_syncfs", False)
+
+
+def inodes_of(disk: Disk) -> Inodes:
+    """Return `Disk.inodes`; an implementation that does not say has no limit (OSError)."""
+    return disk.inodes() if hasattr(disk, "inodes") else Inodes(0, 0)
 
 
 def write_all(disk: Disk, fd: int, data: Buffer, offset: int) -> None:
@@ -375,6 +418,9 @@ def disk_error(error: OSError, what: str) -> SheepError:
     """Translate an OSError into NoSpaceError or DiskError."""
     if error.errno in _NO_SPACE:
         return NoSpaceError(f"{what}: the disk is full")
+    if error.errno in _NO_DESCRIPTORS:
+        # Nothing is wrong with the disk, and nothing was written.
+        return NoSpaceError(f"{what}: the daemon is out of file descriptors ({error.strerror})")
     return DiskError(f"{what}: {error.strerror or error}")
 
 

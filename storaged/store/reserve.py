@@ -4,15 +4,19 @@ A write that was acknowledged early can no longer be refused. Mounts stop acknow
 less than `_EARLY_ROOM` is left, and such writes in flight may use half of the reserve.
 
 The space of removed files counts as free: a writer that finds the disk full frees some first.
+
+Inodes have a reserve, too: without one, no log could be replaced. Each stands for one more object.
 """
 
 from __future__ import annotations
 
 from sheepfs.core.errors import NoSpaceError
-from storaged.store.disk import Disk, DiskSpace
+from sheepfs.core.geometry import OBJECT_SIZE
+from storaged.store.disk import Disk, DiskSpace, Inodes, inodes_of
 from storaged.store.removed import RemovedFiles
 
 _MAX_RESERVE = 1 << 30
+_MAX_RESERVED_INODES = 1024
 _STRIDE = 64 << 20
 """The most bytes handed out between two checks of free space, which others may use too."""
 _EARLY_ROOM = 64 << 20
@@ -82,8 +86,35 @@ class SpaceGuard:
             raise NoSpaceError("only the reserve is left on the disk")
         return available
 
+    def check_inode(self) -> None:
+        """Check that one more object's file may be made. Any thread.
+
+        Raises NoSpaceError: only the reserve of inodes is left.
+        """
+        try:
+            inodes = self.inodes()
+            for _ in range(_FREED_FOR_ONE):
+                if inodes.free or not (inodes.total and self._removed.left):
+                    break
+                self._removed.free(1)
+                inodes = self.inodes()
+        except OSError as error:
+            raise NoSpaceError(f"cannot read the disk's free inodes: {error}") from error
+        if inodes.total and not inodes.free:
+            raise NoSpaceError("only the reserve of inodes is left on the disk")
+
+    def inodes(self) -> Inodes:
+        """Return the disk's inodes, and how many are free above the reserve (OSError)."""
+        total, free = inodes_of(self._disk)
+        return Inodes(total, max(0, free - min(_MAX_RESERVED_INODES, total // 20)))
+
     def look(self) -> DiskSpace:
-        """Return the disk's size and the bytes above the reserve (OSError). Any thread."""
+        """Return the disk's size and the bytes above the reserve (OSError). Any thread.
+
+        Bytes for which no inodes are left do not count: the leader then moves groups away.
+        """
         total, free = self._disk.space()
         self.has_room = free > self._reserve + self._early_room
-        return DiskSpace(total, max(0, free - self._reserve))
+        free = max(0, free - self._reserve)
+        inodes = self.inodes()
+        return DiskSpace(total, min(free, inodes.free * OBJECT_SIZE) if inodes.total else free)

@@ -242,6 +242,7 @@ class Writer:
 
     def make(self, oid: int, pool: int, pg: int) -> StoredObject:
         """Make an empty object file and its entry; nothing of it is durable yet."""
+        self._space.check_inode()
         entry = StoredObject(oid, pool, pg)
         try:
             try:

@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from typing import Any, TypeAlias, TypeVar
 
 from sheepfs.core.wire import Buffer
-from storaged.store.disk import Activity, DiskSpace
+from storaged.store.disk import Activity, DiskSpace, Inodes
 
 BLOCK = 4096
 UNFILLED = 1 << 40
@@ -71,6 +71,7 @@ class FaultyDisk:
     Attributes:
         faults: name of a method -> errno that each call of it fails with.
         capacity: bytes of file blocks that fit.
+        most_files: its inodes, which only files take; 0: no limit.
         is_cold: `pread_nowait` finds nothing in memory.
         has_reliable_syncfs: if not, `syncfs` succeeds and does nothing.
         calls: names of the methods called.
@@ -82,6 +83,7 @@ class FaultyDisk:
     def __init__(self) -> None:
         self.faults: dict[str, int] = {}
         self.capacity = UNFILLED
+        self.most_files = 0
         self.is_cold = False
         self.calls: list[str] = []
         self._cache: dict[_File, tuple[dict[int, bytes], int]] = {}
@@ -104,6 +106,8 @@ class FaultyDisk:
         if node is None:
             if not create:
                 raise FileNotFoundError(errno.ENOENT, path)
+            if self.most_files and not self.inodes().free:
+                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
             node = _File()
             self._change([(parent, name, node)])
         if truncate:
@@ -240,6 +244,12 @@ class FaultyDisk:
     @_locked
     def space(self) -> DiskSpace:
         return DiskSpace(self.capacity, max(0, self.capacity - self._used()))
+
+    def inodes(self) -> Inodes:
+        if not self.most_files:
+            return Inodes(0, 0)
+        with self._lock:
+            return Inodes(self.most_files, max(0, self.most_files - len(self._files(self._root))))
 
     def activity(self) -> Activity:
         """All that it does is done at once: there is never anything that it is still at."""

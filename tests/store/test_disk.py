@@ -119,6 +119,11 @@ def test_space_is_positive_and_syncfs_works(disk: Disk) -> None:
     disk.syncfs()
 
 
+def test_no_more_inodes_are_free_than_there_are(disk: Disk) -> None:
+    total, free = disk.inodes()
+    assert 0 < free <= total or total == free == 0
+
+
 def test_a_disk_counts_what_it_has_written(tmp_path: Path) -> None:
     disk = FileDisk(tmp_path)
     before = disk.activity()
