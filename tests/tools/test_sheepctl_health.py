@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from typing import Any
 
-from sheepctl.analysis.health import assess
+from sheepctl.analysis.health import Health, assess
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
 from sheepfs.metadata.etcd_identity import EtcdMember
 
@@ -208,3 +208,56 @@ def test_etcd_that_stands_still_with_the_next_failure_is_told() -> None:
     assert "etcd on host2 does not answer; 2 of 3 members are left" in told(one, dead, three)
     assert told(one, dead._replace(is_asked=False), three) == "", "no endpoint leads to it"
     assert "2 members, and stands still if either fails" in told(one, three)
+
+
+def test_etcd_is_named_before_it_is_full_and_when_it_is() -> None:
+    def told(**fields: Any) -> str:
+        member = EtcdMember("host1", ("10.0.0.1",), True, **fields)
+        return " ".join(assess(cluster(*THREE), {n: answer() for n in (1, 2, 3)}, [member]).reasons)
+
+    assert (
+        told() == told(size_bytes=80, quota_bytes=100) == told(size_bytes=9, quota_bytes=-1) == ""
+    )
+    nearly = told(size_bytes=81, quota_bytes=100)
+    assert "etcd on host1 is nearly full" in nearly
+    full = told(size_bytes=101, quota_bytes=100, alarms=("NOSPACE",))
+    assert "etcd is out of space" in full
+    assert "nearly" not in full
+    assert all("sheepctl metadata compact" in text for text in (nearly, full))
+    assert "etcd on host1 has the alarm CORRUPT" in told(alarms=("CORRUPT",))
+    assert "LimitNOFILE" in told(open_files=1000, most_files=1024)
+
+
+def test_a_node_is_named_before_it_is_out_of_inodes_or_descriptors() -> None:
+    def told(**fields: Any) -> str:
+        return " ".join(
+            assess(cluster(*THREE), {1: answer(), 2: answer(**fields), 3: answer()}).reasons
+        )
+
+    assert told(inodes={"total": 100, "free": 15}, descriptors={"open": 82, "limit": 100}) == ""
+    assert "node 2 has few inodes" in told(inodes={"total": 100, "free": 14})
+    assert "node 2 has no inodes" in told(inodes={"total": 100, "free": 0})
+    assert "node 2 is running out of file descriptors" in told(
+        descriptors={"open": 91, "limit": 100}
+    )
+
+
+def in_zones(zones: str, copies: int) -> Health:
+    """Return the health of one node for each letter; the first `copies` of them hold all groups."""
+    nodes = {n: Node(n, ACTIVE, f"10.0.0.{n}:7000", n, z, 1.0) for n, z in enumerate(zones, 1)}
+    pools = {copies: (PlacementGroup(7, tuple(range(1, copies + 1)), ()),) * GROUPS}
+    return assess(ClusterMap(7, "ab" * 16, nodes, pools), {n: answer() for n in nodes})
+
+
+def test_a_zone_without_which_writes_stop_is_named() -> None:
+    (reason,) = in_zones("aab", 3).reasons
+    assert reason.startswith("losing zone a would stop writes")
+    for zones, copies in (("abc", 3), ("aba", 2), ("aabb", 4), ("aabbc", 5), ("ab", 1)):
+        health = in_zones(zones, copies)
+        assert (health.verdict, health.advice) == ("ok", ())
+
+
+def test_a_cluster_on_one_machine_is_ok_and_gets_advice() -> None:
+    health = in_zones("aaa", 3)
+    assert (health.verdict, health.reasons) == ("ok", ())
+    assert "all nodes are in zone a" in health.advice[0]

@@ -68,6 +68,10 @@ def test_a_node_may_be_stopped_if_every_disk_works_on(
     assert done.code == 1
     assert done.json == {"nodes": [2], "ok": False, "stopped": {"3": 1}, "single": 1}
     assert "2 groups of 3 copies take no writes" in sheepctl("node ok-to-stop 2 3").out
+    sheepctl.server.members = [one._replace(alarms=("NOSPACE",)) for one in sheepctl.server.members]
+    done = sheepctl("node ok-to-stop 4")
+    assert done.code == 1
+    assert "no: etcd is out of space" in done.out
 
 
 def test_a_host_that_will_be_switched_off_is_waited_for(

@@ -9,6 +9,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from sheepctl.analysis.recovery_view import node_recoveries, sentence, whole_recovery
+from sheepctl.analysis.shortages import etcd_alarms, etcd_shortages, node_shortages
+from sheepctl.analysis.zones import zone_advice, zone_reasons
 from sheepctl.units import format_duration
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState
 from sheepfs.core.room import FULL, NEARLY_FULL, Room, can_relieve, room_of, writable
@@ -57,7 +59,7 @@ class Health:
     total_bytes: int
     free_bytes: int
     advice: tuple[str, ...] = ()
-    """What to do about absent nodes and unfinished operations."""
+    """What to do about absent nodes, unfinished operations, and a single zone."""
 
 
 def pool_health(cluster_map: ClusterMap, copies: int, rooms: Mapping[int, Room]) -> PoolHealth:
@@ -94,16 +96,20 @@ def assess(
     corrupt, repaired = _sum(answers, "corrupt_blocks"), _sum(answers, "repaired_blocks")
     stalled = tuple(sorted({str(item) for a in answers for item in a.get("stalled") or ()}))
     down = _what_stops(cluster_map, pools, bool(answers))
-    reasons = [f"a volume waits: {item}" for item in stalled]
+    reasons = [*etcd_alarms(members), *(f"a volume waits: {item}" for item in stalled)]
     expected_s = _expected_s(answers)
     for node in cluster_map.nodes.values():
         reasons += _node_reasons(node, statuses.get(node.id, "not asked"), expected_s)
     reasons += _metadata_reasons(members)
+    reasons += etcd_shortages(members)
+    for n, status in sorted(statuses.items()):
+        reasons += [] if isinstance(status, str) else node_shortages(n, status)
     reasons += _room_reasons(cluster_map, rooms)
     for pool in pools:
         reasons += _pool_reasons(pool, len(cluster_map.nodes))
     if (recovery := whole_recovery(node_recoveries(statuses))) is not None:
         reasons.append(sentence(recovery))
+    reasons += zone_reasons(cluster_map)
     reasons += _certificate_reasons(answers)
     reasons += _authority_reasons(answers)
     if corrupt > repaired:
@@ -131,6 +137,7 @@ def assess(
                 (
                     *(_advice(n, statuses.get(n.id, "")) for n in cluster_map.nodes.values()),
                     _rotation_advice(answers),
+                    zone_advice(cluster_map),
                 ),
             )
         ),

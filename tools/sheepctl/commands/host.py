@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 
 from sheepctl.analysis.hosts import Host, etcd_without, hosts_of, metadata_hosts
 from sheepctl.analysis.node_groups import Stopping
+from sheepctl.analysis.shortages import etcd_alarms
 from sheepctl.cluster_session import Answers, Session, open_session
 from sheepctl.commands.node import check_stop, say_without, wish
 from sheepctl.output import answer, print_json, print_table
@@ -112,7 +113,7 @@ def _verdict(host: Host, after: Stopping, problems: Sequence[str]) -> list[str]:
 
 def what_needs(host: Host, after: Stopping, members: Sequence[EtcdMember]) -> list[str]:
     """Describe what would stop working without a host."""
-    problems = [etcd_without(members, host)]
+    problems = [etcd_without(members, host), *(etcd_alarms(members) if host.nodes else ())]
     if after.stopped:
         problems.append(say_without(after))
     if host.disks:

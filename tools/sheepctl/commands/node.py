@@ -22,6 +22,7 @@ from sheepctl.analysis.node_groups import (
     removal_problem,
     without,
 )
+from sheepctl.analysis.shortages import etcd_alarms
 from sheepctl.cluster_session import Answers, Session, open_session
 from sheepctl.output import (
     answer,
@@ -178,16 +179,20 @@ async def node_ok_to_stop(arguments: Namespace) -> int:
     async with open_session(arguments) as session:
         nodes, _ = await _known(session, arguments.node)
         after = await check_stop(session, nodes, wait=arguments.wait)
+        alarms = etcd_alarms(await session.store.members())
     names = f"node{'s' * (len(nodes) > 1)} {', '.join(map(str, nodes))}"
+    is_ok = not (after.stopped or alarms)
     if after.stopped:
         line = f"no: without {names}, {say_without(after)}"
+    elif alarms:
+        line = f"no: {alarms[0]}"
     else:
         line = f"yes: all disks work on without {names}"
         if after.single:
             line += f"; {after.single} groups have one copy until then, so stop nothing else"
-    content = {"nodes": nodes, "ok": not after.stopped, "stopped": after.stopped}
+    content = {"nodes": nodes, "ok": is_ok, "stopped": after.stopped}
     answer(arguments, {**content, "single": after.single}, line)
-    return 1 if after.stopped else 0
+    return 0 if is_ok else 1
 
 
 async def check_stop(session: Session, nodes: Sequence[int], *, wait: bool) -> Stopping:
