@@ -25,7 +25,7 @@ log = logging.getLogger(__name__)
 
 KEPT = frozenset(
     (
-        *("started", "stopping", "mounted", "unmounting"),
+        *("started", "stopping", "address-changed", "mounted", "unmounting"),
         *("node", "full", "share", "accepted-loss"),
         *("disk-failed", "disk-full", "disk-has-room", "disk-hangs", "disk-gets-on"),
         *("disk-read-errors", "stands-still"),

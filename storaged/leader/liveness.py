@@ -93,7 +93,10 @@ class Liveness:
             for record in others
             if record.id != self._node
         }
-        self._reach.forget_all_but(self._addresses)
+        # What was found at a run's former address says nothing about it.
+        self._reach.forget_all_but(
+            {run for run, address in self._addresses.items() if former.get(run, address) == address}
+        )
         now, heard = trio.current_time(), self._heard()
         for run in self._addresses.keys() & heard.keys() - former.keys():
             self._reach.recall(run, heard[run], now)
@@ -140,6 +143,8 @@ class Liveness:
                 with trio.move_on_after(PING_DEADLINE_S), suppress(UnreachableError):
                     is_there = await self._ping(address, run[1])
                     outcome = Outcome.ALIVE if is_there else Outcome.DEAD
+            if self._addresses.get(run, address) != address:
+                return
             if self._reach.note(run, outcome, sent, trio.current_time()):
                 log.info("ping: node %d at %s is %s", run[0], address, outcome.value)
                 self._on_news()

@@ -198,6 +198,11 @@ class Announcer:
             self._weight = weight
             self._again.set()
 
+    async def change_address(self, address: str) -> None:
+        """Announce another address, under a new lease: the leader's key names the old one, too."""
+        self.address = address
+        await self._revoke()
+
     async def run(self, *, task_status: trio.TaskStatus[int] = trio.TASK_STATUS_IGNORED) -> None:
         """Announce until `withdraw`; reports the incarnation once the first lease is granted."""
         while not self._withdrawn.is_set():
