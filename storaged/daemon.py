@@ -24,7 +24,7 @@ from sheepfs.core.records import ClusterConfig
 from sheepfs.core.room import FULL, NEARLY_FULL
 from sheepfs.metadata.etcd import Etcd
 from sheepfs.metadata.event_log import events_kept
-from sheepfs.metadata.store import NO_ANSWER, Store, parse_endpoints
+from sheepfs.metadata.store import NO_ANSWER, Store
 from sheepfs.metadata.transactions import Records
 from sheepfs.monitoring.exporter import Exporter
 from sheepfs.monitoring.logs import fields, watch_slow
@@ -38,6 +38,14 @@ from storaged.membership.membership import (
     ensure_config,
     refuse_removed,
     register,
+)
+from storaged.membership.own_address import (
+    follow_address,
+    host_of,
+    is_everywhere,
+    join,
+    listen_address,
+    own_host,
 )
 from storaged.membership.twins import TwinError, refuse_twin
 from storaged.store.directory import DataDirectory
@@ -165,8 +173,10 @@ class Daemon:
         pings = partial(ping, cluster=config.cluster, network=network)
         alone = partial(refuse_twin, store, keys, node, pings)
         await alone()
-        listener = await network.listen(options.listen)
-        address = options.advertise or _own_address(options.listen, options.etcd, listener.port)
+        advertise = options.advertise
+        host = host_of(advertise) if advertise else own_host(options.listen, options.etcd)
+        listener = await network.listen(listen_address(options.listen, host))
+        address = advertise or join(host, listener.port)
         if network.identity is not None:
             address = SECURE + address
         weight = _capacity(objects) if options.weight is None else options.weight
@@ -191,6 +201,8 @@ class Daemon:
             parts.replica.gate.set_incarnation(objects.directory.run)
             parts.start(nursery)
             nursery.start_soon(_watch_room, objects)
+            if not advertise and is_everywhere(options.listen):
+                nursery.start_soon(follow_address, announcer, options.etcd)
             if options.weight is None:
                 nursery.start_soon(_follow_capacity, objects, announcer)
             nursery.start_soon(watch_slow, lambda: [(f"node {node}", parts.server.traffic)])
@@ -279,23 +291,3 @@ async def _watch_room(objects: ObjectStore) -> None:
                     extra=fields(event="disk-has-room", used=round(room.used, 3)),
                 )  # fmt: skip
                 told = level
-
-
-def _own_address(listen_at: str, etcd: str, port: int) -> str:
-    """Return the address at which others reach a daemon that listens everywhere.
-
-    It is the source address of the route to etcd; connecting a datagram socket sends nothing.
-    """
-    host = listen_at.rpartition(":")[0].strip("[]")
-    if host in ("", "0.0.0.0", "::"):
-        target = parse_endpoints(etcd)[0]
-        try:
-            family = stdlib_socket.getaddrinfo(
-                target.host, target.port, type=stdlib_socket.SOCK_DGRAM
-            )[0]
-            with stdlib_socket.socket(family[0], stdlib_socket.SOCK_DGRAM) as sock:
-                sock.connect(family[4])
-                host = sock.getsockname()[0]
-        except OSError:
-            host = stdlib_socket.gethostname()
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
