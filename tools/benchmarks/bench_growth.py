@@ -13,7 +13,6 @@ import json
 import multiprocessing
 import os
 import time
-import urllib.request
 from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
 from itertools import chain
@@ -26,7 +25,7 @@ from benchmarks import loop_turns as turns
 from benchmarks import many_records
 from benchmarks.bigstore import BYTES_OF_AN_OBJECT, fill, objects_of
 from benchmarks.own_directory import place_for, run_in, say
-from local.local_cluster import LocalCluster
+from local.local_cluster import LocalCluster, direct_opener
 from local.processes import wait_for
 from sheepfs.core.geometry import OBJECT_SIZE
 from storaged.store.directory import DataDirectory
@@ -148,7 +147,7 @@ class Node:
 
     def _scrape(self) -> None:
         port = self.cluster.ports["node1-metrics"]
-        with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=60) as reply:
+        with direct_opener().open(f"http://127.0.0.1:{port}/metrics", timeout=60) as reply:
             reply.read()
 
     def _check(self) -> None:

@@ -13,6 +13,7 @@ import os
 import shutil
 import signal
 import socket
+import ssl
 import subprocess
 import sys
 import tempfile
@@ -57,6 +58,12 @@ def unmount_lazily(path: Path) -> None:
         ctypes.CDLL(None).umount2(os.fsencode(path), _MNT_FORCE | _MNT_DETACH)
     else:
         subprocess.run(["fusermount3", "-uz", str(path)], capture_output=True, check=False)
+
+
+def direct_opener(context: ssl.SSLContext | None = None) -> urllib.request.OpenerDirector:
+    """Return an opener that ignores `http_proxy`: a proxy cannot reach this host's loopback."""
+    secure = urllib.request.HTTPSHandler(context=context)
+    return urllib.request.build_opener(urllib.request.ProxyHandler({}), secure)
 
 
 class LocalCluster:
@@ -346,7 +353,7 @@ class LocalCluster:
         try:
             context = Identity(self.identity).client() if self.secure else None
             url = f"{'https' if self.secure else 'http'}://{self.address('etcd')}/health"
-            with urllib.request.urlopen(url, timeout=1, context=context) as reply:
+            with direct_opener(context).open(url, timeout=1) as reply:
                 return b"true" in reply.read()
         except OSError:
             return False
