@@ -236,6 +236,7 @@ def test_a_node_is_named_before_it_is_out_of_inodes_or_descriptors() -> None:
 
     assert told(inodes={"total": 100, "free": 15}, descriptors={"open": 82, "limit": 100}) == ""
     assert "node 2 has few inodes" in told(inodes={"total": 100, "free": 14})
+    assert "few inodes" in told(total=4 << 30, free=400 << 20, inodes={"total": 120, "free": 100})
     assert "node 2 has no inodes" in told(inodes={"total": 100, "free": 0})
     assert "node 2 is running out of file descriptors" in told(
         descriptors={"open": 91, "limit": 100}

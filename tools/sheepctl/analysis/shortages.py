@@ -6,7 +6,8 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from sheepctl.units import format_size
-from sheepfs.core.room import NEARLY_FULL
+from sheepfs.core.geometry import OBJECT_SIZE
+from sheepfs.core.room import NEARLY_FULL, room_of
 from sheepfs.metadata.etcd_identity import EtcdMember
 from sheepfs.metadata.store import MAKE_ROOM
 
@@ -67,9 +68,12 @@ def node_shortages(node: int, status: Mapping[str, Any]) -> list[str]:
 
 
 def _lacks_inodes(status: Mapping[str, Any]) -> bool:
-    """Return whether a node's file system is nearly out of inodes."""
+    """Return whether a node's file system is nearly out of inodes, or they make it nearly full."""
     inodes = status.get("inodes") or {}
     total = inodes.get("total", 0)
+    room = room_of(status)
+    if total and room.used > NEARLY_FULL and room.free == inodes["free"] * OBJECT_SIZE > 0:
+        return True
     return _is_above(total - inodes.get("free", 0), total, NEARLY_FULL)
 
 
