@@ -17,12 +17,18 @@ class DeniedError(UnreachableError):
     """
 
 
+def is_denial(error: grpc.RpcError) -> bool:
+    """Return whether etcd denied permission. Its maintenance service says so only in words."""
+    is_coded = error.code() == grpc.StatusCode.PERMISSION_DENIED
+    return is_coded or reason_of(error) == "auth: permission denied"
+
+
 def refusal_of(error: grpc.RpcError) -> SheepError | None:
     """Return the error for a definite refusal, which every other member would repeat."""
     details = reason_of(error)
     if error.code() == grpc.StatusCode.NOT_FOUND and "lease" in details:
         return LeaseGoneError(f"etcd: {details}")
-    if error.code() == grpc.StatusCode.PERMISSION_DENIED:
+    if is_denial(error):
         return DeniedError(
             "etcd does not let this program do that: its certificate was revoked, or its role "
             "does not allow it"

@@ -14,6 +14,7 @@ from contextlib import closing
 from typing import Any
 
 from sheepfs.core.errors import UsageError
+from sheepfs.metadata.etcd_errors import is_denial
 from sheepfs.metadata.etcd_member import Member, etcdrpc, grpc
 
 _GAUGES = {
@@ -35,7 +36,7 @@ def read_alarms(client: Any, timeout_s: float) -> dict[int, tuple[str, ...]]:
     try:
         reply = client.maintenancestub.Alarm(etcdrpc.AlarmRequest(action="GET"), max(timeout_s, 0))
     except grpc.RpcError as error:
-        if error.code() != grpc.StatusCode.PERMISSION_DENIED:
+        if not is_denial(error):
             raise
         return {}
     found: dict[int, tuple[str, ...]] = {}

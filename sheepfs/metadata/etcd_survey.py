@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 from urllib.parse import urlsplit
 
+from sheepfs.metadata.etcd_errors import is_denial
 from sheepfs.metadata.etcd_identity import EtcdMember, Identity
 from sheepfs.metadata.etcd_member import Member, etcdrpc, grpc
 from sheepfs.metadata.etcd_space import read_alarms, read_gauges
@@ -33,7 +34,7 @@ def identify(members: Iterable[Member], wait_s: float = MOMENT_S) -> dict[Member
                 if error.code() == grpc.StatusCode.UNAVAILABLE:
                     # The next connection has this program's newest certificate.
                     member.forget(client)
-                elif error.code() == grpc.StatusCode.PERMISSION_DENIED:
+                elif is_denial(error):
                     answers[member] = None
         return answers
 
@@ -81,7 +82,7 @@ def survey(
     try:
         listed = client.clusterstub.MemberList(etcdrpc.MemberListRequest(), timeout_s).members
     except grpc.RpcError as error:
-        if error.code() != grpc.StatusCode.PERMISSION_DENIED:
+        if not is_denial(error):
             raise
         # Etcd 3.5.28 lists its members for root only (etcd-io/etcd issue 21663). A program that
         # may not even read is denied here again.
