@@ -123,6 +123,8 @@ class Local:
         self.peers = Peers(router, self.gate)
         self.joins = Joins(self.gate)
         self.counters = Counters()
+        self._damage: dict[int, int] = {}
+        """Object -> the corrupt blocks found in it, until it is seen to be whole or gone."""
         self.map_changed = trio.Event()
 
     def set_map(self, cluster_map: ClusterMap) -> None:
@@ -165,6 +167,22 @@ class Local:
         """Read an object's table into memory; damage or absence shows at the next access."""
         with suppress(ObjectNotFoundError, CorruptError, RecoveringError):
             await self.disk.read(self.store.sums, oid)
+
+    def found_corrupt(self, oid: int, blocks: int) -> None:
+        """Count an object's blocks that failed their checksums."""
+        self.counters.corrupt_blocks += blocks
+        self._damage[oid] = max(blocks, self._damage.get(oid, 0))
+
+    def unrepaired_blocks(self) -> int:
+        """Return the corrupt blocks of objects that are still damaged.
+
+        The counters cannot tell: a block may be found twice, and an object be replaced or deleted.
+        """
+        for oid in list(self._damage):
+            entry = self.store.get(oid)
+            if entry is None or not (entry.damaged or entry.suspect):
+                del self._damage[oid]
+        return sum(self._damage.values())
 
     async def patch(self, oid: int, patch: Patch, *, data_first: bool = False) -> None:
         """Change a held object. Cancellation: it is a suspect. Raises NoSpaceError, DiskError.

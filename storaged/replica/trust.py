@@ -80,7 +80,7 @@ class Trust:
         """Repair a damaged copy in a task, unless somebody holds it."""
         if self._requests.is_held(oid):
             return
-        self._local.counters.corrupt_blocks += len(error.blocks)
+        self._local.found_corrupt(oid, len(error.blocks))
         log.error("%s: %s; repairing it from a peer", describe_oid(oid), error)
         self._requests.hold(oid)
         self._repairing.add(oid)

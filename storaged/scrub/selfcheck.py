@@ -149,7 +149,7 @@ class SelfCheck:
         what = f"blocks {', '.join(map(str, found.blocks[:8]))}" if found.blocks else "header"
         if oid not in self._pending and oid not in findings.problems:
             findings.found += 1
-            replica.counters.corrupt_blocks += len(found.blocks)
+            replica.local.found_corrupt(oid, len(found.blocks))
             log.warning("%s: damage in %s; repairing it", describe_oid(oid), what)
         damage = self._note_attempt(oid)
         try:

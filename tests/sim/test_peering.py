@@ -204,6 +204,29 @@ def test_an_object_is_kept_that_was_flushed_just_before_its_map():
     tell(story, groups=1, as_it_is=True)
 
 
+def test_health_names_truncated_files_only_until_they_are_replaced():
+    async def story(world, cluster):
+        await prepare(world, cluster)
+        await end(world.nodes, "stop in turn")
+        for node in world.nodes[1:]:
+            spoil(node, None, "truncated")
+        await start(world.nodes)
+        assert await content(cluster) == [NEW] * 3
+        await assert_well(world, cluster, [NEW] * 3)
+        links = list(cluster.router.links.values())
+        assert any([(await link.call_json(Op.STATUS))["corrupt_blocks"] for link in links])
+
+        await end(world.nodes, "stop in turn")
+        for node in world.nodes:
+            spoil(node, None, "truncated")
+        await start(world.nodes)
+        with pytest.raises(OperationError):
+            await content(cluster)
+        assert "not repaired yet" in await health(cluster)
+
+    tell(story, groups=1, as_it_is=True)
+
+
 def test_what_was_deleted_while_a_node_was_away_stays_deleted():
     async def story(world, cluster):
         await prepare(world, cluster)

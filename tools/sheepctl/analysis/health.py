@@ -112,8 +112,11 @@ def assess(
     reasons += zone_reasons(cluster_map)
     reasons += _certificate_reasons(answers)
     reasons += _authority_reasons(answers)
-    if corrupt > repaired:
-        reasons.append(f"{corrupt - repaired} corrupt blocks were found and not repaired yet")
+    # Older daemons report only the two counters.
+    older = [a for a in answers if "unrepaired_blocks" not in a]
+    unrepaired = max(0, _sum(older, "corrupt_blocks") - _sum(older, "repaired_blocks"))
+    if unrepaired := unrepaired + _sum(answers, "unrepaired_blocks"):
+        reasons.append(f"{unrepaired} corrupt blocks were found and not repaired yet")
     unrepairable = sum(int((a.get("scrub") or {}).get("unrepairable") or 0) for a in answers)
     if unrepairable:
         reasons.append(
