@@ -2,7 +2,8 @@
 
 The memory is an anonymous file (memfd_create(2)). Whoever has its descriptor, or gets it from
 another process (sheepfs.mount.keeper), can resume where the last process stopped, even after a
-crash. The file has the mount's write cache, too, in front of the document.
+crash. In front of the document, the file has the mount's write cache, and on some kernels its
+unanswered requests.
 
 Always holds:
 - A change is one record, written by one call: after a SIGKILL it is there as a whole or not at all.
@@ -30,6 +31,8 @@ from sheepfs.write_cache import WriteCache
 
 VERSION = 2
 """2: the state machines of disks. Version 1 has no number in its file."""
+REQUESTS_VERSION = 1
+"""Of the memory for requests. It has a number of its own: who does not know it can still serve."""
 Document = dict[str, Any]
 MergePatch = Mapping[str, Any]
 
@@ -39,11 +42,15 @@ _END = 1
 """Index of the next word: where the last record ends, or will. Older versions do not set it."""
 _VERSION, _VERSION_END = 2, 3
 """Indexes of two more: the version, and where the last record ends that this version wrote."""
+_REQUESTS_VERSION = 4
+"""Index of the next word: the version of the memory for requests; 0 if there is none."""
 _CACHE = mmap.PAGESIZE
 """Where the write cache begins."""
 CACHE_SIZE = 16 << 20
 _RECORDS = _CACHE + CACHE_SIZE
 """Records begin here or later; those of earlier versions did not."""
+REQUESTS_SIZE = 8 << 30
+"""Address space for requests, between the cache and the records. Only what is used takes memory."""
 SLACK = 1 << 20
 """Bytes of records that are kept beyond twice the document."""
 _PUNCH_HOLE = 0x02 | 0x01
@@ -72,6 +79,8 @@ class Journal:
         self.document: Document = {}
         self._start = self._end = self._limit = _RECORDS
         self._places = memoryview(bytearray(32)).cast("Q")
+        self._requests: mmap.mmap | None = None
+        """Never closed: that would drop the process's lock on the file."""
         self.writes = WriteCache()
         self.holds = HoldTable(self.change)
         if file >= 0:
@@ -103,6 +112,19 @@ class Journal:
         self.writes.forget(vdi)
         self.change({HELD: {str(vdi): None}})
 
+    def request_memory(self) -> mmap.mmap:
+        """Return the memory for `sheepfs.mount.unanswered`; the first call makes room for it."""
+        if not self._places[_REQUESTS_VERSION]:
+            # No version touches what lies between the cache and the first record.
+            self._end = max(self._end, _RECORDS + REQUESTS_SIZE)
+            self._shorten()
+            self._punch(_RECORDS, _RECORDS + REQUESTS_SIZE)
+            self._places[_REQUESTS_VERSION] = REQUESTS_VERSION
+        if self._requests is None:
+            self._requests = mmap.mmap(self.file, REQUESTS_SIZE, offset=_RECORDS)
+            self._requests.madvise(mmap.MADV_DONTDUMP)  # A core dump would fill all of it.
+        return self._requests
+
     def _read(self) -> None:
         """Read what is there."""
         header = os.pread(self.file, _START.size, 0)
@@ -111,7 +133,10 @@ class Journal:
             os.pwrite(self.file, header, 0)
             os.ftruncate(self.file, _RECORDS)
         (self._start,) = _START.unpack(header)
-        size = max(os.fstat(self.file).st_size - self._start, 0)
+        size = 0
+        if os.fstat(self.file).st_size > self._start:
+            # Behind a hole is the copy of a process that was killed while it moved the records.
+            size = os.lseek(self.file, self._start, os.SEEK_HOLE) - self._start
         records = os.pread(self.file, size, self._start)
         # A killed writer may have left a partial record after the last newline.
         whole = records[: records.rfind(b"\n") + 1]
@@ -145,21 +170,27 @@ class Journal:
         os.pwrite(self.file, _START.pack(start), 0)
         self._start = start
         self._limit = self._end + (self._end - start) + SLACK
-        _libc.fallocate(
-            self.file, _PUNCH_HOLE, ctypes.c_int64(former), ctypes.c_int64(start - former)
-        )
+        self._punch(former, start)
+
+    def _punch(self, start: int, end: int) -> None:
+        _libc.fallocate(self.file, _PUNCH_HOLE, ctypes.c_int64(start), ctypes.c_int64(end - start))
 
 
 def check_version(file: int) -> None:
     """Raise UsageError if this process cannot take over a journal."""
-    words = memoryview(os.pread(file, 32, 0).ljust(32, b"\0")).cast("Q")
+    words = memoryview(os.pread(file, 40, 0).ljust(40, b"\0")).cast("Q")
     # Before there was a write cache, records began right after the first word.
-    version = words[_VERSION] if words[0] >= _RECORDS else 0
-    if version > VERSION:
-        raise UsageError(
-            f"the mount's journal has version {version}, and this sheepfs knows up to {VERSION}:"
-            " start the newer one again, or stop the mount first"
-        )
+    if words[0] < _RECORDS:
+        return
+    for what, version, known in (
+        ("journal", words[_VERSION], VERSION),
+        ("list of requests", words[_REQUESTS_VERSION], REQUESTS_VERSION),
+    ):
+        if version > known:
+            raise UsageError(
+                f"the mount's {what} has version {version}, and this sheepfs knows up to {known}:"
+                " start the newer one again, or stop the mount first"
+            )
 
 
 def create_file() -> int:

@@ -80,7 +80,7 @@ good to know:
   SIGTERM flushes, then unmounts; a second one does not wait for flushes. While programs have files
   open, SIGTERM only logs which ones; SIGQUIT unmounts anyway.
   SIGUSR1 flushes and hands the mount, with all open files, to the next `sheepfs MOUNTPOINT`; until
-  then programs wait. They also wait if this process is killed (Linux 6.9 and later).
+  then programs wait. They also wait if this process is killed.
   df and findmnt show the mount as sheepfs of type fuse.glusterfs: libvirt moves running VMs
   only between mounts of a type that it knows. -o subtype=sheepfs gives it a type of its own.
   A mount by root is for all users. New disks have mode 0600: chown or chmod a disk to share it.

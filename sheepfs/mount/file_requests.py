@@ -168,7 +168,7 @@ class Requests:
             else:
                 replied(code)
 
-        appends = bool(flags & _O_APPEND and not unique & protocol.RESENT)
+        appends = bool(flags & _O_APPEND and not replies.is_repeated(unique))
         if handle.may_change and size <= LARGE and node.volume.throttle is None and not appends:
             holder.in_flight += 1
             node.volume.write(offset, data, written)

@@ -101,12 +101,17 @@ class Seek(IntEnum):
     HOLE = 4
 
 
+NO_REPLY = frozenset({Op.FORGET, Op.BATCH_FORGET, Op.INTERRUPT, Op.DESTROY})
+"""Requests that are not answered."""
+_INTERRUPT_BIT = 1
+"""Requests have even numbers; with this bit, it is the number of an INTERRUPT about one."""
 RESENT = 1 << 63
 """In a request's number: the kernel sends it again; it may have been carried out before."""
 IN_HEADER = struct.Struct("<IIQQIIIHH")
 """len, opcode, unique, nodeid, uid, gid, pid, total_extlen, padding."""
 IN_ADDRESS = struct.Struct("<4xIQQ")
 """Of that header: operation, number of the request, node."""
+IN_LENGTH = struct.Struct("<I")
 IN_HEADER_SIZE = IN_HEADER.size
 _PROCESS = struct.Struct("<I")
 _PROCESS_AT = 32
@@ -321,6 +326,16 @@ def encode_changed(node: int) -> bytes:
 def encode_resend() -> bytes:
     """Return the notification that makes the kernel resend unanswered requests (6.9)."""
     return OUT_HEADER.pack(OUT_HEADER_SIZE, _NOTIFY_RESEND, 0)
+
+
+def encode_interrupt_reply(unique: int, code: int) -> bytes:
+    """Return the reply to an INTERRUPT about a request, whether or not there was one.
+
+    It leaves the request as it is, and fails with ENOENT unless the request waits for its reply.
+    With `code` EAGAIN, an INTERRUPT that was sent is sent again.
+    Source: fs/fuse/dev.c, fuse_dev_do_write.
+    """
+    return encode_error(unique | _INTERRUPT_BIT, code)
 
 
 def set_process(request: bytearray, number: int) -> None:

@@ -19,6 +19,7 @@ log = logging.getLogger(__name__)
 
 AT_ONCE = 8
 """After a round with a single reply, this many replies are written without delay."""
+_header = protocol.OUT_HEADER.unpack_from
 
 
 class Replies:
@@ -34,6 +35,10 @@ class Replies:
         self._device = device
         self.answered = 0
         """Requests whose reply the kernel has taken."""
+        self.repeated: set[int] = set()
+        """Requests that an earlier process left in the journal."""
+        self.on_ended: Callable[[int], None] | None = None
+        """Called with the number of a request once the kernel no longer waits for its reply."""
         self._nursery = nursery
         self._interrupts = interrupts
         self._poller = poller.current()
@@ -43,6 +48,14 @@ class Replies:
     def close(self) -> None:
         """Drop all later replies: the device is about to close, and its number may be reused."""
         self._device = -1
+
+    def is_repeated(self, unique: int) -> bool:
+        """Return whether an earlier process may have carried out a request."""
+        return bool(unique & protocol.RESENT) or unique in self.repeated
+
+    def is_pending(self, unique: int) -> bool:
+        """Return whether the kernel has handed a request over and still waits for its reply."""
+        return self.notify(protocol.encode_interrupt_reply(unique, 0))
 
     def send_soon(self, reply: bytes) -> None:
         """Write a reply after the current batch of requests is handled.
@@ -68,21 +81,26 @@ class Replies:
     def _write(self, reply: bytes) -> None:
         try:
             os.write(self._device, reply)
-            self.answered += 1
         except OSError as error:
-            self._refused(error)
+            self._refused(error, reply)
+            return
+        self.answered += 1
+        if self.on_ended:
+            self.on_ended(_header(reply)[2])
 
     def send(self, parts: Sequence[Buffer]) -> bool:
         """Write a reply to the kernel; False if the request is gone (interrupted, unmounted)."""
         try:
             os.writev(self._device, parts)
         except OSError as error:
-            self._refused(error)
+            self._refused(error, parts[0])
             return False
         self.answered += 1
+        if self.on_ended:
+            self.on_ended(_header(parts[0])[2])
         return True
 
-    def _refused(self, error: OSError) -> None:
+    def _refused(self, error: OSError, reply: Buffer) -> None:
         """Log a malformed reply, but not one that merely came too late."""
         # ENOENT: interrupted meanwhile, or a file that the kernel does not know. The others: the
         # mount is gone.
@@ -90,6 +108,9 @@ class Replies:
         if not is_late and self._device >= 0:
             # A reply that the kernel refuses leaves a program hanging: that must be seen.
             log.error("the kernel refused a reply: %s", error)
+        # A reply that was dropped after `close` is the next process's to give.
+        if self.on_ended and self._device >= 0:
+            self.on_ended(_header(reply)[2])
 
     def fail(self, unique: int, code: int) -> bool:
         """Reply with errno `code`, or with success and nothing else if it is 0."""

@@ -4,8 +4,8 @@ Always holds:
 - Whatever ends the mount, every open volume is flushed and detached before the device is closed.
 - The mount leaves the tree while requests are still served, so that unmounting cannot hang on us.
 - Before a handover, the process answers every request it has read and flushes every volume. If that
-  takes too long it exits anyway, and the next one recovers as after a crash: the kernel resends
-  unanswered requests.
+  takes too long it exits anyway, and the next one recovers as after a crash: it gets the
+  unanswered requests again.
 - A mount without a keeper is never handed over: it would end, and programs would lose their files.
 """
 

@@ -6,6 +6,8 @@ Always holds:
 - A request is answered here or passed on, never both; its number is never reused by the kernel.
 - libfuse knows nothing of the process that served the mount before: the kernel's original INIT
   request is replayed to it.
+- A request that a process leaves unanswered reaches the next one: the kernel resends it, or, if it
+  cannot, the journal has it (unanswered.py). Never both.
 - Nothing libfuse does can hold up the data path: what it is slow to take waits in a queue.
 - libfuse's socket never fills: its thread is ours, so a blocking write there would deadlock.
   READDIR replies are therefore kept small and few at a time.
@@ -32,6 +34,7 @@ from sheepfs.mount.file_requests import Requests
 from sheepfs.mount.handles import Handles
 from sheepfs.mount.protocol import InitFlag, Op
 from sheepfs.mount.replies import Replies
+from sheepfs.mount.unanswered import Unanswered
 
 log = logging.getLogger(__name__)
 
@@ -47,7 +50,6 @@ INTERRUPT_GRACE_S = 10.0
 """A request that a signal interrupted and that is still not done after this fails with EINTR, so
 that a stalled cluster leaves no process that cannot be killed. Its work is then cancelled. If this
 were shorter than normal stalls, harmless signals would fail I/O."""
-_NO_REPLY = frozenset({Op.FORGET, Op.BATCH_FORGET, Op.INTERRUPT, Op.DESTROY})
 _READDIRS = frozenset({Op.READDIR, Op.READDIRPLUS})
 _OPENS = frozenset({Op.OPEN, Op.CREATE})
 _REMOVALS = frozenset({Op.UNLINK, Op.RENAME, Op.RENAME2})
@@ -83,7 +85,8 @@ class Tap:
         libfuse: our end of the pair whose other end libfuse has.
         handles: the open files.
         nursery: for requests that must wait.
-        journal: keeps the kernel's INIT request for the next process.
+        journal: keeps the kernel's INIT request for the next process, and all that it cannot
+            resend.
         ready: called when the kernel has been greeted and the mount works.
     """
 
@@ -115,6 +118,8 @@ class Tap:
         self._readdirs = 0
         self._readdirs_later: deque[bytes] = deque()
         self._offered = InitFlag(0)
+        self._kept: Unanswered | None = None
+        """None if the kernel can resend requests, which costs nothing until it is needed."""
         self._later: dict[int, list[bytes]] = {}
         """VDI -> requests that wait until it is held again, after another process held it."""
         self._reading = trio.CancelScope()
@@ -133,6 +138,8 @@ class Tap:
     def _read(self, read: Callable[[memoryview], int | None], buffer: memoryview) -> bool:
         """Take a burst of requests; return False when the mount is gone."""
         later = self._later
+        if self._kept:
+            read, buffer = partial(self._kept.receive, read), self._kept.buffer
         for _ in range(BURST):
             try:
                 size = read(buffer)
@@ -169,18 +176,20 @@ class Tap:
         if op == Op.INTERRUPT:
             self._interrupt(protocol.decode_interrupt(request))
             return
-        if op not in _NO_REPLY:
+        if op not in protocol.NO_REPLY:
             self._passed[unique] = op
             self._asked += 1
             request = self._number(unique, request)
         if op == Op.INIT:
             self._offered = protocol.decode_init_flags(request)
             self._journal.change({"init": request.hex()})
-        elif op in _OPENS and unique & protocol.RESENT:
+            if not self._offered & InitFlag.HAS_RESEND and self._journal.file >= 0:
+                self._keep_requests()
+        elif op in _OPENS and self._replies.is_repeated(unique):
             message = bytearray(request)
             if op == Op.CREATE:
                 protocol.allow_existing(message)
-            self._handles.forget_request(unique)
+            self._handles.forget_request(unique | protocol.RESENT)
             request = memoryview(message)
         elif op in _READDIRS:
             message = bytearray(request)
@@ -200,6 +209,11 @@ class Tap:
 
     # -- from one process to the next -----------------------------------------------------------
 
+    def _keep_requests(self) -> None:
+        """Keep all further requests. The kernel sends none until INIT has its reply."""
+        self._kept = Unanswered(self._journal.request_memory())
+        self._replies.on_ended = self._kept.forget
+
     async def go_on(self) -> None:
         """Take over from the previous process; call this before `serve_kernel`.
 
@@ -213,11 +227,21 @@ class Tap:
         for vdi in self._handles.to_resume():
             self._later[vdi] = []
             self._nursery.start_soon(self._hold_again, vdi)
-        if not self._replies.notify(protocol.encode_resend()):
-            log.warning(
-                "this kernel (older than 6.9) does not resend unanswered requests: if the previous "
-                "process was killed, programs may wait for ever"
-            )
+        if self._kept:
+            for request in self._kept.recover(self._replies.is_pending):
+                self._repeat(request)
+        elif not self._replies.notify(protocol.encode_resend()):
+            log.warning("the kernel does not resend unanswered requests: programs may hang")
+
+    def _repeat(self, request: bytes) -> None:
+        op, unique, node = _address(request)
+        self._replies.repeated.add(unique)
+        # If the previous process took an INTERRUPT with it, the program could not be killed.
+        self._replies.notify(protocol.encode_interrupt_reply(unique, errno.EAGAIN))
+        if node in self._later:
+            self._later[node].append(request)
+        else:
+            self._take(op, unique, memoryview(request))
 
     async def _hold_again(self, vdi: int) -> None:
         await self._handles.go_on(vdi)
@@ -232,7 +256,7 @@ class Tap:
         for node in self._handles.nodes.values():
             if node.volume.throttle is not None:
                 node.volume.throttle.set(0, 0)
-        if not self._offered & InitFlag.HAS_RESEND:
+        if not self._passes_requests_on():
             self._requests.locks.interrupt_all()
         with trio.move_on_after(FINISH_S):
             while True:
@@ -241,9 +265,12 @@ class Tap:
                 await trio.sleep(FINISH_POLL_S)
         log.warning("%d requests are left to the next process", self._unanswered())
 
+    def _passes_requests_on(self) -> bool:
+        return bool(self._kept or self._offered & InitFlag.HAS_RESEND)
+
     def _unanswered(self) -> int:
         held = sum(len(requests) for requests in self._later.values())
-        waiting = self._requests.locks.waiting if self._offered & InitFlag.HAS_RESEND else ()
+        waiting = self._requests.locks.waiting if self._passes_requests_on() else ()
         return self._asked + held - self._replies.answered - len(waiting)
 
     # -- tap -> libfuse -------------------------------------------------------------------------
@@ -278,10 +305,22 @@ class Tap:
     async def _fail_if_stalled(self, unique: int) -> None:
         await trio.sleep(INTERRUPT_GRACE_S)
         self._requests.withdraw(unique)
+        self._withdraw_held(unique)
         # If a task is working on it, that task replies. Otherwise the kernel knows if it is
         # pending.
         if self._handles.interrupts.end(unique) or self._replies.fail(unique, errno.EINTR):
             log.warning("a program was interrupted in a request that makes no progress")
+
+    def _withdraw_held(self, unique: int) -> None:
+        """Never start a request that fails while its VDI is being attached again."""
+        for requests in self._later.values():
+            for request in requests:
+                op, number, _ = _address(request)
+                # A file is closed even if close(2) fails, and its locks must end.
+                if number == unique and op != Op.FLUSH:
+                    requests.remove(request)
+                    self._asked += 1
+                    return
 
     # -- libfuse -> kernel ----------------------------------------------------------------------
 
@@ -303,7 +342,7 @@ class Tap:
             self._handles.interrupts.forget(unique)
             if op in _OPENS:
                 self._reply_open(op, unique, bytearray(view[:size]))
-            elif op in _REMOVALS and unique & protocol.RESENT and code == -errno.ENOENT:
+            elif op in _REMOVALS and code == -errno.ENOENT and self._replies.is_repeated(unique):
                 # The previous process did it, but died before replying.
                 self._replies.fail(unique, 0)
             elif op == Op.INIT:

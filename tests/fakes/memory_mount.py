@@ -7,6 +7,8 @@ MEMORY_OLD_COPY=1, the kernel's 64-bit COPY_FILE_RANGE is unknown, as before Lin
 MEMORY_PATIENCE, after how many seconds a program is told that it was interrupted;
 MEMORY_STATE, a file that keeps the "cluster" from one process to the next; MEMORY_KILL, behind
 what (`create NAME`, or a line of the journal) the process is killed;
+MEMORY_NO_RESEND=1, the kernel cannot resend requests; with it, MEMORY_KEEP_NOTHING=1 and
+MEMORY_DIE_AFTER (`read WRITE`) do what old_kernel.py says;
 MEMORY_STUCK=1, what is open can never be flushed at the end;
 MEMORY_CONTROL, a socket on which it does what another host would do (`control`):
 
@@ -30,6 +32,7 @@ from pathlib import Path
 
 import trio
 
+from fakes import old_kernel
 from fakes.memory_backend import BLOCK, MemoryCluster, MemoryNamespace, memory_namespace
 from sheepfs.core.errors import UnreachableError
 from sheepfs.journal import Journal
@@ -172,4 +175,10 @@ async def connect(
 
 
 if __name__ == "__main__":
+    if os.environ.get("MEMORY_NO_RESEND") == "1":
+        old_kernel.hide_resend()
+    if os.environ.get("MEMORY_KEEP_NOTHING") == "1":
+        old_kernel.keep_nothing()
+    if death := os.environ.get("MEMORY_DIE_AFTER", "").split():
+        old_kernel.die_after(death[0], Op[death[1]])
     sys.exit(main(connect=connect))

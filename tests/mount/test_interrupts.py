@@ -16,6 +16,7 @@ from sheepfs.core.backend import Done
 from sheepfs.journal import Journal
 from sheepfs.mount import protocol
 from sheepfs.mount.handles import Handles
+from sheepfs.mount.protocol import Op
 from sheepfs.mount.tap import INTERRUPT_GRACE_S, Tap, socketpair
 from sheepfs.mount.window import WINDOW_BYTES
 
@@ -65,4 +66,27 @@ async def test_a_write_that_was_interrupted_in_the_queue_never_starts(
             await trio.sleep(INTERRUPT_GRACE_S + 1)
             started[1](0)
             assert list(started) == [1, 3]
+        await handles.shut_down()
+
+
+async def test_a_write_that_was_interrupted_while_its_disk_was_resumed_never_starts(
+    nursery: trio.Nursery, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with memory_namespace(MemoryCluster(), asynchronous=True) as namespace:
+        vdi = (await namespace.create("vm.raw", 0o600, os.getuid(), os.getgid())).id
+        handles = Handles(namespace, nursery, Journal())
+        kernel, libfuse = socketpair()
+        with kernel, libfuse:
+            tap = Tap(kernel.fileno(), libfuse, handles, nursery, Journal(), lambda: None)
+            started: list[int] = []
+            monkeypatch.setattr(tap, "_take", lambda op, unique, request: started.append(unique))
+            tap._later[vdi] = [
+                protocol.IN_HEADER.pack(0, op, number, vdi, 0, 0, 0, 0, 0)
+                for number, op in ((2, Op.WRITE), (4, Op.WRITE), (6, Op.FLUSH))
+            ]
+            tap._interrupt(2)
+            tap._interrupt(6)
+            await trio.sleep(INTERRUPT_GRACE_S + 1)
+            await tap._hold_again(vdi)
+            assert started == [4, 6]
         await handles.shut_down()
