@@ -1,0 +1,117 @@
+"""A mount's process is killed on Debian's own kernel, in QEMU: Linux 6.1 on Debian 12.
+
+The guest runs tests of tests/mount/test_without_resend.py with this machine's Python. Its clock
+counts instructions, so a busy machine changes nothing but how long that takes.
+"""
+
+from __future__ import annotations
+
+import compileall
+import shutil
+import subprocess
+import sys
+import sysconfig
+from pathlib import Path
+
+import pytest
+
+from e2e import guest
+from e2e.soak import slow
+
+pytestmark = slow
+
+IMPORTS = "import fakes.memory_mount, mount.test_without_resend"
+ALWAYS = (
+    "test_a_write_that_was_just_read_is_carried_out_by_the_next_process",
+    "test_a_write_that_was_just_answered_never_covers_newer_data",
+    "test_a_signal_that_the_dead_process_was_told_of_still_ends_a_program",
+)
+AT_FULL_LENGTH = ("test_a_program_waits_for_its_lock_through_several_processes",)
+INIT = """#!/bin/busybox sh
+/bin/busybox --install -s /bin
+mount -t proc none /proc; mount -t sysfs none /sys; mount -t devtmpfs none /dev
+for module in /modules/*; do insmod $module; done
+PATH=/bin PYTHONPATH=/src:/src/tests {python} -u /run_tests.py {tests}
+poweroff -nf
+"""
+RUN_TESTS = """
+import os, pathlib, sys, tempfile
+from fakes.mount_process import MountProcess
+from mount import test_without_resend
+
+for name in sys.argv[1:]:
+    mount = MountProcess(pathlib.Path(tempfile.mkdtemp()))
+    getattr(test_without_resend, name)(mount)
+    print("PASSED", name, "on Linux", os.uname().release)
+"""
+
+
+def imported_packages() -> list[Path]:
+    """Return the installed packages that the guest needs; all of them would take long to unpack."""
+    code = f"{IMPORTS}, sys\nfor m in [*sys.modules.values()]: print(vars(m).get('__file__'))"
+    files = subprocess.check_output(
+        [sys.executable, "-c", code], cwd=guest.REPOSITORY / "tests", text=True
+    )
+    site = Path(sysconfig.get_path("purelib"))
+    inside = [Path(file) for file in files.splitlines() if Path(file).is_relative_to(site)]
+    return sorted({site / file.relative_to(site).parts[0] for file in inside})
+
+
+def copy(source: Path, target: Path) -> None:
+    target.parent.mkdir(parents=True, exist_ok=True)
+    if source.is_dir():
+        unneeded = shutil.ignore_patterns("test", "_tests", "config-*", "site-packages", "sitecus*")
+        shutil.copytree(source, target, ignore=unneeded, ignore_dangling_symlinks=True)
+    else:
+        shutil.copy2(source, target)
+
+
+def build_initramfs(directory: Path, tests: tuple[str, ...]) -> Path:
+    root, python = directory / "root", Path(sys.executable).resolve()
+    for name in ("proc", "sys", "dev", "tmp", "modules"):
+        (root / name).mkdir(parents=True)
+    for name in ("sheepfs", "tests/fakes", "tests/mount"):
+        copy(guest.REPOSITORY / name, root / "src" / name)
+    compileall.compile_dir(root / "src", quiet=1)
+    for package in imported_packages():
+        copy(package, root / "src" / package.name)
+    stdlib = Path(sysconfig.get_path("stdlib"))
+    copy(stdlib, root / stdlib.relative_to("/"))
+    busybox = shutil.which("busybox") or "/bin/busybox"
+    copy(Path(busybox), root / "bin" / "busybox")
+    linked = [python, *root.rglob("*.so")]
+    needed = {library for file in linked for library in guest.libraries(str(file))}
+    for file in {python, *needed}:
+        if file.is_file() and not file.is_relative_to(root):
+            copy(file, root / file.relative_to("/"))
+    for number, module in enumerate(guest.module_closure(["fuse"])):
+        (root / "modules" / f"{number}.ko").write_bytes(guest.read_module(module))
+    (root / "run_tests.py").write_text(RUN_TESTS)
+    (root / "init").write_text(INIT.format(python=python, tests=" ".join(tests)))
+    (root / "init").chmod(0o755)
+    names = "\n".join(str(path.relative_to(root)) for path in sorted(root.rglob("*")))
+    initramfs = directory / "initramfs.cpio"
+    with initramfs.open("wb") as packed:
+        argv = ["cpio", "--quiet", "-o", "-H", "newc"]
+        subprocess.run(argv, cwd=root, input=names.encode(), stdout=packed, check=True)
+    shutil.rmtree(root)
+    return initramfs
+
+
+def test_programs_outlive_a_killed_mount_on_debians_kernel(tmp_path: Path, soak: bool) -> None:
+    if reason := guest.missing_for_guest():
+        pytest.skip(reason)
+    tests = ALWAYS + AT_FULL_LENGTH if soak else ALWAYS
+    initramfs = build_initramfs(tmp_path, tests)
+    argv = [
+        *("qemu-system-x86_64", "-accel", "tcg", "-icount", "shift=0,sleep=off", "-cpu", "Nehalem"),
+        *("-m", "1024", "-nodefaults", "-display", "none", "-no-reboot", "-serial", "stdio"),
+        *("-kernel", str(guest.kernel_image()), "-initrd", str(initramfs)),
+        *("-append", f"{guest.OPTIONS} mitigations=off"),
+    ]
+    console = subprocess.check_output(
+        argv, stdin=subprocess.DEVNULL, text=True, errors="replace", timeout=1800
+    )
+    initramfs.unlink()
+    print(console)
+    assert all(f"PASSED {name}" in console for name in tests)
