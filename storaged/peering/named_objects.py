@@ -41,7 +41,10 @@ class NamedObjects:
         if (family := await self._family_of(layer)) is None:
             return False
         if family not in self._unsettled:
-            self._unsettled[family] = (await self._catalog.roots.of(family)).unsettled
+            try:
+                self._unsettled[family] = (await self._catalog.roots.of(family)).unsettled
+            except ProtocolError:
+                return True
         return layer in self._unsettled[family]
 
     async def read(self, oid: int) -> None:

@@ -11,7 +11,7 @@ import trio
 from sheepctl.analysis.cluster_check import ClusterCheck
 from sheepctl.analysis.health import assess
 from sheepfs.callbacks import OperationError, completion, read_bytes
-from sheepfs.core.kv import Put, Transaction
+from sheepfs.core.kv import Delete, Put, Transaction
 from sheepfs.core.records import QuarantineRecord, RecoveryRecord
 from sheepfs.core.wire import Op
 from sheepfs.volume import flusher
@@ -472,3 +472,21 @@ def test_of_two_copies_that_start_at_once_one_stays():
         assert node.is_up != clone.is_up
 
     tell(story, as_it_is=True)
+
+
+def test_an_unreadable_record_in_etcd_does_not_stop_peering():
+    async def story(world, cluster):
+        before = await prepare(world, cluster)
+        stale, *good = world.nodes
+        await end(world.nodes)
+        spoil(stale, before[stale], "snapshot")
+        key = f"{world.keys.snapshots}other.raw@broken"
+        world.etcd.commit(Transaction([], [Put(key, b"no record")]))
+        await start([stale])
+        await start(good)
+        with trio.fail_after(60):
+            await world.wait_whole()
+            assert await content(cluster) == [NEW] * 3
+        world.etcd.commit(Transaction([], [Delete(key)]))
+
+    tell(story, groups=1, as_it_is=True)
