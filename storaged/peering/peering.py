@@ -40,6 +40,7 @@ from storaged.peering.named_objects import NamedObjects
 from storaged.peering.peer_queries import Holdings, PeerQueries
 from storaged.peering.peering_notes import Notes
 from storaged.replica.replica import Replica
+from storaged.store.disk import NoDescriptorsError
 
 log = logging.getLogger(__name__)
 
@@ -293,6 +294,8 @@ class Peering:
         for oid in sorted(wanted):
             try:
                 await self._take(group, oid, wanted[oid])
+            except NoDescriptorsError:
+                raise  # It passes, and going on without the copy would give up flushed data.
             except NoSpaceError:
                 left.update(offer.node for offer in wanted[oid])
             if (version := self._replica.local.version(oid)) > own.get(oid, 0):

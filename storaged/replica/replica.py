@@ -21,6 +21,7 @@ from sheepfs.core.errors import (
     DiskError,
     NoSpaceError,
     RecoveringError,
+    RetryableError,
     SheepError,
     Status,
 )
@@ -38,9 +39,11 @@ from storaged.replica.requests import TASK_BYTES, Requests
 from storaged.replica.resync_from_peer import Children, Resyncer
 from storaged.replica.trust import Copies, Trust, copy_map
 from storaged.server import Client
+from storaged.store.disk import NoDescriptorsError
 from storaged.store.entry import StoredObject
 
 _MAKES = FLAG_CREATE | FLAG_COPY
+_NEED_ROOM = frozenset({Op.WRITE, Op.WRITES, Op.PUNCH, Op.DELETE, Op.FLUSH, Op.FENCE})
 _SYNC, _WRITE = Role.SYNC, int(Op.WRITE)
 """For the data path: looking up an enum member costs as much as two calls."""
 
@@ -155,6 +158,9 @@ class Replica:
             return
         if isinstance(error, DiskError):
             self.local.disk.failed(error)
+        elif isinstance(error, NoDescriptorsError) and header.op not in _NEED_ROOM:
+            # Who only reads asks another member, or again; NO_SPACE would be final.
+            error = RetryableError(str(error))
         version = self.local.version(header.oid)
         client.refuse(header, error, version=version)
 

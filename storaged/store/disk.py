@@ -49,6 +49,10 @@ _UNREADABLE = frozenset({errno.EIO, errno.ENODATA, errno.EILSEQ, errno.EUCLEAN, 
 """Errors from a bad sector, or from damage that the file system has detected."""
 
 
+class NoDescriptorsError(NoSpaceError):
+    """No file can be opened just now. Unlike a full disk, that stops reads too."""
+
+
 class DiskSpace(NamedTuple):
     """Size of the file system and what an ordinary user may still write, in bytes."""
 
@@ -420,7 +424,9 @@ def disk_error(error: OSError, what: str) -> SheepError:
         return NoSpaceError(f"{what}: the disk is full")
     if error.errno in _NO_DESCRIPTORS:
         # Nothing is wrong with the disk, and nothing was written.
-        return NoSpaceError(f"{what}: the daemon is out of file descriptors ({error.strerror})")
+        return NoDescriptorsError(
+            f"{what}: the daemon is out of file descriptors ({error.strerror})"
+        )
     return DiskError(f"{what}: {error.strerror or error}")
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 from functools import partial
 from unittest.mock import patch
 
@@ -488,5 +489,50 @@ def test_an_unreadable_record_in_etcd_does_not_stop_peering():
             await world.wait_whole()
             assert await content(cluster) == [NEW] * 3
         world.etcd.commit(Transaction([], [Delete(key)]))
+
+    tell(story, groups=1, as_it_is=True)
+
+
+@pytest.mark.parametrize("short", ["source", "taker"])
+def test_a_newer_copy_is_not_left_out_for_lack_of_descriptors(short):
+    async def story(world, cluster):
+        before = await prepare(world, cluster)
+        stale, good = world.nodes
+        await end(world.nodes)
+        spoil(stale, before[stale], "snapshot")
+        disk = (good if short == "source" else stale).disk
+        adopt = Resyncer.adopt
+        tried = []
+
+        async def short_at_first(*arguments):
+            if not tried:
+                tried.append(True)
+                disk.faults["open"] = errno.EMFILE
+            try:
+                await adopt(*arguments)
+            finally:
+                disk.faults.clear()
+
+        with patch.object(Resyncer, "adopt", short_at_first):
+            await start([stale])
+            await start([good])
+            await world.wait_whole()
+        assert tried
+        await assert_well(world, cluster, [NEW] * 3)
+
+    tell(story, nodes=2, groups=1, as_it_is=True)
+
+
+def test_a_read_goes_on_to_a_member_that_has_descriptors():
+    async def story(world, cluster):
+        await prepare(world, cluster)
+        await end(world.nodes, "stop")
+        await start(world.nodes)
+        await world.wait_whole()
+        for node in world.nodes[1:]:
+            node.disk.faults["open"] = errno.EMFILE
+        assert await content(cluster) == [NEW] * 3
+        for node in world.nodes:
+            node.disk.faults.clear()
 
     tell(story, groups=1, as_it_is=True)
