@@ -140,7 +140,7 @@ class MapReader:
                     log.info("%s: %s", self._name, error)
                     break
                 except ObjectNotFoundError:
-                    if self.map.get(index) != layer or index in self.map.creating:
+                    if self.map.get(index) not in (layer, None) or index in self.map.creating:
                         break
                     if is_last:
                         raise
