@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 from sheepfs.core.errors import CorruptError, ObjectNotFoundError, ProtocolError
 from sheepfs.core.geometry import is_map_object, layer_of
 from sheepfs.metadata.catalog import Catalog
@@ -35,17 +37,18 @@ class NamedObjects:
         roots = await self._catalog.roots.of(family)
         return layer in {*roots.open, *roots.building, *(root.map for root in roots.maps)}
 
-    async def is_unsettled(self, oid: int) -> bool:
+    async def read_unsettled(self, oid: int) -> None:
+        """Read which layers of an object's family have a holder that has not detached."""
+        family = await self._family_of(layer_of(oid))
+        if family is not None and family not in self._unsettled:
+            with suppress(ProtocolError):
+                self._unsettled[family] = (await self._catalog.roots.of(family)).unsettled
+
+    def may_be_unsettled(self, oid: int) -> bool:
         """Return whether a holder may have flushed an object, and not yet the map that names it."""
         layer = layer_of(oid)
-        if (family := await self._family_of(layer)) is None:
-            return False
-        if family not in self._unsettled:
-            try:
-                self._unsettled[family] = (await self._catalog.roots.of(family)).unsettled
-            except ProtocolError:
-                return True
-        return layer in self._unsettled[family]
+        family = self._family.get(layer, -1)
+        return family is not None and layer in self._unsettled.get(family, {layer})
 
     async def read(self, oid: int) -> None:
         """Read the maps that could name an object."""

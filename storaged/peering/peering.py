@@ -277,14 +277,14 @@ class Peering:
 
     async def _is_named(self, oid: int, wait: _Wait) -> bool:
         """Return whether a map may name an object. Raises RetryableError: ask again."""
-        if await self._named.is_unsettled(oid):
-            return True
+        named = self._named
         if wait.maps_since is None:
             wait.maps_since = trio.current_time()
-        if trio.current_time() > wait.maps_since + MAPS_PATIENCE_S:
-            return self._named.may_name(oid)
-        await self._named.read(oid)
-        return self._named.may_name(oid)
+        if trio.current_time() <= wait.maps_since + MAPS_PATIENCE_S:
+            await named.read_unsettled(oid)
+            if not named.may_be_unsettled(oid):
+                await named.read(oid)
+        return named.may_be_unsettled(oid) or named.may_name(oid)
 
     async def _take_all(
         self, group: Group, wanted: Mapping[int, list[Offer]], own: dict[int, int]
