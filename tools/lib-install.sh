@@ -89,7 +89,10 @@ want_build() {
 
 want_test_tools() {
     want fio has_command fio
+    # On any processor, for the machines of tests that boot nothing.
     want qemu-system-x86 has_command qemu-system-x86_64
+    # A guest that boots runs this machine's programs.
+    [ "$(uname -m)" != aarch64 ] || want qemu-system-arm has_command qemu-system-aarch64
     want qemu-utils has_command qemu-io
     # In this package or in qemu-utils, as the release of Debian has it.
     want qemu-system-common has_command qemu-storage-daemon
@@ -147,13 +150,20 @@ install_venv() {
 
 # The guest of the boot test runs Debian's cloud kernel: unpacked into the cache, not installed.
 fetch_guest_kernel() {
-    local directory=$cache_dir/guest-kernel package
+    local directory=$cache_dir/guest-kernel latest package
     compgen -G "$directory/boot/vmlinuz-*" >/dev/null && return 0
     apt_update
-    package=$(apt-cache depends linux-image-cloud-amd64 |
+    latest=linux-image-cloud-$(dpkg --print-architecture)
+    package=$({ apt-cache depends "$latest" || true; } |
         sed -n 's/^ *Depends: \(linux-image-[^ ]*\)$/\1/p' | head -n 1)
-    [ -n "$package" ] || die "apt knows no linux-image-cloud-amd64 (the guest's kernel)"
-    unpack_package "$package" "$directory"
+    if [ -n "$package" ]; then
+        unpack_package "$package" "$directory"
+    else
+        case $latest in
+        *-amd64 | *-arm64) die "apt knows no $latest (the guest's kernel)" ;;
+        *) say "Debian has no $latest: tests that boot a guest are skipped" ;;
+        esac
+    fi
 }
 
 # A test has a real Prometheus look at a cluster. Installed, it would start a service.

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import lzma
+import platform
 import re
 import shutil
 import socket
@@ -23,7 +24,11 @@ MODULES = ("virtio_pci", "virtio_blk", "ext4")
 PROGRAMS = ("mkfs.ext4", "e2fsck", "sqlite3")
 PATH = "/usr/sbin:/sbin:/usr/bin:/bin"
 DRIVE = "cache=none,discard=unmap,detect-zeroes=unmap"
-OPTIONS = "console=ttyS0 quiet panic=-1 oops=panic no_timer_check"
+IS_ARM = platform.machine() == "aarch64"
+EMULATOR = f"qemu-system-{platform.machine()}"
+"""A guest has this machine's kind of processor: it runs this machine's programs."""
+BOARD = ("-machine", "virt", "-cpu", "cortex-a72") if IS_ARM else ()
+OPTIONS = f"console={'ttyAMA0' if IS_ARM else 'ttyS0'} quiet panic=-1 oops=panic no_timer_check"
 """On a busy machine the emulated timer may tick so late that the kernel thinks it is broken."""
 MEMORY_KIB = (512 << 10) + 8
 """No multiple of 256 KiB. With one, QEMU 7.2 sometimes lost what an emulated processor wrote while
@@ -169,7 +174,7 @@ class Guest:
         disk_format = "qcow2" if disk.suffix == ".qcow2" else "raw"
         drive = DRIVE if self.locking else f"{DRIVE},file.locking=off"
         return [
-            *("qemu-system-x86_64", "-accel", "tcg,thread=multi", "-m", f"{MEMORY_KIB}k"),
+            *(EMULATOR, *BOARD, "-accel", "tcg,thread=multi", "-m", f"{MEMORY_KIB}k"),
             *("-nodefaults", "-display", "none", "-no-reboot", "-serial", "stdio"),
             *("-kernel", str(self.kernel), "-initrd", str(self.initramfs)),
             *("-append", f"{OPTIONS} task={task}"),
@@ -208,7 +213,7 @@ def control(socket_path: Path, command: str, **arguments: Any) -> Any:
 
 def missing_for_guest() -> str:
     """Say why no guest can be run here; empty when it can."""
-    for program in ("qemu-system-x86_64", "cpio", *PROGRAMS):
+    for program in (EMULATOR, "cpio", *PROGRAMS):
         if shutil.which(program, path=PATH) is None:
             return f"{program} is not installed"
     return "" if kernel_image() else "no guest kernel: tools/test fetches it"
