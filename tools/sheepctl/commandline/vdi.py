@@ -142,10 +142,20 @@ AREA = Area(
         host. The snapshot is like a disk after a power failure. With --freeze,
         the guest agent of a QEMU on this host flushes and freezes the guest's
         file systems first.
+
+        The agent's socket serves one program, and libvirt and Proxmox VE use it
+        themselves. There, leave --freeze out, and take the snapshot between
+        `virsh domfsfreeze VM` and `virsh domfsthaw VM`, or between
+        `qm guest cmd ID fsfreeze-freeze` and `qm guest cmd ID fsfreeze-thaw`.
         """,
         vdi(nargs="+"),
         Argument("--tag", metavar="TAG", help="its name (default: date and time)"),
-        Argument("--freeze", metavar="QMP_SOCKET", help="QEMU guest agent socket", completer=files),
+        Argument(
+            "--freeze",
+            metavar="AGENT_SOCKET",
+            help="socket of the QEMU guest agent; not QEMU's monitor (QMP)",
+            completer=files,
+        ),
     ),
     Command(
         "clone",
