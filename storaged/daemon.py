@@ -48,6 +48,7 @@ from storaged.membership.own_address import (
     own_host,
 )
 from storaged.membership.twins import TwinError, refuse_twin
+from storaged.membership.unmounted import note_place, refuse_unmounted
 from storaged.store.directory import DataDirectory
 from storaged.store.disk import Disk
 from storaged.store.objects import ObjectStore
@@ -119,6 +120,8 @@ class Daemon:
         try:
             known = DataDirectory.cluster_of(options.data_dir, self._machine.disk)
             config = await self._config(store, keys, known)
+            if self._machine.disk is None and not known:
+                await refuse_unmounted(store, keys, options.data_dir)
             objects = ObjectStore(
                 DataDirectory.open(
                     options.data_dir, cluster=config.cluster, create=True, disk=self._machine.disk
@@ -182,6 +185,8 @@ class Daemon:
         weight = _capacity(objects) if options.weight is None else options.weight
         zone = options.zone or stdlib_socket.gethostname()
         metrics = await TCP.listen(options.metrics) if options.metrics else None
+        if self._machine.disk is None:
+            await note_place(store, keys, node, options.data_dir)
         announcer = Announcer(
             *(store, keys, config.cluster, node, address, zone, weight),
             ended=objects.directory.ended,

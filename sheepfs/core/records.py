@@ -103,12 +103,15 @@ class ClusterConfig(Record):
 
 @dataclass(frozen=True, slots=True)
 class NodeRecord(Record):
-    """`nodes/<id>`: permanent facts of a node; the id is never reused."""
+    """`nodes/<id>`: a node, and where its data was at its last start; the id is never reused."""
 
     id: int
     uuid: str
     """Written to the data directory too: the two must agree."""
     created: float = 0.0
+    host: str = field(default="", metadata=LATER)
+    directory: str = field(default="", metadata=LATER)
+    mount_point: str = field(default="", metadata=LATER)
 
 
 @dataclass(frozen=True, slots=True)
