@@ -19,7 +19,7 @@ from sheepfs.core.keys import Keys
 from sheepfs.core.kv import Delete, Put, Transaction, Unchanged
 from sheepfs.core.records import IdentityRecord, SecurityRecord
 from sheepfs.identity.authority import DAYS, Authority
-from sheepfs.identity.credentials import role_of
+from sheepfs.identity.credentials import TOKEN, role_of
 from sheepfs.identity.private_key import PublicKey
 from sheepfs.identity.roles import Role
 from sheepfs.metadata.etcd import Etcd
@@ -170,9 +170,13 @@ class Identities:
                 await self.revoke(who)
 
     async def forget_ended(self) -> None:
-        """Remove identities whose last certificate has expired."""
+        """Remove identities whose last certificate has expired, but for storage hosts.
+
+        Those may have renewed theirs without the cluster, which they tell at their next upkeep.
+        """
         for who in await self.all():
-            if who.until < time.time():
+            is_host = who.role == Role.NODE.value and who.name != TOKEN
+            if who.until < time.time() and not is_host:
                 await self._store.commit(Transaction([], [Delete(self._keys.identity(who.id))]))
                 await self._users.remove(who.id)
 

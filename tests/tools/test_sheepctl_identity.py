@@ -152,3 +152,38 @@ async def test_nobody_gets_the_certificate_of_another(
     with pytest.raises(TerminalError, match="was given a certificate of host1"):
         await enrollment.renew(session, tmp_path / "prometheus", now=True)
     assert describe(tmp_path / "prometheus") == before
+
+
+def test_an_expired_certificate_is_renewed_from_the_files_of_etcd(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    ours, foreign, host = Authority.create("a"), Authority.create("b"), tmp_path / "host1"
+    ours.issue(new_id(Role.NODE), "host1", host, days=0, addresses=["10.0.0.1"])
+    before = describe(host)
+    database = tmp_path / "etcd/member/snap/db"
+    database.parent.mkdir(parents=True)
+    line = f"renew {host} --etcd-data {tmp_path / 'etcd'}"
+    database.write_bytes(json.dumps(foreign.pack()).encode())
+    assert run(line) == 1
+    assert "`sheepctl join` with a new token" in capsys.readouterr().err
+    packed = json.dumps(ours.pack()).encode()
+    database.write_bytes(b"\0".join([packed[:300], packed, database.read_bytes()]))
+    assert run(line) == 0
+    after = describe(host)
+    assert not after.is_over
+    assert after._replace(until=before.until) == before
+    assert enrollment.is_renewal_due(host), "so that the next upkeep tells the cluster"
+
+
+async def test_a_storage_host_is_not_forgotten_when_its_certificate_expires(
+    fake_etcd: FakeEtcd, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def remove(*_: Any) -> None:
+        pass
+
+    monkeypatch.setattr("sheepfs.metadata.etcd_users.EtcdUsers.remove", remove)
+    identities = Identities(cast(Any, fake_etcd), KEYS)
+    for role, name in ((Role.NODE, "host1"), (Role.NODE, TOKEN), (Role.MOUNT, "host2")):
+        await identities.register(new_id(role), name, 1.0)
+    await identities.forget_ended()
+    assert [who.name for who in await identities.all()] == ["host1"]

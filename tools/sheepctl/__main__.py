@@ -13,6 +13,15 @@ from sheepctl.commandline.parser import build_parser
 from sheepfs.service import find_cluster, find_identity, run_program
 
 
+def _blame_certificate() -> None:
+    """Say so if this program's certificate has expired: etcd then seems not to answer."""
+    from sheepfs.net.transport import TCP
+
+    if TCP.identity is not None and TCP.identity.me.is_over:
+        advice = "this host's certificate has expired: run `sheepctl identity renew`"
+        print(f"sheepctl: {advice}", file=sys.stderr)
+
+
 def _run(arguments: argparse.Namespace) -> int:
     # Imported late: --help and completion stay fast.
     import importlib
@@ -24,6 +33,7 @@ def _run(arguments: argparse.Namespace) -> int:
     from sheepfs.core.errors import (
         SheepError,
         SnapshotProtectedError,
+        UnreachableError,
         UsageError,
         VdiExistsError,
         VdiNotFoundError,
@@ -46,6 +56,8 @@ def _run(arguments: argparse.Namespace) -> int:
         error = first_error(raised)
         if isinstance(error, SheepError):
             print(f"sheepctl: {error}", file=sys.stderr)
+        if isinstance(error, UnreachableError):
+            _blame_certificate()
         for note in notes_of(raised):
             print(f"sheepctl: {note}", file=sys.stderr)
         if isinstance(error, SheepError):

@@ -101,9 +101,18 @@ AREA = Area(
         `sheepctl identity rotate` is waiting for this certificate, it is renewed at
         once, and its owner then trusts the new authority. `sheepctl cluster status`
         warns a month before a certificate expires.
+
+        If it has expired, root can still renew it on a host that keeps metadata:
+        the authority is then read from etcd's files. Other hosts join again.
         """,
         Argument("directory", metavar="DIR", nargs="?", completer=files, help=_OWN),
         _AUTHORITY,
+        Argument(
+            "--etcd-data",
+            metavar="DIR",
+            completer=files,
+            help="etcd's data, for an expired certificate (default /var/lib/etcd/default)",
+        ),
         flag("--force", "renew it now"),
     ),
     Command(

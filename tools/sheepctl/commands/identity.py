@@ -9,10 +9,12 @@ from pathlib import Path
 
 from sheepctl.cluster_session import Answers, Session, open_session
 from sheepctl.output import answer, moment, print_facts, print_json, print_table
-from sheepctl.setup.enrollment import is_renewal_due, read_key, renew
+from sheepctl.setup.enrollment import is_renewal_due, read_key, refuse_expired, renew
+from sheepctl.setup.host_etcd import DATA
+from sheepctl.setup.stored_authority import stored_authority
 from sheepfs.core.errors import TerminalError, UsageError
 from sheepfs.core.records import IdentityRecord, Rotation
-from sheepfs.identity.authority import Authority, new_id
+from sheepfs.identity.authority import DAYS, Authority, new_id
 from sheepfs.identity.credentials import describe
 from sheepfs.identity.files import CERTIFICATE, KEY, replace
 from sheepfs.identity.roles import Role
@@ -21,6 +23,8 @@ from sheepfs.metadata.identities import DAY_S, Identities
 from sheepfs.net.transport import TCP
 
 MOST_DAYS = 3650
+STOPGAP_DAYS = DAYS // 4
+"""So few that the next upkeep renews the certificate again, and the cluster learns of it."""
 _STEPS = {
     Rotation.TRUST: "all must trust the new authority, too",
     Rotation.RENEW: "all must get certificates of the new authority",
@@ -93,12 +97,13 @@ async def identity_renew(arguments: Namespace) -> int:
     directory = _directory(arguments)
     if arguments.authority:
         is_renewed = arguments.force or is_renewal_due(directory)
-    if arguments.authority and is_renewed:
-        me, key = describe(directory), read_key(directory).public_key()
-        authority = Authority.load(Path(arguments.authority))
-        new = authority.certify(me.id, me.name, key, addresses=me.addresses)
-        replace(directory / CERTIFICATE, new)
-    elif not arguments.authority:
+        if is_renewed:
+            _sign(directory, Authority.load(Path(arguments.authority)), DAYS)
+    elif describe(directory).is_over and (stored := _stored(arguments, directory)):
+        _sign(directory, stored, STOPGAP_DAYS)
+        is_renewed = True
+    else:
+        refuse_expired(directory)
         # The cluster issues the certificate for the id that the caller authenticates with.
         TCP.use_identity(directory)
         async with open_session(arguments) as session:
@@ -110,6 +115,20 @@ async def identity_renew(arguments: Namespace) -> int:
         {"renewed": is_renewed, "until": until},
         f"{directory} {what} until {moment(until)}",
     )
+
+
+def _stored(arguments: Namespace, directory: Path) -> Authority | None:
+    """Return the authority in this host's etcd, if it is to renew an expired certificate."""
+    # The cluster forgets other identities once they have expired.
+    if describe(directory).role is not Role.NODE:
+        return None
+    return stored_authority(Path(arguments.etcd_data or DATA), directory)
+
+
+def _sign(directory: Path, authority: Authority, days: int) -> None:
+    """Renew a certificate without asking the cluster."""
+    me, key = describe(directory), read_key(directory).public_key()
+    replace(directory / CERTIFICATE, authority.certify(me.id, me.name, key, days, me.addresses))
 
 
 async def identity_rotate(arguments: Namespace) -> int:

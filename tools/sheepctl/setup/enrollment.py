@@ -12,6 +12,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from sheepctl.cluster_session import Session
 from sheepctl.setup.etcd_restart import EtcdRestart
+from sheepctl.setup.host_etcd import DATA
 from sheepctl.setup.host_plan import IDENTITY, share_identity
 from sheepctl.setup.steps import sync
 from sheepfs.core.errors import MALFORMED, ProtocolError, TerminalError, UsageError
@@ -141,6 +142,18 @@ async def give_up_certificate(session: Session) -> None:
             return
         reason = f"node {node.id}: {answer}"
     raise TerminalError(f"this host's certificate is not revoked: {reason}")
+
+
+def refuse_expired(directory: Path) -> None:
+    """Raise TerminalError, with the remedy, if a certificate has expired: nobody would answer."""
+    if (me := describe(directory)).is_over:
+        day = time.strftime("%Y-%m-%d", time.localtime(me.until))
+        raise TerminalError(
+            f"the certificate in {directory} expired on {day}. If this host's clock is right: as"
+            " root, run `sheepctl identity renew` on each host that keeps metadata (with"
+            f" --etcd-data DIR if etcd's data is not in {DATA}); other hosts then `sheepctl join`"
+            " with a new token. With a saved authority: `sheepctl identity renew --authority DIR`"
+        )
 
 
 def is_renewal_due(directory: Path) -> bool:
