@@ -46,6 +46,7 @@ class Keys:
         self.curves = self.root + "curves/"
         self.identities = self.root + "identities/"
         self.etcd_restart = self.root + "etcd-restart"
+        self.stopping = self.root + "stopping/"
         self.instances = self.root + "instances/"
         self.instance_requests = self.root + "instance-requests/"
         secrets = f"/sheepfs-secrets/{cluster}/"

@@ -6,17 +6,20 @@ import json
 import shutil
 import struct
 import subprocess
+from argparse import Namespace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from sheepctl.commands import cluster_setup, join
 from sheepctl.setup import enrollment, host_etcd, host_plan, steps
 from sheepctl.setup.host_plan import check_address, own_address
 from sheepctl.setup.steps import Step, carry_out, with_settings, without_settings
 from sheepctl.setup.token import Token
 from sheepfs.core.errors import TerminalError, UsageError
 from sheepfs.identity.authority import Authority
+from sheepfs.identity.roles import Role
 
 TOKEN = Token("prod", "https://10.0.0.1:2379", {"identity.key": "secret\n" * 30})
 
@@ -193,3 +196,40 @@ def test_a_second_host_of_the_same_name_is_told_so(
     with pytest.raises(UsageError, match="hostnamectl set-hostname"):
         host_etcd.HostEtcd("10.0.0.2", tmp_path).join(["10.0.0.1"])
     assert all("list" in words for words in done)
+
+
+def test_a_disk_does_not_take_the_place_of_one_that_is_away(disk: Path, tmp_path: Path) -> None:
+    (tmp_path / "fstab").write_text(f"UUID=other {tmp_path / 'disk1'} ext4 nofail 0 2\n")
+    with pytest.raises(UsageError, match="has another disk at"):
+        host_plan.use_disk(disk)
+
+
+@pytest.mark.parametrize(
+    ("role", "address", "witness", "disk_given", "advice"),
+    [
+        (Role.MOUNT, "10.0.0.3", False, None, "--witness"),
+        (Role.MOUNT, None, True, None, "sheepctl cluster token"),
+        (Role.NODE, None, True, None, "--replaces"),
+        (Role.NODE, "10.0.0.3", True, Path("/dev/sdb"), "leave --disk out"),
+    ],
+)
+def test_a_witness_that_would_get_no_etcd_is_refused(
+    role: Role, address: str | None, witness: bool, disk_given: Path | None, advice: str
+) -> None:
+    with pytest.raises(UsageError, match=advice):
+        join._check_part(Namespace(witness=witness, disk=disk_given), ["10.0.0.3"], address, role)
+
+
+def test_etcd_keeps_the_ports_of_the_first_try(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(host_etcd, "run", lambda *_, **__: '{"members": []}')
+    monkeypatch.setattr(host_etcd, "SETTINGS", tmp_path / "etcd")
+    monkeypatch.setattr(host_etcd, "DATA", tmp_path / "data")
+    for clients, peers in ((80, None), (65535, None), (3000, 3000), (6999, None)):
+        with pytest.raises(UsageError, match="port"):
+            cluster_setup._ports(clients, peers)
+    host_etcd.HostEtcd("10.0.0.1", tmp_path, cluster_setup._ports(12379, None)).begin()
+    assert cluster_setup._ports(12379, 12380) == (12379, 12380)
+    with pytest.raises(UsageError, match="--etcd-port 12379 --etcd-peer-port 12380"):
+        cluster_setup._ports(2379, None)

@@ -259,6 +259,6 @@ def test_a_cluster_that_was_only_begun_is_taken_back(
 
 
 def test_every_unit_that_can_be_enabled_is_stopped() -> None:
-    units = (Path(__file__).parents[2] / "systemd").iterdir()
+    units = (Path(__file__).parents[2] / "systemd").glob("sheepfs-*")
     enabled = {unit.name.replace("@", "@*") for unit in units if "[Install]" in unit.read_text()}
     assert enabled == {*departure.USERS, *departure.KEEPERS}

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from sheepctl.commandline.command import Area, Argument, Command, existing, flag
+from pathlib import Path
+
+from sheepctl.commandline.command import Area, Argument, Command, existing, files, flag
 
 HOST = Argument(
     "host",
@@ -59,6 +61,39 @@ AREA = Area(
         Argument("--for", dest="length", metavar="TIME", default="2h", help="like 30m, 2h, 1d"),
         WAIT,
         flag("--end", "end the maintenance: the host stays on, or will not return"),
+    ),
+    Command(
+        "add-disk",
+        """
+        Add a disk of this host to the cluster.
+
+          sheepctl host add-disk /dev/sdc
+
+        The disk is formatted and mounted at /var/lib/sheepfs/disk2 (disk3, and so
+        on). It gets a storage daemon of its own, on the next free port from 7001,
+        and then its share of the data. After a failure, run the command again to
+        resume.
+        """,
+        Argument("disk", metavar="DEVICE|DIR", type=Path, completer=files, help="it must be empty"),
+        flag("--dry-run", "show the steps, and change nothing"),
+        has_json=False,
+    ),
+    Command(
+        "linger",
+        """
+        Wait until no disk in use needs this host.
+
+          sheepctl host linger --for 10m
+
+        Each host runs this when it shuts down (sheepfs-linger.service), after its
+        own guests have stopped and before its storage daemons and etcd do. It ends
+        at once if the other hosts can go on alone; those that shut down too do not
+        count. Exits with 1 if the time is over, or etcd does not answer for 30 s.
+        """,
+        Argument(
+            "--for", dest="length", metavar="TIME", default="5m", help="default 5m; up to 15m"
+        ),
+        module="host_linger",
     ),
     Command(
         "upkeep",

@@ -42,6 +42,10 @@ AREA = Command(
       sheepctl join TOKEN --disk /dev/sdb --replaces 10.0.0.1
 
     Do the same to replace a healthy host, before `sheepctl leave` there.
+
+    Two storage hosts need a third one with etcd alone, named at `cluster init`:
+
+      sheepctl join TOKEN --witness
     """,
     Argument(
         "token",
@@ -54,6 +58,7 @@ AREA = Command(
         default="",
         help="take over the metadata from a host that is gone for good, or will be",
     ),
+    flag("--witness", "keep metadata alone: no storage daemon, no mount"),
     *HOST,
     asks_cluster=False,
     has_json=False,

@@ -10,6 +10,8 @@ from pathlib import Path
 from sheepctl.cluster_session import open_session
 from sheepctl.output import answer
 from sheepctl.setup.enrollment import keep_authority, make_authority, refuse_second_cluster
+from sheepctl.setup.host_disks import FIRST_PORT
+from sheepctl.setup.host_etcd import HostEtcd, Ports
 from sheepctl.setup.host_plan import (
     IDENTITY,
     HostPlan,
@@ -41,7 +43,8 @@ async def cluster_init(arguments: Namespace) -> int:
     address = own_address(hosts)
     if address is None:
         raise UsageError(f"none of {', '.join(hosts)} is an address of this host")
-    plan = HostPlan(arguments.name, hosts, arguments.disk, arguments.mount)
+    ports = _ports(arguments.etcd_port, arguments.etcd_peer_port)
+    plan = HostPlan(arguments.name, hosts, arguments.disk, arguments.mount, ports=ports)
     has_identity = (IDENTITY / KEY).exists()
     get_identity = None if has_identity else partial(make_authority, arguments.name, address)
     carry_out(list(steps(plan, address, get_identity, [])), dry_run=arguments.dry_run)
@@ -56,6 +59,22 @@ async def cluster_init(arguments: Namespace) -> int:
         )
         print(f"\nsheepctl join {token}")
     return 0
+
+
+def _ports(clients: int, peers: int | None) -> Ports:
+    """Return etcd's ports. Raises UsageError: they are unusable, or not those of a first try."""
+    ports = Ports(clients, clients + 1 if peers is None else peers)
+    if ports.clients == ports.peers or not all(1024 <= port <= 65535 for port in ports):
+        raise UsageError("etcd needs two different ports, from 1024 to 65535")
+    if FIRST_PORT in ports:
+        raise UsageError(f"port {FIRST_PORT} is the storage daemon's: choose another for etcd")
+    # A member keeps the address with which it began, whatever its settings say later.
+    if (begun := HostEtcd.here(IDENTITY)) and begun.ports != ports:
+        raise UsageError(
+            f"etcd was set up here with --etcd-port {begun.ports.clients} --etcd-peer-port"
+            f" {begun.ports.peers}: go on with these, or begin again after `sheepctl leave`"
+        )
+    return ports
 
 
 async def cluster_token(arguments: Namespace) -> int:

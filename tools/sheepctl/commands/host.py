@@ -12,13 +12,16 @@ from sheepctl.analysis.shortages import etcd_alarms
 from sheepctl.cluster_session import Answers, Session, open_session
 from sheepctl.commands.node import check_stop, say_without, wish
 from sheepctl.output import answer, print_json, print_table
-from sheepctl.setup.enrollment import keep_renewed
+from sheepctl.setup.enrollment import keep_renewed, refuse_expired
+from sheepctl.setup.host_disks import disk_steps
 from sheepctl.setup.host_etcd import endpoints
-from sheepctl.setup.host_plan import change_settings
+from sheepctl.setup.host_plan import change_settings, check_host
+from sheepctl.setup.steps import carry_out
 from sheepctl.units import format_duration, parse_duration
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import UsageError
 from sheepfs.core.records import NodeWish
+from sheepfs.identity.roles import Role
 from sheepfs.metadata.etcd_identity import EtcdMember
 from sheepfs.metadata.store import parse_endpoints
 from sheepfs.net.transport import TCP
@@ -121,16 +124,35 @@ def what_needs(host: Host, after: Stopping, members: Sequence[EtcdMember]) -> li
     return list(filter(None, problems))
 
 
+async def host_add_disk(arguments: Namespace) -> int:
+    if TCP.identity is not None and TCP.identity.me.role is not Role.NODE:
+        raise UsageError(
+            "this host joined to keep no data: `sheepctl leave`, then join with the line of"
+            " `sheepctl cluster token` and --disk"
+        )
+    check_host(needs_etcd=False)
+    # A daemon that finds no cluster would make one.
+    async with open_session(arguments):
+        pass
+    carry_out(list(disk_steps(arguments.disk)), dry_run=arguments.dry_run)
+    if not arguments.dry_run:
+        print("The disk is in the cluster, and gets its share of the data: sheepctl node list")
+    return 0
+
+
 async def host_upkeep(arguments: Namespace) -> int:
-    known = [endpoint.host.strip("[]") for endpoint in parse_endpoints(arguments.etcd)]
+    if TCP.identity is not None:
+        refuse_expired(TCP.identity.directory)
+    given = parse_endpoints(arguments.etcd)
+    known, port = [endpoint.host.strip("[]") for endpoint in given], given[0].port
     async with open_session(arguments) as session:
         members = await session.store.members()
         # Endpoints that `sheepctl join` did not write are the operator's: leave them alone.
-        is_ours = arguments.etcd == endpoints(known)
+        is_ours = arguments.etcd == endpoints(known, port)
         hosts = metadata_hosts(known, members) if is_ours else known
         has_moved = hosts is not known
         if has_moved:
-            change_settings({"SHEEPFS_ETCD": endpoints(hosts)})
+            change_settings({"SHEEPFS_ETCD": endpoints(hosts, port)})
         is_renewed = False
         if TCP.identity is not None:
             is_renewed = await keep_renewed(session, TCP.identity, now=arguments.renew)

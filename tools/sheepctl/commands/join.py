@@ -18,6 +18,7 @@ from sheepctl.setup.enrollment import (
     read_key,
     refuse_second_cluster,
 )
+from sheepctl.setup.host_etcd import Ports
 from sheepctl.setup.host_plan import (
     IDENTITY,
     HostPlan,
@@ -52,10 +53,12 @@ async def join(arguments: Namespace) -> int:
             raise UsageError(
                 "this token is for a host that keeps no data: leave --disk and --replaces out"
             )
-        hosts = [endpoint.host.strip("[]") for endpoint in parse_endpoints(token.etcd)]
+        known = parse_endpoints(token.etcd)
+        hosts = [endpoint.host.strip("[]") for endpoint in known]
         if arguments.replaces:
             hosts = _replaced(hosts, arguments.replaces)
-        address = own_address(hosts) if keeps_data else None
+        address = own_address(hosts)
+        _check_part(arguments, hosts, address, bearer.role)
         get_identity: Callable[[], None] | None = None
         if not arguments.dry_run:
             TCP.use_identity(Path(directory))
@@ -63,13 +66,31 @@ async def join(arguments: Namespace) -> int:
         elif not (IDENTITY / KEY).exists():
             get_identity = share_identity
     plan = HostPlan(
-        token.cluster, hosts, arguments.disk, arguments.mount, keeps_data, arguments.replaces
-    )
+        token.cluster, hosts, arguments.disk, arguments.mount, keeps_data and not arguments.witness,
+        arguments.replaces, Ports(known[0].port), arguments.witness,
+    )  # fmt: skip
     others = [host for host in hosts if host != address]
     carry_out(list(steps(plan, address, get_identity, others)), dry_run=arguments.dry_run)
     if not arguments.dry_run:
-        print(f"This host is in the cluster. Disks are files in {plan.mount}")
+        part = "It keeps metadata alone" if plan.is_witness else f"Disks are files in {plan.mount}"
+        print(f"This host is in the cluster. {part}")
     return 0
+
+
+def _check_part(arguments: Namespace, hosts: list[str], address: str | None, role: Role) -> None:
+    """Raise UsageError if this host would not get the member of etcd that is expected of it."""
+    if role is not Role.NODE and (address or arguments.witness):
+        raise UsageError(
+            "this host is to keep metadata, which a token made with --no-storage does not allow."
+            " Take the line of `sheepctl cluster token`; with --witness the host gets etcd alone"
+        )
+    if arguments.witness and arguments.disk:
+        raise UsageError("a witness keeps no data: leave --disk out")
+    if arguments.witness and address is None:
+        raise UsageError(
+            f"a witness keeps metadata, and that is on {', '.join(hosts)}: say with --replaces"
+            " whose place this host takes"
+        )
 
 
 def _replaced(hosts: list[str], former: str) -> list[str]:

@@ -220,12 +220,16 @@ async def look_without(session: Session, nodes: Sequence[int]) -> Stopping:
 
 def without_now(found: ClusterMap, statuses: Answers, nodes: Sequence[int]) -> Stopping:
     """Like `look_without`, from statuses that were already fetched."""
-    silent = {
+    return without(found, nodes, silent_nodes(found, statuses))
+
+
+def silent_nodes(found: ClusterMap, statuses: Answers) -> set[int]:
+    """Return the nodes that do not answer as the run that the map names."""
+    return {
         node
         for node, status in statuses.items()
         if isinstance(status, str) or status["incarnation"] != found.nodes[node].incarnation
     }
-    return without(found, nodes, silent)
 
 
 async def node_drain(arguments: Namespace) -> int:

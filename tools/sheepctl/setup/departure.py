@@ -19,7 +19,7 @@ from sheepfs.service import SETTINGS_FILE
 
 USERS = ("sheepfs-console.service", "sheepfs-ebs.service", "sheepfs-mount@*.service")
 """Services that use disks."""
-KEEPERS = ("sheepfs-storaged@*.service", "sheepfs-upkeep.timer")
+KEEPERS = ("sheepfs-storaged@*.service", "sheepfs-upkeep.timer", "sheepfs-linger.service")
 """Services that others need."""
 ENABLED = Path("/etc/systemd/system")
 

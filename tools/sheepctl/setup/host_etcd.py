@@ -16,7 +16,7 @@ import socket
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
 from sheepctl.setup.steps import run, sync, write
@@ -31,18 +31,33 @@ MARK = "# Written by sheepctl: this host's member of the etcd of a sheepfs clust
 READY_S = 60.0
 
 
+class Ports(NamedTuple):
+    """Where etcd listens, on all of its hosts: for programs, and for the other members."""
+
+    clients: int = CLIENTS
+    peers: int = PEERS
+
+
+DEFAULT_PORTS = Ports()
+
+
 class HostEtcd:
     """The member on this host.
 
     Args:
         address: of this host.
         identity: directory of this host's certificate, which etcd uses, too.
+        ports: a member that joins takes the port for peers from the others.
     """
 
-    def __init__(self, address: str, identity: Path) -> None:
+    def __init__(self, address: str, identity: Path, ports: Ports = DEFAULT_PORTS) -> None:
         self._address = address
         self._identity = identity
-        self._peer = f"https://{_bracketed(address)}:{PEERS}"
+        self.ports = ports
+
+    @property
+    def _peer(self) -> str:
+        return f"https://{_bracketed(self._address)}:{self.ports.peers}"
 
     def is_running(self) -> bool:
         """Return whether it runs as a member of a sheepfs cluster's etcd."""
@@ -59,11 +74,16 @@ class HostEtcd:
     @classmethod
     def here(cls, identity: Path) -> HostEtcd | None:
         """Return the member configured on this host, running or not; None if there is none."""
-        for line in SETTINGS.read_text().splitlines() if cls.is_ours() else ():
-            name, _, value = line.partition("=")
-            if name == "ETCD_ADVERTISE_CLIENT_URLS":
-                return cls(urlsplit(value).hostname or "", identity)
-        return None
+        lines = SETTINGS.read_text().splitlines() if cls.is_ours() else []
+        settings = {name: value for name, _, value in (line.partition("=") for line in lines)}
+        if "ETCD_ADVERTISE_CLIENT_URLS" not in settings:
+            return None
+        clients, peers = (
+            urlsplit(settings.get(f"ETCD_{name}_URLS", "").partition(",")[0])
+            for name in ("ADVERTISE_CLIENT", "INITIAL_ADVERTISE_PEER")
+        )
+        ports = Ports(clients.port or CLIENTS, peers.port or PEERS)
+        return cls(clients.hostname or "", identity, ports)
 
     def refuse_others(self) -> None:
         """Raise UsageError if etcd on this host is in use for something else."""
@@ -92,6 +112,8 @@ class HostEtcd:
         Args:
             replaced: address of a member's host that is gone for good, or will leave later.
         """
+        for member in self.list(others)[:1]:
+            self.ports = self.ports._replace(peers=urlsplit(member["peerURLs"][0]).port or PEERS)
         if not self.is_ours():
             self._remove(others, {self._address, replaced})
         for member in self.list(others):
@@ -141,13 +163,13 @@ class HostEtcd:
             # Before the settings say that whatever data is there is ours.
             sync(DATA.parent)
         members = {**others, _name(): self._peer}
-        clients = endpoints([self._address])
+        clients = endpoints([self._address], self.ports.clients)
         files = {"TRUSTED_CA_FILE": AUTHORITY, "CERT_FILE": CERTIFICATE, "KEY_FILE": KEY}
         settings = {
             "NAME": _name(),
             "LISTEN_PEER_URLS": self._peer,
             "INITIAL_ADVERTISE_PEER_URLS": self._peer,
-            "LISTEN_CLIENT_URLS": f"{clients},https://127.0.0.1:{CLIENTS}",
+            "LISTEN_CLIENT_URLS": f"{clients},https://127.0.0.1:{self.ports.clients}",
             "ADVERTISE_CLIENT_URLS": clients,
             "INITIAL_CLUSTER": ",".join(f"{name}={url}" for name, url in members.items()),
             "INITIAL_CLUSTER_STATE": state,
@@ -226,17 +248,18 @@ class HostEtcd:
                 time.sleep(0.5)
 
     def _etcdctl(self, hosts: Sequence[str], *arguments: str) -> str:
+        where = endpoints(hosts, self.ports.clients)
         return run(
-            *("etcdctl", f"--endpoints={endpoints(hosts)}", "--command-timeout=5s"),
+            *("etcdctl", f"--endpoints={where}", "--command-timeout=5s"),
             *(f"--cacert={self._identity / AUTHORITY}", f"--cert={self._identity / CERTIFICATE}"),
             *(f"--key={self._identity / KEY}", *arguments),
             ETCDCTL_API="3",
         )
 
 
-def endpoints(hosts: Sequence[str]) -> str:
+def endpoints(hosts: Sequence[str], port: int = CLIENTS) -> str:
     """Return the client URLs of etcd on these hosts, as in SHEEPFS_ETCD."""
-    return ",".join(f"https://{_bracketed(host)}:{CLIENTS}" for host in hosts)
+    return ",".join(f"https://{_bracketed(host)}:{port}" for host in hosts)
 
 
 def _has_keys() -> bool:

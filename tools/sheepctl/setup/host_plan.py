@@ -14,7 +14,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from sheepctl.setup.host_etcd import CLIENTS, HostEtcd, endpoints
+from sheepctl.setup.host_etcd import CLIENTS, DEFAULT_PORTS, HostEtcd, Ports, endpoints
 from sheepctl.setup.steps import Step, missing_programs, run, sync, with_settings, write
 from sheepfs.core.errors import TerminalError, UsageError
 from sheepfs.identity.files import KEY
@@ -24,10 +24,12 @@ USER = "sheepfs"
 IDENTITY = Path("/etc/sheepfs/identity")
 DISK = Path("/var/lib/sheepfs/disk1")
 UPKEEP = "sheepfs-upkeep.timer"
+LINGER = "sheepfs-linger.service"
 UNITS = (Path("/etc/systemd/system"), Path("/usr/lib/systemd/system"), Path("/lib/systemd/system"))
 FSTAB = Path("/etc/fstab")
 LABEL = "sheepfs"
 """Marks a file system created here, so that a retry after a failure never reformats it."""
+_ADD = "To add another: sheepctl host add-disk"
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,6 +42,7 @@ class HostPlan:
         mount: where disks are shown.
         keeps_data: it has a storage daemon; else it only uses disks.
         replaced: address of a host that is gone for good; this one keeps metadata in its place.
+        is_witness: it keeps metadata alone, without a storage daemon or a mount.
     """
 
     cluster: str
@@ -48,18 +51,21 @@ class HostPlan:
     mount: Path
     keeps_data: bool = True
     replaced: str = ""
+    ports: Ports = DEFAULT_PORTS
+    is_witness: bool = False
 
     @property
     def etcd(self) -> str:
         """As SHEEPFS_ETCD."""
-        return endpoints(self.hosts)
+        return endpoints(self.hosts, self.ports.clients)
 
 
-def check_host(*, keeps_data: bool = True) -> None:
+def check_host(*, keeps_data: bool = True, needs_etcd: bool = True) -> None:
     """Raise UsageError if this host lacks something that no step provides."""
     if os.geteuid() != 0:
         raise UsageError("this changes the host: run it as root")
-    programs = ("etcd", "etcdctl", "sheepfs-storaged") if keeps_data else ()
+    etcd = ("etcd", "etcdctl") if needs_etcd else ()
+    programs = (*etcd, "sheepfs-storaged") if keeps_data else ()
     missing = missing_programs("systemctl", "sheepfs", *programs)
     units = ["sheepfs-storaged@.service", "sheepfs-mount@.service", UPKEEP]
     missing += [u for u in units if not any((directory / u).exists() for directory in UNITS)]
@@ -118,11 +124,15 @@ def steps(
     yield Step(f"user {USER}", _add_user, _has_user)
     yield Step("this host's certificate", get_identity or share_identity, lambda: not get_identity)
     if address is not None:
-        etcd = HostEtcd(address, IDENTITY)
+        etcd = HostEtcd(address, IDENTITY, plan.ports)
         start = (lambda: etcd.join(others, plan.replaced)) if others else etcd.begin
         yield Step(f"etcd on {address}", lambda: _start_etcd(etcd, start), etcd.is_running)
     yield Step(f"settings in {SETTINGS_FILE}", lambda: _set(plan), lambda: _is_set(plan))
     yield Step("its daily upkeep", lambda: _enable(UPKEEP), lambda: _is_active(UPKEEP))
+    if plan.is_witness:
+        # On other hosts, the storage daemons start it.
+        yield Step("its wait at shutdown", lambda: _enable(LINGER), lambda: _is_active(LINGER))
+        return
     if plan.keeps_data:
         yield from _storage(plan.disk)
     unit = run("systemd-escape", "--template=sheepfs-mount@.service", "--path", plan.mount).strip()
@@ -130,9 +140,17 @@ def steps(
 
 
 def _storage(disk: Path | None) -> Iterator[Step]:
-    if disk is not None and disk != DISK:
-        yield Step(f"{disk} at {DISK}", lambda: use_disk(disk), lambda: _is_used(disk))
-    yield Step("the storage daemon", _start_daemon, lambda: _is_active("sheepfs-storaged@disk1"))
+    return storage_steps(disk, DISK)
+
+
+def storage_steps(disk: Path | None, place: Path) -> Iterator[Step]:
+    """Yield the steps that put a disk at a data directory; the last one starts its daemon."""
+    if disk is not None and disk.absolute() != place:
+        yield Step(
+            f"{disk} at {place}", lambda: use_disk(disk, place), lambda: is_used(disk, place)
+        )
+    unit = f"sheepfs-storaged@{place.name}"
+    yield Step("the storage daemon", lambda: _start_daemon(place, unit), lambda: _is_active(unit))
 
 
 def share_identity() -> None:
@@ -188,37 +206,45 @@ def change_settings(settings: Mapping[str, str]) -> None:
     write(path, with_settings(text, settings))
 
 
-def _is_used(disk: Path) -> bool:
+def is_used(disk: Path, place: Path) -> bool:
+    """Return whether a disk or directory is the one at a data directory."""
     if disk.is_block_device():
-        return DISK.is_mount() and DISK.stat().st_dev == disk.stat().st_rdev
-    return DISK.is_symlink() and DISK.resolve() == disk.resolve()
+        return place.is_mount() and place.stat().st_dev == disk.stat().st_rdev
+    return place.is_symlink() and place.resolve() == disk.resolve()
 
 
-def use_disk(disk: Path) -> None:
+def use_disk(disk: Path, place: Path | None = None) -> None:
     """Use a disk, or an empty directory, for this host's data.
+
+    Args:
+        place: the data directory; None: that of the first disk.
 
     Raises:
         UsageError: something is on it, or this host has data elsewhere.
         TerminalError: it cannot be formatted or mounted.
     """
-    DISK.parent.mkdir(parents=True, exist_ok=True)
+    place = place or DISK
+    place.parent.mkdir(parents=True, exist_ok=True)
     if not disk.exists():
         raise UsageError(f"there is no {disk}")
     if not stat.S_ISBLK(disk.stat().st_mode):
         if not disk.is_dir() or {file.name for file in disk.iterdir()} - {"lost+found"}:
             raise UsageError(f"{disk} is neither an empty directory nor a disk")
-        if DISK.exists():
-            raise UsageError(f"{DISK} is there already: this host has a disk in the cluster")
-        DISK.symlink_to(disk.resolve())
+        if place.exists() or place.is_symlink():
+            raise UsageError(
+                f"{place} is there already: this host has a disk in the cluster. {_ADD} {disk}"
+            )
+        place.symlink_to(disk.resolve())
         return
-    if DISK.is_mount():
+    if place.is_mount():
         raise UsageError(
-            f"another disk is mounted at {DISK}: to use {disk}, umount {DISK} and remove its line"
-            f" from {FSTAB}"
+            f"another disk is mounted at {place}: to use {disk}, umount {place} and remove its line"
+            f" from {FSTAB}. {_ADD} {disk}"
         )
-    if DISK.exists() and any(DISK.iterdir()):
+    if place.exists() and any(place.iterdir()):
         raise UsageError(
-            f"{DISK} has data: this host joined without --disk, and has its place in the cluster"
+            f"{place} has data: this host joined without --disk, and has its place in the cluster."
+            f" {_ADD} {disk}"
         )
     # wipefs lists every signature. blkid reports none for a disk with two, though it has data.
     found = run("wipefs", "--noheadings", "--output", "TYPE,LABEL", disk).split("\n")
@@ -232,20 +258,28 @@ def use_disk(disk: Path) -> None:
     if not is_ours:
         run("mkfs.ext4", "-q", "-m", "0", "-L", LABEL, disk)
     uuid = run("blkid", "-s", "UUID", "-o", "value", disk).strip()
-    DISK.mkdir(exist_ok=True)
+    place.mkdir(exist_ok=True)
     table = FSTAB.read_text() if FSTAB.exists() else ""
-    if uuid not in table:
-        write(FSTAB, f"{table.rstrip()}\nUUID={uuid} {DISK} ext4 noatime,nofail 0 2\n".lstrip())
+    entries = {words[1]: words[0] for line in table.splitlines() if len(words := line.split()) > 1}
+    entries = {at: what for at, what in entries.items() if not what.startswith("#")}
+    if entries.get(str(place), f"UUID={uuid}") != f"UUID={uuid}":
+        raise UsageError(f"{FSTAB} has another disk at {place}: mount that, or remove its line")
+    if elsewhere := [at for at, what in entries.items() if uuid in what and at != str(place)]:
+        raise UsageError(
+            f"{FSTAB} has {disk} at {elsewhere[0]}: mount it there, or remove its line"
+        )
+    if str(place) not in entries:
+        write(FSTAB, f"{table.rstrip()}\nUUID={uuid} {place} ext4 noatime,nofail 0 2\n".lstrip())
     run("systemctl", "daemon-reload")
-    run("mount", DISK)
+    run("mount", place)
 
 
-def _start_daemon() -> None:
-    DISK.mkdir(parents=True, exist_ok=True)
-    shutil.chown(DISK, USER, USER)
+def _start_daemon(place: Path, unit: str) -> None:
+    place.mkdir(parents=True, exist_ok=True)
+    shutil.chown(place, USER, USER)
     # Without its link or mount point, the daemon would come back as a new, empty node.
-    sync(DISK, DISK.parent, DISK.parent.parent)
-    _enable("sheepfs-storaged@disk1")
+    sync(place, place.parent, place.parent.parent)
+    _enable(unit)
 
 
 def _enable(unit: str) -> None:
