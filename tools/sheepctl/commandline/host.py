@@ -79,6 +79,19 @@ AREA = Area(
         has_json=False,
     ),
     Command(
+        "await-locks",
+        """
+        Wait until the locks of a mount that lost power have ended.
+
+          sheepctl host await-locks /mnt/vdis
+
+        The mount's service runs this at boot, before guests start: their disks
+        would be busy for some seconds. Exits with 1 after a minute.
+        """,
+        Argument("mount", metavar="MOUNTPOINT", type=Path, completer=files),
+        module="host_locks",
+    ),
+    Command(
         "linger",
         """
         Wait until no disk in use needs this host.
