@@ -140,6 +140,7 @@ class System:
 
     def __init__(self, name: str, root: Path, network: Path, disk: Path) -> None:
         self.name = name
+        self.root = root
         self._network = network
         self._log = disk.with_suffix(".console")
         machine = f"sheepfs-{os.getpid()}-{name}"
@@ -164,6 +165,11 @@ class System:
 
     def boot(self) -> None:
         """Start it, and wait until all its services are."""
+        self.switch_on()
+        self.wait_booted()
+
+    def switch_on(self) -> None:
+        """Start it."""
         self._link("up")
         for group in self._groups:
             group.mkdir(exist_ok=True)
@@ -171,22 +177,53 @@ class System:
             self._process = subprocess.Popen(
                 self._argv, stdin=subprocess.DEVNULL, stdout=log, stderr=log
             )
-        children = Path(f"/proc/{self._process.pid}/task/{self._process.pid}/children")
+
+    def wait_booted(self) -> None:
+        """Wait until all its services are started."""
 
         def is_up() -> bool:
-            assert self._process is not None
-            assert self._process.poll() is None, self._log.read_text()[-3000:]
-            self._first = int((children.read_text().split() or ["0"])[0])
+            assert not self.has_ended(), self._log.read_text()[-3000:]
             state = ["systemctl", "is-system-running"]
-            return bool(self._first) and self._run(state).stdout.strip() in ("running", "degraded")
+            return self._find_first() and self._run(state).stdout.strip() in ("running", "degraded")
 
         wait_for(is_up, BOOT_S, f"{self.name} to boot")
+
+    def _find_first(self) -> bool:
+        """Return whether it has a process 1."""
+        self._first = 0
+        if self._process is not None and not self.has_ended():
+            children = Path(f"/proc/{self._process.pid}/task/{self._process.pid}/children")
+            self._first = int((children.read_text().split() or ["0"])[0])
+        return bool(self._first)
+
+    def shut_down(self) -> None:
+        """Tell it to power off in order; `has_ended` says when it has."""
+        # Source: systemd(1), SIGRTMIN+4. A command could be killed before it reports success.
+        os.kill(self._first, signal.SIGRTMIN + 4)
+
+    def has_ended(self) -> bool:
+        """Return whether it is off."""
+        return self._process is None or self._process.poll() is not None
+
+    def unplug(self) -> None:
+        """Take its network away, until it is switched on again."""
+        self._link("down")
+
+    def take_address(self) -> str:
+        """Remove its IP address, and return it."""
+        address = self._ip("-4", "-brief", "address", "show", "eth0").split()[2]
+        self._ip("address", "delete", address, "dev", "eth0")
+        return address
+
+    def give_address(self, address: str) -> None:
+        """Give it an IP address."""
+        self._ip("address", "add", address, "dev", "eth0")
 
     def switch_off(self) -> None:
         """End it as a power cut does: nothing that ran there says goodbye."""
         if self._process is not None:
             self._link("down")
-            if self._first:
+            if self._find_first():
                 os.kill(self._first, signal.SIGKILL)
             else:
                 self._process.kill()
@@ -205,9 +242,12 @@ class System:
         """Return where this machine's programs find a file that is there, also in a mount."""
         return Path(f"/proc/{self._first}/root{name}")
 
-    def journal(self) -> str:
-        """Return what its services have said last."""
-        return self._run(["journalctl", "--no-pager", "--lines=60"]).stdout
+    def journal(self, unit: str = "") -> str:
+        """Return what its services have said last, or all that one of them has ever said."""
+        # From outside: at the end of a shutdown systemd stops all processes, and nsenter with them.
+        line = ["journalctl", "--no-pager", f"--directory={self.root}/var/log/journal"]
+        which = f"--unit={unit}" if unit else "--lines=60"
+        return subprocess.run([*line, which], capture_output=True, text=True).stdout
 
     def enter(self, argv: Sequence[str]) -> list[str]:
         """Return the command line that runs a program on it."""
@@ -215,8 +255,12 @@ class System:
         return [*inside, "env", "-i", f"PATH={PATH}", "HOME=/root", *argv]
 
     def _link(self, state: str) -> None:
-        link = ["ip", "link", "set", "eth0", state]
-        subprocess.run(["nsenter", f"--net={self._network}", *link], check=True)
+        self._ip("link", "set", "eth0", state)
+
+    def _ip(self, *words: str) -> str:
+        return subprocess.check_output(
+            ["nsenter", f"--net={self._network}", "ip", *words], text=True
+        )
 
     def _run(self, argv: Sequence[str]) -> subprocess.CompletedProcess[str]:
         return subprocess.run(

@@ -1,7 +1,8 @@
-"""`tools/package` in a Debian: what it makes is installed on a bare one, and removed again."""
+"""`tools/package` in a Debian: what it makes is installed on a bare one, used, and removed."""
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 from collections.abc import Iterator
@@ -10,10 +11,18 @@ from pathlib import Path
 
 import pytest
 
-from e2e import debian_hosts
-from e2e.debian_hosts import Layer, run_in_tree
+from e2e import debian_hosts, partition
+from e2e.debian_hosts import REPOSITORY, Layer, System, run_in_tree
+from e2e.partition import Hosts
+from e2e.power_cycles import Writer
 from e2e.soak import always_or_at_full_length, slow
+from local.processes import wait_for
+from sheepctl.setup.enrollment import read_key
+from sheepfs.identity.authority import Authority
+from sheepfs.identity.credentials import describe
+from sheepfs.identity.files import CERTIFICATE
 
+WAIT_S = 240.0
 USE = """
 for program in sheepctl sheep-cp sheepfs sheepfs-storaged sheepfs-ebs sheepfs-console; do
     $program --version
@@ -25,11 +34,127 @@ grep -q SHEEPFS_ETCD /etc/default/sheepfs
 touch /var/lib/sheepfs/data
 """
 
+CREATE_VOLUME = """
+import botocore.session
+ec2 = botocore.session.Session().create_client("ec2", endpoint_url="http://127.0.0.1:8773")
+zone = ec2.describe_availability_zones()["AvailabilityZones"][0]["ZoneName"]
+print(ec2.create_volume(AvailabilityZone=zone, Size=1)["VolumeId"])
+"""
+LIST_DISKS = """
+import urllib.parse, urllib.request
+browser = urllib.request.build_opener(urllib.request.HTTPCookieProcessor)
+home = "http://127.0.0.1:8780"
+browser.addheaders.append(("Origin", home))
+form = {"name": "alice", "password": "a long password"}
+browser.open(f"{home}/login", urllib.parse.urlencode(form).encode())
+print(browser.open(f"{home}/disks").read().decode())
+"""
+
+
+def store_an_image(host: System) -> None:
+    host.type("qemu-img create -f qcow2 /root/image.qcow2 4M")
+    host.type("qemu-io -c 'write -P 120 0 4k' /root/image.qcow2")
+    host.type("sheepctl vdi import /root/image.qcow2 imported")
+
+
+def read_it(host: System) -> None:
+    assert host.type("head -c 4 /mnt/vdis/imported.raw") == "xxxx"
+
+
+def create_a_volume(host: System) -> None:
+    (host.root / "root/client.py").write_text(CREATE_VOLUME)
+    volume = host.type(
+        "systemctl start sheepfs-ebs;"
+        ' eval "$(sheepctl ebs key create test --env 2>/dev/null)";'
+        " AWS_EC2_METADATA_DISABLED=true /usr/lib/sheepfs/bin/python /root/client.py"
+    )
+    assert volume.startswith("vol-")
+    assert len(json.loads(host.type("sheepctl vdi list --json"))) == 2
+
+
+def show_the_disks(host: System) -> None:
+    (host.root / "root/browser.py").write_text(LIST_DISKS)
+    host.type("echo a long password | sheepctl console user create alice --password")
+    host.type("systemctl start sheepfs-console")
+    wait_for(lambda: "imported" in host.type("python3 /root/browser.py"), WAIT_S, "the disks")
+
+
+def renew_a_certificate_that_has_expired(host: System) -> None:
+    """`identity renew` makes one that the service renews at once."""
+    host.type("sheepctl identity save /root/authority")
+    identity = host.root / "etc/sheepfs/identity"
+    me, key = describe(identity), read_key(identity).public_key()
+    ended = Authority.load(host.root / "root/authority").certify(
+        me.id, me.name, key, 0, me.addresses
+    )
+    host.type("systemctl stop sheepfs-ebs sheepfs-console")
+    (identity / CERTIFICATE).write_bytes(ended)
+    wait_for(lambda: describe(identity).is_over, WAIT_S, "the certificate to expire")
+    host.type("systemctl restart --no-block etcd")
+    assert "sheepctl identity renew" in host.type("! sheepctl host upkeep 2>&1")
+    host.type("sheepctl identity renew")
+    stopgap = describe(identity).until
+    upkeep = "systemctl reset-failed; systemctl start sheepfs-upkeep || true"
+    wait_for(lambda: (host.type(upkeep), describe(identity).until > stopgap)[1], WAIT_S, "upkeep")
+
+
+def wait_at_shutdown(host: System) -> None:
+    """No unit orders this guest against the storage daemons."""
+    writer = Writer(host, "some-guest")
+    writer.wait_commits()
+    writer.hold()
+    host.shut_down()
+    wait_for(lambda: "waiting for" in host.journal("sheepfs-linger"), WAIT_S, "the host to wait")
+    writer.wait_commits()
+    writer.release()
+    wait_for(host.has_ended, WAIT_S, "the host to power off")
+    assert writer.has_ended()
+
+
+JOBS = {
+    "sheepfs-storaged@": store_an_image,
+    "sheepfs-mount@": read_it,
+    "sheepfs-ebs": create_a_volume,
+    "sheepfs-console": show_the_disks,
+    "sheepfs-upkeep": renew_a_certificate_that_has_expired,
+    "sheepfs-linger": wait_at_shutdown,
+}
+
+
+def add_a_disk(host: System) -> None:
+    host.type("mkdir /srv/second; sheepctl host add-disk /srv/second")
+    assert "..." not in host.type("sheepctl host add-disk /srv/second")
+    wait_for(lambda: "10.0.0.1:7001" in host.type("sheepctl node list"), WAIT_S, "the second node")
+
+
+def use(root: Path, disk: Path) -> None:
+    """Boot a host, make it a cluster, and have each service do a job."""
+    hosts = Hosts(["host1"], "10.0.0")
+    host = System("host1", root, hosts.network("host1"), disk)
+    try:
+        hosts.make()
+        host.boot()
+        host.type("sheepctl cluster init 10.0.0.1")
+        add_a_disk(host)
+        # As after an upgrade from a version without this service.
+        host.type("systemctl stop sheepfs-linger; dpkg -i /root/sheepfs_*.deb")
+        is_active = "systemctl is-active sheepfs-linger || true"
+        wait_for(lambda: host.type(is_active) == "active\n", WAIT_S, "the upgrade to start it")
+        for job in JOBS.values():
+            job(host)
+    finally:
+        host.switch_off()
+        hosts.remove()
+
+
+def test_every_service_has_a_job() -> None:
+    assert {unit.stem for unit in REPOSITORY.glob("systemd/*.service")} == set(JOBS)
+
 
 @pytest.fixture(params=always_or_at_full_length(["bookworm"], ["trixie"]))
 def suite(request: pytest.FixtureRequest) -> str:
     """A release of Debian."""
-    if reason := debian_hosts.missing():
+    if reason := debian_hosts.missing() or partition.missing():
         pytest.skip(reason)
     return request.param
 
@@ -54,6 +179,7 @@ def test_packages_are_made_installed_and_removed(suite: str) -> None:
         for deb in made:
             shutil.copy(deb, host / "root")
         run_in_tree(host, f"apt-get update && apt-get install /root/*.deb\n{USE}")
+        use(host, directory / "disk")
         run_in_tree(host, "apt-get purge sheepfs sheepctl && test -e /var/lib/sheepfs/data")
         assert not (host / "usr/lib/sheepfs").exists()
-    directory.rmdir()
+    shutil.rmtree(directory)

@@ -1,8 +1,8 @@
 """The README's "Three hosts", as it stands there, with a virtual machine on one of them.
 
-Then one host dies, another one comes, one leaves for good and joins again. The virtual machine
-goes on. Its QEMU is this machine's: it has the file open in the mount of its host, so that the
-hosts need not install one.
+First all hosts power off, and lose power. Then one host dies, another one comes, one leaves for
+good and joins again. The virtual machine goes on. Its QEMU is this machine's: it has the file open
+in the mount of its host, so that the hosts need not install one.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from e2e.committing import DATABASES, Machine
 from e2e.debian_hosts import REPOSITORY, Layer, System
 from e2e.guest import build_guest, control, missing_for_guest
 from e2e.partition import Hosts
+from e2e.power_cycles import PATIENCE_S, Writer, lose_power, power_off_in_order, power_on
 from e2e.soak import always_or_at_full_length, slow
 from local.processes import StartError, wait_for
 from sheepfs.core.records import Rotation
@@ -86,18 +87,27 @@ def steps() -> Steps:
     return read_steps()
 
 
-@pytest.fixture(params=always_or_at_full_length(SUITES[:1], SUITES[1:]))
-def systems(steps: Steps, request: pytest.FixtureRequest) -> Iterator[list[System]]:
-    """Five hosts on which the README's first command was typed."""
+@pytest.fixture(scope="module", params=always_or_at_full_length(SUITES[:1], SUITES[1:]))
+def trees(request: pytest.FixtureRequest) -> Iterator[list[Path]]:
+    """What all hosts have in common."""
     if reason := debian_hosts.missing() or partition.missing() or missing_for_guest():
         pytest.skip(reason)
+    directory = Path("/var/tmp", f"sheepfs-installed-{os.getpid()}")
+    try:
+        yield installed(read_steps(), request.param, directory)
+    finally:
+        shutil.rmtree(directory, ignore_errors=True)
+
+
+@pytest.fixture
+def systems(trees: list[Path]) -> Iterator[list[System]]:
+    """Five hosts on which the README's first command was typed."""
     directory = Path("/var/tmp", f"sheepfs-three-hosts-{os.getpid()}")
     names = (*NAMES, SPARE, GUESTS)
     hosts = Hosts(names, "10.0.0")
     layers: list[Layer] = []
     made: list[System] = []
     try:
-        trees = installed(steps, request.param, directory)
         hosts.make()
         for name in names:
             layers.append(Layer(directory / name, *trees))
@@ -138,10 +148,10 @@ def status(system: System, steps: Steps) -> dict[str, Any]:
     return found
 
 
-def wait_healthy(system: System, steps: Steps) -> None:
+def wait_healthy(system: System, steps: Steps, nodes: int = len(NAMES)) -> None:
     def is_healthy() -> bool:
         found = status(system, steps)
-        return found["verdict"] == "ok" and len(found["nodes"]) == len(NAMES)
+        return found["verdict"] == "ok" and len(found["nodes"]) == nodes
 
     try:
         wait_for(is_healthy, SETTLE_S, "the cluster to be well")
@@ -244,6 +254,7 @@ def test_hosts_die_leave_and_join_under_a_virtual_machine(
         system.boot()
     set_up([first, second, third, guests], steps)
     wait_healthy(second, steps)
+    cycle_power([first, second, third], guests, steps)
     for system in (first, guests):
         renew(system)
     rotate([first, second, third, guests])
@@ -271,6 +282,56 @@ def test_hosts_die_leave_and_join_under_a_virtual_machine(
         machine.boot()
     finally:
         machine.kill()
+
+
+def cycle_power(storage: Sequence[System], guests: System, steps: Steps) -> None:
+    """Power all hosts off in order, then cut their power: each time all commits are there."""
+    writers = [Writer(storage[2], "libvirt-guests"), Writer(guests, "pve-guests")]
+
+    def wait_well() -> None:
+        for writer in writers:
+            writer.wait_commits()
+        wait_healthy(storage[0], steps)
+
+    wait_well()
+    power_off_in_order([*storage, guests], writers)
+    power_on([*storage, guests])
+    wait_well()
+    guests.switch_off()
+    lose_power(storage)
+    guests.boot()
+    wait_well()
+    for writer in writers:
+        writer.remove()
+
+
+@pytest.mark.alone
+@slow
+def test_any_one_of_two_hosts_and_a_witness_may_die(systems: list[System], steps: Steps) -> None:
+    first, second, witness = systems[:3]
+    power_on([first, second, witness])
+    join = typed(first, f"{steps.init} --etcd-port 12379 --etcd-peer-port 12400").splitlines()[-1]
+    typed(second, join)
+    without_storage = first.type("sheepctl cluster token --no-storage").strip()
+    assert "--witness" in witness.type(f"! {without_storage} 2>&1")
+    typed(witness, f"{join} --witness")
+    assert known_hosts(witness) == dict.fromkeys(NAMES, True)
+    assert "10.0.0.3:12400" in witness.type("ss -ltn")
+    units = "systemctl list-units --plain --no-legend 'sheepfs-storaged@*' 'sheepfs-mount@*'"
+    assert witness.type(units) == ""
+    writers = [Writer(system, "libvirt-guests", copies=2) for system in (first, second)]
+    for system in (first, second, witness):
+        wait_healthy(first, steps, nodes=2)
+        system.switch_off()
+        for writer in writers:
+            if writer.system is not system:
+                writer.wait_commits()
+        system.boot()
+    wait_healthy(first, steps, nodes=2)
+    # The others can do without it, so it does not wait for their guests.
+    second.shut_down()
+    wait_for(second.has_ended, PATIENCE_S, "a host that nobody needs to power off")
+    writers[0].wait_commits()
 
 
 def die(system: System, machine: Machine) -> None:
