@@ -102,6 +102,12 @@ class Attachments:
         """Return whether programs here wait for a VDI to be attached again."""
         return self._journal.holds[vdi].resumes
 
+    async def wait_resumed(self, vdi: int) -> None:
+        """Wait a moment until a VDI that `resumes` is held again, or lost."""
+        with trio.move_on_after(PATIENCE_S):
+            while self.resumes(vdi):  # noqa: ASYNC110
+                await trio.sleep(POLL_S)
+
     def _journaled(self) -> Mapping[str, Any]:
         """Return the journal entries of the VDIs that are held or being attached."""
         held: Mapping[str, Any] = self._journal.document.get(HELD, {})

@@ -448,6 +448,9 @@ class Cluster:
             of: the number of the VDI.
         """
         vdi = int(of) if of.isdecimal() else 0
+        if self.attachments.resumes(vdi):
+            # A request that is passed over now is not looked at again for seconds.
+            await self.attachments.wait_resumed(vdi)
         volume = self.volumes.get(vdi)
         if not isinstance(volume, Volume):
             return False

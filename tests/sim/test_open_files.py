@@ -525,6 +525,20 @@ def test_a_hand_over_completes_although_the_source_is_replaced_while_it_waits() 
         await is_lost(source)
 
 
+@pytest.mark.parametrize("how", ["kill", "leave"])
+def test_the_next_process_of_the_source_answers_a_hand_over_at_once(how):
+    @on_two_hosts
+    async def story(a, b, tool):
+        await allow_handover(tool)
+        await written(a)
+        target = await b.open(DISK)
+        with trio.fail_after(3):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(commit, target, b"t")
+                await trio.sleep(0.2)
+                await restart(a, how)
+
+
 def test_a_vm_that_is_started_twice_leaves_the_disk_to_the_one_that_commits() -> None:
     @on_two_hosts
     async def story(a, b, tool) -> None:
