@@ -9,7 +9,8 @@ from typing import Any
 import trio
 
 from sheepfs.core.clustermap import ClusterMap
-from sheepfs.core.errors import MALFORMED, NotLeaderError, UsageError
+from sheepfs.core.errors import MALFORMED, NotLeaderError, ProtocolError, UsageError
+from sheepfs.core.outliers import Observation
 from sheepfs.core.wire import Buffer, Header, Op
 from storaged.leader.leader import Leader
 from storaged.recovery.recovery import parse_joined
@@ -30,6 +31,7 @@ class Control:
         resynced_groups: Callable[[], list[JoinedGroup]],
         status: Callable[[], dict[str, Any]],
         client: Callable[[dict[str, Any]], dict[str, Any]],
+        observed: Callable[[Observation, bool], None] = lambda observation, relayed: None,
     ) -> None:
         """Take what the handlers need.
 
@@ -38,6 +40,7 @@ class Control:
             joined: replies to a client that reports which groups a run of a node has resynced.
             resynced_groups: returns the groups that this node has resynced.
             client: answers a query about a client (KeyError, TypeError, ValueError).
+            observed: takes a report about a suspected node, and whether another node relayed it.
         """
         self._leader = leader
         self._current_map = current_map
@@ -47,6 +50,7 @@ class Control:
         self._status = status
         self.mounts = MountReports()
         self._client = client
+        self._observed = observed
         self.stalled: dict[Client, list[str]] = {}
         self.handlers: dict[int, Handler] = {
             Op.PING: self._ping,
@@ -77,6 +81,12 @@ class Control:
             self.stalled[client] = [str(line)[:500] for line in stalled[:100]]
         elif "traffic" in content:
             self.mounts.take(client, content["traffic"])
+        elif "observation" in content:
+            try:
+                observation = Observation.decode(content["observation"])
+            except ProtocolError as error:
+                raise UsageError(str(error)) from error
+            self._observed(observation, bool(content.get("relayed")))
         elif "goes_on" in content:
             client.goes_on = True
         else:

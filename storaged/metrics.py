@@ -70,6 +70,10 @@ def cluster_metrics(cluster_map: ClusterMap) -> Iterator[str]:
         "sheepfs_cluster_nodes", "gauge", "Nodes of the cluster by state.",
         [(labels(state=state.value), states[state]) for state in NodeState],
     )  # fmt: skip
+    yield from family(
+        "sheepfs_cluster_nodes_sick", "gauge", "Nodes that are slow, or that a mount cannot reach.",
+        [("", sum(bool(cluster_map.sickness(node)) for node in cluster_map.sick))],
+    )  # fmt: skip
     down = {n.id for n in cluster_map.nodes.values() if n.state is NodeState.DOWN}
     good: Counter[tuple[int, int]] = Counter()
     stopped: Counter[int] = Counter()

@@ -45,6 +45,7 @@ from storaged.membership.epoch_memory import EpochMemory, refuse_restored, seen_
 from storaged.membership.hearsay import Hearsay
 from storaged.membership.membership import Announcer, MapFollower
 from storaged.metrics import node_metrics
+from storaged.observing import Observing
 from storaged.peering.divergence import Divergence
 from storaged.peering.named_objects import NamedObjects
 from storaged.peering.peer_queries import PeerQueries
@@ -55,6 +56,7 @@ from storaged.recovery.recovery import Recovery, encode_joined, parse_joined
 from storaged.refusals import Refusals, Refused
 from storaged.replica.joining import JoinedGroup
 from storaged.replica.local import Local
+from storaged.replica.probing import Probing
 from storaged.replica.replica import Replica
 from storaged.scrub.mapreading import MapReading
 from storaged.scrub.scrubber import Scrubber
@@ -118,6 +120,7 @@ class Services:
             config, partial(ping_by_link, router=self.router, network=network)
         )
         self.router.on_lost.append(lambda link: self.leader.report(link.node, link.incarnation))
+        self.observing = Observing(node, self.router, self.leader)
         self.removal = Removal(replica)
         self.leftovers = Leftovers(replica, self.divergence.examine)
         self.curves = CurveKeeper(
@@ -141,7 +144,7 @@ class Services:
         self.peering.map_changed()
         for part in (
             *(self.router, self.recovery, self.follower, self.leader, self.rooms),
-            *(self.hearsay, self.curves, self.notes, self.divergence),
+            *(self.hearsay, self.curves, self.notes, self.divergence, self.observing),
             *(self.reclaimer, self.leftovers, self.quarantine, self.scrubber),
             *(self.disk_watch, self.disk_patience, self.security),
             *(self.recovery_setting, self.quarantine_setting),
@@ -175,6 +178,7 @@ class Services:
             self.replica.local.joins.resynced_groups,
             self._status,
             self._client,
+            self.observing.take,
         )
 
     def _make_leader(self, config: ClusterConfig, ping: Ping) -> Leader:
@@ -202,8 +206,15 @@ class Services:
             Op.QUARANTINE: self.restoring.handle,
             Op.SCRUB: self.scrubber.handle,
             Op.TRAFFIC: self._tell_traffic,
+            Op.PROBE: Probing(self.replica.local, self.replica.requests, self._work).handle,
             **self._certification(),
         }
+
+    def _work(self) -> int:
+        """Return how much this node has done: one for each request, and for each 64 KiB moved."""
+        traffic, counters = self.server.traffic, self.replica.counters
+        moved_bytes = traffic.read.bytes + traffic.write.bytes + counters.pulled_bytes
+        return traffic.read.count + traffic.write.count + (moved_bytes >> 16)
 
     def _certification(self) -> dict[int, Handler]:
         if self._network.identity is None or not isinstance(self._store, Etcd):
@@ -351,6 +362,7 @@ class Services:
             "epoch": self.replica.gate.map.epoch,
             "leader": self.leader.is_leader,
             "given_up_in_s": self.leader.given_up_in_s() if self.leader.is_leader else {},
+            "complaints": self.leader.lasting_complaints(),
             "objects": usage.objects,
             "used": usage.used_by_objects,
             "total": usage.total,

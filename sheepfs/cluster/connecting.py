@@ -22,6 +22,7 @@ from sheepfs.metadata.event_log import events_kept
 from sheepfs.metadata.restored import refuse_restored
 from sheepfs.metadata.store import Store
 from sheepfs.monitoring.logs import watch_slow
+from sheepfs.net.observer import Observer
 from sheepfs.net.router import Router
 from sheepfs.net.transport import TCP, Network
 from sheepfs.tasks import plain_errors
@@ -72,6 +73,8 @@ async def join(
             if stays:
                 nursery.start_soon(me.tend, resync_abandoned)
                 nursery.start_soon(me.keep_deleted)
+                observer = Observer(router, owner, lambda: bool(volumes.attachments.held_before()))
+                nursery.start_soon(observer.run)
                 nursery.start_soon(Reporter(router, owner, volumes.accounts).run)
                 nursery.start_soon(
                     watch_slow, lambda: [(a.name, a.traffic) for a in volumes.accounts()]

@@ -15,7 +15,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from functools import cached_property
-from typing import Any
+from typing import Any, NamedTuple
 
 from sheepfs.core.errors import MALFORMED, ProtocolError
 from sheepfs.core.geometry import pg_of, pool_of
@@ -101,6 +101,13 @@ class PlacementGroup:
         return self.sync + self.joining
 
 
+class Sickness(NamedTuple):
+    """Why a run of a node is kept out of the groups that can do without it; for people."""
+
+    incarnation: int
+    reason: str
+
+
 @dataclass(frozen=True)
 class ClusterMap:
     """One epoch's map.
@@ -109,6 +116,7 @@ class ClusterMap:
         cluster: the cluster's unique id (hex), so that no node talks to another cluster's.
         pools: number of copies -> its placement groups.
         unknown: fields of a newer version, by name, as they were read.
+        sick: nodes that run, but are slow or cannot be reached by a mount.
     """
 
     epoch: int
@@ -116,6 +124,13 @@ class ClusterMap:
     nodes: Mapping[int, Node] = field(default_factory=dict)
     pools: Mapping[int, tuple[PlacementGroup, ...]] = field(default_factory=dict)
     unknown: Mapping[str, Any] = field(default_factory=dict)
+    sick: Mapping[int, Sickness] = field(default_factory=dict)
+
+    def sickness(self, node: int) -> str:
+        """Return why the current run of a node counts as sick; empty if it does not."""
+        found, known = self.sick.get(node), self.nodes.get(node)
+        # An older leader keeps entries of former runs.
+        return found.reason if found and known and found.incarnation == known.incarnation else ""
 
     def place(self, oid: int) -> tuple[int, int]:
         """Return an object's pool, and the number of its PG. Raises KeyError: no such pool."""
@@ -168,6 +183,7 @@ class ClusterMap:
             "pools": {
                 str(copies): [_row(group) for group in pgs] for copies, pgs in self.pools.items()
             },
+            **({"sick": self.sick} if self.sick else {}),
         }
 
     @classmethod
@@ -184,7 +200,8 @@ class ClusterMap:
             nodes = {node.id: node for node in map(_node, raw["nodes"])}
             pools = {int(copies): tuple(map(_group, pgs)) for copies, pgs in raw["pools"].items()}
             unknown = {name: raw[name] for name in raw.keys() - _FIELDS}
-            return cls(int(raw["epoch"]), str(raw["cluster"]), nodes, pools, unknown)
+            sick = {int(n): Sickness(int(r[0]), str(r[1])) for n, r in raw.get("sick", {}).items()}
+            return cls(int(raw["epoch"]), str(raw["cluster"]), nodes, pools, unknown, sick)
         except MALFORMED as error:
             raise ProtocolError(f"not a cluster map: {error}") from error
 
@@ -202,7 +219,7 @@ class ClusterMap:
         )
 
 
-_FIELDS = {"format", "epoch", "cluster", "nodes", "pools"}
+_FIELDS = {"format", "epoch", "cluster", "nodes", "pools", "sick"}
 
 
 def _row(group: PlacementGroup) -> list[Any]:

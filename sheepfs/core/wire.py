@@ -66,6 +66,8 @@ FLAG_KEEP_MAPS = 1
 """RECLAIM: the layer's map objects are in use."""
 FLAG_FORWARD = 1
 """REPAIR: a copy that is newer than the source's stays as it is."""
+FLAG_DISK = 1
+"""PROBE: write, sync and read a block before replying."""
 RANGE = struct.Struct("<II")
 """RECLAIM's payload: index ranges [start, end) of the layer's data objects that are in use."""
 MAX_RANGES = MAX_PAYLOAD // RANGE.size
@@ -108,6 +110,7 @@ class Op(IntEnum):
     PEER = 30
     ADOPT = 31
     QUARANTINE = 32
+    PROBE = 33
 
 
 class Header(NamedTuple):

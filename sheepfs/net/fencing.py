@@ -33,12 +33,12 @@ async def fence_everywhere(
     members of a group are never voted out, though they are down: they may be alive, cut off from
     the leader but not from the former holder, and would have nobody to learn from when they return.
     So they are waited for until one of them is back, from which the others must learn. This applies
-    only to pools that the VDI uses.
+    only to pools that the VDI uses. A sick node that has left all their groups counts as voted out.
 
     On return the router has the newest map, whatever the old holder did before.
 
     Args:
-        pools: read only if a last member is down; None: the VDI may use every pool.
+        pools: read only if a last member is down or sick; None: the VDI may use every pool.
 
     Durability: the fences are on disk at every node asked.
 
@@ -53,7 +53,7 @@ async def fence_everywhere(
     with trio.move_on_after(FENCE_TIMEOUT_S):
         while True:
             missing = _missing(router, done, used)
-            if used is None and pools and any(_is_down(router, node) for node, _ in missing):
+            if used is None and pools and any(_is_out(router, node) for node, _ in missing):
                 used = await _read(pools)
                 missing = _missing(router, done, used)
             if not missing and await _is_newest(router):
@@ -113,8 +113,8 @@ async def is_token_accepted(
     return statuses.count(Status.NOT_FOUND) == len(groups[pg].sync)
 
 
-def _is_down(router: Router, node: int) -> bool:
-    return router.map.nodes[node].state is NodeState.DOWN
+def _is_out(router: Router, node: int) -> bool:
+    return router.map.nodes[node].state is NodeState.DOWN or bool(router.map.sickness(node))
 
 
 async def _read(pools: Pools) -> Collection[int] | None:
@@ -144,17 +144,17 @@ def _missing(
     router: Router, done: set[tuple[int, int]], used: Collection[int] | None
 ) -> list[tuple[int, int]]:
     """Return the nodes that may serve the VDI and have not refused the old holder yet."""
-    last = {
+    members = {
         node
         for copies, groups in router.map.pools.items()
         if used is None or copies in used
         for group in groups
-        for node in group.sync
+        for node in group.members
     }
     return [
         (node.id, node.incarnation)
         for node in router.map.nodes.values()
-        if (node.state is not NodeState.DOWN or node.id in last)
+        if (not _is_out(router, node.id) or node.id in members)
         and (node.id, node.incarnation) not in done
     ]
 

@@ -109,14 +109,16 @@ class Router:
         self._give_up_on_lost(old)
 
     def _give_up_on_lost(self, old: ClusterMap) -> None:
-        """Break the links to nodes that were voted out: a hung one would never answer.
+        """Break the links to nodes that were voted out or found sick: they may never answer.
 
         Pending requests go to the remaining members. A node that is alive is reconnected.
         """
         for node in self.map.nodes.values():
             former = old.nodes.get(node.id)
             was_up = former is not None and former.state is not NodeState.DOWN
-            if was_up and node.state is NodeState.DOWN and (link := self.link(node.id)):
+            has_sickened = self.map.sickness(node.id) and not old.sickness(node.id)
+            is_out = node.state is NodeState.DOWN or has_sickened
+            if was_up and is_out and (link := self.link(node.id)):
                 link.give_up()
 
     def take_encoded(self, data: Buffer) -> None:

@@ -20,6 +20,8 @@ Pure. Always holds, for every map made here from a map made here:
   holders of VDIs learn of it even if they missed some maps.
 - A full node is demoted from `sync` to `joining` where enough others stay: writes continue, and it
   may miss those it has no room for.
+- A sick node is voted out only if all its groups take writes without it. If it has the only copy
+  of some, it stays up for these, and leaves the others.
 - A group continues without any of its copies only if an operator accepts the loss (I8), and only
   while none of those nodes is back.
 """
@@ -32,9 +34,10 @@ from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import NamedTuple
 
-from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup, endpoint
+from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup, Sickness, endpoint
 from sheepfs.core.placement import Candidate, place
 from sheepfs.core.records import AcceptedLoss, AliveRecord, Patience
+from storaged.leader.ejection import ejected
 from storaged.leader.flapping import held_out
 from storaged.leader.moves import Move, to_begin
 from storaged.leader.nodes import Wishes, admitted, next_nodes, without_removed
@@ -75,6 +78,15 @@ class _View:
     """Nodes to remove even if that leaves fewer copies."""
     full: AbstractSet[int]
     """Nodes that refuse writes though others have room."""
+    aside: AbstractSet[int] = frozenset()
+    """Sick nodes that are live only for the pool of one copy."""
+
+    def of_pool(self, copies: int) -> _View:
+        """Return what applies to the groups of one pool."""
+        if copies == 1 or not self.aside:
+            return self
+        out = self.aside
+        return replace(self, live=self.live - out, same=self.same - out, intact=self.intact - out)
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,6 +123,7 @@ def decide(
     relief: Changes = NO_CHANGES,
     ended: Collection[Run] = (),
     empty: Collection[int] = (),
+    sick: Mapping[int, Sickness] | None = None,
 ) -> ClusterMap | None:
     """Return the next map, or None when there is nothing to change.
 
@@ -129,31 +142,46 @@ def decide(
         relief: what changes for nodes that are nearly full, or were.
         ended: former runs that stopped cleanly, and all of whose changes their nodes have.
         empty: pools without data: they are recreated on the running nodes.
+        sick: the nodes to do without (storaged.leader.ejection).
     """
-    wishes = wishes or {}
-    reached = {
-        node: record
-        for node, record in admitted(current, alive, wishes).items()
-        if (node, record.incarnation) not in unreachable
-    }
-    held = held_out(current, reached, now, patience)
-    live = {node: record for node, record in reached.items() if node not in held}
+    wishes, sick = wishes or {}, sick or {}
+    live, aside = _let_in(
+        current, admitted(current, alive, wishes), unreachable, now, patience, sick
+    )
     nodes = next_nodes(current.nodes, live, wishes, now, patience)
     nodes |= {n: replace(nodes[n], **changes) for n, changes in relief.items() if n in nodes}
-    view = _view(current, live, nodes, wishes, ended, overdue)
+    view = replace(_view(current, live, nodes, wishes, ended, overdue), aside=aside)
     used = {copies: groups for copies, groups in current.pools.items() if copies not in empty}
     kept = replace(current, pools=used) if live else current
     pools = _next_pools(kept, view, joined, _words(kept, live, accepted))
     for copies in sorted({*current.pools, *pools_wanted} - pools.keys()):
         if live:
-            pools[copies] = _new_groups(copies, pg_count, view)
+            pools[copies] = _new_groups(copies, pg_count, view.of_pool(copies))
     pools = dict(sorted(pools.items()))
     nodes = _with_activity(nodes, pools)
     named = {n for groups in pools.values() for g in groups for n in (*g.members, *g.away)}
     nodes = without_removed(nodes, wishes, named)
-    if nodes == current.nodes and pools == current.pools:
+    sick = {n: s for n, s in sick.items() if n in nodes and nodes[n].incarnation == s.incarnation}
+    if nodes == current.nodes and pools == current.pools and sick == current.sick:
         return None
-    return current.with_changes(nodes, pools)
+    return replace(current.with_changes(nodes, pools), sick=sick)
+
+
+def _let_in(
+    current: ClusterMap,
+    alive: Mapping[int, AliveRecord],
+    unreachable: AbstractSet[tuple[int, int]],
+    now: float,
+    patience: Patience,
+    sick: Mapping[int, Sickness],
+) -> tuple[dict[int, AliveRecord], set[int]]:
+    """Return the nodes that are up in the next map, and those that are only for single copies."""
+    reached = {n: r for n, r in alive.items() if (n, r.incarnation) not in unreachable}
+    held = held_out(current, reached, now, patience)
+    live = {node: record for node, record in reached.items() if node not in held}
+    out = ejected(current, live, sick)
+    aside = out & {node for group in current.pools.get(1, ()) for node in group.sync}
+    return {n: record for n, record in live.items() if n not in out or n in aside}, aside
 
 
 def _view(
@@ -251,7 +279,7 @@ def _new_groups(copies: int, pg_count: int, view: _View) -> Groups:
 
 def _next_pools(
     current: ClusterMap,
-    view: _View,
+    whole_view: _View,
     joined: Collection[Joined],
     words: Mapping[tuple[int, int], int],
 ) -> dict[int, Groups]:
@@ -259,7 +287,9 @@ def _next_pools(
     standings: dict[int, list[_Standing]] = {}
     pending = []
     under_way = []
+    views = {copies: whole_view.of_pool(copies) for copies in current.pools}
     for copies, groups in current.pools.items():
+        view = views[copies]
         complete = _complete(current, copies, view, joined)
         needed = current.needed(copies)
         standings[copies] = _standings(groups, copies, needed, view, complete, words)
@@ -275,8 +305,8 @@ def _next_pools(
     begun = to_begin(pending, under_way)
     return {
         copies: tuple(
-            _next_group(standing, _aims(standing, copies, (copies, pg) in begun), copies, view)
-            for pg, standing in enumerate(row)
+            _next_group(one, _aims(one, copies, (copies, pg) in begun), copies, views[copies])
+            for pg, one in enumerate(row)
         )
         for copies, row in standings.items()
     }

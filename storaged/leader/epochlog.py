@@ -35,6 +35,7 @@ def log_changes(before: ClusterMap, after: ClusterMap) -> None:
                 else "has room again, and is given groups",
                 extra=fields(event="share", epoch=epoch, node=node.id, share=round(node.share, 2)),
             )  # fmt: skip
+    _log_sickness(before, after)
     for gone in before.nodes.keys() - after.nodes.keys():
         log.info(
             "epoch %d: node %d is removed", epoch, gone,
@@ -47,6 +48,16 @@ def log_changes(before: ClusterMap, after: ClusterMap) -> None:
                 "epoch %d: groups of %d copies", epoch, copies,
                 extra=fields(event="groups", epoch=epoch, copies=copies, **counts),
             )  # fmt: skip
+
+
+def _log_sickness(before: ClusterMap, after: ClusterMap) -> None:
+    for node in sorted(before.sick.keys() ^ after.sick.keys()):
+        reason = after.sickness(node)
+        log.warning(
+            "epoch %d: node %d %s", after.epoch, node,
+            f"is sick: {reason}" if reason else "no longer counts as sick",
+            extra=fields(event="sick", epoch=after.epoch, node=node, sick=bool(reason)),
+        )  # fmt: skip
 
 
 def log_losses(seen: EtcdState, after: ClusterMap) -> None:

@@ -4,8 +4,9 @@ Always holds:
 - Every change of the map is one transaction on condition that the `leader` key and the `map` key
   are as this leader last saw them. A leader that was paused, cut off or replaced changes nothing.
 - The leader key uses the lease of the daemon's own `alive` key: both expire together.
-- A leader whose address refuses connections is replaced at once, by compare-and-swap; one that is
-  silent, when its lease ends.
+- A leader whose address refuses connections is replaced at once, by compare-and-swap. One that is
+  silent is replaced when two daemons that hear most others have lost it, else when its lease ends.
+- A sick node does not lead while it hears others.
 - A leader that reaches fewer than half of the running nodes considers itself cut off: it votes
   nobody out, resigns, and is a candidate again only when it reaches them.
 - After an etcd outage long enough for leases to expire, a missing lease proves nothing until each
@@ -23,18 +24,21 @@ from contextlib import suppress
 
 import trio
 
-from sheepfs.core.clustermap import ClusterMap, NodeState
+from sheepfs.core.clustermap import ClusterMap, NodeState, Sickness
 from sheepfs.core.errors import ProtocolError, SheepError, UnreachableError
 from sheepfs.core.keys import Keys
 from sheepfs.core.kv import Delete, KeyValue, Put, Transaction, Unchanged
+from sheepfs.core.outliers import Observation
 from sheepfs.core.records import AliveRecord, ClusterConfig, LeaderRecord
 from sheepfs.core.room import Room
 from sheepfs.metadata.roots import EmptyPools
 from sheepfs.metadata.store import NO_ANSWER, RETRY_S, LeaseGoneError, Store
 from sheepfs.monitoring.logs import Complaint
 from sheepfs.tasks import tick_after, wall_clock
+from storaged.leader.complaints import Complaints
 from storaged.leader.decision import Joined, as_in_map, decide
 from storaged.leader.downtime import Downtimes
+from storaged.leader.ejection import Ejection
 from storaged.leader.epochlog import log_changes, log_losses
 from storaged.leader.liveness import Liveness, Ping
 from storaged.leader.observation import EtcdState, look
@@ -60,6 +64,11 @@ FOLLOW_POLL_S = 3.0
 """While the leader answers. If it is silent, its key is read before every ping."""
 AWAY_S = ALIVE_TTL_S * 2 / 3
 """If etcd is silent for longer, a lease may have expired: it is renewed at a third of its TTL."""
+COMPLAINTS_EVERY_S = 0.1
+CUT_OFF = (
+    "does not reach most of the nodes that are alive in etcd: stepping down."
+    " Is its network to them broken?"
+)
 
 
 class Leader:
@@ -111,6 +120,8 @@ class Leader:
         self._wall = wall
         self._rooms = rooms
         self._relief = Relief()
+        self._complaints = Complaints()
+        self._ejection = Ejection()
         self._downtimes = Downtimes()
         self._revision = 0
         self._nodes = 0
@@ -130,12 +141,26 @@ class Leader:
         """All is well, and time alone changes nothing."""
         self._wake = trio.Event()
         self._urgent = trio.Event()
+        self._has_complaints = trio.Event()
 
     def report(self, node: int, incarnation: int) -> None:
         """Take a report that a run is unreachable; it is pinged at once."""
         self._reported.add((node, incarnation))
         if self.is_leader or (node, incarnation) == self._leaders_run:
             self._urgent.set()
+
+    def observed(self, observation: Observation) -> None:
+        """Take a report about a suspected node."""
+        self._complaints.take(observation)
+        if self.is_leader:
+            self._has_complaints.set()
+        elif (run := self._leaders_run) and self._is_deserted(run):
+            self._urgent.set()
+
+    def lasting_complaints(self) -> list[str]:
+        """Describe trouble for which no node was taken out; only the leader knows all of it."""
+        seen = self._seen
+        return self._complaints.lasting(seen.map, seen.patience.slow_s) if self.is_leader else []
 
     @property
     def _leaders_run(self) -> Run | None:
@@ -206,7 +231,7 @@ class Leader:
         me = self._announcer
         self.known_leader = None if found is None else LeaderRecord.decode(found.value)
         leader = self.known_leader
-        if not me.lease:
+        if not me.lease or self._should_yield(self._served()):
             return False
         if found is None or leader is None:
             if not self._liveness.may_stand():
@@ -223,11 +248,32 @@ class Leader:
         self._liveness.watch(
             [AliveRecord(leader.node, leader.incarnation, leader.address, "", 0.0)]
         )
-        await self._liveness.ask([run])
-        if not self._liveness.is_over(run):
+        if not self._is_deserted(run):
+            await self._liveness.ask([run])
+        if self._is_deserted(run):
+            self._liveness.give_up_on(run)
+        elif not self._liveness.is_over(run):
             return False
         log.warning("leader %d at %s is gone", leader.node, leader.address)
         return await self._claim(found.mod_revision)
+
+    def _is_deserted(self, run: Run) -> bool:
+        """Return whether the leader is silent to this daemon, which is up, and to another."""
+        me = self._served().nodes.get(self._announcer.node)
+        return (
+            me is not None
+            and me.state is not NodeState.DOWN
+            and self._liveness.is_lost(run)
+            and self._complaints.is_silent_to_others(run, me.id)
+        )
+
+    def _should_yield(self, cluster_map: ClusterMap) -> bool:
+        """Return whether this node is sick, and hears one that is not."""
+        return bool(cluster_map.sickness(self._announcer.node)) and any(
+            self._liveness.was_heard((node.id, node.incarnation))
+            for node in cluster_map.nodes.values()
+            if not cluster_map.sickness(node.id)
+        )
 
     async def _claim(self, revision: int) -> bool:
         """Take the leader key if it is still as seen (revision 0: not there)."""
@@ -254,6 +300,7 @@ class Leader:
         log.info("node %d leads the cluster", self._announcer.node)
         self.is_leader = True
         self._liveness.begin_to_lead()
+        self._ejection = Ejection()
         try:
             async with trio.open_nursery() as nursery:
                 keys = self._keys
@@ -261,6 +308,7 @@ class Leader:
                 nursery.start_soon(self._hint, LEAD_POLL_S, keys.leader, keys.alive, *wanted)
                 await nursery.start(self._liveness.run)
                 nursery.start_soon(self._ping_reported)
+                nursery.start_soon(self._hear_complaints)
                 while await self._look_and_decide():
                     with trio.move_on_after(math.inf if self._is_idle else DECIDE_EVERY_S):
                         await self._wake.wait()
@@ -304,7 +352,10 @@ class Leader:
             alive = {**as_in_map(seen.map), **alive}
         self._liveness.watch(alive.values())
         if self._liveness.is_cut_off(seen.map, alive):
-            await self._give_up()
+            await self._give_up(CUT_OFF)
+            return
+        if self._should_yield(seen.map):
+            await self._give_up("is sick: stepping down")
             return
         if not await self._liveness.can_judge(seen.map, alive):
             self._at_rest = None
@@ -312,12 +363,13 @@ class Leader:
         taken = list(self._joined)
         empty, self._empty = self._empty, None
         unreachable = self._liveness.unreachable(seen.map)
-        judged = (seen, alive, unreachable)
+        sick = self._find_sick()
+        judged = (seen, alive, unreachable, sick)
         now = trio.current_time()
         relief = self._relief.look(seen.map, self._rooms(), now)
         self._downtimes.look(seen.map.nodes, now)
         if not (taken or relief or empty) and judged == self._at_rest:
-            self._is_idle = alive == seen.alive and not unreachable
+            self._is_idle = alive == seen.alive and not unreachable and not sick
             return
         following = decide(
             seen.map,
@@ -334,6 +386,7 @@ class Leader:
             relief,
             seen.ended,
             empty.pools if empty else (),
+            sick,
         )
         is_news = following is not None or seen.accepted_revision
         if is_news and not await self._commit(seen, following, empty):
@@ -348,6 +401,11 @@ class Leader:
             self._publish(following)
         for report in taken:
             self._joined.pop(report, None)
+
+    def _find_sick(self) -> dict[int, Sickness]:
+        seen, now = self._seen, trio.current_time()
+        about = self._complaints.about(seen.map)
+        return self._ejection.look(seen.map, about, self._liveness.answering(), now, seen.patience)
 
     async def _commit(
         self, seen: EtcdState, following: ClusterMap | None, empty: EmptyPools | None
@@ -389,12 +447,9 @@ class Leader:
 
     # --- giving the key up ---------------------------------------------------------------------
 
-    async def _give_up(self) -> None:
+    async def _give_up(self, why: str) -> None:
         """Resign, so that a better connected node can lead."""
-        log.warning(
-            "node %d does not reach most of the nodes that are alive in etcd: stepping down."
-            " Is its network to them broken?", self._announcer.node,
-        )  # fmt: skip
+        log.warning("node %d %s", self._announcer.node, why)
         unchanged = Unchanged(self._keys.leader, self._revision)
         await self._store.commit(Transaction([unchanged], [Delete(self._keys.leader)]))
         self._wake.set()
@@ -440,3 +495,12 @@ class Leader:
                 reports, self._reported = self._reported, set()
                 nursery.start_soon(self._liveness.ask, reports)
                 await trio.sleep(BATCH_S)
+
+    async def _hear_complaints(self) -> None:
+        """Judge reports as they come, and ask etcd only if the verdict changes."""
+        while True:
+            await self._has_complaints.wait()
+            self._has_complaints = trio.Event()
+            if self._find_sick() != self._seen.map.sick:
+                self._wake.set()
+            await trio.sleep(COMPLAINTS_EVERY_S)

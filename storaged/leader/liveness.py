@@ -21,7 +21,7 @@ from sheepfs.core.errors import UnreachableError
 from sheepfs.core.records import AliveRecord
 from sheepfs.tasks import sleep_about
 from storaged.leader.decision import leaves_doubtful
-from storaged.leader.reachability import Outcome, Reachability, Run
+from storaged.leader.reachability import SILENT_AFTER_S, Outcome, Reachability, Run
 from storaged.leader.standing import may_lead, voters
 
 log = logging.getLogger(__name__)
@@ -157,6 +157,23 @@ class Liveness:
         """Return whether a run has answered lately on this daemon's own link to it."""
         heard = None if run is None else self._heard().get(run)
         return heard is not None and heard > trio.current_time() - LATELY_S
+
+    def answering(self) -> set[int]:
+        """Return the nodes that have answered lately, and this one."""
+        since = trio.current_time() - LATELY_S
+        heard = (run[0] for run in self._addresses if self._reach.has_answered(run, since))
+        return {self._node, *heard}
+
+    def is_lost(self, run: Run) -> bool:
+        """Return whether a run is silent on this daemon's link to it, while most others answer."""
+        now, heard = trio.current_time(), self._heard()
+        reached = sum(when > now - LATELY_S for when in heard.values())
+        is_silent = now - heard.get(run, now) > PING_EVERY_S + SILENT_AFTER_S
+        return is_silent and may_lead(len(heard), reached, has_company=False)
+
+    def give_up_on(self, run: Run) -> None:
+        """Count a watched run as gone until it answers, without waiting for more pings."""
+        self._reach.give_up_on(run)
 
     def is_over(self, run: Run) -> bool:
         """Return whether a run has certainly ended."""

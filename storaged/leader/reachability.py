@@ -72,6 +72,11 @@ class Reachability:
         if now - heard > SILENT_AFTER_S:
             self._unanswered[run] = SILENT_PINGS - 1, heard
 
+    def give_up_on(self, run: Run) -> None:
+        """Count a run as silent, on other evidence than these pings."""
+        self.silent.add(run)
+        self._answered.discard(run)
+
     def has_answered(self, run: Run, since: float) -> bool:
         """Return whether a run has answered a ping since then."""
         return self._heard.get(run, float("-inf")) >= since

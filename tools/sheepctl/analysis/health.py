@@ -99,7 +99,10 @@ def assess(
     reasons = [*etcd_alarms(members), *(f"a volume waits: {item}" for item in stalled)]
     expected_s = _expected_s(answers)
     for node in cluster_map.nodes.values():
-        reasons += _node_reasons(node, statuses.get(node.id, "not asked"), expected_s)
+        status = statuses.get(node.id, "not asked")
+        sick = _sick_reasons(cluster_map, node, status)
+        reasons += sick or _node_reasons(node, status, expected_s)
+    reasons += sorted({str(line) for a in answers for line in a.get("complaints") or ()})
     reasons += _metadata_reasons(members)
     reasons += etcd_shortages(members)
     for n, status in sorted(statuses.items()):
@@ -112,17 +115,7 @@ def assess(
     reasons += zone_reasons(cluster_map)
     reasons += _certificate_reasons(answers)
     reasons += _authority_reasons(answers)
-    # Older daemons report only the two counters.
-    older = [a for a in answers if "unrepaired_blocks" not in a]
-    unrepaired = max(0, _sum(older, "corrupt_blocks") - _sum(older, "repaired_blocks"))
-    if unrepaired := unrepaired + _sum(answers, "unrepaired_blocks"):
-        reasons.append(f"{unrepaired} corrupt blocks were found and not repaired yet")
-    unrepairable = sum(int((a.get("scrub") or {}).get("unrepairable") or 0) for a in answers)
-    if unrepairable:
-        reasons.append(
-            f"{unrepairable} damaged or differing replicas cannot be repaired:"
-            " sheepctl scrub status"
-        )
+    reasons += _damage_reasons(answers)
     return Health(
         "down" if down else "degraded" if reasons else "ok",
         (*down, *reasons),
@@ -134,17 +127,65 @@ def assess(
         stalled,
         _sum(answers, "total"),
         _sum(answers, "free"),
-        tuple(
-            filter(
-                None,
-                (
-                    *(_advice(n, statuses.get(n.id, "")) for n in cluster_map.nodes.values()),
-                    _rotation_advice(answers),
-                    zone_advice(cluster_map),
-                ),
-            )
-        ),
+        _all_advice(cluster_map, statuses, answers),
     )
+
+
+def _damage_reasons(answers: list[Mapping[str, Any]]) -> list[str]:
+    reasons = []
+    # Older daemons report only the two counters.
+    older = [a for a in answers if "unrepaired_blocks" not in a]
+    unrepaired = max(0, _sum(older, "corrupt_blocks") - _sum(older, "repaired_blocks"))
+    if unrepaired := unrepaired + _sum(answers, "unrepaired_blocks"):
+        reasons.append(f"{unrepaired} corrupt blocks were found and not repaired yet")
+    unrepairable = sum(int((a.get("scrub") or {}).get("unrepairable") or 0) for a in answers)
+    if unrepairable:
+        reasons.append(
+            f"{unrepairable} damaged or differing replicas cannot be repaired:"
+            " sheepctl scrub status"
+        )
+    return reasons
+
+
+def _all_advice(
+    cluster_map: ClusterMap, statuses: Statuses, answers: list[Mapping[str, Any]]
+) -> tuple[str, ...]:
+    lines = []
+    for node in cluster_map.nodes.values():
+        status = statuses.get(node.id, "")
+        if sickness(cluster_map, node, status):
+            lines.append(
+                f"check the disk and the network of node {node.id}; it returns by itself once"
+                f" probes find it well. To replace it: sheepctl node drain {node.id}"
+            )
+        else:
+            lines.append(_advice(node, status))
+    return tuple(filter(None, (*lines, _rotation_advice(answers), zone_advice(cluster_map))))
+
+
+def sickness(cluster_map: ClusterMap, node: Node, status: Mapping[str, Any] | str) -> str:
+    """Return why a node counts as sick; empty if it does not, or if it has worse trouble now."""
+    is_worse = NO_ANSWER not in status if isinstance(status, str) else status.get("disk_hangs_s")
+    return "" if is_worse else cluster_map.sickness(node.id)
+
+
+def _sick_reasons(
+    cluster_map: ClusterMap, node: Node, status: Mapping[str, Any] | str
+) -> list[str]:
+    if not (reason := sickness(cluster_map, node, status)):
+        return []
+    pools = {
+        copies
+        for copies, groups in cluster_map.pools.items()
+        if any(node.id in group.members for group in groups)
+    }
+    if node.state is NodeState.DOWN:
+        consequence = "is taken out"
+    elif pools == {1}:
+        consequence = "is taken out, except for disks of one copy"
+    else:
+        consequence = "is sick, and stays in only because writes would stop without it"
+    return [f"node {node.id} at {node.address} {consequence}: {reason}"]
 
 
 def held_until(node: Node) -> float:

@@ -110,10 +110,12 @@ AREA = Area(
           sheepctl node flapping --returns 5 --longest 60
           sheepctl node flapping --longest 0     let every node back at once
           sheepctl node flapping --disk 30       for slow network disks
+          sheepctl node flapping --slow 500      for a mix of SSDs and hard disks
 
         A node flaps if it keeps rejoining and never stays for 5 minutes. After a few
         returns it must wait: 5 s, then 10 s, and so on. A node whose disk hangs is
-        out until the disk works again.
+        out until the disk works again. So is a sick one: a mount cannot reach it, or
+        its disk or link takes --slow more than five times as long as its peers'.
         """,
         Argument("--returns", metavar="N", type=int, help="returns without a wait (default 3)"),
         Argument("--longest", metavar="SECONDS", type=int, help="the longest wait (default 300)"),
@@ -122,6 +124,12 @@ AREA = Area(
             metavar="SECONDS",
             type=int,
             help="a disk counts as hung after this long without progress (default 5)",
+        ),
+        Argument(
+            "--slow",
+            metavar="MILLISECONDS",
+            type=int,
+            help="how much slower a node may be; 0: never take a sick node out (default 50)",
         ),
         aliases=("patience",),
     ),

@@ -14,7 +14,7 @@ from typing import Any
 
 import trio
 
-from sheepctl.analysis.health import held_until
+from sheepctl.analysis.health import held_until, sickness
 from sheepctl.analysis.node_groups import (
     Stopping,
     holding,
@@ -40,6 +40,7 @@ from sheepctl.units import format_duration, parse_duration
 from sheepctl.watch import watch
 from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.errors import TerminalError, UnreachableError, UsageError
+from sheepfs.core.outliers import SLOW_FACTOR
 from sheepfs.core.records import (
     BY_CAPACITY,
     MAX_WEIGHT,
@@ -76,6 +77,7 @@ def rows_of(cluster_map: ClusterMap, statuses: Answers) -> list[dict[str, Any]]:
                 "weight": node.weight,
                 "returns": node.returns,
                 "held_until": held_until(node) or None,
+                "sick": sickness(cluster_map, node, status) or None,
                 "answers": bool(known),
                 "problem": status if isinstance(status, str) else None,
                 **{key: known.get(key) for key in _SHOWN},
@@ -103,6 +105,8 @@ def _remark(row: dict[str, Any]) -> str:
     if row["held_until"]:
         until = time_of_day(row["held_until"])
         return f"held out until {until}: it came back {row['returns']} times"
+    if row["sick"]:
+        return f"sick: {row['sick']}"
     if row["disk_hangs_s"]:
         return f"its disk hangs, for {row['disk_hangs_s']:.0f} s now"
     return "leader" if row["leader"] else row["problem"] or ""
@@ -137,8 +141,10 @@ async def node_info(arguments: Namespace) -> int:
     known: dict[str, Any] = {} if isinstance(status, str) else status
     held = holding(found, node_id)
     problem = removal_problem(found, node_id)
+    sick = sickness(found, node, status)
     if arguments.json:
         content = {**asdict(node), "wish": wanted.content(), "groups": held._asdict()}
+        content["sick"] = sick or None
         print_json(
             {**content, "removable": not problem, "why_not": problem or None, "status": status}
         )
@@ -160,6 +166,8 @@ async def node_info(arguments: Namespace) -> int:
         facts.append(("share", f"{node.share:.0%} of its weight counts: its disk was nearly full"))
     if node.is_full:
         facts.append(("full", "writes go on without it until it has room"))
+    if sick:
+        facts.append(("sick", sick))
     if held.waiting:
         facts.append(("needed", f"{held.waiting} groups wait for it or another that is down"))
     if node.returns:
@@ -303,6 +311,8 @@ async def node_flapping(arguments: Namespace) -> int:
         changes["returns"] = _count("--returns", arguments.returns)
     if arguments.longest is not None:
         changes["longest_s"] = float(_count("--longest", arguments.longest))
+    if arguments.slow is not None:
+        changes["slow_s"] = _count("--slow", arguments.slow) / 1000
     disk_changes: dict[str, Any] = {}
     if arguments.disk is not None:
         disk_changes["limit_s"] = float(_count("--disk", arguments.disk, least=1))
@@ -316,6 +326,10 @@ async def node_flapping(arguments: Namespace) -> int:
         f" out for longer each time, up to {nodes.longest_s:g} s",
         f"a node whose disk does nothing for {disks.limit_s:g} s, though work waits for it, is"
         " out until the disk works again",
+        f"a node that takes {nodes.slow_s * 1000:g} ms more than {SLOW_FACTOR:g} times its peers'"
+        " time, or that a mount cannot reach, is out until probes find it well"
+        if nodes.slow_s
+        else "sick nodes are reported, and never taken out",
     )
 
 

@@ -1,0 +1,178 @@
+"""Outlier detection: what one program has measured of a node, compared with its peers. Pure.
+
+Always holds:
+- A node is slow only in comparison: if its peers are slow too, it is no outlier.
+- Its upper quartile is compared with the *mean* of its *slowest* peer. So an observer whose own
+  link loses packets, and which sees every node stall now and then, blames none of them.
+- What comes from another process is checked before it is used.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import asdict, dataclass
+from typing import NamedTuple
+
+from sheepfs.core.clustermap import ClusterMap, NodeState
+from sheepfs.core.errors import MALFORMED, ProtocolError
+
+SLOW_S = 0.05
+SLOW_FACTOR = 5.0
+"""A node is slow if it takes `SLOW_S` more than this multiple of its peers' time."""
+MIN_SAMPLES = 4
+SILENT_S = 1.9
+"""Links are pinged each second, so a longer silence is suspicious."""
+CUT_S = 2.9
+CUT_FACTOR = 20.0
+"""A silence counts as a cut link if it lasts this multiple of what probes of the peers take."""
+PROBERS = 3
+BUSY_WORK_PER_S = 50.0
+"""A node that does this much more than twice its peers' work is busy, not sick."""
+MAX_NAME = 200
+
+
+class Comparison(NamedTuple):
+    """Latencies of a node and of its peers. A timeout counts with the time that was waited.
+
+    Attributes:
+        upper_s: the upper quartile of the node's samples.
+        peer_samples: of the peer that has the fewest.
+        peers_s: the mean of the slowest peer.
+    """
+
+    samples: int = 0
+    upper_s: float = 0.0
+    peer_samples: int = 0
+    peers_s: float = 0.0
+
+    @property
+    def is_known(self) -> bool:
+        """Whether there are enough samples to compare."""
+        return min(self.samples, self.peer_samples) >= MIN_SAMPLES
+
+    def is_slow(self, slow_s: float = SLOW_S) -> bool:
+        """Return whether the node is an outlier."""
+        return self.is_known and self.upper_s > slow_s + SLOW_FACTOR * self.peers_s
+
+
+def compare(samples: Collection[float], peers: Sequence[Collection[float]]) -> Comparison:
+    """Summarize a node's latencies and those of each of its peers, in seconds."""
+    return Comparison(
+        len(samples),
+        sorted(samples)[3 * (len(samples) - 1) // 4] if samples else 0.0,
+        min(map(len, peers), default=0),
+        max((sum(peer) / len(peer) for peer in peers if peer), default=0.0),
+    )
+
+
+def is_busy(work_per_s: float, peers: Collection[float]) -> bool:
+    """Return whether a node's load explains its latency, as during its recovery."""
+    return work_per_s > 2 * max(peers, default=0.0) + BUSY_WORK_PER_S
+
+
+@dataclass(frozen=True, slots=True)
+class Observation:
+    """One program's report about one run of a node.
+
+    Attributes:
+        observer: its name, for people; no two that run have the same.
+        observer_node: 0 for a mount.
+        writes: the observer holds disks, or is attaching one.
+        silent_s: for how long nothing has come from the node.
+        hears_others: see the function of this name.
+        requests: how long real requests wait.
+        is_busy: see the function of this name.
+    """
+
+    observer: str
+    observer_node: int
+    node: int
+    incarnation: int
+    writes: bool = False
+    silent_s: float = 0.0
+    hears_others: bool = True
+    requests: Comparison = Comparison()  # noqa: RUF009 (immutable)
+    probes: Comparison = Comparison()  # noqa: RUF009
+    is_busy: bool = False
+
+    @property
+    def is_suspicious(self) -> bool:
+        """Whether the node should be probed."""
+        return self.silent_s > SILENT_S or self.requests.is_slow() or self.probes.is_slow()
+
+    @property
+    def is_unreachable(self) -> bool:
+        """Whether the observer has lost this node, and only this one or its zone."""
+        return self.silent_s > CUT_S and self.hears_others
+
+    @property
+    def is_cut(self) -> bool:
+        """Like `is_unreachable`, and probes show that the observer's own network is sound."""
+        probes = self.probes
+        is_sound = probes.peer_samples >= 2 and CUT_FACTOR * probes.peers_s < self.silent_s
+        return self.is_unreachable and is_sound
+
+    def encode(self, *, relayed: bool = False) -> bytes:
+        """Return the payload of a REPORT. `relayed`: the receiver does not pass it on."""
+        return json.dumps({"observation": asdict(self), "relayed": relayed}).encode()
+
+    @classmethod
+    def decode(cls, content: object) -> Observation:
+        """Parse what `encode` puts under "observation". Raises ProtocolError."""
+        if not isinstance(content, Mapping):
+            raise ProtocolError("an observation is a JSON object")
+        try:
+            return cls(
+                "".join(filter(str.isprintable, str(content["observer"])[:MAX_NAME])),
+                observer_node=int(content["observer_node"]),
+                node=int(content["node"]),
+                incarnation=int(content["incarnation"]),
+                writes=bool(content["writes"]),
+                silent_s=_seconds(content["silent_s"]),
+                hears_others=bool(content["hears_others"]),
+                requests=_comparison(content["requests"]),
+                probes=_comparison(content["probes"]),
+                is_busy=bool(content["is_busy"]),
+            )
+        except MALFORMED as error:
+            raise ProtocolError(f"not an observation: {error!r}") from error
+
+
+def _seconds(value: float) -> float:
+    if not 0 <= float(value) < math.inf:
+        raise ValueError(f"{value} is no duration")
+    return float(value)
+
+
+def _comparison(row: Sequence[float]) -> Comparison:
+    return Comparison(int(row[0]), _seconds(row[1]), int(row[2]), _seconds(row[3]))
+
+
+def probers(cluster_map: ClusterMap, suspect: int) -> list[int]:
+    """Return the nodes that probe a suspect; they are also the peers it is compared with.
+
+    They are of other zones where possible: a bad link affects all nodes of a host.
+    """
+    zone = cluster_map.nodes[suspect].zone
+    fit = [
+        node
+        for node in cluster_map.nodes.values()
+        if node.id != suspect and node.state is not NodeState.DOWN
+        if not cluster_map.sickness(node.id)
+    ]
+    fit.sort(key=lambda node: (node.zone == zone, node.id < suspect, node.id))
+    return [node.id for node in fit[:PROBERS]]
+
+
+def hears_others(cluster_map: ClusterMap, silent: Collection[int]) -> bool:
+    """Return whether the nodes that an observer has lost are one zone, and a minority.
+
+    Otherwise the observer is the more likely cause.
+    """
+    heard = sum(
+        node.state is not NodeState.DOWN and node.id not in silent
+        for node in cluster_map.nodes.values()
+    )
+    return len({cluster_map.nodes[node].zone for node in silent}) <= 1 and len(silent) < heard

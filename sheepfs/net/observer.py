@@ -1,0 +1,225 @@
+"""Watching for sick nodes: every mount and daemon measures, probes and reports.
+
+Real requests only raise a suspicion. Then the suspect and its peers get the same probes, and the
+results go to the leader, which decides (storaged.leader.ejection).
+
+Always holds:
+- While no node is suspected or sick, nothing is sent.
+- Reports go to the suspect's probers, which pass them on: the leader may be the suspect.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+
+import trio
+
+from sheepfs.core import outliers
+from sheepfs.core.clustermap import NodeState
+from sheepfs.core.errors import SheepError
+from sheepfs.core.outliers import Observation, compare
+from sheepfs.core.wire import FLAG_DISK, Op
+from sheepfs.net.link import Link, ignore_answer, next_request
+from sheepfs.net.router import Router
+from sheepfs.net.sampling import Sample
+from sheepfs.tasks import sleep_about
+
+LOOK_EVERY_S = 0.5
+SAMPLES = 8
+SUSPECTED_S = 10.0
+"""How long a node is probed after the last sign of trouble."""
+MAX_SUSPECTS = 32
+PROBE_BYTES = 128 << 10
+"""Many full packets each way, as real writes and reads have."""
+PROBE_TIMEOUT_S = 2.0
+SICK_PAUSE_S = 1.0
+"""Between the probes that watch a node which is out already; that may go on for days."""
+
+
+class _Peer:
+    """What was measured of one run of a node."""
+
+    def __init__(self, incarnation: int, now: float) -> None:
+        self.incarnation = incarnation
+        self.heard = now
+        self.suspected_until = 0.0
+        self.requests: deque[float] = deque(maxlen=SAMPLES)
+        self.probes: deque[float] = deque(maxlen=SAMPLES)
+        self.work: deque[tuple[float, int]] = deque(maxlen=SAMPLES)
+        """When probes were answered, and how much work the node had done by then."""
+        self.probing: trio.CancelScope | None = None
+        self.flags = 0
+        self.pause_s = 0.0
+        self._link: Link | None = None
+        self._received_bytes = 0
+        self._sample: Sample | None = None
+
+    def look(self, link: Link | None, now: float) -> None:
+        """End the last sample, begin the next, and note whether anything has arrived."""
+        if self._sample is not None:
+            self.requests.append(self._sample.end())
+        self._sample = None if link is None else Sample(link)
+        if link is not None:
+            received_bytes = link.connection.received_bytes
+            # A greeting proves little: it passes a link that drops all large packets.
+            if link is self._link and received_bytes != self._received_bytes:
+                self.heard = now
+            self._link, self._received_bytes = link, received_bytes
+
+    def stop_probing(self) -> None:
+        """Forget the probes, too: they would be stale next time."""
+        if self.probing is not None:
+            self.probing.cancel()
+            self.probing = None
+            self.probes.clear()
+            self.work.clear()
+
+    @property
+    def work_per_s(self) -> float:
+        """The node's load while it was probed."""
+        if len(self.work) < 2:
+            return 0.0
+        (first, before), (last, after) = self.work[0], self.work[-1]
+        return (after - before) / max(last - first, LOOK_EVERY_S)
+
+
+class Observer:
+    """Observes all nodes that a router links to.
+
+    Args:
+        name: of this program, for people.
+        writes: returns whether it holds disks, or is attaching one.
+        node: its id if it is a daemon, else 0.
+        on_observation: called with each report that it sends.
+    """
+
+    def __init__(
+        self,
+        router: Router,
+        name: str,
+        writes: Callable[[], bool] = lambda: False,
+        node: int = 0,
+        on_observation: Callable[[Observation], None] = lambda observation: None,
+    ) -> None:
+        self._router = router
+        self._name = name
+        self._writes = writes
+        self._node = node
+        self._on_observation = on_observation
+        self._peers: dict[int, _Peer] = {}
+
+    def suspect(self, node: int) -> None:
+        """Probe a node for a while, because somebody has trouble with it."""
+        if peer := self._peers.get(node):
+            peer.suspected_until = trio.current_time() + SUSPECTED_S
+
+    async def run(self) -> None:
+        """Observe until cancelled."""
+        async with trio.open_nursery() as nursery:
+            while True:
+                await sleep_about(LOOK_EVERY_S)
+                now = trio.current_time()
+                self._measure(now)
+                suspects = self._suspects(now)
+                self._probe(suspects, nursery)
+                silent = [n for n, p in self._peers.items() if now - p.heard > outliers.SILENT_S]
+                for node, peers in suspects.items():
+                    self._report(self._observation(node, peers, silent, now), peers)
+
+    def _measure(self, now: float) -> None:
+        cluster_map = self._router.map
+        runs = {
+            node.id: node.incarnation
+            for node in cluster_map.nodes.values()
+            if node.id != self._node
+            if node.state is not NodeState.DOWN or cluster_map.sickness(node.id)
+        }
+        for node in [n for n, peer in self._peers.items() if runs.get(n) != peer.incarnation]:
+            self._peers.pop(node).stop_probing()
+        for node, incarnation in runs.items():
+            if node not in self._peers:
+                self._peers[node] = _Peer(incarnation, now)
+            self._peers[node].look(self._router.link(node), now)
+
+    def _suspects(self, now: float) -> dict[int, list[int]]:
+        """Return the nodes to report on -> their probers."""
+        cluster_map = self._router.map
+        found: dict[int, list[int]] = {}
+        for node, peer in self._peers.items():
+            is_known = now < peer.suspected_until or bool(cluster_map.sickness(node))
+            is_silent = now - peer.heard > outliers.SILENT_S
+            if is_known or is_silent or max(peer.requests, default=0.0) > outliers.SLOW_S:
+                peers = outliers.probers(cluster_map, node)
+                others = [self._peers[n].requests for n in peers if n != self._node]
+                if is_known or is_silent or compare(peer.requests, others).is_slow():
+                    found[node] = peers
+                    if len(found) == MAX_SUSPECTS:
+                        break
+        return found
+
+    def _probe(self, suspects: dict[int, list[int]], nursery: trio.Nursery) -> None:
+        """Have the suspects and their peers probed, and no others."""
+        cluster_map = self._router.map
+        probed: set[int] = set()
+        urgent: set[int] = set()
+        with_disk: set[int] = set()
+        for node, peers in suspects.items():
+            is_prober = self._node in peers
+            if not cluster_map.sickness(node):
+                urgent.update((node, *peers))
+            # Of a sick node, others only have to know whether large requests get through.
+            probed.update((node, *peers) if is_prober and self._router.link(node) else (node,))
+            if is_prober:
+                with_disk.update((node, *peers))
+        for node, peer in self._peers.items():
+            flags = FLAG_DISK if node in with_disk else 0
+            is_probed = node in probed or node in urgent
+            if not is_probed or flags != peer.flags:
+                peer.stop_probing()
+            peer.flags, peer.pause_s = flags, LOOK_EVERY_S if node in urgent else SICK_PAUSE_S
+            if is_probed and peer.probing is None:
+                peer.probing = trio.CancelScope()
+                nursery.start_soon(self._keep_probing, node, peer, peer.probing)
+
+    async def _keep_probing(self, node: int, peer: _Peer, scope: trio.CancelScope) -> None:
+        payload = bytes(PROBE_BYTES)
+        with scope:
+            while True:
+                if link := self._router.link(node):
+                    began = trio.current_time()
+                    # An older version refuses it, but only once all of it has arrived.
+                    with suppress(SheepError):
+                        header, _ = await link.call(
+                            Op.PROBE, payload, flags=peer.flags, timeout_s=PROBE_TIMEOUT_S
+                        )
+                        peer.work.append((trio.current_time(), header.version))
+                    peer.probes.append(trio.current_time() - began)
+                else:
+                    peer.probes.append(PROBE_TIMEOUT_S)
+                await sleep_about(peer.pause_s)
+
+    def _observation(
+        self, node: int, peers: list[int], silent: list[int], now: float
+    ) -> Observation:
+        peer = self._peers[node]
+        others = [self._peers[n] for n in peers if n != self._node]
+        return Observation(
+            *(self._name, self._node, node, peer.incarnation),
+            writes=self._writes(),
+            silent_s=now - peer.heard,
+            hears_others=outliers.hears_others(self._router.map, silent),
+            requests=compare(peer.requests, [other.requests for other in others]),
+            probes=compare(peer.probes, [other.probes for other in others]),
+            is_busy=outliers.is_busy(peer.work_per_s, [other.work_per_s for other in others]),
+        )
+
+    def _report(self, observation: Observation, peers: list[int]) -> None:
+        if observation.is_suspicious:
+            self.suspect(observation.node)
+        self._on_observation(observation)
+        body = observation.encode()
+        for node in peers:
+            if link := self._router.link(node):
+                link.request(Op.REPORT, next_request(), ignore_answer, body)

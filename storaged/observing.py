@@ -1,0 +1,41 @@
+"""A daemon's part in finding sick nodes: it observes, probes on request, and relays reports."""
+
+from __future__ import annotations
+
+from sheepfs.core.outliers import Observation
+from sheepfs.core.wire import Op
+from sheepfs.net.link import ignore_answer, next_request
+from sheepfs.net.observer import Observer
+from sheepfs.net.router import Router
+from storaged.leader.leader import Leader
+
+
+class Observing:
+    """Connects this daemon's observer, those of other programs, and the leader."""
+
+    def __init__(self, node: int, router: Router, leader: Leader) -> None:
+        self._node = node
+        self._router = router
+        self._leader = leader
+        self._observer = Observer(router, f"node {node}", node=node, on_observation=self._own)
+        self.run = self._observer.run
+
+    def take(self, observation: Observation, relayed: bool) -> None:
+        """Take the report of another program."""
+        if observation.node not in self._router.map.nodes:
+            return
+        if not relayed and observation.is_suspicious:
+            self._observer.suspect(observation.node)
+        self._leader.observed(observation)
+        if not relayed:
+            self._relay(observation)
+
+    def _own(self, observation: Observation) -> None:
+        self._leader.observed(observation)
+        self._relay(observation)
+
+    def _relay(self, observation: Observation) -> None:
+        """Pass a report on to the leader: its observer may not know or reach that node."""
+        leader = self._leader.known_leader
+        if leader is not None and (link := self._router.link(leader.node)):
+            link.request(Op.REPORT, next_request(), ignore_answer, observation.encode(relayed=True))

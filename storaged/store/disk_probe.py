@@ -1,0 +1,30 @@
+"""The disk's part of a probe: what a commit and a cold read do, on a scratch file."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from sheepfs.core.geometry import BLOCK_SIZE
+from storaged.store.disk import Disk, DiskHealth
+
+SCRATCH = "tmp/probe"
+_BLOCK = b"\x5a" * BLOCK_SIZE
+"""Not zeros, which some file systems do not write."""
+
+
+def probe_disk(disk: Disk, health: DiskHealth) -> None:
+    """Write a block, sync it and read it back from the disk. Blocks.
+
+    A lack of space or descriptors ends it early: these have their own handling.
+
+    Raises DiskError: the sync failed, and the disk is out of use (I5).
+    """
+    with suppress(OSError):
+        fd = disk.open(SCRATCH, create=True)
+        try:
+            disk.pwrite(fd, _BLOCK, 0)
+            health.sync(disk.fdatasync, fd)
+            disk.drop_cache(fd)
+            disk.pread(fd, BLOCK_SIZE, 0)
+        finally:
+            disk.close(fd)
