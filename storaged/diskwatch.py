@@ -22,7 +22,7 @@ from storaged.store.objects import ObjectStore
 
 log = logging.getLogger(__name__)
 
-LOOK_EVERY_S = 1.0
+LOOK_EVERY_S = 0.5
 UNSEEN = 6
 """Factor on the limit if the system has no I/O counters for the disk: one long sync then looks like
 a hang."""

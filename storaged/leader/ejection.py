@@ -98,7 +98,7 @@ class Ejection:
     def _probation_s(self, node: int, patience: Patience) -> float:
         returns, _ = self._returned.get(node, (0, 0.0))
         longer_s = PROBATION_S * RELAPSE_FACTOR ** min(returns, 16)
-        return max(PROBATION_S, min(longer_s, patience.longest_s))
+        return max(SLOW_FOR_S, min(longer_s, patience.longest_s))
 
 
 def _cut(about: Sequence[Observation]) -> str:

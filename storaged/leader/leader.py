@@ -137,6 +137,7 @@ class Leader:
         self._at_rest: object = None
         """The inputs of the last decision, if it changed nothing."""
         self._reading = trio.CancelScope()
+        self._pinging_leader = trio.CancelScope()
         self._is_idle = False
         """All is well, and time alone changes nothing."""
         self._wake = trio.Event()
@@ -155,7 +156,7 @@ class Leader:
         if self.is_leader:
             self._has_complaints.set()
         elif (run := self._leaders_run) and self._is_deserted(run):
-            self._urgent.set()
+            self._hurry()
 
     def lasting_complaints(self) -> list[str]:
         """Describe trouble for which no node was taken out; only the leader knows all of it."""
@@ -249,7 +250,8 @@ class Leader:
             [AliveRecord(leader.node, leader.incarnation, leader.address, "", 0.0)]
         )
         if not self._is_deserted(run):
-            await self._liveness.ask([run])
+            with trio.CancelScope() as self._pinging_leader:
+                await self._liveness.ask([run])
         if self._is_deserted(run):
             self._liveness.give_up_on(run)
         elif not self._liveness.is_over(run):
@@ -485,7 +487,12 @@ class Leader:
             async for _ in hints:
                 self._wake.set()
                 if not self.is_leader:
-                    self._urgent.set()
+                    self._hurry()
+
+    def _hurry(self) -> None:
+        """Have a follower act now, without waiting for its ping to a silent leader."""
+        self._urgent.set()
+        self._pinging_leader.cancel()
 
     async def _ping_reported(self) -> None:
         async with trio.open_nursery() as nursery:

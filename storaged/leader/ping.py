@@ -3,22 +3,37 @@
 from __future__ import annotations
 
 import secrets
-from contextlib import suppress
+from contextlib import closing, suppress
 
-from sheepfs.core.errors import ProtocolError, SheepError, UnreachableError, WrongClusterError
+import trio
+
+from sheepfs.core.errors import (
+    ProtocolError,
+    SheepError,
+    UnreachableError,
+    UsageError,
+    WrongClusterError,
+)
 from sheepfs.core.wire import Op
 from sheepfs.net.greeting import connect
+from sheepfs.net.link import Link
 from sheepfs.net.router import Router
 from sheepfs.net.transport import TCP, Network
+from sheepfs.tasks import plain_errors
 
+ECHO_BYTES = 10 << 10
+"""More than a jumbo frame: a link with a wrong MTU passes only small packets."""
 _GIVE_UP_S = 30.0
 """The caller's deadline comes first; this only keeps a forgotten call from lasting for ever."""
 
 
-async def ping(address: str, incarnation: int, cluster: str, network: Network = TCP) -> bool:
+async def ping(
+    address: str, incarnation: int, cluster: str, network: Network = TCP, *, echo: bool = False
+) -> bool:
     """Return whether the daemon at `address` (host:port) is the run `incarnation`.
 
     False: that run is certainly over. Nobody listens there, or somebody else does.
+    `echo`: it must also answer a request of `ECHO_BYTES`.
 
     Raises UnreachableError: inconclusive (no route, a connection reset twice, no answer in 30 s).
     The network or an overloaded daemon may be why.
@@ -44,23 +59,43 @@ async def ping(address: str, incarnation: int, cluster: str, network: Network = 
         except SheepError as error:
             raise UnreachableError(f"no answer to a ping: {error}") from error
         else:
-            connection.close()
-            return bool(greeting["incarnation"] == incarnation)
+            with closing(connection):
+                is_there = bool(greeting["incarnation"] == incarnation)
+                if is_there and echo:
+                    try:
+                        await _echo_once(Link(connection, greeting))
+                    except SheepError as error:
+                        raise UnreachableError(f"no answer to a ping: {error}") from error
+                return is_there
     raise AssertionError("unreachable: the second attempt returns or raises")
 
 
 async def ping_by_link(
     address: str, incarnation: int, router: Router, network: Network = TCP
 ) -> bool:
-    """Like `ping`, but over an existing link to that run if possible, which is cheaper."""
+    """Like `ping`, but full packets must get through both ways. Uses a link if there is one."""
     for node, link in router.links.items():
         known = router.map.nodes.get(node)
         if known and (known.address, link.incarnation) == (address, incarnation):
             with suppress(SheepError):
-                await link.call(Op.PING)
+                await _echo(link)
                 return True
             break  # The link was lost. Only a new connection can tell whether the run is over.
-    return await ping(address, incarnation, router.map.cluster, network)
+    return await ping(address, incarnation, router.map.cluster, network, echo=True)
+
+
+async def _echo(link: Link) -> None:
+    # An older version refuses it, but only once all of it has arrived.
+    with suppress(UsageError):
+        await link.call(Op.PROBE, bytes(ECHO_BYTES), timeout_s=_GIVE_UP_S)
+
+
+async def _echo_once(link: Link) -> None:
+    with plain_errors():
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(link.run)
+            await _echo(link)
+            nursery.cancel_scope.cancel()
 
 
 def _is_caused_by(error: BaseException | None, kind: type[OSError]) -> bool:

@@ -61,6 +61,7 @@ class Faults:
             self.cut_power_of_all, self.slow_link, self.replace_disk, self.fill_disk, self.rot,
             self.spoil_write, self.set_clock, self.hang_disk,
             self.stale_directory, self.incomplete_directory, self.clone_node, self.restart_late,
+            self.lossy_link, self.narrow_link,
         ]  # fmt: skip
         # Each seed has its own few troubles, so that some are rare and others the rule.
         self._weights = [rng.choice((0, 0, 1, 1, 4)) for _ in self._kinds]
@@ -420,19 +421,41 @@ class Faults:
         await trio.sleep(self._some_time())
         self.world.network.repair()
 
-    async def slow_link(self) -> None:
-        """Everything between one host and all others is late, one way or both."""
-        names = list(self.world.network.hosts)
-        slow = self.world.rng.choice(names)
+    def _any_host(self) -> str:
+        return self.world.rng.choice(list(self.world.network.hosts))
+
+    def _links_of(self, host: str, what: str) -> list[tuple[str, str]]:
+        """Draw the ways from a host to all others, or back, or both; say `what` befalls them."""
+        others = [name for name in self.world.network.hosts if name != host]
         ways = self.world.rng.choice(("from", "to", "from and to"))
-        mean_s = self.world.rng.choice((0.02, 0.3, 1.5))
-        self.say(f"what goes {ways} {slow} takes {mean_s:g} s")
-        links = [(slow, name) for name in names if name != slow and "from" in ways]
-        links += [(name, slow) for name in names if name != slow and "to" in ways]
-        self.world.network.slow_s.update(dict.fromkeys(links, mean_s))
+        self.say(f"what goes {ways} {host} {what}")
+        links = [(host, name) for name in others if "from" in ways]
+        return links + [(name, host) for name in others if "to" in ways]
+
+    async def _impair(self, table: dict, host: str, what: str, value: float) -> None:
+        links = self._links_of(host, what)
+        table.update(dict.fromkeys(links, value))
         await trio.sleep(self._some_time())
         for link in links:
-            self.world.network.slow_s.pop(link, None)
+            table.pop(link, None)
+
+    async def slow_link(self, host: str = "") -> None:
+        """Everything between one host and all others is late, one way or both."""
+        mean_s = self.world.rng.choice((0.02, 0.3, 1.5) if self.world.harsh else (0.02, 0.1, 0.3))
+        table = self.world.network.slow_s
+        await self._impair(table, host or self._any_host(), f"takes {mean_s:g} s", mean_s)
+
+    async def lossy_link(self, host: str = "") -> None:
+        """One host's link loses packets, one way or both."""
+        share = self.world.rng.choice((0.02, 0.1, 0.25))
+        table = self.world.network.loss
+        await self._impair(table, host or self._any_host(), f"is lost by {share:.0%}", share)
+
+    async def narrow_link(self) -> None:
+        """One host's link drops large packets, and passes pings."""
+        self.world.network.narrow.update(self._links_of(self._any_host(), "is lost if it is large"))
+        await trio.sleep(self._some_time())
+        self.world.network.repair()
 
     async def isolate(self) -> None:
         """One node from everybody, etcd included or not."""

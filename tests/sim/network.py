@@ -30,6 +30,9 @@ ACCEPT_S = 0.0001
 FIRST_REPEAT_S = 0.2
 LAST_REPEAT_S = 120.0
 """Linux repeats what is not acknowledged after times that double from the one to the other."""
+PACKET_BYTES = 1400
+TAIL_PACKETS = 3
+"""Earlier packets of a burst are repeated at once, as later ones show that they are missing."""
 
 
 class SimNetwork:
@@ -51,6 +54,10 @@ class SimNetwork:
         self._rng = rng
         self.slow_s: dict[tuple[str, str], float] = {}
         """(from, to) -> mean time that something takes in addition."""
+        self.loss: dict[tuple[str, str], float] = {}
+        """(from, to) -> share of the packets that get lost."""
+        self.narrow: set[tuple[str, str]] = set()
+        """(from, to) where only small packets pass, as behind a wrong MTU."""
         self._cut: set[tuple[str, str]] = set()
         self._due: list[tuple[float, int, Callable[[], None]]] = []
         self._numbers = count()
@@ -120,6 +127,17 @@ class SimNetwork:
         mean_s = self.latency_s * self._factors[way] + self.slow_s.get(way, 0.0)
         return self._rng.expovariate(1 / mean_s)
 
+    def repeats_s(self, source: str, target: str, size: int) -> float:
+        """Draw how long TCP takes to repeat the lost packets of a burst."""
+        longest_s = 0.0
+        if share := self.loss.get((source, target)):
+            for _ in range(min(TAIL_PACKETS, 1 + size // PACKET_BYTES)):
+                repeats = 0
+                while self._rng.random() < share:
+                    repeats += 1
+                longest_s = max(longest_s, FIRST_REPEAT_S * (2**repeats - 1))
+        return longest_s
+
     # -- faults -----------------------------------------------------------------------------
 
     def cut(self, source: str, target: str) -> None:
@@ -129,6 +147,7 @@ class SimNetwork:
     def repair(self) -> None:
         """End all cuts."""
         self._cut.clear()
+        self.narrow.clear()
         self.retry()
 
     def is_cut(self, source: SimHost, target: SimHost) -> bool:
@@ -156,7 +175,7 @@ class SimNetwork:
     @property
     def is_well(self) -> bool:
         """Whether nothing is cut and nothing is slow."""
-        return not self._cut and not self.slow_s
+        return not (self._cut or self.slow_s or self.loss or self.narrow)
 
     def retry(self) -> None:
         """Deliver what was held up and can go on."""
@@ -366,7 +385,8 @@ class _Direction:
         self.network.opened(self)
 
     def put(self, data: bytes | None) -> None:
-        latency_s = self.network.latency(self.source.host.name, self.target.host.name)
+        way = self.source.host.name, self.target.host.name
+        latency_s = self.network.latency(*way) + self.network.repeats_s(*way, len(data or b""))
         self._last = max(self._last, trio.current_time() + latency_s)
         self.on_way.append((self._last, data))
         self.size += len(data or b"")
@@ -378,9 +398,10 @@ class _Direction:
 
     def deliver(self) -> None:
         now = trio.current_time()
-        if self.network.is_cut(self.source.host, self.target.host):
+        is_stuck = self._is_stuck()
+        if is_stuck or self.network.is_cut(self.source.host, self.target.host):
             self._lost = now if self._lost is None else self._lost
-        if not self.network.is_open(self.source.host, self.target.host):
+        if is_stuck or not self.network.is_open(self.source.host, self.target.host):
             return
         if self._lost is not None:
             self._resumes = _next_repeat(self._lost, now)
@@ -392,7 +413,7 @@ class _Direction:
             self.target.break_off()
             self._end()
             return
-        while self.on_way and self.on_way[0][0] <= now:
+        while self.on_way and self.on_way[0][0] <= now and not self._is_stuck():
             _, data = self.on_way.popleft()
             if data is None:
                 self.target.at_end = True
@@ -407,6 +428,16 @@ class _Direction:
                 self.target.take(data)
         self.target.wake_reader()
         self.source.writable.set()
+
+    def _is_stuck(self) -> bool:
+        """Return whether the next bytes are too many for the link."""
+        narrow = self.network.narrow
+        return bool(
+            narrow
+            and self.on_way
+            and len(self.on_way[0][1] or b"") > PACKET_BYTES
+            and (self.source.host.name, self.target.host.name) in narrow
+        )
 
     def break_off(self) -> None:
         """Reset: what is on its way is lost."""

@@ -117,6 +117,9 @@ class Tolerated(Faults):
     def _some_time(self) -> float:
         return self.world.rng.choice((0.3, 3.0, 12.0, 12.0, 30.0))
 
+    def _any_host(self) -> str:
+        return self._node().name
+
     def _victim(self) -> SimClient:
         found = self.world.rng.choice(self.vms)
         self.troubles[-1].victim = found.name
@@ -131,6 +134,58 @@ class Tolerated(Faults):
     async def cut_node_from_storage(self) -> None:
         """From daemons and mounts, but not from etcd."""
         await self._cut_off(self._node().name, etcd=False)
+
+    async def cut_node_one_way(self) -> None:
+        """Nothing reaches a node, or nothing that it sends arrives."""
+        await self._cut(self._links_of(self._node().name, "is lost"))
+
+    async def cut_mount_from_node(self) -> None:
+        """A host with a virtual machine, and one node."""
+        await self._cut_between(self.world.rng.choice(self.vms).name, self._node().name)
+
+    async def cut_between_nodes(self) -> None:
+        """Two of them."""
+        one = self._node()
+        other = self.world.rng.choice([node for node in self.world.nodes if node is not one])
+        await self._cut_between(one.name, other.name)
+
+    async def _cut_between(self, one: str, other: str) -> None:
+        there, back = (one, other), (other, one)
+        links = self.world.rng.choice(([there], [back], [there, back]))
+        self.say(f"cut {links}")
+        await self._cut(links)
+
+    async def _cut(self, links: Sequence[tuple[str, str]]) -> None:
+        for link in links:
+            self.world.network.cut(*link)
+        await trio.sleep(self._some_time())
+        self.world.network.repair()
+
+    async def sick_mount(self) -> None:
+        """A host with a virtual machine has a bad link: no node is blamed for that."""
+        world, name = self.world, self._victim().name
+
+        async def cut_from_several(name: str) -> None:
+            nodes = world.rng.sample(world.nodes, world.rng.randint(2, len(world.nodes) - 1))
+            self.say(f"cut {name} from {', '.join(node.name for node in nodes)}")
+            await self._cut([(name, node.name) for node in nodes])
+
+        epoch = world.map().epoch
+        await world.rng.choice((self.slow_link, self.lossy_link, cut_from_several))(name)
+        await trio.sleep(5)
+        assert world.map().epoch == epoch, "a sick mount has changed the cluster map"
+
+    async def lose_both_leaders(self) -> None:
+        """The host with the leaders of the daemons and of etcd loses power."""
+        world = self.world
+        node = world.leader() or self._node()
+        self.say(f"cut the power of {node.name}, and of etcd's leader")
+        with down(node):
+            world.etcd.is_down = True
+            await node.kill(power=True)
+            await trio.sleep(world.rng.uniform(1.0, 2.0))
+            world.etcd.elect()
+            await trio.sleep(self._some_time())
 
     async def cut_node_from_etcd(self) -> None:
         """One daemon."""

@@ -388,6 +388,7 @@ class World:
             for number, group in enumerate(groups)
             if len(group.sync) != copies or group.joining
         ]
+        lacks += [f"node {node} is sick" for node in found.sick if node not in self.gone]
         if len(found.nodes.keys() - self.gone) != self._node_count:
             lacks.append(f"there are {len(found.nodes)} nodes, {len(self.gone)} gone for good")
         return "; ".join(lacks)

@@ -1,0 +1,277 @@
+"""Stories about nodes that run, but are slow or out of one mount's reach."""
+
+from __future__ import annotations
+
+from contextlib import asynccontextmanager
+
+import pytest
+import trio
+
+from sheepfs.callbacks import completion, read_bytes
+from sheepfs.cluster.connecting import join
+from sheepfs.core.clustermap import NodeState
+from sheepfs.core.kv import Put, Transaction
+from sheepfs.core.records import Patience
+from sheepfs.core.wire import Op
+from sim.machine import HOST
+from sim.test_stories import MIB, change, cut_off, tell, write
+from sim.world import CLUSTER, POLL_S, down
+from storaged.leader.ejection import PROBATION_S
+
+LONGEST_WAIT_S = 6.0
+OBJECTS = 4
+
+
+class Vm:
+    """Commits five times a second on a mount of its own."""
+
+    def __init__(self, world, cluster):
+        self.world, self.cluster = world, cluster
+        self.times = []
+        self.verdicts = []
+        """Each change of the set of sick nodes, by host."""
+
+    async def commit(self, volume):
+        while True:
+            began = trio.current_time()
+            await write(volume, len(self.times) % OBJECTS * 4 * MIB, b"c" * 16384)
+            await completion(volume.flush)
+            self.times.append(trio.current_time() - began)
+            if self.sick != (self.verdicts or [set()])[-1]:
+                self.verdicts.append(self.sick)
+            await trio.sleep(0.2)
+
+    @property
+    def sick(self):
+        found = self.world.map()
+        return {found.nodes[node].address.partition(":")[0] for node in found.sick}
+
+    async def is_fast(self):
+        await trio.sleep(5)
+        return max(self.times[-12:]) < 0.05
+
+    async def complaints(self):
+        links = list(self.cluster.router.links.values())
+        return [line for link in links for line in (await link.call_json(Op.STATUS))["complaints"]]
+
+
+def with_vm(story, nodes=3, copies=(3,)):
+    @asynccontextmanager
+    async def running(world, cluster):
+        for count in copies:
+            await cluster.catalog.vdis.create(f"v{count}.raw", OBJECTS * 4 * MIB, count)
+            for place in range(OBJECTS):
+                await change(cluster, f"v{count}.raw", place * 4 * MIB, b"a" * 4096)
+        host = world.network.host("vm")
+        HOST.set(host)
+        async with (
+            join(world.etcd_client(host), CLUSTER, "vm", stays=True, network=host) as mount,
+            mount.opened((await mount.lookup("v3.raw")).id) as volume,
+            trio.open_nursery() as nursery,
+        ):
+            await volume.attach()
+            vm = Vm(world, mount)
+            nursery.start_soon(vm.commit, volume)
+            assert await vm.is_fast()
+            yield vm
+            nursery.cancel_scope.cancel()
+
+    async def whole(world, cluster):
+        world.network.latency_s, world.network.far = 0.0002, (1.0,)
+        world.network._factors.clear()
+        async with running(world, cluster) as vm:
+            await story(world, vm)
+
+    tell(whole, 8, nodes, as_it_is=True)
+
+
+async def until(condition, seconds):
+    with trio.fail_after(seconds):
+        while not condition():
+            await trio.sleep(POLL_S)
+
+
+def pick(world, role):
+    leader = world.leader()
+    return (leader if role == "leader" else next(n for n in world.nodes if n is not leader)).name
+
+
+def links_of(world, name):
+    others = [other for other in world.network.hosts if other != name]
+    return [way for other in others for way in ((name, other), (other, name))]
+
+
+def heal(world):
+    for table in (world.threads.delay_s, world.network.slow_s, world.network.loss):
+        table.clear()
+    world.network.repair()
+
+
+FAULTS = {
+    "slow disk": lambda world, name: world.threads.delay_s.update({name: 0.3}),
+    "slow link": lambda w, name: w.network.slow_s.update(dict.fromkeys(links_of(w, name), 0.1)),
+    "lossy link": lambda w, name: w.network.loss.update(dict.fromkeys(links_of(w, name), 0.15)),
+    "cut from the mount": lambda world, name: cut_off(world, "vm", name),
+    "small packets from the mount": lambda world, name: world.network.narrow.add(("vm", name)),
+}
+
+
+@pytest.mark.parametrize(("role", "nodes"), [("leader", 3), ("follower", 3), ("follower", 5)])
+@pytest.mark.parametrize("fault", FAULTS)
+def test_a_sick_node_is_out_until_it_is_well(fault, role, nodes):
+    async def story(world, vm):
+        name = pick(world, role)
+        FAULTS[fault](world, name)
+        await until(lambda: vm.sick, 20)
+        await trio.sleep(2 * PROBATION_S)
+        assert world.state_of(name) is NodeState.DOWN
+        assert world.leader().name != name
+        assert await vm.is_fast()
+        heal(world)
+        await until(world.is_whole, PROBATION_S + 20)
+        assert await vm.is_fast()
+        assert vm.verdicts == [{name}, set()]
+        assert max(vm.times) < LONGEST_WAIT_S
+
+    with_vm(story, nodes)
+
+
+def test_a_node_that_gets_only_small_packets_stays_out():
+    async def story(world, vm):
+        name = pick(world, "follower")
+        world.network.narrow.update(links_of(world, name))
+        await until(lambda: world.state_of(name) is NodeState.DOWN, LONGEST_WAIT_S)
+        epoch = world.map().epoch
+        await trio.sleep(60)
+        assert world.map().epoch == epoch
+        heal(world)
+        await until(world.is_whole, 30)
+
+    with_vm(story)
+
+
+def test_nobody_is_taken_out_when_all_are_slow():
+    async def story(world, vm):
+        epoch = world.map().epoch
+        for node in world.nodes:
+            FAULTS["slow disk"](world, node.name)
+        await trio.sleep(100)
+        assert world.map().epoch == epoch
+
+    with_vm(story)
+
+
+@pytest.mark.parametrize("fault", ["slow link", "lossy link", "cut from two"])
+def test_a_sick_mount_has_nobody_taken_out(fault):
+    async def story(world, vm):
+        epoch = world.map().epoch
+        if fault in FAULTS:
+            FAULTS[fault](world, "vm")
+        else:
+            cut_off(world, "vm", "n1", "n2")
+        await trio.sleep(100)
+        assert world.map().epoch == epoch
+        heal(world)
+
+    with_vm(story, 5)
+
+
+def test_a_node_that_is_slow_for_one_mount_only_is_named():
+    async def story(world, vm):
+        world.network.slow_s["vm", pick(world, "follower")] = 0.3
+        await trio.sleep(30)
+        assert not vm.verdicts
+        (complaint,) = await vm.complaints()
+        assert "is slow for the mount vm" in complaint
+        heal(world)
+        await trio.sleep(10)
+        assert not await vm.complaints()
+
+    with_vm(story)
+
+
+def test_a_cut_between_two_followers_is_named():
+    async def story(world, vm):
+        cut_off(world, *(node.name for node in world.nodes if node is not world.leader()))
+        await trio.sleep(20)
+        assert not vm.verdicts
+        assert sum("cannot reach node" in line for line in await vm.complaints()) == 2
+
+    with_vm(story)
+
+
+def test_a_sick_node_is_back_when_writes_would_stop_without_it():
+    async def story(world, vm):
+        name = pick(world, "follower")
+        FAULTS["slow disk"](world, name)
+        await until(lambda: world.state_of(name) is NodeState.DOWN, 20)
+        other = next(node for node in world.nodes if node.name != name)
+        with down(other):
+            await other.kill(power=True)
+            await trio.sleep(40)
+            count = len(vm.times)
+            await until(lambda: len(vm.times) > count, LONGEST_WAIT_S)
+            assert world.state_of(name) is NodeState.ACTIVE
+        await until(lambda: world.state_of(name) is NodeState.DOWN, 60)
+        assert await vm.is_fast()
+
+    with_vm(story)
+
+
+def test_a_sick_node_goes_on_serving_its_only_copies():
+    async def story(world, vm):
+        found = world.map()
+        (node,) = found.pools[1][0].sync
+        name = found.nodes[node].address.partition(":")[0]
+        FAULTS["slow disk"](world, name)
+        await until(lambda: vm.sick, 20)
+        assert await vm.is_fast()
+        assert world.state_of(name) is NodeState.ACTIVE
+        assert world.map().pools[1] == found.pools[1]
+        for place in range(OBJECTS):
+            await change(vm.cluster, "v1.raw", place * 4 * MIB + 4096, b"b" * 4096)
+            async with vm.cluster.opened((await vm.cluster.lookup("v1.raw")).id) as volume:
+                assert await read_bytes(volume, place * 4 * MIB, 8192) == b"a" * 4096 + b"b" * 4096
+        heal(world)
+        await until(world.is_whole, PROBATION_S + 20)
+
+    with_vm(story, copies=(1, 3))
+
+
+def test_a_disk_opens_though_a_node_with_only_copies_of_others_is_out_of_reach():
+    async def story(world, vm):
+        await vm.cluster.catalog.vdis.create("new.raw", 4 * MIB, 3)
+        found = world.map()
+        (node,) = found.pools[1][0].sync
+        cut_off(world, "vm", found.nodes[node].address.partition(":")[0])
+        with trio.fail_after(LONGEST_WAIT_S):
+            await change(vm.cluster, "new.raw", 0, b"n" * 4096)
+        assert max(vm.times) < LONGEST_WAIT_S
+        heal(world)
+
+    with_vm(story, copies=(1, 3))
+
+
+def test_a_node_that_is_sick_every_half_minute_is_not_let_in_every_time():
+    async def story(world, vm):
+        name = pick(world, "follower")
+        for _ in range(5):
+            FAULTS["slow disk"](world, name)
+            await trio.sleep(20)
+            heal(world)
+            await trio.sleep(30)
+        assert vm.verdicts == [{name}, set(), {name}]
+
+    with_vm(story)
+
+
+def test_an_operator_can_keep_sick_nodes_in():
+    async def story(world, vm):
+        setting = Put(world.keys.setting("patience"), Patience(slow_s=0).encode())
+        world.etcd.commit(Transaction([], [setting]))
+        FAULTS["slow disk"](world, pick(world, "follower"))
+        await trio.sleep(40)
+        assert world.is_whole()
+        assert any("is slow for node" in line for line in await vm.complaints())
+
+    with_vm(story)
