@@ -51,6 +51,13 @@ groups:
         annotations:
           summary: "{{ $value }} nodes are down"
           description: "`sheepctl node list` names them, `sheepctl events` says what happened."
+      - alert: SheepfsNodeSick
+        expr: max(sheepfs_cluster_nodes_sick) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} nodes are slow, or cannot be reached by a mount"
+          description: "`sheepctl cluster status` names them, and the cause."
       - alert: SheepfsProgramGone
         expr: up{job="sheepfs"} == 0
         for: 1m

@@ -27,7 +27,7 @@ KEPT = frozenset(
     (
         *("started", "stopping", "address-changed", "mounted", "unmounting"),
         *("node", "full", "share", "accepted-loss"),
-        *("disk-failed", "disk-full", "disk-has-room", "disk-hangs", "disk-gets-on"),
+        *("disk-failed", "disk-full", "disk-has-room", "disk-hangs", "disk-gets-on", "sick"),
         *("disk-read-errors", "stands-still"),
         *("recovery-begun", "recovery-ended"),
         *("fenced", "lost-writes", "stalled", "goes-on"),

@@ -124,6 +124,11 @@ class Hosts:
         for chain in ("INPUT", "OUTPUT"):
             self._rule(host, chain, "!", "-i" if chain == "INPUT" else "-o", "lo", "-j", "DROP")
 
+    def lose(self, host: str, share: float) -> None:
+        """Let a share of the packets to a host vanish."""
+        chance = ("-m", "statistic", "--mode", "random", "--probability", str(share))
+        self._rule(host, "INPUT", "!", "-i", "lo", *chance, "-j", "DROP")
+
     def heal(self) -> None:
         """End all cuts."""
         for host in self._cut:

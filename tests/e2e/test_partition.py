@@ -432,3 +432,33 @@ def _wait_back(writer: StampingWriter, healed: float) -> float:
     found = moment()
     assert found is not None
     return found
+
+
+@pytest.mark.parametrize("fault", ["cut from the mount", "lossy link"])
+def test_a_sick_node_is_taken_out_and_returns(
+    place: Partitioned, mounted: Mounted, fault: str
+) -> None:
+    name = place.new_vdi("stamped")
+    writer = place.writer(name)
+    host = place.part("follower")
+    number = int(host.removeprefix("node"))
+
+    def is_out() -> bool:
+        (row,) = (row for row in mounted.status()["nodes"] if row["node"] == number)
+        return bool(row["sick"]) and row["state"] == "down"
+
+    try:
+        if fault == "lossy link":
+            place.hosts.lose(host, 0.2)
+        else:
+            place.hosts.cut("client1", host)
+        wait_for(is_out, 180, f"{host} to be taken out")
+        out = now()
+        wait_for(lambda: writer.synced_after(out), 60, "an fsync behind that")
+        place.hosts.heal()
+        mounted.wait_healthy()
+        assert writer.failed() is None
+    finally:
+        place.hosts.heal()
+        writer.kill()
+    mounted.assert_replicas_agree(name)

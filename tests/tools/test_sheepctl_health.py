@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import time
+from dataclasses import replace
 from typing import Any
 
 from sheepctl.analysis.health import Health, assess
-from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
+from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup, Sickness
 from sheepfs.metadata.etcd_identity import EtcdMember
 
 GROUPS = 4
@@ -262,3 +263,23 @@ def test_a_cluster_on_one_machine_is_ok_and_gets_advice() -> None:
     health = in_zones("aaa", 3)
     assert (health.verdict, health.reasons) == ("ok", ())
     assert "all nodes are in zone a" in health.advice[0]
+
+
+def test_a_sick_node_is_named_with_the_cause_and_the_consequence() -> None:
+    sick = {3: Sickness(3, "its disk or its link is slow")}
+    statuses = {n: answer() for n in (1, 2, 3)}
+    out = replace(cluster(ACTIVE, ACTIVE, NodeState.DOWN, sync=(1, 2)), sick=sick)
+    health = assess(out, statuses)
+    assert "node 3 at 10.0.0.3:7000 is taken out: its disk or its link is slow" in health.reasons
+    assert "returns by itself" in health.advice[0]
+    needed = assess(replace(cluster(*THREE), sick=sick), statuses)
+    assert needed.verdict == "degraded"
+    assert "stays in" in needed.reasons[0]
+    ended = assess(out, statuses | {3: "attempts to connect failed"})
+    assert "node 3 at 10.0.0.3:7000 is down" in ended.reasons
+
+
+def test_trouble_for_which_nobody_is_taken_out_is_not_ok() -> None:
+    leader = answer(complaints=["node 2 cannot reach node 3"])
+    health = assess(cluster(*THREE), {1: leader, 2: answer(), 3: answer()})
+    assert (health.verdict, health.reasons) == ("degraded", ("node 2 cannot reach node 3",))

@@ -155,12 +155,14 @@ def test_info_says_that_a_node_was_too_full(sheepctl: Bench) -> None:
 
 
 def test_limits_for_nodes_that_come_and_go_are_shown_and_set(sheepctl: Bench) -> None:
-    shown = {"returns": 3, "longest_s": 300.0, "disk_limit_s": 5.0}
+    shown = {"returns": 3, "longest_s": 300.0, "disk_limit_s": 5.0, "slow_s": 0.05}
     assert sheepctl.good("node flapping --json").json == shown
     assert "more than 5 times" in sheepctl.good("node flapping --returns 5").out
     sheepctl.good("node flapping --longest 60")
     assert "does nothing for 30 s" in sheepctl.good("node flapping --disk 30").out
-    shown = {"returns": 5, "longest_s": 60.0, "disk_limit_s": 30.0}
+    assert "never taken out" in sheepctl.good("node flapping --slow 0").out
+    assert "500 ms more" in sheepctl.good("node flapping --slow 500").out
+    shown = {"returns": 5, "longest_s": 60.0, "disk_limit_s": 30.0, "slow_s": 0.5}
     assert sheepctl.good("node flapping --json").json == shown
     assert "--longest" in sheepctl.bad(2, "node flapping --longest -1")
     assert "use 1 to" in sheepctl.bad(2, "node flapping --disk 0")
