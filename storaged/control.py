@@ -12,6 +12,7 @@ from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import MALFORMED, NotLeaderError, ProtocolError, UsageError
 from sheepfs.core.outliers import Observation
 from sheepfs.core.wire import Buffer, Header, Op
+from sheepfs.identity.roles import Role
 from storaged.leader.leader import Leader
 from storaged.recovery.recovery import parse_joined
 from storaged.replica.joining import JoinedGroup
@@ -82,11 +83,7 @@ class Control:
         elif "traffic" in content:
             self.mounts.take(client, content["traffic"])
         elif "observation" in content:
-            try:
-                observation = Observation.decode(content["observation"])
-            except ProtocolError as error:
-                raise UsageError(str(error)) from error
-            self._observed(observation, bool(content.get("relayed")))
+            self._observed(_observation(client, content), bool(content.get("relayed")))
         elif "goes_on" in content:
             client.goes_on = True
         else:
@@ -128,3 +125,14 @@ class Control:
             client: lines for client, lines in self.stalled.items() if not client.connection.closed
         }
         return sorted({line for lines in self.stalled.values() for line in lines})
+
+
+def _observation(client: Client, content: dict[str, Any]) -> Observation:
+    try:
+        observation = Observation.decode(content["observation"])
+    except ProtocolError as error:
+        raise UsageError(str(error)) from error
+    is_node = client.certificate is None or client.certificate.role is Role.NODE
+    if observation.observer_node and not is_node:
+        raise UsageError("only a storage daemon reports as a node")
+    return observation

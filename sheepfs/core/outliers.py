@@ -153,7 +153,7 @@ def _comparison(row: Sequence[float]) -> Comparison:
 def probers(cluster_map: ClusterMap, suspect: int) -> list[int]:
     """Return the nodes that probe a suspect; they are also the peers it is compared with.
 
-    They are of other zones where possible: a bad link affects all nodes of a host.
+    Each is of another zone where possible: a bad link affects all nodes of a host.
     """
     zone = cluster_map.nodes[suspect].zone
     fit = [
@@ -163,7 +163,11 @@ def probers(cluster_map: ClusterMap, suspect: int) -> list[int]:
         if not cluster_map.sickness(node.id)
     ]
     fit.sort(key=lambda node: (node.zone == zone, node.id < suspect, node.id))
-    return [node.id for node in fit[:PROBERS]]
+    first_of_zone: dict[str, int] = {}
+    for node in fit:
+        if node.zone != zone:
+            first_of_zone.setdefault(node.zone, node.id)
+    return list(dict.fromkeys((*first_of_zone.values(), *(node.id for node in fit))))[:PROBERS]
 
 
 def hears_others(cluster_map: ClusterMap, silent: Collection[int]) -> bool:

@@ -32,7 +32,9 @@ SUSPECTED_S = 10.0
 """How long a node is probed after the last sign of trouble."""
 MAX_SUSPECTS = 32
 PROBE_BYTES = 128 << 10
-"""Many full packets each way, as real writes and reads have."""
+"""Of probers: many full packets each way, as real writes and reads have."""
+ECHO_BYTES = 10 << 10
+"""Of all others, which may be thousands. A link with a wrong MTU drops this much."""
 PROBE_TIMEOUT_S = 2.0
 SICK_PAUSE_S = 1.0
 """Between the probes that watch a node which is out already; that may go on for days."""
@@ -148,10 +150,13 @@ class Observer:
         cluster_map = self._router.map
         found: dict[int, list[int]] = {}
         for node, peer in self._peers.items():
-            is_known = now < peer.suspected_until or bool(cluster_map.sickness(node))
+            is_sick = bool(cluster_map.sickness(node))
+            is_known = is_sick or now < peer.suspected_until
             is_silent = now - peer.heard > outliers.SILENT_S
             if is_known or is_silent or max(peer.requests, default=0.0) > outliers.SLOW_S:
                 peers = outliers.probers(cluster_map, node)
+                if is_sick and self._node and self._node not in peers:
+                    continue  # This daemon has no say in when it returns.
                 others = [self._peers[n].requests for n in peers if n != self._node]
                 if is_known or is_silent or compare(peer.requests, others).is_slow():
                     found[node] = peers
@@ -184,7 +189,7 @@ class Observer:
                 nursery.start_soon(self._keep_probing, node, peer, peer.probing)
 
     async def _keep_probing(self, node: int, peer: _Peer, scope: trio.CancelScope) -> None:
-        payload = bytes(PROBE_BYTES)
+        payload = bytes(PROBE_BYTES if peer.flags else ECHO_BYTES)
         with scope:
             while True:
                 if link := self._router.link(node):

@@ -80,13 +80,17 @@ class _View:
     """Nodes that refuse writes though others have room."""
     aside: AbstractSet[int] = frozenset()
     """Sick nodes that are live only for the pool of one copy."""
+    overdue: AbstractSet[int] = frozenset()
 
     def of_pool(self, copies: int) -> _View:
         """Return what applies to the groups of one pool."""
         if copies == 1 or not self.aside:
             return self
         out = self.aside
-        return replace(self, live=self.live - out, same=self.same - out, intact=self.intact - out)
+        given_up = out & self.overdue
+        candidates = {n: c for n, c in self.candidates.items() if n not in given_up}
+        live, same, intact = self.live - out, self.same - out, self.intact - out
+        return replace(self, live=live, same=same, intact=intact, candidates=candidates)
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,7 +139,7 @@ def decide(
         pg_count: placement groups of a new pool.
         joined: reports since the last decision; those that no longer fit are ignored.
         now: seconds, on one clock for all decisions of a leader; stamped as `down_since`.
-        overdue: nodes that have been down for too long: their share is rebuilt elsewhere.
+        overdue: nodes that have been down or sick for too long: their share is rebuilt elsewhere.
         wishes: what operators want of nodes.
         accepted: the losses that an operator has accepted; applied at most once.
         patience: the limits for flapping nodes.
@@ -144,7 +148,9 @@ def decide(
         empty: pools without data: they are recreated on the running nodes.
         sick: the nodes to do without (storaged.leader.ejection).
     """
-    wishes, sick = wishes or {}, sick or {}
+    wishes = wishes or {}
+    # One that is switched off is merely down.
+    sick = {n: s for n, s in (sick or {}).items() if n in alive}
     live, aside = _let_in(
         current, admitted(current, alive, wishes), unreachable, now, patience, sick
     )
@@ -210,6 +216,7 @@ def _view(
         },
         removed={n for n, wish in wishes.items() if wish.removed},
         full={n for n, node in nodes.items() if node.is_full},
+        overdue=set(overdue),
     )
 
 

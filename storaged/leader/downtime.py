@@ -8,7 +8,7 @@ Always holds:
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
 from sheepfs.core.clustermap import Node, NodeState
 from storaged.leader.nodes import Wishes
@@ -21,12 +21,12 @@ class Downtimes:
         self._since: dict[tuple[int, int, float], float] = {}
         """(node, its run, `down_since`, which only identifies the outage) -> first seen."""
 
-    def look(self, nodes: Mapping[int, Node], now: float) -> None:
-        """Update from the nodes of the newest map; `now` is from a monotonic clock."""
+    def look(self, nodes: Mapping[int, Node], now: float, sick: Collection[int] = ()) -> None:
+        """Update from the newest map; `now` is from a monotonic clock. Sick nodes count as down."""
         down = [
             (node.id, node.incarnation, node.down_since)
             for node in nodes.values()
-            if node.state is NodeState.DOWN
+            if node.state is NodeState.DOWN or node.id in sick
         ]
         self._since = {absence: self._since.get(absence, now) for absence in down}
 

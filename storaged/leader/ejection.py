@@ -157,7 +157,8 @@ def ejected(
         if others and all(
             len(others.intersection(group.sync)) >= current.needed(copies)
             for copies, group in groups
-            if node in group.members or node in group.away
+            # A group that is short of nodes would take this one, even if it has given it up.
+            if node in (places := group.members + group.away) or len(places) < copies
         ):
             out.add(node)
             staying = others

@@ -65,6 +65,8 @@ FOLLOW_POLL_S = 3.0
 AWAY_S = ALIVE_TTL_S * 2 / 3
 """If etcd is silent for longer, a lease may have expired: it is renewed at a third of its TTL."""
 COMPLAINTS_EVERY_S = 0.1
+NEW_LEADER_S = 3.0
+"""A new leader gets this long to vote out the nodes that do not reach it."""
 CUT_OFF = (
     "does not reach most of the nodes that are alive in etcd: stepping down."
     " Is its network to them broken?"
@@ -124,6 +126,7 @@ class Leader:
         self._ejection = Ejection()
         self._downtimes = Downtimes()
         self._revision = 0
+        self._leader_since = 0.0
         self._nodes = 0
         self._epoch = 0
         self._grace_until = -1.0
@@ -137,6 +140,7 @@ class Leader:
         self._at_rest: object = None
         """The inputs of the last decision, if it changed nothing."""
         self._reading = trio.CancelScope()
+        self._reading_key = trio.CancelScope()
         self._pinging_leader = trio.CancelScope()
         self._is_idle = False
         """All is well, and time alone changes nothing."""
@@ -155,7 +159,8 @@ class Leader:
         self._complaints.take(observation)
         if self.is_leader:
             self._has_complaints.set()
-        elif (run := self._leaders_run) and self._is_deserted(run):
+        elif self._is_deserted(self._leaders_run):
+            self._reading_key.cancel()
             self._hurry()
 
     def lasting_complaints(self) -> list[str]:
@@ -205,7 +210,8 @@ class Leader:
             must_read = True
             while True:
                 pause_s = max(FOLLOW_PING_S, self._nodes / FOLLOW_PINGS_PER_S)
-                self._downtimes.look(self._served().nodes, trio.current_time())
+                served = self._served()
+                self._downtimes.look(served.nodes, trio.current_time(), served.sick)
                 run = self._leaders_run
                 is_well = run not in self._reported and self._liveness.was_heard(run)
                 self._reported, self._urgent = set(), trio.Event()
@@ -213,9 +219,7 @@ class Leader:
                 try:
                     if must_read:
                         self._wake = trio.Event()
-                        found = await self._store.get(self._keys.leader)
-                        self._note_answer()
-                        if await self._try_to_win(found):
+                        if await self._try_to_win(await self._read_key()):
                             break
                         must_read = False
                 except NO_ANSWER as error:
@@ -228,9 +232,26 @@ class Leader:
                         await self._urgent.wait()
             nursery.cancel_scope.cancel()
 
+    async def _read_key(self) -> KeyValue | None:
+        """Read the leader key; once more if the leader is found deserted meanwhile.
+
+        If etcd's leader died with it, a read sent during etcd's election may hang.
+        """
+        with trio.CancelScope() as scope:
+            if not self._is_deserted(self._leaders_run):
+                self._reading_key = scope
+            found = await self._store.get(self._keys.leader)
+        if scope.cancelled_caught:
+            found = await self._store.get(self._keys.leader)
+        self._note_answer()
+        return found
+
     async def _try_to_win(self, found: KeyValue | None) -> bool:
         me = self._announcer
+        before = self.known_leader
         self.known_leader = None if found is None else LeaderRecord.decode(found.value)
+        if self.known_leader != before:
+            self._leader_since = trio.current_time()
         leader = self.known_leader
         if not me.lease or self._should_yield(self._served()):
             return False
@@ -259,12 +280,14 @@ class Leader:
         log.warning("leader %d at %s is gone", leader.node, leader.address)
         return await self._claim(found.mod_revision)
 
-    def _is_deserted(self, run: Run) -> bool:
+    def _is_deserted(self, run: Run | None) -> bool:
         """Return whether the leader is silent to this daemon, which is up, and to another."""
         me = self._served().nodes.get(self._announcer.node)
         return (
-            me is not None
+            run is not None
+            and me is not None
             and me.state is not NodeState.DOWN
+            and trio.current_time() - self._leader_since > NEW_LEADER_S
             and self._liveness.is_lost(run)
             and self._complaints.is_silent_to_others(run, me.id)
         )
@@ -369,9 +392,9 @@ class Leader:
         judged = (seen, alive, unreachable, sick)
         now = trio.current_time()
         relief = self._relief.look(seen.map, self._rooms(), now)
-        self._downtimes.look(seen.map.nodes, now)
+        self._downtimes.look(seen.map.nodes, now, seen.map.sick)
         if not (taken or relief or empty) and judged == self._at_rest:
-            self._is_idle = alive == seen.alive and not unreachable and not sick
+            self._is_idle = alive == seen.alive and not unreachable
             return
         following = decide(
             seen.map,
@@ -394,9 +417,9 @@ class Leader:
         if is_news and not await self._commit(seen, following, empty):
             self._wake.set()  # Read the leader key and the map again.
             return
-        # While a node is down, time alone may change the decision.
+        # While a node is down or sick, time alone may change the decision.
         is_all_up = all(node.state is not NodeState.DOWN for node in seen.map.nodes.values())
-        self._at_rest = judged if following is None and is_all_up else None
+        self._at_rest = judged if following is None and is_all_up and not sick else None
         if following is not None:
             log_changes(seen.map, following)
             log_losses(seen, following)

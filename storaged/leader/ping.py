@@ -17,12 +17,11 @@ from sheepfs.core.errors import (
 from sheepfs.core.wire import Op
 from sheepfs.net.greeting import connect
 from sheepfs.net.link import Link
+from sheepfs.net.observer import ECHO_BYTES
 from sheepfs.net.router import Router
 from sheepfs.net.transport import TCP, Network
 from sheepfs.tasks import plain_errors
 
-ECHO_BYTES = 10 << 10
-"""More than a jumbo frame: a link with a wrong MTU passes only small packets."""
 _GIVE_UP_S = 30.0
 """The caller's deadline comes first; this only keeps a forgotten call from lasting for ever."""
 

@@ -49,9 +49,9 @@ def test_stalls_that_hit_all_nodes_alike_rarely_single_one_out():
 
 
 def test_probers_are_sound_nodes_of_other_zones():
-    assert probers(cluster("aabbccd"), 1) == [3, 4, 5]
-    assert probers(cluster("aabbccd"), 6) == [7, 1, 2]
-    assert probers(cluster("aabbccd", down=[3], sick=[4]), 1) == [5, 6, 7]
+    assert probers(cluster("aabbccd"), 1) == [3, 5, 7]
+    assert probers(cluster("aabbccd"), 6) == [7, 1, 3]
+    assert probers(cluster("aabbccd", down=[3], sick=[4]), 1) == [5, 7, 6]
     assert probers(cluster("aaa"), 2) == [3, 1]
 
 

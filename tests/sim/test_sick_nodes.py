@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import asynccontextmanager
+from dataclasses import replace
 
 import pytest
 import trio
@@ -11,11 +12,11 @@ from sheepfs.callbacks import completion, read_bytes
 from sheepfs.cluster.connecting import join
 from sheepfs.core.clustermap import NodeState
 from sheepfs.core.kv import Put, Transaction
-from sheepfs.core.records import Patience
+from sheepfs.core.records import Patience, RecoveryRecord
 from sheepfs.core.wire import Op
 from sim.machine import HOST
 from sim.test_stories import MIB, change, cut_off, tell, write
-from sim.world import CLUSTER, POLL_S, down
+from sim.world import CLUSTER, POLL_S, SimNode, down
 from storaged.leader.ejection import PROBATION_S
 
 LONGEST_WAIT_S = 6.0
@@ -55,7 +56,7 @@ class Vm:
         return [line for link in links for line in (await link.call_json(Op.STATUS))["complaints"]]
 
 
-def with_vm(story, nodes=3, copies=(3,)):
+def with_vm(story, nodes=3, copies=(3,), out_after_s=600.0):
     @asynccontextmanager
     async def running(world, cluster):
         for count in copies:
@@ -79,6 +80,8 @@ def with_vm(story, nodes=3, copies=(3,)):
     async def whole(world, cluster):
         world.network.latency_s, world.network.far = 0.0002, (1.0,)
         world.network._factors.clear()
+        setting = RecoveryRecord(out_after_s=out_after_s).encode()
+        world.etcd.commit(Transaction([], [Put(world.keys.setting("recovery"), setting)]))
         async with running(world, cluster) as vm:
             await story(world, vm)
 
@@ -200,22 +203,90 @@ def test_a_cut_between_two_followers_is_named():
     with_vm(story)
 
 
-def test_a_sick_node_is_back_when_writes_would_stop_without_it():
+@pytest.mark.parametrize("out_after_s", [600.0, 5.0])
+def test_a_sick_node_is_back_when_writes_would_stop_without_it(out_after_s):
     async def story(world, vm):
         name = pick(world, "follower")
         FAULTS["slow disk"](world, name)
         await until(lambda: world.state_of(name) is NodeState.DOWN, 20)
+        await trio.sleep(10)
         other = next(node for node in world.nodes if node.name != name)
         with down(other):
             await other.kill(power=True)
-            await trio.sleep(40)
+            await until(lambda: world.state_of(name) is not NodeState.DOWN, LONGEST_WAIT_S)
             count = len(vm.times)
-            await until(lambda: len(vm.times) > count, LONGEST_WAIT_S)
-            assert world.state_of(name) is NodeState.ACTIVE
+            await until(lambda: len(vm.times) > count + 3, 30)
         await until(lambda: world.state_of(name) is NodeState.DOWN, 60)
         assert await vm.is_fast()
 
-    with_vm(story)
+    with_vm(story, out_after_s=out_after_s)
+
+
+@pytest.mark.parametrize("copies", [(3,), (1, 3)])
+def test_the_copies_of_a_node_that_stays_sick_are_rebuilt(copies):
+    async def story(world, vm):
+        found = world.map()
+        node = found.pools[copies[0]][0].sync[0]
+        FAULTS["slow disk"](world, found.nodes[node].address.partition(":")[0])
+        await until(lambda: vm.sick, 20)
+        groups = lambda: world.map().pools[3]  # noqa: E731
+        await until(lambda: all(len(g.sync) == 3 and node not in g.sync for g in groups()), 40)
+
+    with_vm(story, 4, copies, out_after_s=10.0)
+
+
+def test_a_sick_node_that_is_switched_off_does_not_hide_the_next_cut():
+    async def story(world, vm):
+        node, other, *_ = (node for node in world.nodes if node is not world.leader())
+        FAULTS["slow disk"](world, node.name)
+        await until(lambda: vm.sick, 20)
+        with down(node):
+            await node.kill(power=True)
+            await trio.sleep(25)
+            cut_off(world, "vm", other.name)
+            await until(lambda: vm.sick == {other.name}, LONGEST_WAIT_S)
+
+    with_vm(story, 5, out_after_s=10.0)
+
+
+@pytest.fixture
+def hosts_of_three_disks(monkeypatch):
+    make = SimNode.__init__
+
+    def make_in_zone(node, world, number):
+        make(node, world, number)
+        node.zone = f"h{(number - 1) // 3}"
+        node._options = replace(node._options, zone=node.zone)
+
+    monkeypatch.setattr(SimNode, "__init__", make_in_zone)
+
+
+def test_a_slow_link_of_a_host_takes_out_only_its_nodes(hosts_of_three_disks):
+    async def story(world, vm):
+        inside = {node.name for node in world.nodes if node.zone == "h1"}
+        for way in (way for name in inside for way in links_of(world, name)):
+            if not inside.issuperset(way):
+                world.network.slow_s[way] = 0.1
+        await until(lambda: vm.sick == inside, 40)
+        assert await vm.is_fast()
+        assert set().union(*vm.verdicts) == inside
+
+    with_vm(story, 9)
+
+
+def test_two_hosts_that_lose_each_other_do_not_fight_for_the_lead(hosts_of_three_disks):
+    async def story(world, vm):
+        zone = world.leader().zone
+        other = next(node.zone for node in world.nodes if node.zone != zone)
+        for name in (node.name for node in world.nodes if node.zone == zone):
+            cut_off(world, name, *(node.name for node in world.nodes if node.zone == other))
+        leaders = set()
+        for _ in range(10_000):
+            leaders.add(world.leader())
+            await trio.sleep(0.001)
+        assert len(leaders - {None}) <= 2
+
+    with_vm(story, 9)
 
 
 def test_a_sick_node_goes_on_serving_its_only_copies():
