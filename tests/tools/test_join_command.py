@@ -233,3 +233,39 @@ def test_etcd_keeps_the_ports_of_the_first_try(
     assert cluster_setup._ports(12379, 12380) == (12379, 12380)
     with pytest.raises(UsageError, match="--etcd-port 12379 --etcd-peer-port 12380"):
         cluster_setup._ports(2379, None)
+
+
+@pytest.fixture
+def units(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> tuple[Path, Path]:
+    """Where the operator's drop-in for etcd would be, and the package's; nothing is run."""
+    monkeypatch.setattr(host_etcd, "run", lambda *_, **__: "")
+    monkeypatch.setattr(host_etcd, "SETTINGS", tmp_path / "etcd")
+    monkeypatch.setattr(host_etcd, "DATA", tmp_path / "data")
+    monkeypatch.setattr(host_etcd, "UNITS", (tmp_path / "etc", tmp_path / "lib"))
+    return tmp_path / "etc" / host_etcd.DROP_IN, tmp_path / "lib" / host_etcd.DROP_IN
+
+
+def step_of(what: str, mount: Path = Path("/mnt/vdis")) -> Step:
+    """Return one step of a host that keeps metadata, and has its certificate."""
+    if shutil.which("systemd-escape") is None:
+        pytest.skip("systemd is not installed")
+    plan = host_plan.HostPlan("default", ["10.0.0.1"], None, mount)
+    return next(step for step in host_plan.steps(plan, "10.0.0.1", None, []) if what in step.what)
+
+
+def test_without_the_package_etcd_gets_its_drop_in_until_it_ends(units: tuple[Path, Path]) -> None:
+    carry_out([step_of("at boot")], dry_run=False)
+    assert "Restart=on-failure" in units[0].read_text()
+    host_etcd.HostEtcd.end()
+    assert not units[0].exists()
+
+
+@pytest.mark.parametrize("whose", [0, 1], ids=["operator", "package"])
+def test_a_drop_in_of_others_is_neither_hidden_nor_removed(
+    units: tuple[Path, Path], whose: int
+) -> None:
+    steps.write(units[whose], "theirs")
+    carry_out([step_of("at boot")], dry_run=False)
+    assert not units[1 - whose].exists()
+    host_etcd.HostEtcd.end()
+    assert units[whose].read_text() == "theirs"

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
-from sheepctl.setup.steps import run, sync, write
+from sheepctl.setup.steps import UNITS, run, sync, write
 from sheepfs.core.errors import SheepError, TerminalError, UsageError
 from sheepfs.identity.credentials import ETCD_PEER
 from sheepfs.identity.files import AUTHORITY, CERTIFICATE, KEY
@@ -29,6 +29,8 @@ DATA = Path("/var/lib/etcd/default")
 CLIENTS, PEERS = 2379, 2380
 MARK = "# Written by sheepctl: this host's member of the etcd of a sheepfs cluster.\n"
 READY_S = 60.0
+DROP_IN = "etcd.service.d/sheepfs.conf"
+_DROP_IN_SOURCE = Path(__file__).with_name("etcd-drop-in.conf")
 
 
 class Ports(NamedTuple):
@@ -145,6 +147,7 @@ class HostEtcd:
     def end() -> None:
         """Stop it for good and delete its data, with which it could never rejoin."""
         run("systemctl", "disable", "--now", "etcd")
+        _remove_drop_in()
         shutil.rmtree(DATA, ignore_errors=True)
         SETTINGS.unlink(missing_ok=True)
         sync(DATA.parent, SETTINGS.parent)
@@ -260,6 +263,25 @@ class HostEtcd:
 def endpoints(hosts: Sequence[str], port: int = CLIENTS) -> str:
     """Return the client URLs of etcd on these hosts, as in SHEEPFS_ETCD."""
     return ",".join(f"https://{_bracketed(host)}:{port}" for host in hosts)
+
+
+def has_drop_in() -> bool:
+    """Return whether etcd's unit has our drop-in. A copy would hide the package's next version."""
+    return any((directory / DROP_IN).exists() for directory in UNITS)
+
+
+def add_drop_in() -> None:
+    """Have etcd wait for this host's address at boot. Raises TerminalError."""
+    write(UNITS[0] / DROP_IN, _DROP_IN_SOURCE.read_text())
+    run("systemctl", "daemon-reload")
+
+
+def _remove_drop_in() -> None:
+    """Undo `add_drop_in`, unless the operator has changed the file."""
+    path = UNITS[0] / DROP_IN
+    if path.exists() and path.read_text() == _DROP_IN_SOURCE.read_text():
+        path.unlink()
+        run("systemctl", "daemon-reload")
 
 
 def _has_keys() -> bool:

@@ -14,8 +14,16 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from sheepctl.setup.host_etcd import CLIENTS, DEFAULT_PORTS, HostEtcd, Ports, endpoints
-from sheepctl.setup.steps import Step, missing_programs, run, sync, with_settings, write
+from sheepctl.setup.host_etcd import (
+    CLIENTS,
+    DEFAULT_PORTS,
+    HostEtcd,
+    Ports,
+    add_drop_in,
+    endpoints,
+    has_drop_in,
+)
+from sheepctl.setup.steps import UNITS, Step, missing_programs, run, sync, with_settings, write
 from sheepfs.core.errors import TerminalError, UsageError
 from sheepfs.identity.files import KEY
 from sheepfs.service import SETTINGS_FILE
@@ -25,7 +33,6 @@ IDENTITY = Path("/etc/sheepfs/identity")
 DISK = Path("/var/lib/sheepfs/disk1")
 UPKEEP = "sheepfs-upkeep.timer"
 LINGER = "sheepfs-linger.service"
-UNITS = (Path("/etc/systemd/system"), Path("/usr/lib/systemd/system"), Path("/lib/systemd/system"))
 FSTAB = Path("/etc/fstab")
 LABEL = "sheepfs"
 """Marks a file system created here, so that a retry after a failure never reformats it."""
@@ -127,6 +134,7 @@ def steps(
         etcd = HostEtcd(address, IDENTITY, plan.ports)
         start = (lambda: etcd.join(others, plan.replaced)) if others else etcd.begin
         yield Step(f"etcd on {address}", lambda: _start_etcd(etcd, start), etcd.is_running)
+        yield Step("etcd's wait for the network at boot", add_drop_in, has_drop_in)
     yield Step(f"settings in {SETTINGS_FILE}", lambda: _set(plan), lambda: _is_set(plan))
     yield Step("its daily upkeep", lambda: _enable(UPKEEP), lambda: _is_active(UPKEEP))
     if plan.is_witness:

@@ -13,6 +13,8 @@ from sheepfs import durable
 from sheepfs.core.errors import TerminalError
 
 _ENABLED_UNITS = Path("/etc/systemd/system")
+UNITS = (_ENABLED_UNITS, Path("/usr/lib/systemd/system"), Path("/lib/systemd/system"))
+"""Where systemd finds units: first the operator's, then those of packages."""
 
 
 class Step(NamedTuple):
