@@ -18,8 +18,8 @@ from __future__ import annotations
 
 import dataclasses
 import logging
-from collections.abc import Awaitable, Callable
-from contextlib import AsyncExitStack
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field
 
 import trio
@@ -338,7 +338,7 @@ async def attach(
         held, fencing = await _take(draft, catalog, which, owner, lease, purpose, goes_on)
         held.journal = journal or held.journal
         held.put_holder(catalog.claims.client, draft)
-        try:
+        async with _given_back_on_failure(held, on_left, keep=goes_on):
             attached = await catalog.store.commit(draft.transaction)
             if attached is not None:
                 held.token = fencing.token(attached)
@@ -346,15 +346,24 @@ async def attach(
                 await trio.sleep(0 if held.was_clean or goes_on else grace_s)
                 if await held.is_locked() and not lease.lost.is_set():
                     return held
-        except LeaseGoneError:
-            raise
-        except BaseException:
-            # Also when the commit's outcome is unknown: a lock under a living lease would keep
-            # everybody out of a VDI that nobody has attached.
-            if not await _give_back(held, keep=goes_on):
-                on_left(held.vdi)
-            raise
         await backoff.wait()
+
+
+@asynccontextmanager
+async def _given_back_on_failure(
+    held: Attachment, on_left: Callable[[int], None], *, keep: bool
+) -> AsyncIterator[None]:
+    """Undo an attach if the block fails or is cancelled. A lock goes with its lease by itself."""
+    try:
+        yield
+    except LeaseGoneError:
+        raise
+    except BaseException:
+        # Also when the commit's outcome is unknown: a lock under a living lease would keep
+        # everybody out of a VDI that nobody has attached.
+        if not await _give_back(held, keep=keep):
+            on_left(held.vdi)
+        raise
 
 
 async def _take(

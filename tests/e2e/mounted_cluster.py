@@ -7,7 +7,8 @@ import os
 import shutil
 import subprocess
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -131,6 +132,17 @@ class Mounted:
             for path in (self.cluster.node_directory(number) / "objects").glob("*/*/*"):
                 found.setdefault(path.name, []).append(path)
         return found
+
+
+@contextmanager
+def running(cluster: QuickCluster, mount: Path) -> Iterator[Mounted]:
+    """Start and mount a cluster for the block; destroy it afterwards, also if it fails to start."""
+    mounted = Mounted(cluster, mount)
+    try:
+        mounted.start()
+        yield mounted
+    finally:
+        cluster.destroy()
 
 
 def object_bytes(path: Path) -> bytes:

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from e2e import slow_disk
-from e2e.mounted_cluster import Mounted, QuickCluster, missing_for_mount
+from e2e.mounted_cluster import Mounted, QuickCluster, missing_for_mount, running
 from e2e.test_full_disk import discard
 from local.processes import wait_for
 from sheepfs.core.geometry import OBJECT_SIZE
@@ -73,12 +73,8 @@ def mounted(tmp_path: Path, soak: bool) -> Iterator[Mounted]:
     if reason := missing_for_mount():
         pytest.skip(reason)
     cluster = (QuickCluster if soak else SlowDisks)(tmp_path / "data")
-    mounted = Mounted(cluster, tmp_path / "mnt")
-    try:
-        mounted.start()
+    with running(cluster, tmp_path / "mnt") as mounted:
         yield mounted
-    finally:
-        cluster.destroy()
 
 
 @pytest.mark.alone

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from e2e import oracle
-from e2e.mounted_cluster import Mounted, QuickCluster, missing_for_mount
+from e2e.mounted_cluster import Mounted, QuickCluster, missing_for_mount, running
 from e2e.soak import slow
 from e2e.stamped_writer import Writer, check
 from e2e.test_upgrade import OURS, former
@@ -31,12 +31,8 @@ def mounted(tmp_path: Path, former: dict[str, str]) -> Iterator[Mounted]:
         pytest.skip(reason)
     cluster = QuickCluster(tmp_path / "data")
     cluster.env = without_resend(tmp_path / "site", former)
-    mounted = Mounted(cluster, tmp_path / "mnt")
-    try:
-        mounted.start()
+    with running(cluster, tmp_path / "mnt") as mounted:
         yield mounted
-    finally:
-        cluster.destroy()
 
 
 def test_no_program_hangs_or_loses_a_write(

@@ -16,7 +16,7 @@ import pytest
 
 from e2e.committing import Machine
 from e2e.guest import build_guest, missing_for_guest
-from e2e.mounted_cluster import Mounted, QuickCluster, missing_for_mount
+from e2e.mounted_cluster import Mounted, QuickCluster, missing_for_mount, running
 from e2e.soak import slow
 from e2e.stamped_writer import Writer, check
 from e2e.test_failing_disk import until_fsyncs
@@ -41,12 +41,8 @@ def mounted(tmp_path: Path, former: dict[str, str]) -> Iterator[Mounted]:
         pytest.skip(reason)
     cluster = QuickCluster(tmp_path / "data")
     cluster.env = former
-    mounted = Mounted(cluster, tmp_path / "mnt")
-    try:
-        mounted.start()
+    with running(cluster, tmp_path / "mnt") as mounted:
         yield mounted
-    finally:
-        cluster.destroy()
 
 
 def replace_node(mounted: Mounted, number: int, version: dict[str, str]) -> None:
