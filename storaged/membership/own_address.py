@@ -57,18 +57,20 @@ def host_of(address: str) -> str:
 async def follow_address(announcer: Announcer, etcd: str) -> None:
     """Announce another address whenever the host has lost the announced one, until cancelled.
 
-    A mere change of routes changes nothing: others still reach the address that they know.
+    A mere change of routes changes nothing: others still reach the address that they know. After
+    a loss it does: while an address is away, the route may lead over another network.
     """
+    first = host_of(announcer.address)
     while True:
         await sleep_about(CHECK_EVERY_S)
         old = host_of(announcer.address)
         family = _family(old)
-        if family is None or not _is_gone(old, family):
+        if family is None or (old == first and not _is_gone(old, family)):
             continue
         new = await trio.to_thread.run_sync(_towards, etcd, family, abandon_on_cancel=True)
         if _family(new) == family and new != old:  # It listens in this family only.
             log.warning(
-                "this host no longer has the address %s: announcing %s", old, new,
+                "this host no longer reaches etcd from %s: announcing %s", old, new,
                 extra=fields(event="address-changed", address=new),
             )  # fmt: skip
             await announcer.change_address(announcer.address.replace(old, new, 1))

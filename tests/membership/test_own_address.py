@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import socket
+from collections.abc import Callable
+from types import SimpleNamespace
 
 import pytest
 import trio
+from trio.testing import MockClock
 
 from fakes.memory_etcd import FakeEtcd
 from membership.test_membership import CLUSTER, KEYS, alive_record, put_config, until_announced
@@ -68,6 +71,34 @@ async def test_the_same_run_announces_another_address_when_its_own_is_gone(
                 await trio.sleep(0.01)
         nursery.cancel_scope.cancel()
     assert (after.address, after.incarnation) == ("tls://127.0.0.1:7000", before.incarnation)
+
+
+async def test_an_address_of_another_network_is_announced_only_until_the_first_is_back(
+    monkeypatch: pytest.MonkeyPatch, autojump_clock: MockClock
+) -> None:
+    addresses = ["10.0.0.1", "192.168.0.1"]
+
+    async def change_address(address: str) -> None:
+        announcer.address = address
+
+    async def in_place(function: Callable[..., str], *arguments: object, **_: object) -> str:
+        return function(*arguments)
+
+    async def announced_with(*now: str) -> str:
+        addresses[:] = now
+        await trio.sleep(3 * own_address.CHECK_EVERY_S)
+        return announcer.address
+
+    announcer = SimpleNamespace(address="10.0.0.1:7000", change_address=change_address)
+    monkeypatch.setattr(own_address, "_is_gone", lambda host, _: host not in addresses)
+    monkeypatch.setattr(own_address, "_towards", lambda *_: addresses[0])
+    monkeypatch.setattr(trio.to_thread, "run_sync", in_place)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(follow_address, announcer, "10.0.0.2:2379")
+        assert await announced_with("192.168.0.1", "10.0.0.1") == "10.0.0.1:7000"
+        assert await announced_with("192.168.0.1") == "192.168.0.1:7000"
+        assert await announced_with("10.0.0.1", "192.168.0.1") == "10.0.0.1:7000"
+        nursery.cancel_scope.cancel()
 
 
 async def test_a_run_is_not_over_because_another_one_took_its_former_address() -> None:
