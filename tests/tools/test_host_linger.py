@@ -1,10 +1,14 @@
-"""`sheepctl host linger`; whole hosts shut down in tests/e2e/test_three_hosts.py."""
+"""`sheepctl host linger` and `await-locks`; whole hosts are in tests/e2e/test_three_hosts.py."""
 
 from __future__ import annotations
 
+import shlex
+import socket
+import subprocess
 from argparse import Namespace
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -15,7 +19,7 @@ from trio.testing import MockClock
 from fakes.memory_etcd import FakeEtcd
 from fakes.snapshot_taker import KEYS, put
 from sheepctl.analysis.hosts import Host
-from sheepctl.commands import host_linger
+from sheepctl.commands import host_linger, host_locks
 from sheepfs.core.errors import UnreachableError, UsageError
 from sheepfs.core.records import LockRecord
 from sheepfs.metadata.etcd_identity import EtcdMember
@@ -69,6 +73,7 @@ def site(fake_etcd: FakeEtcd, monkeypatch: pytest.MonkeyPatch) -> Site:
 
     monkeypatch.setattr(fake_etcd, "members", made.members, raising=False)
     monkeypatch.setattr(host_linger, "open_session", open_session)
+    monkeypatch.setattr(host_locks, "open_session", open_session)
     monkeypatch.setattr(host_linger, "hosts_with", hosts_with)
     monkeypatch.setattr(host_linger, "without", lambda *_: SimpleNamespace(stopped={}))
     monkeypatch.setattr(host_linger, "own_address", lambda hosts: hosts == ["10.0.0.1"])
@@ -120,3 +125,36 @@ async def test_without_etcd_it_gives_up_early(site: Site, autojump_clock: MockCl
 async def test_no_wait_is_longer_than_systemd_allows(site: Site, autojump_clock: MockClock) -> None:
     with pytest.raises(UsageError, match="15m"):
         await linger("1h")
+
+
+@pytest.mark.parametrize(
+    ("state", "code", "calls"),
+    [
+        ("running", 0, []),
+        ("stopping", 1, ["host linger --for 1h"]),
+        ("stopping", 2, ["host linger --for 1h", "host linger"]),
+    ],
+)
+def test_the_unit_waits_at_shutdown_only_and_despite_wrong_options(
+    tmp_path: Path, state: str, code: int, calls: list[str]
+) -> None:
+    for name, script in (("systemctl", f"echo {state}"), ("sheepctl", f'echo "$*"; exit {code}')):
+        (tmp_path / name).write_text(f"#!/bin/sh\n{script}\n")
+        (tmp_path / name).chmod(0o755)
+    unit = (Path(__file__).parents[2] / "systemd/sheepfs-linger.service").read_text()
+    line = unit.partition("\nExecStop=")[2].partition("\n")[0].replace("$$", "$")
+    line = line.replace("/opt/sheepfs/.venv/bin/", "").replace("$LINGER_OPTIONS", "--for 1h")
+    done = subprocess.run(
+        shlex.split(line), env={"PATH": str(tmp_path)}, capture_output=True, text=True
+    )
+    assert (done.returncode, done.stdout.splitlines()) == (code, calls)
+
+
+async def test_the_locks_of_a_former_mount_are_awaited_under_any_name_of_its_path(
+    site: Site, tmp_path: Path, autojump_clock: MockClock
+) -> None:
+    (tmp_path / "link").symlink_to(tmp_path / "mnt")
+    arguments = Namespace(mount=tmp_path / "link", json=False)
+    assert await host_locks.host_await_locks(arguments) == 0
+    site.held[2] = LockRecord(2, 1, f"{socket.gethostname()}:1:{tmp_path}/mnt")
+    assert await host_locks.host_await_locks(arguments) == 1

@@ -15,13 +15,14 @@ import trio
 from sheepctl.cluster_session import open_session
 from sheepctl.output import answer
 from sheepfs.metadata.store import NO_ANSWER
+from sheepfs.mount.mountpoint import resolve
 
 LONGEST_S = 60.0
 POLL_S = 0.5
 
 
 async def host_await_locks(arguments: Namespace) -> int:
-    host, mount = socket.gethostname(), str(arguments.mount)
+    host, mount = socket.gethostname(), resolve(str(arguments.mount))
     former: set[tuple[int, int]] | None = None
     with trio.move_on_after(LONGEST_S):
         while True:
