@@ -19,6 +19,8 @@ from sheepctl.setup.steps import Step, carry_out, with_settings, without_setting
 from sheepctl.setup.token import Token
 from sheepfs.core.errors import TerminalError, UsageError
 from sheepfs.identity.authority import Authority
+from sheepfs.identity.credentials import describe
+from sheepfs.identity.files import AUTHORITY, AUTHORITY_KEY, CERTIFICATE, KEY
 from sheepfs.identity.roles import Role
 
 TOKEN = Token("prod", "https://10.0.0.1:2379", {"identity.key": "secret\n" * 30})
@@ -202,6 +204,7 @@ def test_a_disk_does_not_take_the_place_of_one_that_is_away(disk: Path, tmp_path
     (tmp_path / "fstab").write_text(f"UUID=other {tmp_path / 'disk1'} ext4 nofail 0 2\n")
     with pytest.raises(UsageError, match="has another disk at"):
         host_plan.use_disk(disk)
+    assert label(disk) == ""
 
 
 @pytest.mark.parametrize(
@@ -269,3 +272,59 @@ def test_a_drop_in_of_others_is_neither_hidden_nor_removed(
     assert not units[1 - whose].exists()
     host_etcd.HostEtcd.end()
     assert units[whose].read_text() == "theirs"
+
+
+def test_the_mount_is_at_the_real_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "link").symlink_to(tmp_path / "real")
+    monkeypatch.chdir(tmp_path)
+    assert step_of("the mount", Path("link/vdis")).what == f"the mount at {tmp_path}/real/vdis"
+
+
+@pytest.fixture
+def identity(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """The identity of a host on which `sheepctl cluster init` has made it."""
+    for module in (enrollment, host_plan):
+        monkeypatch.setattr(module, "IDENTITY", tmp_path / "identity")
+    monkeypatch.setattr(enrollment, "NEW", tmp_path / "authority")
+    monkeypatch.setattr(shutil, "chown", lambda *_: None)
+    enrollment.make_authority("default", "10.0.0.1")
+    return tmp_path / "identity"
+
+
+def test_a_key_that_was_written_but_not_shared_is_shared_by_the_next_try(identity: Path) -> None:
+    step = step_of("certificate")
+    (identity / KEY).chmod(0o600)
+    assert not step.is_done()
+    step.do()
+    assert step.is_done()
+
+
+@pytest.mark.parametrize("written", range(5))
+def test_init_goes_on_after_any_file_of_its_certificates(identity: Path, written: int) -> None:
+    files = [enrollment.NEW / file for file in (AUTHORITY_KEY, AUTHORITY)]
+    files += [identity / file for file in (KEY, CERTIFICATE, AUTHORITY)]
+    for file in files[written:]:
+        file.unlink()
+    assert not host_plan.has_identity()
+    enrollment.make_authority("default", "10.0.0.1")
+    assert describe(identity).authority == Authority.load(enrollment.NEW).id
+
+
+async def test_init_finishes_removing_the_authority_that_etcd_has(
+    identity: Path, fake_etcd: Any
+) -> None:
+    (enrollment.NEW / AUTHORITY_KEY).unlink()
+    await enrollment.keep_authority(fake_etcd, "default")
+    assert not enrollment.is_init_begun()
+
+
+def test_a_host_that_lost_the_address_of_its_etcd_is_told_how_to_move_it(
+    units: tuple[Path, Path],
+) -> None:
+    host_etcd.SETTINGS.write_text(f"{host_etcd.MARK}ETCD_ADVERTISE_CLIENT_URLS=https://10.0.0.1:1")
+    with pytest.raises(UsageError, match=r"add --replaces 10\.0\.0\.1"):
+        join._check_move(["10.0.0.1", "10.0.0.2"], None)
+    join._check_move(["10.0.0.1", "10.0.0.2"], "10.0.0.1")
+    join._check_move(["10.0.0.11", "10.0.0.2"], "10.0.0.11")
+    with pytest.raises(UsageError, match="alone keeps metadata"):
+        join._replaced(["10.0.0.1"], "10.0.0.1")

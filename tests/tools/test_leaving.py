@@ -124,6 +124,7 @@ def etcd(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Etcdctl:
     monkeypatch.setattr(host_etcd, "run", etcdctl.run)
     monkeypatch.setattr(host_etcd, "SETTINGS", tmp_path / "etcd")
     monkeypatch.setattr(host_etcd, "DATA", tmp_path / "data")
+    monkeypatch.setattr(host_etcd, "UNITS", (tmp_path / "units",))
     return etcdctl
 
 
@@ -140,6 +141,23 @@ def test_a_member_that_leaves_is_forgotten_by_the_others_before_it_ends(
     assert [*tmp_path.iterdir()] == []
     member.leave(["10.0.0.2", "10.0.0.3"])
     assert list(etcd.members) == [2, 3], "again is fine"
+
+
+def test_a_host_with_another_address_drops_its_data_only_once_the_others_agree(
+    etcd: Etcdctl, tmp_path: Path
+) -> None:
+    (tmp_path / "etcd").write_text(f"{MARK}ETCD_ADVERTISE_CLIENT_URLS=https://10.0.0.1:2379\n")
+    (tmp_path / "data/member").mkdir(parents=True)
+    moved, others = HostEtcd("10.0.0.11", tmp_path), ["10.0.0.2", "10.0.0.3"]
+    etcd.dead = tuple(others)
+    with pytest.raises(TerminalError):
+        moved.join(others, "10.0.0.1")
+    assert (tmp_path / "data/member").exists()
+    etcd.dead = ()
+    moved.join(others, "10.0.0.1")
+    assert list(etcd.members) == [2, 3]
+    assert not (tmp_path / "data").exists()
+    assert "ETCD_LISTEN_PEER_URLS=https://10.0.0.11:2380" in (tmp_path / "etcd").read_text()
 
 
 def test_an_heir_sends_away_only_who_is_dead(etcd: Etcdctl, tmp_path: Path) -> None:

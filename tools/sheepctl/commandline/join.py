@@ -56,7 +56,8 @@ AREA = Command(
         "--replaces",
         metavar="ADDRESS",
         default="",
-        help="take over the metadata from a host that is gone for good, or will be",
+        help="take over the metadata from a host that is gone for good, or will be;"
+        " or from this host's former address",
     ),
     flag("--witness", "keep metadata alone: no storage daemon, no mount"),
     *HOST,

@@ -17,6 +17,7 @@ from sheepctl.setup.host_plan import (
     HostPlan,
     check_address,
     check_host,
+    has_identity,
     own_address,
     steps,
 )
@@ -26,7 +27,6 @@ from sheepfs.core.errors import UsageError
 from sheepfs.core.names import check_cluster_name
 from sheepfs.identity.authority import new_id
 from sheepfs.identity.credentials import TOKEN
-from sheepfs.identity.files import KEY
 from sheepfs.identity.roles import Role
 from sheepfs.metadata.etcd import Etcd
 from sheepfs.metadata.identities import Identities
@@ -45,8 +45,7 @@ async def cluster_init(arguments: Namespace) -> int:
         raise UsageError(f"none of {', '.join(hosts)} is an address of this host")
     ports = _ports(arguments.etcd_port, arguments.etcd_peer_port)
     plan = HostPlan(arguments.name, hosts, arguments.disk, arguments.mount, ports=ports)
-    has_identity = (IDENTITY / KEY).exists()
-    get_identity = None if has_identity else partial(make_authority, arguments.name, address)
+    get_identity = None if has_identity() else partial(make_authority, arguments.name, address)
     carry_out(list(steps(plan, address, get_identity, [])), dry_run=arguments.dry_run)
     if not arguments.dry_run:
         async with Etcd(plan.etcd, identity=IDENTITY) as store:

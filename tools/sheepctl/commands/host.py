@@ -13,10 +13,9 @@ from sheepctl.cluster_session import Answers, Session, open_session
 from sheepctl.commands.node import check_stop, say_without, wish
 from sheepctl.output import answer, print_json, print_table
 from sheepctl.setup.enrollment import keep_renewed, refuse_expired
-from sheepctl.setup.host_disks import disk_steps
+from sheepctl.setup.host_disks import add_disk, refuse_other_cluster
 from sheepctl.setup.host_etcd import endpoints
 from sheepctl.setup.host_plan import change_settings, check_host
-from sheepctl.setup.steps import carry_out
 from sheepctl.units import format_duration, parse_duration
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import UsageError
@@ -131,10 +130,11 @@ async def host_add_disk(arguments: Namespace) -> int:
             " `sheepctl cluster token` and --disk"
         )
     check_host(needs_etcd=False)
+    refuse_other_cluster(arguments.etcd, arguments.cluster)
     # A daemon that finds no cluster would make one.
     async with open_session(arguments):
         pass
-    carry_out(list(disk_steps(arguments.disk)), dry_run=arguments.dry_run)
+    add_disk(arguments.disk, dry_run=arguments.dry_run)
     if not arguments.dry_run:
         print("The disk is in the cluster, and gets its share of the data: sheepctl node list")
     return 0

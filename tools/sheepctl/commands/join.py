@@ -18,12 +18,13 @@ from sheepctl.setup.enrollment import (
     read_key,
     refuse_second_cluster,
 )
-from sheepctl.setup.host_etcd import Ports
+from sheepctl.setup.host_etcd import HostEtcd, Ports
 from sheepctl.setup.host_plan import (
     IDENTITY,
     HostPlan,
     address_towards,
     check_host,
+    has_identity,
     own_address,
     share_identity,
     steps,
@@ -59,11 +60,12 @@ async def join(arguments: Namespace) -> int:
             hosts = _replaced(hosts, arguments.replaces)
         address = own_address(hosts)
         _check_part(arguments, hosts, address, bearer.role)
+        _check_move(hosts, address)
         get_identity: Callable[[], None] | None = None
         if not arguments.dry_run:
             TCP.use_identity(Path(directory))
             get_identity = await _certificate(token, bearer, address)
-        elif not (IDENTITY / KEY).exists():
+        elif not has_identity():
             get_identity = share_identity
     plan = HostPlan(
         token.cluster, hosts, arguments.disk, arguments.mount, keeps_data and not arguments.witness,
@@ -93,11 +95,23 @@ def _check_part(arguments: Namespace, hosts: list[str], address: str | None, rol
         )
 
 
+def _check_move(hosts: list[str], address: str | None) -> None:
+    """Raise UsageError if this host's member of etcd would stay at an address that it has lost."""
+    member = HostEtcd.here(IDENTITY)
+    if member is not None and member.address != address and member.address in hosts:
+        raise UsageError(
+            f"this host's etcd is set up for {member.address}, which is no longer its address: add"
+            f" --replaces {member.address}"
+        )
+
+
 def _replaced(hosts: list[str], former: str) -> list[str]:
     """Return the hosts that keep metadata, with this one in place of another. Raises UsageError."""
     others = [host for host in hosts if host != former]
-    if len(others) == len(hosts) or not others:
+    if len(others) == len(hosts):
         raise UsageError(f"{former} keeps no metadata; {', '.join(hosts)} do")
+    if not others:
+        raise UsageError(f"{former} alone keeps metadata: it can be neither replaced nor moved")
     me = address_towards(others[0])
     return others if me in others else [me, *others]
 
@@ -111,7 +125,7 @@ async def _certificate(
     """
     mine: Peer | None = None
     with suppress(UsageError):
-        mine = describe(IDENTITY)
+        mine = describe(IDENTITY) if has_identity() else None
     if bearer.is_over:
         if mine is None or mine.is_over:
             raise UsageError("this token has expired: `sheepctl cluster token` makes another")

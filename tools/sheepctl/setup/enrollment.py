@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import socket
 import time
 from collections.abc import Sequence
@@ -21,7 +22,7 @@ from sheepfs.core.records import IdentityRecord, SecurityRecord
 from sheepfs.core.wire import Op
 from sheepfs.identity.authority import DAYS, Authority, new_id
 from sheepfs.identity.credentials import Identity, describe, read_certificate
-from sheepfs.identity.files import AUTHORITY, CERTIFICATE, KEY, replace
+from sheepfs.identity.files import AUTHORITY, AUTHORITY_KEY, CERTIFICATE, KEY, replace
 from sheepfs.identity.private_key import PrivateKey, load_private, public_pem
 from sheepfs.identity.roles import REVOKED, Role
 from sheepfs.metadata.authority_rotation import AuthorityRotation
@@ -35,11 +36,25 @@ NEW = IDENTITY.parent / "authority"
 
 def make_authority(cluster: str, address: str) -> None:
     """Make a new cluster's authority, and this host's certificate."""
-    authority = Authority.load(NEW) if NEW.exists() else Authority.create(cluster)
-    if not NEW.exists():
+    authority = _new_authority()
+    if authority is None:
+        authority = Authority.create(cluster)
+        _remove(NEW, AUTHORITY, AUTHORITY_KEY)
         authority.save(NEW)
+    _remove(IDENTITY, KEY, CERTIFICATE)
     authority.issue(new_id(Role.NODE), host_name(), IDENTITY, addresses=addresses(address))
     share_identity()
+
+
+def _new_authority() -> Authority | None:
+    """Return the authority in `NEW`; None also if saving or removing it was interrupted."""
+    is_whole = all((NEW / file).exists() for file in (AUTHORITY, AUTHORITY_KEY))
+    return Authority.load(NEW) if is_whole else None
+
+
+def _remove(directory: Path, *files: str) -> None:
+    for file in files:
+        (directory / file).unlink(missing_ok=True)
 
 
 def refuse_second_cluster(authorities: str = "") -> None:
@@ -86,9 +101,15 @@ async def keep_authority(store: Etcd, cluster: str) -> None:
     """
     if not NEW.exists():
         return
-    keys = Keys(cluster)
+    if authority := _new_authority():
+        await _adopt(store, Keys(cluster), authority)
+    shutil.rmtree(NEW)
+    sync(NEW.parent)
+
+
+async def _adopt(store: Etcd, keys: Keys, authority: Authority) -> None:
     identities = Identities(store, keys)
-    await identities.adopt(Authority.load(NEW))
+    await identities.adopt(authority)
 
     async def require(draft: Draft) -> None:
         draft.put(keys.setting("security"), SecurityRecord(required=True))
@@ -97,10 +118,6 @@ async def keep_authority(store: Etcd, cluster: str) -> None:
     me = describe(IDENTITY)
     await identities.register(me.id, me.name, me.until)
     await identities.limit_etcd()
-    for file in NEW.iterdir():
-        file.unlink()
-    NEW.rmdir()
-    sync(NEW.parent)
 
 
 async def ask_for_certificate(

@@ -53,18 +53,18 @@ class HostEtcd:
     """
 
     def __init__(self, address: str, identity: Path, ports: Ports = DEFAULT_PORTS) -> None:
-        self._address = address
+        self.address = address
         self._identity = identity
         self.ports = ports
 
     @property
     def _peer(self) -> str:
-        return f"https://{_bracketed(self._address)}:{self.ports.peers}"
+        return f"https://{_bracketed(self.address)}:{self.ports.peers}"
 
     def is_running(self) -> bool:
         """Return whether it runs as a member of a sheepfs cluster's etcd."""
         try:
-            return self.is_ours() and bool(self.list([self._address]))
+            return self.is_ours() and bool(self.list([self.address]))
         except SheepError:
             return False
 
@@ -112,12 +112,16 @@ class HostEtcd:
         """Start it as a new member of the etcd on other hosts.
 
         Args:
-            replaced: address of a member's host that is gone for good, or will leave later.
+            replaced: address of a member's host that is gone for good, or will leave later; or
+                this host's own former address.
         """
+        if (former := self.here(self._identity)) and former.address != self.address:
+            # Its data goes only once the others have agreed, which shows that they have a quorum.
+            former.leave(others)
         for member in self.list(others)[:1]:
             self.ports = self.ports._replace(peers=urlsplit(member["peerURLs"][0]).port or PEERS)
         if not self.is_ours():
-            self._remove(others, {self._address, replaced})
+            self._remove(others, {self.address, replaced})
         for member in self.list(others):
             if member.get("name") == _name() and self._peer not in member["peerURLs"]:
                 raise UsageError(
@@ -166,7 +170,7 @@ class HostEtcd:
             # Before the settings say that whatever data is there is ours.
             sync(DATA.parent)
         members = {**others, _name(): self._peer}
-        clients = endpoints([self._address], self.ports.clients)
+        clients = endpoints([self.address], self.ports.clients)
         files = {"TRUSTED_CA_FILE": AUTHORITY, "CERT_FILE": CERTIFICATE, "KEY_FILE": KEY}
         settings = {
             "NAME": _name(),
@@ -195,10 +199,10 @@ class HostEtcd:
         for member in self.list(others):
             hosts = {urlsplit(url).hostname or "" for url in member["peerURLs"]} & set(addresses)
             # A nameless member never started. At our address it is from an earlier attempt.
-            if hosts and (member.get("name") or self._address not in hosts):
+            if hosts and (member.get("name") or self.address not in hosts):
                 if not self._answers(host := hosts.pop()):
                     self._etcdctl(others, "member", "remove", f"{member['ID']:x}")
-                elif host == self._address:
+                elif host == self.address:
                     raise TerminalError(
                         f"etcd on this host is a member already, but {SETTINGS} is not what"
                         " sheepctl wrote: `sheepctl leave` ends it"
@@ -236,7 +240,7 @@ class HostEtcd:
                     raise
 
     def _wait_for_answer(self) -> None:
-        self._wait("etcd on this host to answer", lambda: self.list([self._address]))
+        self._wait("etcd on this host to answer", lambda: self.list([self.address]))
 
     @staticmethod
     def _wait(what: str, attempt: Callable[[], object]) -> None:

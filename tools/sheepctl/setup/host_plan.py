@@ -25,7 +25,8 @@ from sheepctl.setup.host_etcd import (
 )
 from sheepctl.setup.steps import UNITS, Step, missing_programs, run, sync, with_settings, write
 from sheepfs.core.errors import TerminalError, UsageError
-from sheepfs.identity.files import KEY
+from sheepfs.identity.files import AUTHORITY, CERTIFICATE, KEY
+from sheepfs.mount.mountpoint import resolve
 from sheepfs.service import SETTINGS_FILE
 
 USER = "sheepfs"
@@ -36,6 +37,8 @@ LINGER = "sheepfs-linger.service"
 FSTAB = Path("/etc/fstab")
 LABEL = "sheepfs"
 """Marks a file system created here, so that a retry after a failure never reformats it."""
+HIDDEN = ("/home", "/root", "/run/user", "/tmp", "/var/tmp")
+"""By ProtectHome and PrivateTmp of sheepfs-storaged@.service."""
 _ADD = "To add another: sheepctl host add-disk"
 
 
@@ -129,7 +132,11 @@ def steps(
         others: hosts that are in the cluster already; empty: this one creates it.
     """
     yield Step(f"user {USER}", _add_user, _has_user)
-    yield Step("this host's certificate", get_identity or share_identity, lambda: not get_identity)
+    yield Step(
+        "this host's certificate",
+        get_identity or share_identity,
+        lambda: not get_identity and _is_shared(),
+    )
     if address is not None:
         etcd = HostEtcd(address, IDENTITY, plan.ports)
         start = (lambda: etcd.join(others, plan.replaced)) if others else etcd.begin
@@ -143,8 +150,10 @@ def steps(
         return
     if plan.keeps_data:
         yield from _storage(plan.disk)
-    unit = run("systemd-escape", "--template=sheepfs-mount@.service", "--path", plan.mount).strip()
-    yield Step(f"the mount at {plan.mount}", lambda: _enable(unit), lambda: _is_active(unit))
+    # systemd takes a relative path for one below /, and the unit compares it with the real one.
+    mount = resolve(str(plan.mount))
+    unit = run("systemd-escape", "--template=sheepfs-mount@.service", "--path", mount).strip()
+    yield Step(f"the mount at {mount}", lambda: _enable(unit), lambda: _is_active(unit))
 
 
 def _storage(disk: Path | None) -> Iterator[Step]:
@@ -169,6 +178,16 @@ def share_identity() -> None:
         shutil.chown(file, "root", USER)
     (IDENTITY / KEY).chmod(0o640)
     sync(*IDENTITY.iterdir(), IDENTITY)
+
+
+def has_identity() -> bool:
+    """Return whether all files of this host's identity are there; they are written one by one."""
+    return all((IDENTITY / file).exists() for file in (KEY, CERTIFICATE, AUTHORITY))
+
+
+def _is_shared() -> bool:
+    """Return whether `share_identity` got to its last change."""
+    return has_identity() and bool((IDENTITY / KEY).stat().st_mode & stat.S_IRGRP)
 
 
 def _has_user() -> bool:
@@ -221,28 +240,20 @@ def is_used(disk: Path, place: Path) -> bool:
     return place.is_symlink() and place.resolve() == disk.resolve()
 
 
-def use_disk(disk: Path, place: Path | None = None) -> None:
-    """Use a disk, or an empty directory, for this host's data.
+def listed_places(disk: Path) -> dict[Path, bool]:
+    """Return the mount points in fstab, and for each whether it is this disk's."""
+    table = FSTAB.read_text() if FSTAB.exists() else ""
+    lines = [words for line in table.splitlines() if len(words := line.split()) > 1]
+    uuid = _uuid(disk) if _is_device(disk) and _is_ours(_signatures(disk)) else ""
+    return {Path(at): bool(uuid) and uuid in what for what, at, *_ in lines if what[0] != "#"}
 
-    Args:
-        place: the data directory; None: that of the first disk.
 
-    Raises:
-        UsageError: something is on it, or this host has data elsewhere.
-        TerminalError: it cannot be formatted or mounted.
-    """
-    place = place or DISK
-    place.parent.mkdir(parents=True, exist_ok=True)
+def check_disk(disk: Path, place: Path) -> None:
+    """Raise UsageError if a disk or directory cannot be put at a data directory."""
     if not disk.exists():
         raise UsageError(f"there is no {disk}")
-    if not stat.S_ISBLK(disk.stat().st_mode):
-        if not disk.is_dir() or {file.name for file in disk.iterdir()} - {"lost+found"}:
-            raise UsageError(f"{disk} is neither an empty directory nor a disk")
-        if place.exists() or place.is_symlink():
-            raise UsageError(
-                f"{place} is there already: this host has a disk in the cluster. {_ADD} {disk}"
-            )
-        place.symlink_to(disk.resolve())
+    if not _is_device(disk):
+        _check_directory(disk, place)
         return
     if place.is_mount():
         raise UsageError(
@@ -254,32 +265,78 @@ def use_disk(disk: Path, place: Path | None = None) -> None:
             f"{place} has data: this host joined without --disk, and has its place in the cluster."
             f" {_ADD} {disk}"
         )
-    # wipefs lists every signature. blkid reports none for a disk with two, though it has data.
-    found = run("wipefs", "--noheadings", "--output", "TYPE,LABEL", disk).split("\n")
-    signatures = [" ".join(line.split()) for line in found if line.strip()]
-    is_ours = signatures == [f"ext4 {LABEL}"]
-    if signatures and not is_ours:
+    signatures = _signatures(disk)
+    if signatures and not _is_ours(signatures):
         raise UsageError(
             f"{disk} is in use, or was: {', '.join(signatures)}. If nothing on it is needed:"
             f" wipefs --all {disk}"
         )
-    if not is_ours:
-        run("mkfs.ext4", "-q", "-m", "0", "-L", LABEL, disk)
-    uuid = run("blkid", "-s", "UUID", "-o", "value", disk).strip()
-    place.mkdir(exist_ok=True)
-    table = FSTAB.read_text() if FSTAB.exists() else ""
-    entries = {words[1]: words[0] for line in table.splitlines() if len(words := line.split()) > 1}
-    entries = {at: what for at, what in entries.items() if not what.startswith("#")}
-    if entries.get(str(place), f"UUID={uuid}") != f"UUID={uuid}":
+    listed = listed_places(disk)
+    if not listed.get(place, True):
         raise UsageError(f"{FSTAB} has another disk at {place}: mount that, or remove its line")
-    if elsewhere := [at for at, what in entries.items() if uuid in what and at != str(place)]:
+    if elsewhere := [at for at, is_its in listed.items() if is_its and at != place]:
         raise UsageError(
             f"{FSTAB} has {disk} at {elsewhere[0]}: mount it there, or remove its line"
         )
-    if str(place) not in entries:
-        write(FSTAB, f"{table.rstrip()}\nUUID={uuid} {place} ext4 noatime,nofail 0 2\n".lstrip())
+
+
+def _check_directory(disk: Path, place: Path) -> None:
+    if not disk.is_dir() or {file.name for file in disk.iterdir()} - {"lost+found"}:
+        raise UsageError(f"{disk} is neither an empty directory nor a disk")
+    if hidden := [top for top in HIDDEN if disk.resolve().is_relative_to(top)]:
+        raise UsageError(
+            f"systemd hides {hidden[0]} from storage daemons: take a directory elsewhere, such as"
+            " in /srv"
+        )
+    if place.exists() or place.is_symlink():
+        raise UsageError(
+            f"{place} is there already: this host has a disk in the cluster. {_ADD} {disk}"
+        )
+
+
+def use_disk(disk: Path, place: Path | None = None) -> None:
+    """Use a disk, or an empty directory, for this host's data.
+
+    Args:
+        place: the data directory; None: that of the first disk.
+
+    Raises:
+        UsageError: something is on it, or this host has data elsewhere.
+        TerminalError: it cannot be formatted or mounted.
+    """
+    place = place or DISK
+    check_disk(disk, place)
+    place.parent.mkdir(parents=True, exist_ok=True)
+    if not _is_device(disk):
+        place.symlink_to(disk.resolve())
+        return
+    if not _signatures(disk):
+        run("mkfs.ext4", "-q", "-m", "0", "-L", LABEL, disk)
+    place.mkdir(exist_ok=True)
+    if place not in listed_places(disk):
+        table = FSTAB.read_text() if FSTAB.exists() else ""
+        line = f"UUID={_uuid(disk)} {place} ext4 noatime,nofail 0 2"
+        write(FSTAB, f"{table.rstrip()}\n{line}\n".lstrip())
     run("systemctl", "daemon-reload")
     run("mount", place)
+
+
+def _is_device(disk: Path) -> bool:
+    return disk.exists() and stat.S_ISBLK(disk.stat().st_mode)
+
+
+def _signatures(disk: Path) -> list[str]:
+    # wipefs lists every signature. blkid reports none for a disk with two, though it has data.
+    found = run("wipefs", "--noheadings", "--output", "TYPE,LABEL", disk).split("\n")
+    return [" ".join(line.split()) for line in found if line.strip()]
+
+
+def _is_ours(signatures: Sequence[str]) -> bool:
+    return list(signatures) == [f"ext4 {LABEL}"]
+
+
+def _uuid(disk: Path) -> str:
+    return run("blkid", "-s", "UUID", "-o", "value", disk).strip()
 
 
 def _start_daemon(place: Path, unit: str) -> None:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 import shutil
 import subprocess
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
@@ -15,6 +17,7 @@ from sheepfs.core.errors import TerminalError
 _ENABLED_UNITS = Path("/etc/systemd/system")
 UNITS = (_ENABLED_UNITS, Path("/usr/lib/systemd/system"), Path("/lib/systemd/system"))
 """Where systemd finds units: first the operator's, then those of packages."""
+LOCK = Path("/run/sheepctl-setup.lock")
 
 
 class Step(NamedTuple):
@@ -39,6 +42,23 @@ def carry_out(steps: Sequence[Step], *, dry_run: bool) -> None:
         print(f"[{number}/{len(steps)}] {what}: {state}", flush=True)
         if not done and not dry_run:
             do()
+
+
+@contextmanager
+def exclusively() -> Iterator[None]:
+    """Keep other commands from choosing directories and ports meanwhile; wait for one that does.
+
+    Raises TerminalError.
+    """
+    try:
+        lock = os.open(LOCK, os.O_RDWR | os.O_CREAT, 0o600)
+    except OSError as error:
+        raise TerminalError(f"cannot open {LOCK}: {error.strerror}") from error
+    try:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        yield
+    finally:
+        os.close(lock)
 
 
 def run(*command: str | Path, **environment: str) -> str:
