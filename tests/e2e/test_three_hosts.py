@@ -26,6 +26,7 @@ from e2e import debian_hosts, partition
 from e2e.committing import DATABASES, Machine
 from e2e.debian_hosts import REPOSITORY, Layer, System
 from e2e.guest import build_guest, control, missing_for_guest
+from e2e.mounted_cluster import run
 from e2e.partition import Hosts
 from e2e.power_cycles import PATIENCE_S, Writer, lose_power, power_off_in_order, power_on
 from e2e.soak import always_or_at_full_length, slow
@@ -121,6 +122,17 @@ def systems(trees: list[Path]) -> Iterator[list[System]]:
         for layer in layers:
             layer.remove()
         shutil.rmtree(directory, ignore_errors=True)
+
+
+@pytest.fixture
+def loop_device(tmp_path: Path) -> Iterator[Path]:
+    """An empty block device."""
+    image = tmp_path / "disk.img"
+    with image.open("wb") as file:
+        file.truncate(2 << 30)
+    device = run("losetup", "--find", "--show", image).strip()
+    yield Path(device)
+    run("losetup", "--detach", device)
 
 
 def typed(system: System, command: str) -> str:
@@ -307,7 +319,9 @@ def cycle_power(storage: Sequence[System], guests: System, steps: Steps) -> None
 
 @pytest.mark.alone
 @slow
-def test_any_one_of_two_hosts_and_a_witness_may_die(systems: list[System], steps: Steps) -> None:
+def test_any_one_of_two_hosts_and_a_witness_may_die(
+    systems: list[System], steps: Steps, loop_device: Path
+) -> None:
     first, second, witness = systems[:3]
     power_on([first, second, witness])
     join = typed(first, f"{steps.init} --etcd-port 12379 --etcd-peer-port 12400").splitlines()[-1]
@@ -328,10 +342,40 @@ def test_any_one_of_two_hosts_and_a_witness_may_die(systems: list[System], steps
                 writer.wait_commits()
         system.boot()
     wait_healthy(first, steps, nodes=2)
+    change_address(second, "10.0.0.12", [first, witness])
+    writers[1].wait_commits()
+    wait_healthy(first, steps, nodes=2)
     # The others can do without it, so it does not wait for their guests.
     second.shut_down()
     wait_for(second.has_ended, PATIENCE_S, "a host that nobody needs to power off")
     writers[0].wait_commits()
+    add_disk(first, loop_device, steps)
+
+
+def change_address(system: System, address: str, others: Sequence[System]) -> None:
+    """Move a host that keeps metadata, as docs/etcd.md says."""
+    former = system.take_address().partition("/")[0]
+    system.give_address(f"{address}/24")
+    typed(system, f"{others[0].type('sheepctl cluster token').strip()} --replaces {former}")
+    for other in others:
+        assert address in other.type("sheepctl host upkeep")
+    found = json.loads(system.type("sheepctl host list --json"))
+    assert any(host["address"] == address and host["keeps_metadata"] for host in found)
+
+
+def add_disk(system: System, device: Path, steps: Steps) -> None:
+    """Give a host one of this machine's block devices; the second command changes nothing."""
+    found = device.stat()
+    os.mknod(system.path("/dev/sdc"), found.st_mode, found.st_rdev)
+    typed(system, "sheepctl host add-disk /dev/sdc")
+    assert system.type("sheepctl host add-disk /dev/sdc").count(": is done") == 3
+    assert system.path("/var/lib/sheepfs/disk2").stat().st_dev == found.st_rdev
+
+    def serving() -> int:
+        nodes = status(system, steps)["nodes"]
+        return sum(node["zone"] == system.name and node["answers"] for node in nodes)
+
+    wait_for(lambda: serving() == 2, SETTLE_S, "the new disk to be a node")
 
 
 def die(system: System, machine: Machine) -> None:
