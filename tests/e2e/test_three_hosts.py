@@ -43,6 +43,8 @@ GUESTS = "host5"
 LONGEST_WAIT_S = 10.0
 SETTLE_S = 180.0
 COMMITS = 5
+GROUPS = 64
+"""Fewer than the default: a host that leaves hands them over a few at a time."""
 
 
 @dataclass(frozen=True)
@@ -264,6 +266,7 @@ def test_hosts_die_leave_and_join_under_a_virtual_machine(
     first, second, third, spare, guests = systems
     for system in (first, second, third, guests):
         system.boot()
+    first.type(f"echo STORAGED_OPTIONS=--pgs={GROUPS} >/etc/default/sheepfs-storaged-disk1")
     set_up([first, second, third, guests], steps)
     wait_healthy(second, steps)
     cycle_power([first, second, third], guests, steps)
