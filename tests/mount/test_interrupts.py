@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import signal
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 
 import pytest
 import trio
@@ -19,6 +21,19 @@ from sheepfs.mount.handles import Handles
 from sheepfs.mount.protocol import Op
 from sheepfs.mount.tap import INTERRUPT_GRACE_S, Tap, socketpair
 from sheepfs.mount.window import WINDOW_BYTES
+
+
+@asynccontextmanager
+async def tap_with_a_disk(nursery: trio.Nursery) -> AsyncIterator[tuple[Tap, Handles, int]]:
+    """Return a tap without a kernel, its open files, and the id of a VDI."""
+    async with memory_namespace(MemoryCluster(), asynchronous=True) as namespace:
+        vdi = (await namespace.create("vm.raw", 0o600, os.getuid(), os.getgid())).id
+        handles = Handles(namespace, nursery, Journal())
+        kernel, libfuse = socketpair()
+        with kernel, libfuse:
+            tap = Tap(kernel.fileno(), libfuse, handles, nursery, Journal(), lambda: None)
+            yield tap, handles, vdi
+        await handles.shut_down()
 
 
 @pytest.mark.parametrize(
@@ -47,46 +62,34 @@ async def test_a_write_that_was_interrupted_in_the_queue_never_starts(
     nursery: trio.Nursery, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It would land on top of what the program wrote after the error."""
-    async with memory_namespace(MemoryCluster(), asynchronous=True) as namespace:
-        vdi = (await namespace.create("vm.raw", 0o600, os.getuid(), os.getgid())).id
-        handles = Handles(namespace, nursery, Journal())
+    async with tap_with_a_disk(nursery) as (tap, handles, vdi):
         handle = await handles.open(vdi, os.O_RDWR)
         started: dict[int, Done] = {}
         monkeypatch.setattr(
             handle.node.volume, "write", lambda offset, data, done: started.update({offset: done})
         )
-        kernel, libfuse = socketpair()
-        with kernel, libfuse:
-            tap = Tap(kernel.fileno(), libfuse, handles, nursery, Journal(), lambda: None)
-            for number in (1, 2, 3):
-                write = protocol.TRANSFER.pack(handle.fh, number, WINDOW_BYTES, 0, 0, 0, 0)
-                request = bytes(protocol.IN_HEADER_SIZE) + write + bytes(WINDOW_BYTES)
-                tap._take(protocol.Op.WRITE, number, memoryview(request))
-            tap._interrupt(2)
-            await trio.sleep(INTERRUPT_GRACE_S + 1)
-            started[1](0)
-            assert list(started) == [1, 3]
-        await handles.shut_down()
+        for number in (1, 2, 3):
+            write = protocol.TRANSFER.pack(handle.fh, number, WINDOW_BYTES, 0, 0, 0, 0)
+            request = bytes(protocol.IN_HEADER_SIZE) + write + bytes(WINDOW_BYTES)
+            tap._take(protocol.Op.WRITE, number, memoryview(request))
+        tap._interrupt(2)
+        await trio.sleep(INTERRUPT_GRACE_S + 1)
+        started[1](0)
+        assert list(started) == [1, 3]
 
 
 async def test_a_write_that_was_interrupted_while_its_disk_was_resumed_never_starts(
     nursery: trio.Nursery, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with memory_namespace(MemoryCluster(), asynchronous=True) as namespace:
-        vdi = (await namespace.create("vm.raw", 0o600, os.getuid(), os.getgid())).id
-        handles = Handles(namespace, nursery, Journal())
-        kernel, libfuse = socketpair()
-        with kernel, libfuse:
-            tap = Tap(kernel.fileno(), libfuse, handles, nursery, Journal(), lambda: None)
-            started: list[int] = []
-            monkeypatch.setattr(tap, "_take", lambda op, unique, request: started.append(unique))
-            tap._later[vdi] = [
-                protocol.IN_HEADER.pack(0, op, number, vdi, 0, 0, 0, 0, 0)
-                for number, op in ((2, Op.WRITE), (4, Op.WRITE), (6, Op.FLUSH))
-            ]
-            tap._interrupt(2)
-            tap._interrupt(6)
-            await trio.sleep(INTERRUPT_GRACE_S + 1)
-            await tap._hold_again(vdi)
-            assert started == [4, 6]
-        await handles.shut_down()
+    async with tap_with_a_disk(nursery) as (tap, _, vdi):
+        started: list[int] = []
+        monkeypatch.setattr(tap, "_take", lambda op, unique, request: started.append(unique))
+        tap._later[vdi] = [
+            protocol.IN_HEADER.pack(0, op, number, vdi, 0, 0, 0, 0, 0)
+            for number, op in ((2, Op.WRITE), (4, Op.WRITE), (6, Op.FLUSH))
+        ]
+        tap._interrupt(2)
+        tap._interrupt(6)
+        await trio.sleep(INTERRUPT_GRACE_S + 1)
+        await tap._hold_again(vdi)
+        assert started == [4, 6]
