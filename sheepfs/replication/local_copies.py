@@ -7,7 +7,7 @@ Always holds:
 - A block is accepted only if it has the expected checksum; otherwise a member is asked as usual. So
   it does not matter what that daemon is doing, or whether it is still a member.
 - The event loop never waits for that disk, which may hang: what is not in memory is asked for as
-  usual, and files are opened and closed in threads.
+  usual (cached_file.py), and files are opened, examined and closed in threads.
 - Files are open only as long as their node can be reached, so a disk can be removed from this host
   without regard to mounts.
 - An object's table is forgotten whenever its replicas may differ, and at detach.
@@ -16,7 +16,6 @@ Always holds:
 from __future__ import annotations
 
 import logging
-import os
 import resource
 import threading
 from array import array
@@ -32,8 +31,8 @@ from sheepfs.core.checksums import block_digests
 from sheepfs.core.errors import SheepError
 from sheepfs.core.geometry import BLOCK_SIZE, describe_oid, object_path
 from sheepfs.core.wire import Buffer, Op
+from sheepfs.replication.cached_file import CachedFile
 from sheepfs.tasks import sleep_about
-from sheepfs.turns import Turn
 
 if TYPE_CHECKING:
     from sheepfs.net.link import Link
@@ -48,7 +47,7 @@ READS_BETWEEN = 1000
 """A failed open is retried after this many reads."""
 MOST_COUNTED = 1 << 16
 MOST_OPEN = 4096
-"""Open objects of all VDIs, 8 KiB each; also capped at a quarter of the descriptor limit."""
+"""Open objects of all VDIs, 10 KiB each; also capped at a quarter of the descriptor limit."""
 MISSES = 64
 """The table is fetched again after this many checksum mismatches."""
 LOOK_EVERY_S = 5.0
@@ -65,12 +64,12 @@ class LocalCopy:
 
     def __init__(self) -> None:
         self.misses = 0
-        self.file = -1
+        self.file: CachedFile | None = None
         self._sums: array[int] | None = None
         self._changed: dict[int, int] = {}
         """Checksums of blocks that changed before there was a table."""
 
-    def begin(self, file: int, sums: bytes) -> None:
+    def begin(self, file: CachedFile, sums: bytes) -> None:
         """Start using an open file, with a table fetched after this copy was created."""
         # In a table 0 is a block of zeros, and 1 a checksum of 0 or 1.
         table = array(
@@ -95,25 +94,20 @@ class LocalCopy:
                 known[block] = expected
 
     def read(self, offset: int, length: int) -> Buffer | None:
-        """Return the bytes; None if they are not in memory or fail the checksum.
-
-        The kernel begins to read what is not in memory, so the daemon soon finds it there.
-        """
-        sums = self._sums
-        if sums is None:
+        """Return the bytes; None if they are not in memory or fail the checksum."""
+        sums, file = self._sums, self.file
+        if sums is None or file is None:
             return None
         first, skip = offset // BLOCK_SIZE, offset % BLOCK_SIZE
         end = -(-(offset + length) // BLOCK_SIZE)
         size = (end - first) * BLOCK_SIZE
-        data = bytearray(size)
         try:
-            if os.preadv(self.file, (data,), offset - skip, os.RWF_NOWAIT) != size:
-                return None
-        except BlockingIOError:
-            return None
+            data = file.read(offset - skip, size)
         except OSError as error:
             log.debug("a file on this host is not used: %s", error)
             self._sums = None
+            return None
+        if data is None:
             return None
         if size == BLOCK_SIZE:
             is_good = xxh3_64_intdigest(data) == sums[first] != _UNKNOWN
@@ -165,12 +159,14 @@ class LocalCopies:
     def _drop(self, oid: int) -> None:
         _close((self._forget(oid),))
 
-    def _forget(self, oid: int) -> int:
+    def _forget(self, oid: int) -> CachedFile:
         """Stop using an object's file, and return it for the caller to close."""
         state, copy, _ = self._open.pop(oid)
         if state.local is copy:
             state.local = None
-        return copy.file
+        file, copy.file = copy.file, None
+        assert file is not None
+        return file
 
     def _close_all_of(self, lost: Link | None) -> None:
         """Close the files of a node, or of all."""
@@ -199,7 +195,7 @@ class LocalCopies:
         try:
             sums = await self._objects.sums(oid)
             file = await trio.to_thread.run_sync(
-                _open, path, abandon_on_cancel=True, limiter=self._opening
+                CachedFile, path, abandon_on_cancel=True, limiter=self._opening
             )
         except (SheepError, OSError) as error:
             log.debug("%s is not read from %s: %s", describe_oid(oid), path, error)
@@ -225,13 +221,22 @@ class LocalCopies:
         """Close files that are of no use any more or were removed, until cancelled."""
         while True:
             await sleep_about(LOOK_EVERY_S)
-            turn = Turn()
-            for oid in list(self._open):
-                if (opened := self._open.get(oid)) is not None:
-                    state, copy, _ = opened
-                    if state.local is not copy or _is_removed(copy.file):
-                        self._drop(oid)
-                await turn.give_way()
+            unused = [
+                oid for oid, (state, copy, _) in self._open.items() if state.local is not copy
+            ]
+            _close([self._forget(oid) for oid in unused])
+            if self._open:
+                await self._close_removed()
+
+    async def _close_removed(self) -> None:
+        files = {oid: copy.file for oid, (_, copy, _) in self._open.items() if copy.file}
+        removed = await trio.to_thread.run_sync(
+            lambda: [oid for oid, file in files.items() if file.is_removed()],
+            abandon_on_cancel=True,
+            limiter=self._opening,
+        )
+        still_open = [oid for oid in removed if oid in self._open]
+        _close([self._forget(oid) for oid in still_open if self._open[oid][1].file is files[oid]])
 
     def end(self) -> None:
         """Close all."""
@@ -245,24 +250,12 @@ _in_use: WeakSet[LocalCopies] = WeakSet()
 """The instances of all VDIs that this process holds: they share `MOST_OPEN`."""
 
 
-def _is_removed(file: int) -> bool:
-    try:
-        return not os.fstat(file).st_nlink
-    except OSError:
-        return True
-
-
-def _open(path: str) -> int:
-    # With O_NOATIME a read never causes a write.
-    return os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NOATIME | os.O_NOFOLLOW | os.O_NONBLOCK)
-
-
-def _close(files: Sequence[int]) -> None:
+def _close(files: Sequence[CachedFile]) -> None:
     """Close files in a thread: whoever closes a removed one last frees its space."""
 
     def close() -> None:
         for file in files:
-            os.close(file)
+            file.close()
 
     if files:
         threading.Thread(target=close, daemon=True).start()

@@ -15,9 +15,11 @@ import trio
 from fakes.static_cluster import StaticCluster, static_cluster
 from fakes.static_mount import COPIES, LAYER, StaticMount, StaticRecord
 from fakes.waiting import wait_until
+from replication.test_cached_file import bytes_from_disk, evict
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, data_object, object_path, pg_of
 from sheepfs.core.wire import Buffer, Header, Op
 from sheepfs.replication import local_copies
+from sheepfs.replication.cached_file import CachedFile
 from storaged.server import Client, Handler
 
 OID = data_object(LAYER, 0)
@@ -49,6 +51,8 @@ async def read_here(path: Path) -> AsyncIterator[tuple[StaticCluster, StaticMoun
         await mount.start()
         await mount.write(0, b"a" * 8 * BLOCK_SIZE)
         await mount.flush()
+        for file in files(cluster):
+            file.read_bytes()  # Its holes, too, are cached now.
         for _ in range(local_copies.READS_BEFORE):
             assert await mount.read(0, BLOCK_SIZE) == b"a" * BLOCK_SIZE
         state = mount.held.replicator.state(OID)
@@ -132,7 +136,7 @@ async def test_a_disk_that_hangs_takes_no_thread_that_others_need(
         gets_on.wait(30)
         raise FileNotFoundError(path)
 
-    monkeypatch.setattr(local_copies, "_open", hang)
+    monkeypatch.setattr(local_copies, "CachedFile", hang)
     async with static_cluster(tmp_path) as (cluster, _):
         mount = StaticMount(cluster, StaticRecord())
         await mount.start()
@@ -147,6 +151,33 @@ async def test_a_disk_that_hangs_takes_no_thread_that_others_need(
             gets_on.set()
 
 
+async def test_the_event_loop_never_examines_a_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(local_copies, "LOOK_EVERY_S", 0.01)
+    threads: list[threading.Thread] = []
+    monkeypatch.setattr(
+        CachedFile, "is_removed", lambda _: threads.append(threading.current_thread())
+    )
+    async with read_here(tmp_path):
+        await wait_until(lambda: threads)
+    assert threading.current_thread() not in threads
+
+
+async def test_only_the_daemon_reads_what_is_not_in_memory(tmp_path: Path) -> None:
+    """Even with RWF_NOWAIT the mount would wait for room in the queue of a disk that hangs."""
+    async with read_here(tmp_path) as (cluster, mount, asked):
+        for path in files(cluster):
+            evict(path)
+        copy = mount.held.replicator.state(OID).local
+        assert copy is not None
+        before = bytes_from_disk()
+        assert copy.read(0, BLOCK_SIZE) is None
+        assert bytes_from_disk() == before
+        assert await mount.read(0, BLOCK_SIZE) == b"a" * BLOCK_SIZE
+        assert len(asked) == 1
+
+
 async def test_all_disks_share_the_files_that_may_be_open(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -158,7 +189,7 @@ async def test_all_disks_share_the_files_that_may_be_open(
             for _ in range(local_copies.READS_BEFORE):
                 await mount.read(index * OBJECT_SIZE, BLOCK_SIZE)
             state = states[index]
-            await wait_until(lambda state=state: state.local is not None and state.local.file >= 0)  # type: ignore[misc]
+            await wait_until(lambda state=state: state.local is not None and state.local.file)  # type: ignore[misc]
         assert [state.local is not None for state in states] == [False, False, True, True]
 
 
@@ -174,12 +205,14 @@ async def test_no_file_of_a_node_that_has_ended_stays_open(tmp_path: Path) -> No
     async with read_here(tmp_path) as (cluster, mount, _):
         state = mount.held.replicator.state(OID)
         assert state.local is not None
-        file = state.local.file
+        assert state.local.file is not None
+        file = state.local.file.fd
         name = os.readlink(f"/proc/self/fd/{file}")
         for node in cluster.nodes.values():
             node.stop()
         await wait_until(lambda: state.local is None)
         await wait_until(lambda: _name(file) != name)
+        assert name not in await trio.Path("/proc/self/maps").read_text()
 
 
 async def test_who_lets_the_disk_go_reads_nothing_here(tmp_path: Path) -> None:
