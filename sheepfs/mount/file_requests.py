@@ -68,6 +68,8 @@ class Requests:
         self._nursery = nursery
         self._queued: set[int] = set()
         """Writes that have not started yet."""
+        self.data_bytes = 0
+        """Data of the writes that are not done."""
         self.locks = LockRequests(replies, handles, nursery)
         self._copies = CopyRequests(replies, handles, nursery)
         answers: dict[Op, Handler] = {
@@ -151,6 +153,7 @@ class Requests:
         meter = node.traffic.write
         replies = self._replies
         holder = node.holder
+        self.data_bytes += size
 
         def replied(code: int) -> None:
             if code:
@@ -161,6 +164,7 @@ class Requests:
             meter.add(_clock() - began, size)
 
         def written(code: int) -> None:
+            self.data_bytes -= size
             holder.in_flight -= 1
             holder.changes += 1
             if flags & _O_DSYNC and not code:

@@ -22,8 +22,8 @@ MAX_WRITE = 1 << 20
 agreed on with the kernel, whatever version takes over."""
 MAX_PAGES = MAX_WRITE // 4096
 MAX_BACKGROUND = 2048
-"""Asynchronous requests in flight, of all files together. A throttled or stalled VM that used them
-all up would block the others; QEMU submits up to 1,024. Each write keeps its data in memory."""
+"""Asynchronous requests in flight, of all files together. QEMU submits up to 1,024 for each disk.
+Each write keeps its data in memory, so the limit rises only when needed (queue_limit.py)."""
 CONGESTION_THRESHOLD = MAX_BACKGROUND * 3 // 4
 RECEIVE_BUFFER = MAX_WRITE + (64 << 10)
 """Bytes that the largest request fits in; reading the device with less loses the request."""

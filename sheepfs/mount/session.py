@@ -30,6 +30,7 @@ from sheepfs.mount import mountpoint as mountpoints
 from sheepfs.mount.handles import Handles
 from sheepfs.mount.keeper import Kept
 from sheepfs.mount.namespace import Directory
+from sheepfs.mount.queue_limit import open_limit
 from sheepfs.mount.tap import Tap, socketpair
 from sheepfs.tasks import tick_after
 
@@ -90,7 +91,6 @@ class Place:
         """
         if self.kept:
             device = self.kept.device
-            mountpoints.raise_queue_limit(self.path)
         else:
             device = mountpoints.mount(
                 self.path,
@@ -165,6 +165,7 @@ async def serve(
             unmount.pop_all()
             ready()
 
+        limit = open_limit(mountpoints.connection_at(place.path), cleanup)
         pair = socketpair()
         cleanup.callback(pair.ours.close)
         # Closed when no task uses them any more; libfuse closes its end itself.
@@ -174,7 +175,7 @@ async def serve(
             wishes.is_in_use = lambda: bool(handles.by_fh)
             pyfuse3.init(Directory(namespace, handles), f"/dev/fd/{pair.libfuse.detach()}", set())
             library.callback(pyfuse3.close, unmount=False)
-            tap = Tap(device, pair.ours, handles, nursery, journal, is_ready)
+            tap = Tap(device, pair.ours, handles, nursery, journal, is_ready, limit)
             cleanup.callback(tap.close)
             namespace.on_change.append(tap.changed)
             cleanup.callback(namespace.on_change.remove, tap.changed)

@@ -33,6 +33,7 @@ from sheepfs.mount import protocol
 from sheepfs.mount.file_requests import Requests
 from sheepfs.mount.handles import Handles
 from sheepfs.mount.protocol import InitFlag, Op
+from sheepfs.mount.queue_limit import QueueLimit
 from sheepfs.mount.replies import Replies
 from sheepfs.mount.unanswered import Unanswered
 
@@ -88,6 +89,7 @@ class Tap:
         journal: keeps the kernel's INIT request for the next process, and all that it cannot
             resend.
         ready: called when the kernel has been greeted and the mount works.
+        limit: of the kernel's queue; None if it cannot be changed.
     """
 
     def __init__(
@@ -98,12 +100,14 @@ class Tap:
         nursery: trio.Nursery,
         journal: Journal,
         ready: Callable[[], None],
+        limit: QueueLimit | None = None,
     ) -> None:
         self._device = device
         self._journal = journal
         self._handles = handles
         self._nursery = nursery
         self._ready = ready
+        self._limit = limit
         self._replies = Replies(device, nursery, handles.interrupts)
         self._requests = Requests(self._replies, handles, nursery)
         self._answers = self._requests.answers
@@ -122,6 +126,7 @@ class Tap:
         """None if the kernel can resend requests, which costs nothing until it is needed."""
         self._later: dict[int, list[bytes]] = {}
         """VDI -> requests that wait until it is held again, after another process held it."""
+        self._later_bytes = 0
         self._reading = trio.CancelScope()
         self._asked = 0
         """Requests of the kernel that want a reply."""
@@ -155,10 +160,19 @@ class Tap:
                 break
             op, unique, node = _address(buffer)
             if node in later:
-                later[node].append(bytes(buffer[:size]))
+                self._hold(node, bytes(buffer[:size]))
             else:
                 self._take(op, unique, buffer[:size])
+        if self._limit:
+            waiting = self._asked - self._replies.answered
+            if later:
+                waiting += sum(map(len, later.values()))
+            self._limit.adjust(waiting, self._requests.data_bytes + self._later_bytes)
         return True
+
+    def _hold(self, vdi: int, request: bytes) -> None:
+        self._later[vdi].append(request)
+        self._later_bytes += len(request)
 
     def _take(self, op: int, unique: int, request: memoryview) -> None:
         answer = self._answers.get(op)
@@ -239,13 +253,14 @@ class Tap:
         # If the previous process took an INTERRUPT with it, the program could not be killed.
         self._replies.notify(protocol.encode_interrupt_reply(unique, errno.EAGAIN))
         if node in self._later:
-            self._later[node].append(request)
+            self._hold(node, request)
         else:
             self._take(op, unique, memoryview(request))
 
     async def _hold_again(self, vdi: int) -> None:
         await self._handles.go_on(vdi)
         for request in self._later.pop(vdi):
+            self._later_bytes -= len(request)
             op, unique, _ = _address(request)
             self._take(op, unique, memoryview(request))
 
@@ -319,6 +334,7 @@ class Tap:
                 # A file is closed even if close(2) fails, and its locks must end.
                 if number == unique and op != Op.FLUSH:
                     requests.remove(request)
+                    self._later_bytes -= len(request)
                     self._asked += 1
                     return
 

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from e2e.mounted_cluster import Mounted
 from local.processes import wait_for
+from sheepfs.mount.protocol import MAX_BACKGROUND
 
 WRITES = 60
 
@@ -41,16 +42,18 @@ def test_a_limit_holds_at_once_and_ends_at_once(mounted: Mounted) -> None:
 
 
 def test_the_deep_queue_of_a_limited_disk_holds_up_no_other(mounted, tmp_path):
+    # An ordinary user's mount has a lower limit, which depends on the machine.
+    depth = 3 * MAX_BACKGROUND if os.geteuid() == 0 else 400
     limited, other = (mounted.create(name, str(64 << 20)) for name in ("limited", "other"))
     mounted.cluster.sheepctl("vdi", "limit", "limited", "--iops", "1")
     requests = [
         *(f"{path} {action}" for action in ("add", "open") for path in (limited, other)),
-        *(f"{limited} read {number * 4096} 4096" for number in range(400)),
+        *(f"{limited} read {number * 4096} 4096" for number in range(depth)),
         f"{other} write 0 4096",
     ]
     iolog = tmp_path / "iolog"
     iolog.write_text("\n".join(["fio version 2 iolog", *requests, ""]))
-    queued = ("--ioengine=libaio", "--direct=1", "--iodepth=512", f"--read_iolog={iolog}")
+    queued = ("--ioengine=libaio", "--direct=1", f"--iodepth={depth + 1}", f"--read_iolog={iolog}")
     with subprocess.Popen(["fio", "--name=both", *queued]) as fio:
         try:
             # The kernel blocks in io_submit while the mount's queue is full: here, for minutes.

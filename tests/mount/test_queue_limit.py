@@ -1,0 +1,44 @@
+"""The kernel's queue grows with the requests that wait in the mount, as far as memory allows."""
+
+from __future__ import annotations
+
+import pytest
+
+from sheepfs.mount.protocol import MAX_BACKGROUND, MAX_WRITE
+from sheepfs.mount.queue_limit import KERNEL_MAXIMUM, STEP, QueueLimit
+
+BUDGET_BYTES = 4 << 30
+
+
+def fill(limit: QueueLimit, told: list[int], request_bytes: int) -> int:
+    """Let requests come, unanswered, until the kernel blocks them; return how many came."""
+    requests = 0
+    limit.adjust(0, 0)
+    while requests < told[-1]:
+        requests += 1
+        limit.adjust(requests, requests * request_bytes)
+    return requests
+
+
+@pytest.mark.parametrize("request_bytes", [0, 4096, 32 << 10])
+def test_reads_and_small_writes_may_fill_the_largest_queue(request_bytes: int) -> None:
+    told: list[int] = []
+    assert fill(QueueLimit(told.append, BUDGET_BYTES), told, request_bytes) == KERNEL_MAXIMUM
+    assert len(told) <= KERNEL_MAXIMUM // STEP + 1
+
+
+@pytest.mark.parametrize("request_bytes", [128 << 10, MAX_WRITE])
+def test_large_writes_end_at_the_budget(request_bytes: int) -> None:
+    told: list[int] = []
+    held_bytes = request_bytes * fill(QueueLimit(told.append, BUDGET_BYTES), told, request_bytes)
+    assert BUDGET_BYTES - STEP * MAX_WRITE <= held_bytes <= BUDGET_BYTES
+
+
+def test_the_limit_falls_again_and_a_short_queue_costs_no_call() -> None:
+    told: list[int] = []
+    limit = QueueLimit(told.append, BUDGET_BYTES)
+    fill(limit, told, 0)
+    told.clear()
+    for requests in range(MAX_BACKGROUND // 2):
+        limit.adjust(requests, requests * MAX_WRITE)
+    assert told == [MAX_BACKGROUND]
