@@ -10,6 +10,7 @@ import trio
 
 from sheepfs.cluster.abandoned import resync_abandoned
 from sheepfs.cluster.accounts import Reporter
+from sheepfs.cluster.attachments import LEASE_TTL_S
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.cluster.holder_requests import RequestServer
 from sheepfs.core.clustermap import ClusterMap
@@ -106,6 +107,16 @@ async def connect(
         finally:
             with trio.CancelScope(shield=True):
                 await me.close()
+
+
+async def probe_etcd(etcd: str) -> None:
+    """Check that etcd takes changes, as an attach needs. A full one still answers reads.
+
+    Raises:
+        SheepError: it does not.
+    """
+    async with Etcd(etcd) as store:
+        await store.revoke(await store.grant(LEASE_TTL_S))
 
 
 async def _wait_for_a_node(router: Router) -> None:

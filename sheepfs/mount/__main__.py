@@ -28,6 +28,7 @@ from sheepfs.monitoring.logs import FORMATS, LEVELS, add_log_options, fields, lo
 from sheepfs.mount import background as daemon
 from sheepfs.mount import keeper
 from sheepfs.mount import mountpoint as mountpoints
+from sheepfs.mount.handover import Handover, Probe
 from sheepfs.mount.openers import describe as describe_users
 from sheepfs.mount.session import LEAVE_S, Place, Wishes, serve
 from sheepfs.net.transport import TCP
@@ -80,7 +81,8 @@ good to know:
   SIGTERM flushes, then unmounts; a second one does not wait for flushes. While programs have files
   open, SIGTERM only logs which ones; SIGQUIT unmounts anyway.
   SIGUSR1 flushes and hands the mount, with all open files, to the next `sheepfs MOUNTPOINT`; until
-  then programs wait. They also wait if this process is killed.
+  then programs wait. They also wait if this process is killed. While etcd is away, it goes on
+  serving until `sheepfs --replace` has reached etcd.
   df and findmnt show the mount as sheepfs of type fuse.glusterfs: libvirt moves running VMs
   only between mounts of a type that it knows. -o subtype=sheepfs gives it a type of its own.
   A mount by root is for all users. New disks have mode 0600: chown or chmod a disk to share it.
@@ -259,11 +261,11 @@ def parse(arguments: Sequence[str]) -> Settings:
     return settings
 
 
-def _load_connect() -> Connect:
+def _load_connect(settings: Settings) -> tuple[Connect, Probe]:
     # Here, not above: --help and a bad mount point need neither etcd nor its threads.
-    from sheepfs.cluster.connecting import connect
+    from sheepfs.cluster.connecting import connect, probe_etcd
 
-    return partial(connect, stays=True)
+    return partial(connect, stays=True), partial(probe_etcd, settings.etcd)
 
 
 def main(arguments: Sequence[str] | None = None, connect: Connect | None = None) -> int:
@@ -306,16 +308,20 @@ def _serve(
     settings: Settings, place: Place, connect: Connect | None, ready: Callable[[], None]
 ) -> int:
     # Import first: that takes longer than the whole handover, during which programs wait.
-    connect = connect or _load_connect()
+    connect, probe = (connect, trio.lowlevel.checkpoint) if connect else _load_connect(settings)
     with _plain_errors():
-        poller.run(_mounted, settings, place, connect, ready)
+        poller.run(_mounted, settings, place, connect, probe, ready)
     return 0
 
 
 async def _mounted(
-    settings: Settings, place: Place, connect: Connect, ready: Callable[[], None]
+    settings: Settings,
+    place: Place,
+    connect: Connect,
+    probe: Probe,
+    ready: Callable[[], None],
 ) -> None:
-    wishes, connected = Wishes(), trio.Event()
+    wishes, connected, handover = Wishes(), trio.Event(), Handover(probe)
 
     def is_ready() -> None:
         log.info(
@@ -328,9 +334,10 @@ async def _mounted(
 
     async with trio.open_nursery() as nursery:
         starting = trio.CancelScope()
-        nursery.start_soon(_watch_signals, place, wishes, connected, starting)
+        nursery.start_soon(_watch_signals, place, wishes, connected, starting, handover)
         with starting:
-            journal = await _take_journal(settings, place, connect)
+            journal = await _take_journal(settings, place, connect, probe)
+            nursery.start_soon(_leave_when_safe, handover, journal, wishes)
             owner = journal.document["owner"]
             async with _connected(settings, connect, owner, journal) as namespace:
                 connected.set()
@@ -348,7 +355,11 @@ async def _mounted(
 
 @contextlib.asynccontextmanager
 async def _connected(
-    settings: Settings, connect: Connect, owner: str, journal: Journal
+    settings: Settings,
+    connect: Connect,
+    owner: str,
+    journal: Journal,
+    probe: Probe = trio.lowlevel.checkpoint,
 ) -> AsyncIterator[Namespace]:
     """Connect to the cluster, retrying for as long as the command line says."""
     give_up = trio.current_time() + settings.wait_s
@@ -356,6 +367,7 @@ async def _connected(
     async with contextlib.AsyncExitStack() as stack:
         while True:
             try:
+                await probe()
                 namespace = await stack.enter_async_context(
                     connect(settings.etcd, settings.cluster, owner, journal)
                 )
@@ -370,7 +382,9 @@ async def _connected(
         yield namespace
 
 
-async def _take_journal(settings: Settings, place: Place, connect: Connect) -> Journal:
+async def _take_journal(
+    settings: Settings, place: Place, connect: Connect, probe: Probe
+) -> Journal:
     """Become the one process that serves the mount.
 
     Raises:
@@ -381,11 +395,15 @@ async def _take_journal(settings: Settings, place: Place, connect: Connect) -> J
     file = create_file() if place.kept is None else place.kept.journal
     asked_at = None
     check_version(file)  # Before the process that can serve it is asked to leave.
-    if settings.replace and (process := keeper.server(file)):
-        async with connect(settings.etcd, settings.cluster, owner, Journal()):
+    if settings.replace and keeper.server(file):
+        async with _connected(settings, connect, owner, Journal(), probe):
+            pass
+        # That may have taken minutes, and the process may be another one by now.
+        if process := keeper.server(file):
             log.info("process %d is asked to leave %s", process, place.path)
-        asked_at = trio.current_time()
-        os.kill(process, signal.SIGUSR1)
+            asked_at = trio.current_time()
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(process, signal.SIGUSR1)
     become = partial(keeper.become_server, file, wait=settings.replace)
     if not await trio.to_thread.run_sync(become, abandon_on_cancel=True):
         raise UsageError(
@@ -401,8 +419,18 @@ async def _take_journal(settings: Settings, place: Place, connect: Connect) -> J
     return journal
 
 
+async def _leave_when_safe(handover: Handover, journal: Journal, wishes: Wishes) -> None:
+    await handover.wait(journal.file, lambda: wishes.is_in_use())
+    notify(_STOPPING)
+    wishes.leave.set()
+
+
 async def _watch_signals(
-    place: Place, wishes: Wishes, connected: trio.Event, starting: trio.CancelScope
+    place: Place,
+    wishes: Wishes,
+    connected: trio.Event,
+    starting: trio.CancelScope,
+    handover: Handover,
 ) -> None:
     with trio.open_signal_receiver(*_SIGNALS) as signals:
         async for number in signals:
@@ -410,8 +438,7 @@ async def _watch_signals(
             if not connected.is_set():
                 starting.cancel()
             elif number == signal.SIGUSR1:
-                notify(_STOPPING)
-                wishes.leave.set()
+                handover.ask()
             elif wishes.stop.is_set():
                 log.error("%s again: unmounting now, what was not flushed may be lost", name)
                 place.unmount()

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import signal
 import subprocess
 import sys
 from collections.abc import Callable
@@ -17,6 +19,7 @@ from e2e.mounted_cluster import Mounted, QuickCluster
 from e2e.soak import slow
 from e2e.stamped_writer import Writer, check
 from e2e.test_failing_disk import until_fsyncs
+from local.processes import process_start, wait_for
 
 pytestmark = slow
 
@@ -70,6 +73,35 @@ def test_what_was_written_and_not_flushed_is_there_after_a_kill(
             mounted.cluster.revive_mount(mounted.path)
         user.communicate(timeout=60)
     assert user.returncode == 0
+
+
+def test_a_restart_without_etcd_waits_for_it_and_programs_do_not(
+    mounted: Mounted, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The steps of systemd's restart: SIGUSR1, and later the next process."""
+    cluster, mount = mounted.cluster, mounted.cluster.mounts[mounted.path]
+    path, former = mounted.create("without-etcd", "32M"), mount.pid
+    assert former is not None
+    options = os.environ.get("SHEEPFS_MOUNT_OPTIONS", "")
+    monkeypatch.setenv("SHEEPFS_MOUNT_OPTIONS", f"{options} --wait 600")
+    writer = Writer(path, tmp_path / "writer", 1, 0)
+    try:
+        until_fsyncs(writer, 20)
+        cluster.etcd.kill()
+        mount.signal(signal.SIGUSR1)
+        wait_for(lambda: "is postponed" in mount.log.read_text(), 60, "the mount to stay")
+        cluster.start_mount(mounted.path)
+        wait_for(lambda: "waiting for the cluster" in mount.log.read_text(), 60, "the next one")
+        until_fsyncs(writer, 20)
+        cluster.start_etcd()
+        wait_for(lambda: process_start(former) is None, 120, "the former process to leave")
+        until_fsyncs(writer, 20)
+    finally:
+        cluster.start_etcd()
+        cluster.mount(mounted.path)
+        written, _ = writer.end()
+    assert not writer.errors()
+    check(path, written)
 
 
 def test_a_guest_that_commits_notices_nothing(mounted: Mounted, tmp_path: Path) -> None:
