@@ -19,11 +19,15 @@ Source: Linux mm/filemap.c (filemap_get_pages), mm/readahead.c, mm/mincore.c.
 from __future__ import annotations
 
 import ctypes
+import logging
 import mmap
 import os
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 from time import monotonic
+
+log = logging.getLogger(__name__)
 
 FRESH_S = 1.0
 """How long the pages behind a read count as cached: a scan costs more than a read."""
@@ -77,6 +81,7 @@ class CachedFile:
             return None
         first, end = offset // _PAGE, -(-(offset + size) // _PAGE)
         if _mincore(self._address + first * _PAGE, (end - first) * _PAGE, self._cached_at + first):
+            _warn_of_filter()
             return None
         if self._cached.find(0, first, end) >= 0:
             self._scan()  # The daemon's readahead may now mark any page that is missing.
@@ -116,6 +121,11 @@ class CachedFile:
         """Close it; whoever closes a removed file last frees its space."""
         _libc.munmap(self._address, self._size)
         os.close(self.fd)
+
+
+@cache
+def _warn_of_filter() -> None:
+    log.warning("mincore(2) fails, so local reads are slow: does SystemCallFilter= allow it?")
 
 
 def _map(fd: int, size: int) -> int:

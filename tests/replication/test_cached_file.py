@@ -84,3 +84,9 @@ def test_an_empty_file_is_refused_and_closed(path: Path) -> None:
     with pytest.raises(OSError, match="Invalid argument"):
         CachedFile(str(path))
     assert path not in [link.resolve() for link in Path("/proc/self/fd").iterdir()]
+
+
+def test_the_mounts_service_may_ask_what_is_cached() -> None:
+    """None of systemd's groups of system calls has mincore."""
+    unit = (Path(__file__).parents[2] / "systemd/sheepfs-mount@.service").read_text()
+    assert "mincore" in unit.split("\nSystemCallFilter=")[1].splitlines()[0].split()
