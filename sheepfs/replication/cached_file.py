@@ -83,23 +83,28 @@ class CachedFile:
         if _mincore(self._address + first * _PAGE, (end - first) * _PAGE, self._cached_at + first):
             _warn_of_filter()
             return None
-        if self._cached.find(0, first, end) >= 0:
-            self._scan()  # The daemon's readahead may now mark any page that is missing.
+        is_known_page = end - first == 1 and self._cached[first] and self._unmarked[first]
+        if not is_known_page and not self._is_safe(first, end):
             return None
-        if self._unmarked.find(0, first, end) >= 0:
-            self._unmarked[first:end] = b"\1" * (end - first)
-            if not self._is_cached_behind(end, max(self._ahead, end - first)):
-                return None
         data = bytearray(size)
         try:
             return data if os.preadv(self.fd, (data,), offset, os.RWF_NOWAIT) == size else None
         except BlockingIOError:
             return None
 
-    def _is_cached_behind(self, end: int, count: int) -> bool:
-        if monotonic() > self._fresh_until or self._cached.find(0, end, end + count) >= 0:
+    def _is_safe(self, first: int, end: int) -> bool:
+        """Return whether reading these pages starts no readahead; either way they get read."""
+        cached = self._cached
+        if cached.find(0, first, end) >= 0:
+            self._scan()  # The daemon's readahead may now mark any page that is missing.
+            return False
+        if self._unmarked.find(0, first, end) < 0:
+            return True
+        self._unmarked[first:end] = b"\1" * (end - first)
+        ahead = end + max(self._ahead, end - first)
+        if monotonic() > self._fresh_until or cached.find(0, end, ahead) >= 0:
             self._scan()
-        return self._cached.find(0, end, end + count) < 0
+        return cached.find(0, first, ahead) < 0
 
     def _scan(self) -> None:
         """Look at all pages, and forget that the missing ones were read."""
