@@ -21,9 +21,11 @@ import subprocess
 from pathlib import Path
 
 from sheepfs.core.errors import SheepError, UsageError
+from sheepfs.mount.protocol import MAX_BACKGROUND
 
 log = logging.getLogger(__name__)
 
+_CONTROLS = Path("/sys/fs/fuse/connections")
 SOURCE = "sheepfs"
 """First column of `df` and `mount`."""
 SUBTYPE = "glusterfs"
@@ -64,6 +66,17 @@ def connections() -> dict[str, str]:
         if is_sheepfs(after):
             found[path] = number
     return found
+
+
+def raise_queue_limit(mountpoint: str) -> None:
+    """Give a mount that an older version made the current `MAX_BACKGROUND`; best effort."""
+    _, _, number = (connection_at(mountpoint) or "").partition(":")
+    limit = _CONTROLS / number / "max_background"
+    try:
+        if int(limit.read_text()) < MAX_BACKGROUND:
+            limit.write_text(str(MAX_BACKGROUND))
+    except OSError as error:
+        log.debug("the mount keeps its queue limit: %s", error)
 
 
 def is_sheepfs(described: str) -> bool:

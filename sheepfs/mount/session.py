@@ -91,6 +91,7 @@ class Place:
         """
         if self.kept:
             device = self.kept.device
+            mountpoints.raise_queue_limit(self.path)
         else:
             device = mountpoints.mount(
                 self.path,
