@@ -222,6 +222,9 @@ class Leader:
                         if await self._try_to_win(await self._read_key()):
                             break
                         must_read = False
+                    elif run is not None:
+                        # The link's own pings are small, and pass a link with a wrong MTU.
+                        await self._ping_leader(run)
                 except NO_ANSWER as error:
                     self._complain("membership stands still: %s", error)
                     pause_s = RETRY_S
@@ -271,14 +274,17 @@ class Leader:
             [AliveRecord(leader.node, leader.incarnation, leader.address, "", 0.0)]
         )
         if not self._is_deserted(run):
-            with trio.CancelScope() as self._pinging_leader:
-                await self._liveness.ask([run])
+            await self._ping_leader(run)
         if self._is_deserted(run):
             self._liveness.give_up_on(run)
         elif not self._liveness.is_over(run):
             return False
         log.warning("leader %d at %s is gone", leader.node, leader.address)
         return await self._claim(found.mod_revision)
+
+    async def _ping_leader(self, run: Run) -> None:
+        with trio.CancelScope() as self._pinging_leader:
+            await self._liveness.ask([run])
 
     def _is_deserted(self, run: Run | None) -> bool:
         """Return whether the leader is silent to this daemon, which is up, and to another."""
