@@ -3,16 +3,14 @@
 Always holds:
 - Every change of the map is one transaction on condition that the `leader` key and the `map` key
   are as this leader last saw them. A leader that was paused, cut off or replaced changes nothing.
-- The leader key uses the lease of the daemon's own `alive` key: both expire together.
-- A leader whose address refuses connections is replaced at once, by compare-and-swap. One that is
-  silent is replaced when two daemons that hear most others have lost it, else when its lease ends.
-- A sick node does not lead while it hears others.
+- A sick leader resigns while it hears a node that is not sick.
 - A leader that reaches fewer than half of the running nodes considers itself cut off: it votes
   nobody out, resigns, and is a candidate again only when it reaches them.
 - After an etcd outage long enough for leases to expire, a missing lease proves nothing until each
   daemon has had time to get a new one.
 - No map is written to an etcd whose map is older than the one this daemon uses.
 - No decision is taken here: `decision.py` decides, `liveness.py` observes, this module acts.
+  `election.py` gets the leader key.
 """
 
 from __future__ import annotations
@@ -20,25 +18,25 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 
 import trio
 
 from sheepfs.core.clustermap import ClusterMap, NodeState, Sickness
 from sheepfs.core.errors import ProtocolError, SheepError, UnreachableError
 from sheepfs.core.keys import Keys
-from sheepfs.core.kv import Delete, KeyValue, Put, Transaction, Unchanged
+from sheepfs.core.kv import Delete, Put, Transaction, Unchanged
 from sheepfs.core.outliers import Observation
-from sheepfs.core.records import AliveRecord, ClusterConfig, LeaderRecord
+from sheepfs.core.records import ClusterConfig, LeaderRecord
 from sheepfs.core.room import Room
 from sheepfs.metadata.roots import EmptyPools
-from sheepfs.metadata.store import NO_ANSWER, RETRY_S, LeaseGoneError, Store
+from sheepfs.metadata.store import NO_ANSWER, Store
 from sheepfs.monitoring.logs import Complaint
-from sheepfs.tasks import tick_after, wall_clock
+from sheepfs.tasks import wall_clock
 from storaged.leader.complaints import Complaints
 from storaged.leader.decision import Joined, as_in_map, decide
 from storaged.leader.downtime import Downtimes
 from storaged.leader.ejection import Ejection
+from storaged.leader.election import Election
 from storaged.leader.epochlog import log_changes, log_losses
 from storaged.leader.liveness import Liveness, Ping
 from storaged.leader.observation import EtcdState, look
@@ -56,17 +54,9 @@ OUT_AFTER_S = 600.0
 """A node down for longer is given up: its share is rebuilt elsewhere."""
 BATCH_S = 0.01
 """Hints and reports come in bursts: one decision for each burst."""
-FOLLOW_PING_S = 1.0
-"""How often followers ping the leader. The links notice its exit at once, but not its silence."""
-FOLLOW_PINGS_PER_S = 200
-"""Limit for all followers together, so that a large cluster does not flood its leader."""
-FOLLOW_POLL_S = 3.0
-"""While the leader answers. If it is silent, its key is read before every ping."""
 AWAY_S = ALIVE_TTL_S * 2 / 3
 """If etcd is silent for longer, a lease may have expired: it is renewed at a third of its TTL."""
 COMPLAINTS_EVERY_S = 0.1
-NEW_LEADER_S = 3.0
-"""A new leader gets this long to vote out the nodes that do not reach it."""
 CUT_OFF = (
     "does not reach most of the nodes that are alive in etcd: stepping down."
     " Is its network to them broken?"
@@ -108,8 +98,6 @@ class Leader:
     ) -> None:
         self.is_leader = False
         """Whether this daemon leads, as far as it knows."""
-        self.known_leader: LeaderRecord | None = None
-        """Who leads, as last read."""
         self._store = store
         self._keys = keys
         self._config = config
@@ -125,9 +113,13 @@ class Leader:
         self._complaints = Complaints()
         self._ejection = Ejection()
         self._downtimes = Downtimes()
-        self._revision = 0
-        self._leader_since = 0.0
-        self._nodes = 0
+        self._election = Election(
+            *(store, keys, announcer, self._liveness, self._complaints),
+            served=served,
+            note_answer=self._note_answer,
+            wait_for_others=self._wait_for_others,
+            complain=self._complain,
+        )
         self._epoch = 0
         self._grace_until = -1.0
         self._answered = math.inf
@@ -140,8 +132,6 @@ class Leader:
         self._at_rest: object = None
         """The inputs of the last decision, if it changed nothing."""
         self._reading = trio.CancelScope()
-        self._reading_key = trio.CancelScope()
-        self._pinging_leader = trio.CancelScope()
         self._is_idle = False
         """All is well, and time alone changes nothing."""
         self._wake = trio.Event()
@@ -150,18 +140,19 @@ class Leader:
 
     def report(self, node: int, incarnation: int) -> None:
         """Take a report that a run is unreachable; it is pinged at once."""
-        self._reported.add((node, incarnation))
-        if self.is_leader or (node, incarnation) == self._leaders_run:
+        if self.is_leader:
+            self._reported.add((node, incarnation))
             self._urgent.set()
+        else:
+            self._election.report((node, incarnation))
 
     def observed(self, observation: Observation) -> None:
         """Take a report about a suspected node."""
         self._complaints.take(observation)
         if self.is_leader:
             self._has_complaints.set()
-        elif self._is_deserted(self._leaders_run):
-            self._reading_key.cancel()
-            self._hurry()
+        else:
+            self._election.hear_complaints()
 
     def lasting_complaints(self) -> list[str]:
         """Describe trouble for which no node was taken out; only the leader knows all of it."""
@@ -169,9 +160,9 @@ class Leader:
         return self._complaints.lasting(seen.map, seen.patience.slow_s) if self.is_leader else []
 
     @property
-    def _leaders_run(self) -> Run | None:
-        leader = self.known_leader
-        return None if leader is None else (leader.node, leader.incarnation)
+    def known_leader(self) -> LeaderRecord | None:
+        """Who leads, as last read."""
+        return self._election.known_leader
 
     def joined(self, node: int, incarnation: int, groups: list[JoinedGroup]) -> None:
         """Take a node's report that it has resynced groups (ignored unless leading)."""
@@ -196,133 +187,13 @@ class Leader:
         # Read the wall clock only once, so that its jumps never affect a decision (I13).
         self._started_wall = self._wall() - trio.current_time()
         while True:
-            await self._follow()
+            await self._election.follow(self._note_downtimes)
             await self._lead()
             await self._wait_for_others()
 
-    # --- following -----------------------------------------------------------------------------
-
-    async def _follow(self) -> None:
-        """Return once this daemon holds the leader key, at `_revision`."""
-        async with trio.open_nursery() as nursery:
-            self._wake.set()
-            nursery.start_soon(self._hint, FOLLOW_POLL_S, self._keys.leader)
-            must_read = True
-            while True:
-                pause_s = max(FOLLOW_PING_S, self._nodes / FOLLOW_PINGS_PER_S)
-                served = self._served()
-                self._downtimes.look(served.nodes, trio.current_time(), served.sick)
-                run = self._leaders_run
-                is_well = run not in self._reported and self._liveness.was_heard(run)
-                self._reported, self._urgent = set(), trio.Event()
-                must_read |= self._wake.is_set() or not is_well
-                try:
-                    if must_read:
-                        self._wake = trio.Event()
-                        if await self._try_to_win(await self._read_key()):
-                            break
-                        must_read = False
-                    elif run is not None:
-                        # The link's own pings are small, and pass a link with a wrong MTU.
-                        await self._ping_leader(run)
-                except NO_ANSWER as error:
-                    self._complain("membership stands still: %s", error)
-                    pause_s = RETRY_S
-                except ProtocolError as error:
-                    self._complain("cannot follow the leader: %s", error)
-                if not self._wake.is_set():
-                    with trio.move_on_at(tick_after(pause_s)):
-                        await self._urgent.wait()
-            nursery.cancel_scope.cancel()
-
-    async def _read_key(self) -> KeyValue | None:
-        """Read the leader key; once more if the leader is found deserted meanwhile.
-
-        If etcd's leader died with it, a read sent during etcd's election may hang.
-        """
-        with trio.CancelScope() as scope:
-            if not self._is_deserted(self._leaders_run):
-                self._reading_key = scope
-            found = await self._store.get(self._keys.leader)
-        if scope.cancelled_caught:
-            found = await self._store.get(self._keys.leader)
-        self._note_answer()
-        return found
-
-    async def _try_to_win(self, found: KeyValue | None) -> bool:
-        me = self._announcer
-        before = self.known_leader
-        self.known_leader = None if found is None else LeaderRecord.decode(found.value)
-        if self.known_leader != before:
-            self._leader_since = trio.current_time()
-        leader = self.known_leader
-        if not me.lease or self._should_yield(self._served()):
-            return False
-        if found is None or leader is None:
-            if not self._liveness.may_stand():
-                # The leader may have resigned because the host or rack we share is cut off.
-                await self._wait_for_others()
-            return await self._claim(0)
-        if leader.node == me.node:
-            if leader.incarnation == me.incarnation and found.lease == me.lease:
-                # A claim whose reply was lost.
-                self._revision = found.mod_revision
-                return True
-            return await self._claim(found.mod_revision)
-        run = (leader.node, leader.incarnation)
-        self._liveness.watch(
-            [AliveRecord(leader.node, leader.incarnation, leader.address, "", 0.0)]
-        )
-        if not self._is_deserted(run):
-            await self._ping_leader(run)
-        if self._is_deserted(run):
-            self._liveness.give_up_on(run)
-        elif not self._liveness.is_over(run):
-            return False
-        log.warning("leader %d at %s is gone", leader.node, leader.address)
-        return await self._claim(found.mod_revision)
-
-    async def _ping_leader(self, run: Run) -> None:
-        with trio.CancelScope() as self._pinging_leader:
-            await self._liveness.ask([run])
-
-    def _is_deserted(self, run: Run | None) -> bool:
-        """Return whether the leader is silent to this daemon, which is up, and to another."""
-        me = self._served().nodes.get(self._announcer.node)
-        return (
-            run is not None
-            and me is not None
-            and me.state is not NodeState.DOWN
-            and trio.current_time() - self._leader_since > NEW_LEADER_S
-            and self._liveness.is_lost(run)
-            and self._complaints.is_silent_to_others(run, me.id)
-        )
-
-    def _should_yield(self, cluster_map: ClusterMap) -> bool:
-        """Return whether this node is sick, and hears one that is not."""
-        return bool(cluster_map.sickness(self._announcer.node)) and any(
-            self._liveness.was_heard((node.id, node.incarnation))
-            for node in cluster_map.nodes.values()
-            if not cluster_map.sickness(node.id)
-        )
-
-    async def _claim(self, revision: int) -> bool:
-        """Take the leader key if it is still as seen (revision 0: not there)."""
-        me = self._announcer
-        record = LeaderRecord(me.node, me.incarnation, me.address)
-        put = Put(self._keys.leader, record.encode(), me.lease)
-        won = None
-        with suppress(LeaseGoneError):
-            won = await self._store.commit(
-                Transaction([Unchanged(self._keys.leader, revision)], [put])
-            )
-        if won is None:
-            self._wake.set()
-            await trio.sleep(BATCH_S)
-            return False
-        self._revision = won
-        self.known_leader = record
-        return True
+    def _note_downtimes(self) -> None:
+        served = self._served()
+        self._downtimes.look(served.nodes, trio.current_time(), served.sick)
 
     # --- leading -------------------------------------------------------------------------------
 
@@ -360,7 +231,7 @@ class Leader:
         try:
             with trio.CancelScope() as self._reading:
                 seen = await look(
-                    self._store, self._keys, self._seen, self._revision, self._complain
+                    self._store, self._keys, self._seen, self._election.revision, self._complain
                 )
             if self._reading.cancelled_caught:
                 return True
@@ -385,7 +256,7 @@ class Leader:
         if self._liveness.is_cut_off(seen.map, alive):
             await self._give_up(CUT_OFF)
             return
-        if self._should_yield(seen.map):
+        if self._election.should_yield(seen.map):
             await self._give_up("is sick: stepping down")
             return
         if not await self._liveness.can_judge(seen.map, alive):
@@ -443,7 +314,7 @@ class Leader:
     ) -> bool:
         """Commit the next map, if any, provided etcd is unchanged; return whether it was."""
         conditions = [
-            Unchanged(self._keys.leader, self._revision),
+            Unchanged(self._keys.leader, self._election.revision),
             Unchanged(self._keys.map, seen.map_revision),
         ]
         if empty is not None:
@@ -458,7 +329,6 @@ class Leader:
         return await self._store.commit(Transaction(conditions, changes)) is not None
 
     def _publish(self, cluster_map: ClusterMap) -> None:
-        self._nodes = len(cluster_map.nodes)
         if cluster_map.epoch > self._epoch:
             self._epoch = cluster_map.epoch
             self._on_map(cluster_map)
@@ -481,7 +351,7 @@ class Leader:
     async def _give_up(self, why: str) -> None:
         """Resign, so that a better connected node can lead."""
         log.warning("node %d %s", self._announcer.node, why)
-        unchanged = Unchanged(self._keys.leader, self._revision)
+        unchanged = Unchanged(self._keys.leader, self._election.revision)
         await self._store.commit(Transaction([unchanged], [Delete(self._keys.leader)]))
         self._wake.set()
 
@@ -509,19 +379,13 @@ class Leader:
         A read that was sent during an outage of etcd may hang until its deadline.
         """
         self._wake.set()
+        self._election.hear_news()
         self._reading.deadline = min(self._reading.deadline, trio.current_time() + DECIDE_EVERY_S)
 
     async def _hint(self, poll_s: float, *prefixes: str) -> None:
         async with self._store.watch(*prefixes, poll_s=poll_s) as hints:
             async for _ in hints:
                 self._wake.set()
-                if not self.is_leader:
-                    self._hurry()
-
-    def _hurry(self) -> None:
-        """Have a follower act now, without waiting for its ping to a silent leader."""
-        self._urgent.set()
-        self._pinging_leader.cancel()
 
     async def _ping_reported(self) -> None:
         async with trio.open_nursery() as nursery:

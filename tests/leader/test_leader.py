@@ -556,6 +556,7 @@ async def test_a_leader_that_reaches_nobody_lets_another_one_lead_and_votes_nobo
         assert await until(lambda: cluster.states()[old.node] is NodeState.DOWN) < 7
         others = {n: state for n, state in cluster.states().items() if n != old.node}
         assert set(others.values()) == {NodeState.ACTIVE}
+        assert await until(lambda: old not in cluster.leaders()) < 1
         # It does not stand again before it reaches them, also when nobody leads.
         new = the_leader(cluster)
         new.kill()
@@ -862,7 +863,7 @@ async def test_reports_that_a_replaced_leader_took_are_given_to_the_new_one(
 async def test_followers_retry_when_they_cannot_read_that_the_leader_stepped_aside(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("storaged.leader.leader.FOLLOW_POLL_S", 60)
+    monkeypatch.setattr("storaged.leader.election.FOLLOW_POLL_S", 60)
 
     async def fail(key: str) -> None:
         raise UnreachableError("etcd elects a leader")

@@ -1,0 +1,241 @@
+"""Leader election: a daemon follows, and takes the leader key when the leader is gone.
+
+Always holds:
+- The leader key uses the lease of the daemon's own `alive` key: both expire together.
+- A leader whose address refuses connections is replaced at once, by compare-and-swap. One that is
+  silent is replaced when two daemons that hear most others have lost it, else when its lease ends.
+- A sick node is no candidate while it hears one that is not.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+
+import trio
+
+from sheepfs.core.clustermap import ClusterMap, NodeState
+from sheepfs.core.errors import ProtocolError
+from sheepfs.core.keys import Keys
+from sheepfs.core.kv import KeyValue, Put, Transaction, Unchanged
+from sheepfs.core.records import AliveRecord, LeaderRecord
+from sheepfs.metadata.store import NO_ANSWER, RETRY_S, LeaseGoneError, Store
+from sheepfs.tasks import tick_after
+from storaged.leader.complaints import Complaints
+from storaged.leader.liveness import Liveness
+from storaged.leader.observation import Complain
+from storaged.leader.reachability import Run
+from storaged.membership.membership import Announcer
+
+log = logging.getLogger(__name__)
+
+FOLLOW_PING_S = 1.0
+"""How often followers ping the leader. The links notice its exit at once, but not its silence."""
+FOLLOW_PINGS_PER_S = 200
+"""Limit for all followers together, so that a large cluster does not flood its leader."""
+FOLLOW_POLL_S = 3.0
+"""While the leader answers. If it is silent, its key is read before every ping."""
+NEW_LEADER_S = 3.0
+"""A new leader gets this long to vote out the nodes that do not reach it."""
+CLAIM_AGAIN_S = 0.01
+
+
+class Election:
+    """This daemon while it does not lead.
+
+    Args:
+        served: returns the map that this daemon uses.
+        note_answer: called whenever etcd has answered.
+        wait_for_others: returns once this daemon reaches enough nodes to lead.
+
+    Attributes:
+        known_leader: who leads, as last read.
+        revision: of the leader key, as this daemon last won it.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        keys: Keys,
+        announcer: Announcer,
+        liveness: Liveness,
+        complaints: Complaints,
+        *,
+        served: Callable[[], ClusterMap],
+        note_answer: Callable[[], None],
+        wait_for_others: Callable[[], Awaitable[None]],
+        complain: Complain,
+    ) -> None:
+        self.known_leader: LeaderRecord | None = None
+        self.revision = 0
+        self._store = store
+        self._keys = keys
+        self._announcer = announcer
+        self._liveness = liveness
+        self._complaints = complaints
+        self._served = served
+        self._note_answer = note_answer
+        self._wait_for_others = wait_for_others
+        self._complain = complain
+        self._leader_since = 0.0
+        self._is_reported = False
+        self._reading_key = trio.CancelScope()
+        self._pinging_leader = trio.CancelScope()
+        self._wake = trio.Event()
+        """The key is to be read again."""
+        self._urgent = trio.Event()
+        """The next round is to begin now."""
+
+    def report(self, run: Run) -> None:
+        """Take a report that a run is unreachable; if it leads, it is pinged at once."""
+        if run == self._leaders_run:
+            self._is_reported = True
+            self._urgent.set()
+
+    def hear_news(self) -> None:
+        """Read the key in the next round: the leader came or went."""
+        self._wake.set()
+
+    def hear_complaints(self) -> None:
+        """Act at once if the complaints now show that the leader is deserted."""
+        if self._is_deserted(self._leaders_run):
+            self._reading_key.cancel()
+            self._hurry()
+
+    @property
+    def _leaders_run(self) -> Run | None:
+        leader = self.known_leader
+        return None if leader is None else (leader.node, leader.incarnation)
+
+    async def follow(self, each_round: Callable[[], None]) -> None:
+        """Return once this daemon holds the leader key, at `revision`."""
+        async with trio.open_nursery() as nursery:
+            self._wake.set()
+            nursery.start_soon(self._watch_key)
+            must_read = True
+            while True:
+                pause_s = max(FOLLOW_PING_S, len(self._served().nodes) / FOLLOW_PINGS_PER_S)
+                each_round()
+                run = self._leaders_run
+                is_well = not self._is_reported and self._liveness.was_heard(run)
+                self._is_reported, self._urgent = False, trio.Event()
+                must_read |= self._wake.is_set() or not is_well
+                try:
+                    if must_read:
+                        self._wake = trio.Event()
+                        if await self._try_to_win(await self._read_key()):
+                            break
+                        must_read = False
+                    elif run is not None:
+                        # The link's own pings are small, and pass a link with a wrong MTU.
+                        await self._ping_leader(run)
+                except NO_ANSWER as error:
+                    self._complain("membership stands still: %s", error)
+                    pause_s = RETRY_S
+                except ProtocolError as error:
+                    self._complain("cannot follow the leader: %s", error)
+                if not self._wake.is_set():
+                    with trio.move_on_at(tick_after(pause_s)):
+                        await self._urgent.wait()
+            nursery.cancel_scope.cancel()
+
+    async def _read_key(self) -> KeyValue | None:
+        """Read the leader key; once more if the leader is found deserted meanwhile.
+
+        If etcd's leader died with it, a read sent during etcd's election may hang.
+        """
+        with trio.CancelScope() as scope:
+            if not self._is_deserted(self._leaders_run):
+                self._reading_key = scope
+            found = await self._store.get(self._keys.leader)
+        if scope.cancelled_caught:
+            found = await self._store.get(self._keys.leader)
+        self._note_answer()
+        return found
+
+    async def _try_to_win(self, found: KeyValue | None) -> bool:
+        me = self._announcer
+        before = self.known_leader
+        self.known_leader = None if found is None else LeaderRecord.decode(found.value)
+        if self.known_leader != before:
+            self._leader_since = trio.current_time()
+        leader = self.known_leader
+        if not me.lease or self.should_yield(self._served()):
+            return False
+        if found is None or leader is None:
+            if not self._liveness.may_stand():
+                # The leader may have resigned because the host or rack we share is cut off.
+                await self._wait_for_others()
+            return await self._claim(0)
+        if leader.node == me.node:
+            if leader.incarnation == me.incarnation and found.lease == me.lease:
+                # A claim whose reply was lost.
+                self.revision = found.mod_revision
+                return True
+            return await self._claim(found.mod_revision)
+        run = (leader.node, leader.incarnation)
+        self._liveness.watch(
+            [AliveRecord(leader.node, leader.incarnation, leader.address, "", 0.0)]
+        )
+        if not self._is_deserted(run):
+            await self._ping_leader(run)
+        if self._is_deserted(run):
+            self._liveness.give_up_on(run)
+        elif not self._liveness.is_over(run):
+            return False
+        log.warning("leader %d at %s is gone", leader.node, leader.address)
+        return await self._claim(found.mod_revision)
+
+    async def _ping_leader(self, run: Run) -> None:
+        with trio.CancelScope() as self._pinging_leader:
+            await self._liveness.ask([run])
+
+    def _is_deserted(self, run: Run | None) -> bool:
+        """Return whether the leader is silent to this daemon, which is up, and to another."""
+        me = self._served().nodes.get(self._announcer.node)
+        return (
+            run is not None
+            and me is not None
+            and me.state is not NodeState.DOWN
+            and trio.current_time() - self._leader_since > NEW_LEADER_S
+            and self._liveness.is_lost(run)
+            and self._complaints.is_silent_to_others(run, me.id)
+        )
+
+    def should_yield(self, cluster_map: ClusterMap) -> bool:
+        """Return whether this node is sick, and hears one that is not."""
+        return bool(cluster_map.sickness(self._announcer.node)) and any(
+            self._liveness.was_heard((node.id, node.incarnation))
+            for node in cluster_map.nodes.values()
+            if not cluster_map.sickness(node.id)
+        )
+
+    async def _claim(self, revision: int) -> bool:
+        """Take the leader key if it is still as seen (revision 0: not there)."""
+        me = self._announcer
+        record = LeaderRecord(me.node, me.incarnation, me.address)
+        put = Put(self._keys.leader, record.encode(), me.lease)
+        won = None
+        with suppress(LeaseGoneError):
+            won = await self._store.commit(
+                Transaction([Unchanged(self._keys.leader, revision)], [put])
+            )
+        if won is None:
+            self._wake.set()
+            await trio.sleep(CLAIM_AGAIN_S)
+            return False
+        self.revision = won
+        self.known_leader = record
+        return True
+
+    async def _watch_key(self) -> None:
+        async with self._store.watch(self._keys.leader, poll_s=FOLLOW_POLL_S) as hints:
+            async for _ in hints:
+                self._wake.set()
+                self._hurry()
+
+    def _hurry(self) -> None:
+        """Begin the next round, without waiting for a ping to a silent leader."""
+        self._urgent.set()
+        self._pinging_leader.cancel()
