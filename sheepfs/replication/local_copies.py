@@ -21,6 +21,7 @@ import threading
 from array import array
 from collections import Counter
 from collections.abc import Sequence
+from concurrent.futures import Future
 from typing import TYPE_CHECKING
 from weakref import WeakSet
 
@@ -194,9 +195,7 @@ class LocalCopies:
             copy.change(write)
         try:
             sums = await self._objects.sums(oid)
-            file = await trio.to_thread.run_sync(
-                CachedFile, path, abandon_on_cancel=True, limiter=self._opening
-            )
+            file = await _open(path, self._opening)
         except (SheepError, OSError) as error:
             log.debug("%s is not read from %s: %s", describe_oid(oid), path, error)
             self._reads[oid] = -READS_BETWEEN
@@ -248,6 +247,19 @@ class LocalCopies:
 
 _in_use: WeakSet[LocalCopies] = WeakSet()
 """The instances of all VDIs that this process holds: they share `MOST_OPEN`."""
+
+
+async def _open(path: str, limiter: trio.CapacityLimiter) -> CachedFile:
+    """Open a file in a thread; if this is cancelled, close it whenever it opens. Raises OSError."""
+    opened: Future[CachedFile] = Future()
+    try:
+        await trio.to_thread.run_sync(
+            lambda: opened.set_result(CachedFile(path)), abandon_on_cancel=True, limiter=limiter
+        )
+    except trio.Cancelled:
+        opened.add_done_callback(lambda _: _close((opened.result(),)))
+        raise
+    return opened.result()
 
 
 def _close(files: Sequence[CachedFile]) -> None:

@@ -151,6 +151,31 @@ async def test_a_disk_that_hangs_takes_no_thread_that_others_need(
             gets_on.set()
 
 
+async def test_a_file_that_opens_after_its_disk_was_let_go_is_closed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    gets_on = threading.Event()
+    opened: list[str] = []
+
+    def open_late(path: str) -> CachedFile:
+        file = CachedFile(path)
+        opened.append(path)
+        gets_on.wait(60)
+        return file
+
+    monkeypatch.setattr(local_copies, "READS_BEFORE", 1)
+    monkeypatch.setattr(local_copies, "CachedFile", open_late)
+    async with static_cluster(tmp_path) as (cluster, _):
+        mount = StaticMount(cluster, StaticRecord())
+        await mount.start()
+        await mount.write(0, b"a" * BLOCK_SIZE)
+        await mount.flush()
+        await mount.read(0, BLOCK_SIZE)
+        await wait_until(lambda: opened)
+    gets_on.set()
+    await wait_until(lambda: opened[0] not in Path("/proc/self/maps").read_text())
+
+
 async def test_the_event_loop_never_examines_a_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
