@@ -28,7 +28,7 @@ STEP = 256
 """The limit changes by multiples of this, so that few requests cause a system call."""
 LEAST_BUDGET_BYTES = MAX_BACKGROUND * MAX_WRITE
 MOST_BUDGET_BYTES = 4 << 30
-"""Unanswered requests may take twice their size in the journal, which has 8 GiB for them."""
+"""Half of the journal's room for requests. `MAX_BACKGROUND` slots of each size take the other."""
 _CONTROLS = "/sys/fs/fuse/connections"
 _FSOPEN, _FSCONFIG, _FSMOUNT = 430, 431, 432
 """System calls, the same on all architectures; glibc before 2.36 has no wrappers."""

@@ -164,11 +164,17 @@ class Tap:
             else:
                 self._take(op, unique, buffer[:size])
         if self._limit:
-            waiting = self._asked - self._replies.answered
-            if later:
-                waiting += sum(map(len, later.values()))
-            self._limit.adjust(waiting, self._requests.data_bytes + self._later_bytes)
+            self._adjust(self._limit)
         return True
+
+    def _adjust(self, limit: QueueLimit) -> None:
+        waiting = self._asked - self._replies.answered
+        if self._later:
+            waiting += sum(map(len, self._later.values()))
+        held_bytes = self._requests.data_bytes + self._later_bytes
+        if self._kept:
+            held_bytes = max(held_bytes, self._kept.used_bytes)
+        limit.adjust(waiting, held_bytes)
 
     def _hold(self, vdi: int, request: bytes) -> None:
         self._later[vdi].append(request)

@@ -10,6 +10,8 @@ Always holds:
 - Only the kernel knows whether a reply has arrived, so it is asked before anything is repeated. A
   process may die right after a reply, and an earlier version may have served in between: a write
   that is repeated then would cover newer data.
+- A slot keeps its size and some memory. So after a long queue, all slots are removed once all are
+  free.
 Source: docs/holding.md has the format.
 """
 
@@ -61,8 +63,14 @@ class Unanswered:
         self._cold: defaultdict[int, list[int]] = defaultdict(list)
         """Size -> free slots, with and without memory."""
         self._end = SLOTS_AT
+        self._slots = 0
         self._is_full = False
         _pin(self.buffer)
+
+    @property
+    def used_bytes(self) -> int:
+        """Room that slots take, free ones included."""
+        return self._end - SLOTS_AT
 
     def recover(self, is_pending: Callable[[int], bool]) -> list[bytes]:
         """Return what earlier processes left unanswered, oldest first; it stays until `forget`.
@@ -73,6 +81,7 @@ class Unanswered:
         found: dict[int, bytes] = {}
         while self._end < len(self._bytes) and (size := self._words[self._end // 8]):
             place, self._end = self._end, self._end + size
+            self._slots += 1
             request = self._bytes[place + _HEADER :][: self._words[place // 8 + 1]]
             if request and is_pending(unique := _address(request)[1]):
                 self._places[unique] = place
@@ -103,6 +112,15 @@ class Unanswered:
             self._buffered = 0
         elif place := self._places.pop(unique, 0):
             self._free(place)
+            if self._slots > protocol.MAX_BACKGROUND and not self._places:
+                self._remove_slots()
+
+    def _remove_slots(self) -> None:
+        # One system call, which no kill interrupts: nothing of the old slots stays behind new ones.
+        self._memory.madvise(mmap.MADV_REMOVE, SLOTS_AT)
+        self._warm.clear()
+        self._cold.clear()
+        self._end, self._slots, self._is_full = SLOTS_AT, 0, False
 
     def _keep(self, unique: int) -> None:
         length = protocol.IN_LENGTH.unpack_from(self.buffer)[0]
@@ -123,6 +141,7 @@ class Unanswered:
             return 0
         self._words[place // 8] = size
         self._end += size
+        self._slots += 1
         return place
 
     def _free(self, place: int) -> None:

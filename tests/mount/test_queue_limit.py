@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
-import pytest
+import mmap
 
+import pytest
+import trio
+
+from mount.test_interrupts import tap_with_a_disk
+from mount.test_unanswered import Kernel
 from sheepfs.mount.protocol import MAX_BACKGROUND, MAX_WRITE
 from sheepfs.mount.queue_limit import KERNEL_MAXIMUM, STEP, QueueLimit
+from sheepfs.mount.unanswered import SLOTS_AT, Unanswered
 
 BUDGET_BYTES = 4 << 30
 
@@ -41,4 +47,17 @@ def test_the_limit_falls_again_and_a_short_queue_costs_no_call() -> None:
     told.clear()
     for requests in range(MAX_BACKGROUND // 2):
         limit.adjust(requests, requests * MAX_WRITE)
+    assert told == [MAX_BACKGROUND]
+
+
+async def test_free_slots_of_the_journal_count_against_the_budget(nursery: trio.Nursery) -> None:
+    """Requests of other sizes cannot use them, and would find no room."""
+    told: list[int] = []
+    kernel, kept = Kernel(), Unanswered(mmap.mmap(-1, SLOTS_AT + 2 * MAX_WRITE))
+    for unique in [kernel.send(kept, size) for size in (MAX_WRITE, 40)]:
+        kernel.reply(kept, unique)
+    async with tap_with_a_disk(nursery) as (tap, _, _):
+        tap._limit, tap._kept = QueueLimit(told.append, STEP * MAX_WRITE), kept
+        tap._asked = MAX_BACKGROUND
+        tap._read(lambda _: None, kept.buffer)
     assert told == [MAX_BACKGROUND]

@@ -172,3 +172,21 @@ def test_requests_of_a_newer_version_are_refused(file: int) -> None:
     os.pwrite(file, (REQUESTS_VERSION + 1).to_bytes(8, "little"), 32)
     with pytest.raises(UsageError, match="list of requests has version 2"):
         Journal(file)
+
+
+def test_long_queues_of_one_size_after_another_leave_room() -> None:
+    """A slot serves one size only, and each of these queues takes most of the room."""
+    kernel, memory = Kernel(), mmap.mmap(-1, SLOTS_AT + (12 << 20))
+    kept = Unanswered(memory)
+    for size in (1024, 2048, 4096):
+        numbers = [kernel.send(kept, size + 40) for _ in range((10 << 20) // size)]
+        kept = kernel.next_process(memory)
+        for unique in numbers:
+            kernel.reply(kept, unique)
+
+
+def test_the_memory_of_a_long_queue_of_small_writes_is_given_back(file: int) -> None:
+    kernel, kept = Kernel(), Unanswered(Journal(file).request_memory())
+    for unique in [kernel.send(kept, 4136) for _ in range(3 * WARM_BYTES // 4096)]:
+        kernel.reply(kept, unique)
+    assert os.fstat(file).st_blocks * 512 < 2 * WARM_BYTES
