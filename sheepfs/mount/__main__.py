@@ -389,15 +389,15 @@ async def _take_journal(
 
     Raises:
         UsageError: another one does, and is not to be replaced.
-        SheepError: the cluster is unreachable, so the other process keeps serving.
+        SheepError: the cluster is unreachable, so the other process keeps serving; or the mount
+            has ended meanwhile.
     """
     owner = f"{socket.gethostname()}:{os.getpid()}:{place.path}"
     file = create_file() if place.kept is None else place.kept.journal
     asked_at = None
     check_version(file)  # Before the process that can serve it is asked to leave.
     if settings.replace and keeper.server(file):
-        async with _connected(settings, connect, owner, Journal(), probe):
-            pass
+        await _reach_cluster(settings, place, connect, owner, probe)
         # That may have taken minutes, and the process may be another one by now.
         if process := keeper.server(file):
             log.info("process %d is asked to leave %s", process, place.path)
@@ -417,6 +417,24 @@ async def _take_journal(
     if "owner" not in journal.document:
         journal.change({"owner": owner})
     return journal
+
+
+async def _reach_cluster(
+    settings: Settings, place: Place, connect: Connect, owner: str, probe: Probe
+) -> None:
+    """Wait until this process could serve the mount. Raises SheepError, also if the mount ends."""
+    number = mountpoints.connection_at(place.path)
+
+    def check_mount() -> None:
+        if number is None or mountpoints.connection_at(place.path) != number:
+            raise SheepError(f"{place.path} was unmounted before it could be taken over")
+
+    async def check_and_probe() -> None:
+        check_mount()  # The programs of a mount that has ended hang while we have its device.
+        await probe()
+
+    async with _connected(settings, connect, owner, Journal(), check_and_probe):
+        check_mount()
 
 
 async def _leave_when_safe(handover: Handover, journal: Journal, wishes: Wishes) -> None:

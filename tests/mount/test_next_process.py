@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from fakes.mount_process import TIMEOUT_S, MountProcess, mounted
+from fakes.mount_process import PROGRAM, TIMEOUT_S, MountProcess, environment, mounted
 from sheepfs.mount import keeper
 from sheepfs.mount.mountpoint import connection_at
 
@@ -230,3 +230,20 @@ def test_the_next_mount_gets_the_number_of_one_that_has_ended_but_not_its_keeper
     finally:
         other.clean_up()
         mount.process.send_signal(signal.SIGCONT)
+
+
+def test_one_that_waits_for_the_cluster_gives_up_when_the_mount_ends(mount: MountProcess) -> None:
+    """It has the device: programs would hang, and then it would serve what is mounted nowhere."""
+    writer = mount.spawn(WRITER)
+    ask(writer, 0.01)
+    options = ("-f", "--replace", "--wait", "600", "--cluster", "unreachable")
+    command = [sys.executable, PROGRAM, *options, str(mount.path)]
+    with subprocess.Popen(command, env=environment(), stderr=subprocess.PIPE, text=True) as waiting:
+        try:
+            assert waiting.stderr is not None
+            assert any("waiting for the cluster" in line for line in waiting.stderr)
+            assert mount.stop(signal.SIGQUIT) == 0
+            assert "was unmounted" in waiting.communicate(timeout=TIMEOUT_S)[1]
+        finally:
+            waiting.kill()
+    assert waiting.returncode == 1
