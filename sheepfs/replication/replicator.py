@@ -6,6 +6,7 @@ Always holds:
   recognizes its version. If all members were lost, they are sent as new writes.
 - Versions are unique for ever: the attach's generation in the high bits, a sequence below.
 - Writes of one object complete in the order of their versions.
+- If the creation of an object fails, so do all changes behind it: the map will not name the object.
 - After a disagreement (`STALE_OBJECT`, a failed write) an object is opened again: its replicas are
   resynced before the next write or read.
 """
@@ -150,6 +151,7 @@ class Replicator:
 
     def _fail(self, writes: list[ObjectWrite], code: int) -> None:
         """Stop sending these writes, and tell whoever waits for them."""
+        writes = _with_dependents(writes)
         for write in writes:
             self.sender.take_back(write)
             write.state.local = None
@@ -517,3 +519,15 @@ class Replicator:
 
 def _in_order(writes: Iterable[ObjectWrite]) -> list[ObjectWrite]:
     return sorted(writes, key=lambda write: write.number)
+
+
+def _with_dependents(failed: list[ObjectWrite]) -> list[ObjectWrite]:
+    """Add the changes behind each creation, and take them out of their object's queue."""
+    found = dict.fromkeys(failed)
+    for creation in failed:
+        if creation.flags & FLAG_CREATE:
+            state = creation.state
+            waiting = (*state.writes, *state.queue)
+            found |= dict.fromkeys(write for write in waiting if write.number > creation.number)
+            state.queue = [write for write in state.queue if write not in found]
+    return list(found)

@@ -56,6 +56,10 @@ class Vm:
         return [line for link in links for line in (await link.call_json(Op.STATUS))["complaints"]]
 
 
+def change_setting(world, name, record):
+    world.etcd.commit(Transaction([], [Put(world.keys.setting(name), record.encode())]))
+
+
 def with_vm(story, nodes=3, copies=(3,), out_after_s=600.0):
     @asynccontextmanager
     async def running(world, cluster):
@@ -80,8 +84,8 @@ def with_vm(story, nodes=3, copies=(3,), out_after_s=600.0):
     async def whole(world, cluster):
         world.network.latency_s, world.network.far = 0.0002, (1.0,)
         world.network._factors.clear()
-        setting = RecoveryRecord(out_after_s=out_after_s).encode()
-        world.etcd.commit(Transaction([], [Put(world.keys.setting("recovery"), setting)]))
+        change_setting(world, "recovery", RecoveryRecord(out_after_s=out_after_s))
+        change_setting(world, "patience", Patience())
         async with running(world, cluster) as vm:
             await story(world, vm)
 
@@ -338,8 +342,7 @@ def test_a_node_that_is_sick_every_half_minute_is_not_let_in_every_time():
 
 def test_an_operator_can_keep_sick_nodes_in():
     async def story(world, vm):
-        setting = Put(world.keys.setting("patience"), Patience(slow_s=0).encode())
-        world.etcd.commit(Transaction([], [setting]))
+        change_setting(world, "patience", Patience(slow_s=0))
         FAULTS["slow disk"](world, pick(world, "follower"))
         await trio.sleep(40)
         assert world.is_whole()

@@ -27,7 +27,7 @@ from sheepfs.core.errors import CorruptError, RecoveringError, SheepError
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT
 from sheepfs.core.keys import Keys
 from sheepfs.core.kv import KeyValue, Put, Transaction
-from sheepfs.core.records import LeaderRecord, RecoveryRecord, ScrubRecord
+from sheepfs.core.records import LeaderRecord, Patience, RecoveryRecord, ScrubRecord
 from sheepfs.mount import file_requests
 from sheepfs.net import connection, link, router
 from sheepfs.replication import sending
@@ -336,6 +336,11 @@ class World:
                 days = self.scrub_every_s / DAY_S
                 record = ScrubRecord(deep_days=days, light_days=days)
                 put = Put(self.keys.setting("scrub"), record.encode())
+                self.etcd.commit(Transaction([], [put]))
+            if self.harsh:
+                # Some ways are far slower than others for good; only faults shall make nodes sick.
+                patience = Patience(slow_s=Patience().slow_s + 10 * self.network.farthest_s)
+                put = Put(self.keys.setting("patience"), patience.encode())
                 self.etcd.commit(Transaction([], [put]))
             self.nodes = [SimNode(self, i + 1) for i in range(self._node_count)]
             for node in self.nodes:

@@ -7,6 +7,7 @@ import logging
 import math
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -450,6 +451,31 @@ async def test_an_object_that_not_all_members_have_room_for_is_not_made_on_any(
         assert await here.read(0, 3 * BLOCK) == bytes(3 * BLOCK)
         await here.flush()
         await wait_until(lambda: copies(cluster, data_object(LAYER, 0)) == [None] * 3)
+
+
+@pytest.mark.parametrize("status", [Status.NO_SPACE, Status.BAD_REQUEST])
+async def test_writes_fail_with_the_creation_that_they_build_on(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, status: Status
+) -> None:
+    """The object was discarded, and is still on the members: they would take these writes."""
+    async with mounted(tmp_path, 2 * OBJECT_SIZE) as (_, here, _):
+        await here.write(0, A)
+        replicator = here.held.replicator
+        codes: dict[str, int] = {}
+        with monkeypatch.context() as patch:
+            patch.setattr(replicator.sender, "send", lambda write: None)
+            here.volume.write(1, b"old", partial(codes.__setitem__, "old"))
+            await here.volume.punch(0, OBJECT_SIZE)
+            here.volume.write(0, A, partial(codes.__setitem__, "creation"))
+            here.volume.write(BLOCK, B, partial(codes.__setitem__, "later"))
+        _, creation, _ = replicator.objects[data_object(LAYER, 0)].writes
+        refusal = Header(**{**dict.fromkeys(Header._fields, 0), "status": status})
+        replicator.refused(creation, here.router.link(1), refusal, None)
+        replicator.sender.send_stale(here.router.map)
+        await wait_until(lambda: len(codes) == 3)
+        assert codes["later"] == codes["creation"] != 0
+        await here.write(2 * BLOCK, B)
+        assert await here.read(0, 3 * BLOCK) == bytes(2 * BLOCK) + B
 
 
 async def test_a_full_disk_still_frees_objects(tmp_path: Path) -> None:
