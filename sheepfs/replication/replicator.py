@@ -18,7 +18,7 @@ import logging
 from collections import deque
 from collections.abc import Callable, Collection, Iterable
 from collections.abc import Set as AbstractSet
-from itertools import takewhile
+from itertools import dropwhile, takewhile
 
 import trio
 
@@ -321,11 +321,13 @@ class Replicator:
     def _no_space(self, write: ObjectWrite) -> None:
         """A member has no room: the write fails, and the others must not keep it either."""
         state = write.state
-        if state.writes[0].flags & _MAKES:
+        made = list(dropwhile(lambda each: not each.flags & _MAKES, state.writes))
+        if write in made:
             # The map never named the object, so it can go as a whole. The next creation voids what
             # some members made. There is no older copy to go back to.
-            self.objects.pop(state.oid, None)
-            failed = [*state.writes, *state.queue]
+            if made == state.writes:  # Else changes of a former object of that name are in flight.
+                self.objects.pop(state.oid, None)
+            failed = [*made, *state.queue]
             state.queue = []
         else:
             failed = [write]

@@ -1,0 +1,77 @@
+"""An object is made again while its deletion is still in flight."""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+import trio
+
+from fakes.static_cluster import StaticCluster
+from fakes.static_mount import LAYER
+from fakes.waiting import wait_until
+from sheepfs.callbacks import OperationError
+from sheepfs.core.geometry import OBJECT_SIZE, data_object
+from sheepfs.core.wire import Op
+
+from .test_data import BLOCK, A, B, copies, fill, mounted
+
+
+@contextmanager
+def slow_from_deletion(cluster: StaticCluster, node: int) -> Iterator[None]:
+    """A node carries out a deletion, and what comes behind it, only after the block."""
+    replica = cluster.nodes[node].replica
+    handlers, held = dict(replica.handlers), []
+
+    def handle(client, header, payload):
+        if held or header.op == Op.DELETE:
+            held.append((client, header, bytes(payload)))
+        else:
+            handlers[header.op](client, header, payload)
+
+    replica.handlers.update(dict.fromkeys(handlers, handle))
+    yield
+    replica.handlers.update(handlers)
+    assert held
+    for request in held:
+        replica.handle(*request)
+
+
+async def test_a_refused_creation_is_not_forced_on_the_full_node(tmp_path: Path) -> None:
+    async with mounted(tmp_path, OBJECT_SIZE) as (cluster, here, _):
+        await here.write(0, A)
+        await here.volume.punch(0, OBJECT_SIZE)
+        with slow_from_deletion(cluster, 1):
+            await here.flush()
+            fill(cluster, 3)
+            with pytest.raises(OperationError, match="ENOSPC"):
+                await here.write(0, B)
+        codes: list[int] = []
+        here.volume.write(0, B, codes.append)
+        await wait_until(lambda: codes == [errno.ENOSPC])
+        await here.flush()
+        await wait_until(lambda: copies(cluster, data_object(LAYER, 0)) == [None] * 3)
+
+
+async def test_the_deletion_of_a_failed_copy_spares_a_later_copy(tmp_path: Path) -> None:
+    async with mounted(tmp_path, OBJECT_SIZE) as (cluster, here, _):
+        await here.write(0, A)
+        await here.snapshot()
+        fill(cluster, 3)
+        with pytest.raises(OperationError, match="ENOSPC"):
+            await here.write(0, B)
+        codes: list[int] = []
+        with slow_from_deletion(cluster, 1):
+            await here.flush()
+            with pytest.raises(OperationError, match="ENOSPC"):
+                await here.write(0, B)
+            cluster.nodes[3].store._space._reserve = 0
+            here.volume.write(BLOCK, B, codes.append)
+            await trio.sleep(0.1)
+        await wait_until(lambda: codes == [0])
+        await here.flush()
+        await here.held.replicator.settle_all()
+        assert await here.read(0, 2 * BLOCK) == A + B
