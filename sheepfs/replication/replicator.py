@@ -398,9 +398,10 @@ class Replicator:
         """
         writes = [write for write in self.sender.under_way if write.state.group in groups]
         for state in {write.state: None for write in writes}:
-            again = list(state.writes)
-            if again[0].op == Op.DELETE:
-                continue  # Either it was carried out, or the object is still there.
+            # A deletion keeps its version: either it was carried out, or the object is still there.
+            again = list(dropwhile(lambda write: write.op == Op.DELETE, state.writes))
+            if not again:
+                continue
             if not again[0].flags & _MAKES:
                 self._reopen(state)
                 continue

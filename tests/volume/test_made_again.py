@@ -75,3 +75,27 @@ async def test_the_deletion_of_a_failed_copy_spares_a_later_copy(tmp_path: Path)
         await here.flush()
         await here.held.replicator.settle_all()
         assert await here.read(0, 2 * BLOCK) == A + B
+
+
+async def test_a_creation_behind_a_deletion_is_written_anew_after_a_power_cut(
+    tmp_path: Path,
+) -> None:
+    oid = data_object(LAYER, 0)
+    async with mounted(tmp_path, OBJECT_SIZE) as (cluster, here, _):
+        await here.write(0, A)
+        await here.volume.punch(0, OBJECT_SIZE)
+        codes: list[int] = []
+        with slow_from_deletion(cluster, 1):
+            await here.flush()
+            here.volume.write(0, B, codes.append)
+            await wait_until(lambda: copies(cluster, oid) == [A, B, B])
+            replicator = here.held.replicator
+            state = replicator.objects[oid]
+            # The version has reached the disk, and the data has not.
+            cluster.nodes[2].store.write(oid, 0, bytes(BLOCK), state.version)
+            for write in state.writes:
+                replicator.sender.park(write)
+            replicator._renew({state.group})
+            replicator.sender.send_stale(here.router.map)
+        await wait_until(lambda: codes == [0])
+        assert copies(cluster, oid) == [B] * 3
