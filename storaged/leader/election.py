@@ -161,7 +161,13 @@ class Election:
         if self.known_leader != before:
             self._leader_since = trio.current_time()
         leader = self.known_leader
-        if not me.lease or self.should_yield(self._served()):
+        if not me.lease:
+            return False
+        if found and found.lease == me.lease and self._leaders_run == (me.node, me.incarnation):
+            # A claim whose reply was lost. Even a sick node leads then, to give the key back.
+            self.revision = found.mod_revision
+            return True
+        if self.should_yield(self._served()):
             return False
         if found is None or leader is None:
             if not self._liveness.may_stand():
@@ -169,10 +175,6 @@ class Election:
                 await self._wait_for_others()
             return await self._claim(0)
         if leader.node == me.node:
-            if leader.incarnation == me.incarnation and found.lease == me.lease:
-                # A claim whose reply was lost.
-                self.revision = found.mod_revision
-                return True
             return await self._claim(found.mod_revision)
         run = (leader.node, leader.incarnation)
         self._liveness.watch(

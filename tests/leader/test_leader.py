@@ -2,6 +2,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from typing import Any
 from unittest.mock import Mock
 
@@ -10,13 +11,14 @@ import trio
 from trio.testing import MockClock
 
 from fakes.memory_etcd import FakeEtcd, FakeServer
-from sheepfs.core.clustermap import ClusterMap, NodeState
+from sheepfs.core.clustermap import ClusterMap, NodeState, Sickness
 from sheepfs.core.errors import UnreachableError
 from sheepfs.core.keys import Keys
 from sheepfs.core.kv import Delete, Put, Transaction
 from sheepfs.core.records import (
     AcceptedLoss,
     ClusterConfig,
+    LeaderRecord,
     NodeWish,
     Record,
 )
@@ -843,6 +845,25 @@ async def test_a_claim_whose_reply_was_lost_makes_one_leader(autojump_clock: Moc
         await trio.sleep(5)
         assert len(cluster.leaders()) == 1
         await until(lambda: list(cluster.states().values()).count(NodeState.DOWN) == 1)
+
+
+async def test_a_sick_node_gives_back_a_key_that_it_won_without_a_reply(
+    autojump_clock: MockClock,
+) -> None:
+    async with cluster_of(3) as cluster:
+        former, sick = the_leader(cluster), a_follower(cluster)
+        me = sick.announcer
+        former.kill()
+        # The last map of the former leader reaches the node only after its claim.
+        current = cluster.map
+        last = replace(
+            current, epoch=current.epoch + 1, sick={me.node: Sickness(me.incarnation, "slow")}
+        )
+        claim = LeaderRecord(me.node, me.incarnation, me.address)
+        puts = [Put(KEYS.map, last.encoded), Put(KEYS.leader, claim.encode(), me.lease)]
+        cluster.server.commit(Transaction([], puts))
+        await until(lambda: cluster.states()[former.node] is NodeState.DOWN)
+        assert the_leader(cluster) is not sick
 
 
 async def test_reports_that_a_replaced_leader_took_are_given_to_the_new_one(
