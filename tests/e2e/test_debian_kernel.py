@@ -104,7 +104,8 @@ def test_programs_outlive_a_killed_mount_on_debians_kernel(tmp_path: Path, soak:
     tests = ALWAYS + AT_FULL_LENGTH if soak else ALWAYS
     initramfs = build_initramfs(tmp_path, tests)
     argv = [
-        *("qemu-system-x86_64", "-accel", "tcg", "-icount", "shift=0,sleep=off", "-cpu", "Nehalem"),
+        *(guest.EMULATOR, *(guest.BOARD or ("-cpu", "Nehalem"))),
+        *("-accel", "tcg", "-icount", "shift=0,sleep=off"),
         *("-m", "1024", "-nodefaults", "-display", "none", "-no-reboot", "-serial", "stdio"),
         *("-kernel", str(guest.kernel_image()), "-initrd", str(initramfs)),
         *("-append", f"{guest.OPTIONS} mitigations=off"),

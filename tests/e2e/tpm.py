@@ -6,6 +6,7 @@ import re
 import shutil
 import subprocess
 
+from e2e.guest import IS_ARM
 from local.processes import wait_for
 
 DISABLED_BY_FIRMWARE = "80010000000a00000185"
@@ -15,6 +16,8 @@ _COUNT = re.compile(r"^TPM (?:FOUND|COUNTED) (\d+)\r?\n", re.MULTILINE)
 
 def missing_for_tpm():
     """Say why a guest can have no TPM here; empty when it can."""
+    if IS_ARM:
+        return "the guest's TPM is a PC's device"
     return "" if shutil.which("swtpm") else "swtpm is not installed"
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from e2e import partition
 from e2e.committing import BOOT_S, Commits
-from e2e.guest import MEMORY_KIB, OPTIONS, assert_alive, build_guest, missing_for_guest
+from e2e.guest import IS_ARM, MEMORY_KIB, OPTIONS, assert_alive, build_guest, missing_for_guest
 from e2e.libvirt import hypervisor
 from e2e.libvirt.hypervisor import DISKS, FILES, QEMU_USER, Hypervisor
 from e2e.mounted_cluster import Mounted, missing_for_mount, run
@@ -16,7 +16,7 @@ from e2e.partition import HostsCluster
 from e2e.soak import slow
 from local.processes import wait_for
 
-pytestmark = slow
+pytestmark = [slow, pytest.mark.skipif(IS_ARM, reason="its domain is a PC")]
 
 COMMITS = 1
 DOMAIN = """
