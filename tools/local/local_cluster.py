@@ -23,7 +23,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from local.processes import ManagedProcess, StartError, wait_for
+from local.processes import SLOWDOWN, ManagedProcess, StartError, wait_for
 from sheepfs import durable
 from sheepfs.identity.authority import Authority, new_id
 from sheepfs.identity.credentials import ETCD_PEER, Identity
@@ -284,7 +284,7 @@ class LocalCluster:
         self, *arguments: str, check: bool = True, timeout_s: float = 60
     ) -> subprocess.CompletedProcess[str]:
         """Run `sheepctl` on this cluster; its output is captured."""
-        done = self._run_sheepctl(arguments, timeout_s)
+        done = self._run_sheepctl(arguments, timeout_s * SLOWDOWN)
         if check and done.returncode != 0:
             raise StartError(f"sheepctl {' '.join(arguments)}: {done.stderr.strip()}")
         return done

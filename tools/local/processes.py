@@ -19,6 +19,8 @@ from signal import Signals
 
 POLL_S = 0.02
 LONGEST_POLL_S = 0.5
+SLOWDOWN = float(os.environ.get("SHEEPFS_SLOWDOWN") or 1)
+"""Multiplies deadlines: an emulated processor takes many times as long to start a program."""
 
 
 _children: list[subprocess.Popen[bytes]] = []
@@ -40,6 +42,7 @@ def wait_for(condition: Callable[[], object], deadline_s: float, what: str) -> N
     Raises:
         StartError: timeout after `deadline_s` seconds; the message names `what`.
     """
+    deadline_s *= SLOWDOWN
     end = time.monotonic() + deadline_s
     asked = time.monotonic()
     while not condition():
