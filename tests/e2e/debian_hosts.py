@@ -44,7 +44,7 @@ def bare_tree(suite: str) -> Path:
     tree, made = CACHE / f"{suite}-bare", CACHE / f"{suite}-bare.made"
     if not made.exists():
         shutil.rmtree(tree, ignore_errors=True)
-        _make_tree(tree, suite)
+        make_tree(tree, suite)
         made.touch()
     return tree
 
@@ -80,11 +80,12 @@ def packages(suite: str, directory: Path) -> Path:
     return made
 
 
-def _make_tree(root: Path, suite: str) -> None:
+def make_tree(root: Path, suite: str, *options: str) -> None:
+    """Install a Debian into `root`; `options` are debootstrap's."""
     CACHE.mkdir(parents=True, exist_ok=True)
     mirror = [os.environ["DEBIAN_MIRROR"]] if "DEBIAN_MIRROR" in os.environ else []
     more = "--include=ca-certificates,dbus"
-    line = ["debootstrap", more, f"--cache-dir={CACHE}", suite, str(root), *mirror]
+    line = ["debootstrap", more, *options, f"--cache-dir={CACHE}", suite, str(root), *mirror]
     done = subprocess.run(line, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
     assert done.returncode == 0, done.stdout[-3000:]
     for name in SETTINGS:
