@@ -20,7 +20,7 @@ from sheepfs.core.wire import Buffer
 MAX_WRITE = 1 << 20
 """Bytes of one READ or WRITE request. It must never decrease: a mount keeps what its first process
 agreed on with the kernel, whatever version takes over."""
-MAX_PAGES = MAX_WRITE // 4096
+MAX_PAGES = MAX_WRITE // os.sysconf("SC_PAGE_SIZE")
 MAX_BACKGROUND = 2048
 """Asynchronous requests in flight, of all files together. QEMU submits up to 1,024 for each disk.
 Each write keeps its data in memory, so the limit rises only when needed (queue_limit.py)."""
