@@ -35,6 +35,8 @@ PROBE_BYTES = 128 << 10
 """Of probers: many full packets each way, as real writes and reads have."""
 ECHO_BYTES = 10 << 10
 """Of all others, which may be thousands. A link with a wrong MTU drops this much."""
+ECHOES = 7
+"""Further exchanges in a prober's probe. TCP repairs most losses at once; the others stall it."""
 PROBE_TIMEOUT_S = 2.0
 SICK_PAUSE_S = 1.0
 """Between the probes that watch a node which is out already; that may go on for days."""
@@ -69,6 +71,28 @@ class _Peer:
             if link is self._link and received_bytes != self._received_bytes:
                 self.heard = now
             self._link, self._received_bytes = link, received_bytes
+
+    async def probe(self, link: Link) -> float:
+        """Return how long the slowest exchange of one probe takes."""
+        if not self.flags:
+            return await self._exchange(link, ECHO_BYTES, 0)
+        slowest_s = await self._exchange(link, PROBE_BYTES, self.flags)
+        for _ in range(ECHOES):
+            if slowest_s > outliers.SLOW_S:
+                break
+            slowest_s = max(slowest_s, await self._exchange(link, ECHO_BYTES, 0))
+        return slowest_s
+
+    async def _exchange(self, link: Link, size: int, flags: int) -> float:
+        began = trio.current_time()
+        # An older version refuses it, but only once all of it has arrived.
+        with suppress(SheepError):
+            header, _ = await link.call(
+                Op.PROBE, bytes(size), flags=flags, timeout_s=PROBE_TIMEOUT_S
+            )
+            if flags == self.flags:
+                self.work.append((trio.current_time(), header.version))
+        return trio.current_time() - began
 
     def stop_probing(self) -> None:
         """Forget the probes, too: they would be stale next time."""
@@ -189,20 +213,10 @@ class Observer:
                 nursery.start_soon(self._keep_probing, node, peer, peer.probing)
 
     async def _keep_probing(self, node: int, peer: _Peer, scope: trio.CancelScope) -> None:
-        payload = bytes(PROBE_BYTES if peer.flags else ECHO_BYTES)
         with scope:
             while True:
-                if link := self._router.link(node):
-                    began = trio.current_time()
-                    # An older version refuses it, but only once all of it has arrived.
-                    with suppress(SheepError):
-                        header, _ = await link.call(
-                            Op.PROBE, payload, flags=peer.flags, timeout_s=PROBE_TIMEOUT_S
-                        )
-                        peer.work.append((trio.current_time(), header.version))
-                    peer.probes.append(trio.current_time() - began)
-                else:
-                    peer.probes.append(PROBE_TIMEOUT_S)
+                link = self._router.link(node)
+                peer.probes.append(PROBE_TIMEOUT_S if link is None else await peer.probe(link))
                 await sleep_about(peer.pause_s)
 
     def _observation(

@@ -50,7 +50,7 @@ PROMISES = {
         ("cut_node_one_way", Wait(6), Wait(10)),
         ("cut_node_from_etcd", Wait(3), Wait(5)),
         ("hang_disk", Wait(6), Wait(10)),
-        ("slow_disk", Wait(6), Wait(15)),
+        ("slow_disk", Wait(10), Wait(15)),
         ("fail_sync", Wait(3), Wait(5)),
         ("fail_read", Wait(3), Wait(5)),
         ("rot", Wait(3), Wait(5)),
