@@ -43,8 +43,9 @@ def acknowledge_early(put: Put) -> None:
 
 
 def keep_the_leader_key(put: Put) -> None:
-    """A leader that reaches nobody votes all others out."""
+    """A leader that reaches nobody votes all others out, and nobody deposes it."""
     put(liveness, "may_lead", lambda others, reached, has_company: True)
+    put(liveness.Liveness, "is_lost", lambda self, run: False)
 
 
 def skip_epoch_check(put: Put) -> None:

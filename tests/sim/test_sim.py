@@ -12,14 +12,14 @@ from sim.planted import PLANTED
 from sim.running import Seeds, simulate
 
 FINDERS = {
-    "fence_for_every_pool": "14",
-    "free_the_disks_of_a_dead_process": "25",
-    "keep_the_leader_key": "12",
+    "fence_for_every_pool": "4",
+    "free_the_disks_of_a_dead_process": "11",
+    "keep_the_leader_key": "6",
     "let_the_source_write_again": "0",
-    "never_give_up_a_hung_disk": "77",
-    "serve_before_caught_up": "9",
+    "never_give_up_a_hung_disk": "4",
+    "serve_before_caught_up": "0",
     "trust_the_first_node_back": "h0",
-    "take_whatever_has_no_lock": "1",
+    "take_whatever_has_no_lock": "2",
 }
 """A seed that finds the bug, to begin with. Any change of the code moves them; the test then takes
 longer, and a run of `python -m sim 0-199 h0-199 --bug NAME --first` gives the new one."""
