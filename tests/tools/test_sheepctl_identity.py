@@ -123,6 +123,7 @@ async def test_a_host_that_takes_over_metadata_stays_who_it_is(
         return await identities.certify(load_public(key), me.id, name or me.name, known_at)
 
     monkeypatch.setattr(join, "IDENTITY", host)
+    monkeypatch.setattr("sheepctl.setup.host_plan.IDENTITY", host)
     monkeypatch.setattr(join, "open_session", open_session)
     monkeypatch.setattr(join, "ask_for_certificate", certify)
     monkeypatch.setattr(TCP, "identity", None)
