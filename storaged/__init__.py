@@ -1,1 +1,11 @@
 """The storage daemon."""
+
+from sheepfs.aliases import redirect
+
+redirect(
+    {
+        "storaged.leader.leader:FOLLOW_PING_S": "storaged.leader.election:FOLLOW_PING_S",
+        "storaged.leader.leader:FOLLOW_PINGS_PER_S": "storaged.leader.election:FOLLOW_PINGS_PER_S",
+        "storaged.leader.leader:FOLLOW_POLL_S": "storaged.leader.election:FOLLOW_POLL_S",
+    }
+)

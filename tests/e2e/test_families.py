@@ -8,7 +8,7 @@ import trio
 from e2e.family_oracle import Families, seed_of
 from e2e.mounted_cluster import Mounted
 from e2e.soak import always_or_at_full_length, slow
-from sheepctl.analysis.cluster_check import CheckFindings, ClusterCheck
+from sheepfs.api.analysis.cluster_check import CheckFindings, ClusterCheck
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.cluster.connecting import connect
 

@@ -14,7 +14,7 @@ import trio
 
 from fakes.memory_backend import MemoryNamespace, MemoryVdi, MemoryVolume
 from fakes.memory_objects import MemoryObjects
-from sheepctl.transfer.access import Access, ImageInfo
+from sheepfs.api.transfer.access import Access, ImageInfo
 from sheepfs.core.errors import HeldElsewhereError, VdiExistsError, VdiNotFoundError
 from sheepfs.core.geometry import BLOCKS_PER_OBJECT, data_object, make_layer
 from sheepfs.core.names import check_tag, full_name

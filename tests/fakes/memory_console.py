@@ -18,8 +18,8 @@ from console.works import Works
 from fakes.browser import Browser
 from fakes.memory_etcd import FakeEtcd
 from fakes.snapshot_taker import KEYS, put
-from sheepctl.cluster_session import Answers, Session
-from sheepctl.transfer.access import Access
+from sheepfs.api.session import Answers, Session
+from sheepfs.api.transfer.access import Access
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
 from sheepfs.core.records import ClusterConfig
 from sheepfs.core.wire import Op

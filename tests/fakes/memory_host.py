@@ -8,8 +8,8 @@ from pathlib import Path
 import trio
 
 from ebs.api_records import InstanceRecord
-from ebs.ids import Ids
 from ebs.local_machines import LocalMachines
+from sheepfs.core.ebs_ids import Ids
 from sheepfs.metadata.catalog import Catalog
 
 VM1 = "i-00000000000040008"

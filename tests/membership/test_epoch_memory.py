@@ -14,9 +14,9 @@ from trio.testing import MockClock
 
 from fakes.memory_etcd import FakeEtcd, FakeServer
 from fakes.waiting import wait_until
-from sheepctl import cluster_session
 from sheepctl.commandline.parser import build_parser
 from sheepctl.commands.vdi import vdi_create
+from sheepfs.api import session as cluster_session
 from sheepfs.cluster.connecting import join
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import DiskError, NoSpaceError, ProtocolError, SheepError, UsageError

@@ -9,8 +9,8 @@ from unittest.mock import patch
 import pytest
 import trio
 
-from sheepctl.analysis.cluster_check import ClusterCheck
-from sheepctl.analysis.health import assess
+from sheepfs.api.analysis.cluster_check import ClusterCheck
+from sheepfs.api.analysis.health import assess
 from sheepfs.callbacks import OperationError, completion, read_bytes
 from sheepfs.core.kv import Delete, Put, Transaction
 from sheepfs.core.records import QuarantineRecord, RecoveryRecord

@@ -11,8 +11,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from xxhash import xxh3_64_intdigest
 
-from sheepctl.transfer import backup_stream
-from sheepctl.transfer.backup_stream import (
+from sheepfs.api.transfer import backup_stream
+from sheepfs.api.transfer.backup_stream import (
     MAX_DATA,
     AlteredError,
     BackupError,

@@ -8,7 +8,7 @@ import pytest
 
 from fakes.sheepctl_bench import Bench
 from fakes.snapshot_taker import KEYS
-from sheepctl.analysis.curve_view import pace
+from sheepfs.api.analysis.history import pace
 from sheepfs.core.curves import DAY, HOUR, MONTH, CurvePoint, Curves, Span
 
 GIB = 1 << 30

@@ -7,10 +7,10 @@ from typing import Any, cast
 import pytest
 import trio
 
-from sheepctl.cluster_session import Answers
 from sheepctl.commands import cluster_upgrade
 from sheepctl.commands.cluster_upgrade import behind
 from sheepfs import __version__
+from sheepfs.api.session import Answers
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
 from sheepfs.core.errors import UsageError
 

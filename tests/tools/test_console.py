@@ -20,7 +20,7 @@ from console.logins import FREE_GUESSES, LONGEST_PAUSE_S, Logins, RefusedError
 from console.users import delete_user
 from fakes.memory_console import MAP, PASSWORD, MemoryConsole, memory_console, status
 from fakes.snapshot_taker import KEYS, put, take_snapshot
-from sheepctl.disks import create_vdi
+from sheepfs.api.disks import create_vdi
 from sheepfs.core.curves import HOUR, CurvePoint
 from sheepfs.core.records import EventRecord, NodeWish
 from sheepfs.metadata.curve_points import CurvePoints

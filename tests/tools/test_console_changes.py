@@ -16,8 +16,8 @@ from console.outlook import Disks
 from console.pages import Relative, family
 from fakes.memory_console import no_cluster
 from fakes.sheepctl_bench import Bench
-from sheepctl.cluster_session import Session
-from sheepctl.disks import all_vdis
+from sheepfs.api.disks import all_vdis
+from sheepfs.api.session import Session
 from sheepfs.callbacks import read_bytes
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.core.errors import HeldElsewhereError, UsageError

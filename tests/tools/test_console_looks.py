@@ -14,7 +14,7 @@ from console.links import OpenLinks
 from console.looks import WANTED_S
 from fakes.memory_console import ToldSession, memory_console
 from fakes.waiting import wait_until
-from sheepctl.cluster_session import ask_node
+from sheepfs.api.session import ask_node
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.wire import Op
 from sheepfs.net.transport import TCP

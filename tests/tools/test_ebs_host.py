@@ -11,12 +11,12 @@ import trio
 
 from ebs import local_machines, qmp
 from ebs.api_errors import ApiError
-from ebs.ids import Ids
 from ebs.libvirt import Domain
 from ebs.local_machines import LocalMachines
 from ebs.qemu_machine import Drive, QemuMachine, check_device, drives, state_of
 from fakes.fake_qemu import UUID, serve
 from fakes.memory_etcd import FakeServer
+from sheepfs.core.ebs_ids import Ids
 from sheepfs.core.keys import Keys
 from sheepfs.metadata.catalog import Catalog
 

@@ -15,8 +15,8 @@ from typing import Any
 import pytest
 import trio
 
-from sheepctl import guest_agent
-from sheepctl.guest_agent import GuestAgentError, frozen
+from sheepfs.api import guest_agent
+from sheepfs.api.guest_agent import GuestAgentError, frozen
 from sheepfs.tasks import plain_errors
 
 Answer = Callable[["FakeAgent", trio.SocketStream], Awaitable[None]]

@@ -18,8 +18,8 @@ from trio.testing import MockClock
 
 from fakes.memory_etcd import FakeEtcd
 from fakes.snapshot_taker import KEYS, put
-from sheepctl.analysis.hosts import Host
 from sheepctl.commands import host_linger, host_locks
+from sheepfs.api.analysis.hosts import Host
 from sheepfs.core.errors import UnreachableError, UsageError
 from sheepfs.core.records import LockRecord
 from sheepfs.metadata.etcd_identity import EtcdMember

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from sheepctl.analysis.hosts import Host, etcd_without, hosts_of, metadata_hosts
-from sheepctl.cluster_session import Answers
+from sheepfs.api.analysis.hosts import Host, etcd_without, hosts_of, metadata_hosts
+from sheepfs.api.session import Answers
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState
 from sheepfs.metadata.etcd_identity import EtcdMember
 

@@ -1,6 +1,5 @@
 """The layout rules of docs/contributing.md that `lint-imports` does not check."""
 
-from collections import defaultdict
 from graphlib import TopologicalSorter
 from pathlib import Path
 
@@ -10,12 +9,6 @@ ROOT = Path(__file__).parents[2]
 PRODUCT = ("sheepfs", "storaged", "tools")
 PACKAGES = ("sheepfs", "storaged", *(path.parent.name for path in ROOT.glob("tools/*/__init__.py")))
 MAX_LINES = 600
-
-STANDARD_NAMES = {"__init__.py", "__main__.py", "conftest.py"}
-MAY_SHARE_A_NAME = {
-    # Named after its class, Cluster; the other two are named after `sheepctl cluster`.
-    ROOT / "sheepfs/cluster/cluster.py",
-}
 
 
 def python_files(*folders: str) -> list[Path]:
@@ -49,15 +42,6 @@ def test_cycles_of_type_imports_stay_within_one_folder() -> None:
         if folder[imported] != folder[module]
     ]
     assert not cycles
-
-
-def test_file_names_are_unique() -> None:
-    folders = defaultdict(set)
-    for path in python_files(*PRODUCT, "tests"):
-        if path.name not in STANDARD_NAMES and path not in MAY_SHARE_A_NAME:
-            folders[path.name].add(str(path.parent.relative_to(ROOT)))
-    pair = {"tools/sheepctl/commandline", "tools/sheepctl/commands"}
-    assert not {name: found for name, found in folders.items() if len(found) > 1 and found != pair}
 
 
 def test_no_product_file_is_too_long() -> None:

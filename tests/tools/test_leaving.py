@@ -10,13 +10,13 @@ import pytest
 
 from fakes.sheepctl_bench import CLUSTER, Bench
 from fakes.snapshot_taker import KEYS
-from sheepctl.analysis.hosts import Host
-from sheepctl.analysis.leaving import objections
-from sheepctl.cluster_session import Answers, Session
 from sheepctl.commands import leave
 from sheepctl.setup import departure, host_etcd
 from sheepctl.setup.host_etcd import MARK, HostEtcd
 from sheepctl.setup.steps import Step
+from sheepfs.api.analysis.decommission import objections
+from sheepfs.api.analysis.hosts import Host
+from sheepfs.api.session import Answers, Session
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
 from sheepfs.core.errors import TerminalError
 from sheepfs.metadata.etcd import DeniedError

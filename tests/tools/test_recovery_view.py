@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from sheepctl.analysis.recovery_view import node_recoveries, sentence, whole_recovery
-from sheepctl.units import format_duration, parse_duration
+from sheepfs.api.analysis.recovery import node_recoveries, sentence, whole_recovery
+from sheepfs.api.units import format_duration, parse_duration
 from sheepfs.core.errors import UsageError
 
 

@@ -13,9 +13,9 @@ import trio
 
 from fakes.static_cluster import PG_COUNT, StaticCluster, static_cluster
 from fakes.static_mount import LAYER, StaticMount, StaticRecord
-from sheepctl.analysis import replica_check
-from sheepctl.analysis.replica_check import Checker, Report
-from sheepctl.cluster_session import Session
+from sheepfs.api.analysis import replica_check
+from sheepfs.api.analysis.replica_check import Checker, Report
+from sheepfs.api.session import Session
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import RetryableError
 from sheepfs.core.geometry import OBJECT_SIZE, data_object, describe_oid, pg_of

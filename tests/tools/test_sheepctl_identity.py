@@ -16,10 +16,10 @@ import pytest
 from fakes.memory_etcd import FakeEtcd
 from fakes.snapshot_taker import KEYS
 from sheepctl.__main__ import main
-from sheepctl.cluster_session import Session
 from sheepctl.commands import join
 from sheepctl.setup import enrollment
 from sheepctl.setup.token import Token
+from sheepfs.api.session import Session
 from sheepfs.core.errors import TerminalError
 from sheepfs.core.records import ClusterConfig
 from sheepfs.identity.authority import Authority, new_id

@@ -8,8 +8,8 @@ import trio
 from fakes.memory_etcd import FakeEtcd
 from fakes.sheepctl_bench import CLUSTER, Bench
 from fakes.snapshot_taker import KEYS
-from sheepctl.cluster_session import Answers, Session
 from sheepctl.commands import node as sheepctl_node
+from sheepfs.api.session import Answers, Session
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
 from sheepfs.core.records import NodeWish
 

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from sheepctl.__main__ import main
-from sheepctl.analysis.export_age import refuse_older
 from sheepctl.commands import rescue as sheepctl_rescue
+from sheepctl.offline.export_age import refuse_older
 from sheepfs.core.errors import UsageError
 from sheepfs.core.geometry import (
     BLOCK_SIZE,

@@ -17,9 +17,9 @@ from hypothesis import strategies as st
 
 from fakes.memory_access import MemoryAccess
 from fakes.memory_backend import MemoryCluster, MemoryVolume, memory_namespace
-from sheepctl.transfer.access import incoming_name, without_zeros
-from sheepctl.transfer.foreign_files import write_file
-from sheepctl.transfer.images import diff, export_image, import_image
+from sheepfs.api.transfer.access import incoming_name, without_zeros
+from sheepfs.api.transfer.foreign_files import write_file
+from sheepfs.api.transfer.images import diff, export_image, import_image
 from sheepfs.core.backend import Done
 from sheepfs.core.errors import (
     HeldElsewhereError,

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from sheepctl.units import format_size, parse_size
+from sheepfs.api.units import format_size, parse_size
 from sheepfs.core.errors import UsageError
 
 

@@ -17,7 +17,7 @@ from pathlib import Path
 
 from benchmarks import bench_beside
 from benchmarks.fio_jobs import JOBS, MIB, Result, command, evaluate, in_use, lay_out
-from sheepctl.units import parse_size
+from sheepfs.api.units import parse_size
 from sheepfs.core.errors import UsageError
 
 EPILOG = (

@@ -24,7 +24,7 @@ from benchmarks.fio_jobs import lay_out
 from benchmarks.own_directory import place_for, run_in, say
 from local.local_cluster import LocalCluster
 from local.processes import StartError, wait_for
-from sheepctl.units import format_size, parse_size
+from sheepfs.api.units import format_size, parse_size
 from sheepfs.core.errors import UsageError
 
 PATIENCE_S = 3600.0

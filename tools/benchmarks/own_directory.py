@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from local.processes import StartError
-from sheepctl.units import format_size
+from sheepfs.api.units import format_size
 
 
 def say(text: str) -> None:

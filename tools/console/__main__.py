@@ -68,8 +68,8 @@ async def _main(args: argparse.Namespace) -> None:
     from console.users import UserBook
     from console.web import Web
     from console.works import Works
-    from sheepctl.cluster_session import open_cluster, open_session
-    from sheepctl.transfer.access import Access
+    from sheepfs.api.session import open_cluster, open_session
+    from sheepfs.api.transfer.access import Access
     from sheepfs.metadata.event_log import events_kept
 
     endpoint = find_endpoint(args)

@@ -16,12 +16,11 @@ from typing import NamedTuple
 
 import trio
 
-from sheepctl.analysis.node_groups import nowhere_to_go
-from sheepctl.cluster_session import Session
 from sheepctl.commands.host import known_host, maintain
 from sheepctl.commands.node import remove as take_out
 from sheepctl.commands.node import wish
-from sheepctl.disks import (
+from sheepfs.api.analysis.node_groups import nowhere_to_go
+from sheepfs.api.disks import (
     check_grows,
     clone,
     create_vdi,
@@ -34,8 +33,9 @@ from sheepctl.disks import (
     trash_items,
     vdi_size,
 )
-from sheepctl.transfer.access import Access
-from sheepctl.units import format_size
+from sheepfs.api.session import Session
+from sheepfs.api.transfer.access import Access
+from sheepfs.api.units import format_size
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.cluster.holder_requests import OnProgress
 from sheepfs.core.errors import SheepError, UsageError, VdiNotFoundError

@@ -6,7 +6,7 @@ import time
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from sheepctl.analysis.curve_view import FIGURES, Figure, columns
+from sheepfs.api.analysis.history import FIGURES, Figure, columns
 from sheepfs.core.curves import MONTH, CurvePoint, Curves, Span
 
 HEIGHT = 100

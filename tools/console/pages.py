@@ -7,13 +7,13 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from console.outlook import ClusterState, Disks, Hosts
-from sheepctl.analysis.hosts import Host
-from sheepctl.analysis.node_groups import holding, nowhere_to_go, removal_problem
-from sheepctl.analysis.recovery_view import Recovery, node_recoveries, whole_recovery
-from sheepctl.analysis.tree import Branch, forest, of_vdi
-from sheepctl.cluster_session import Answers
 from sheepctl.commands.host import what_needs
 from sheepctl.commands.node import without_now
+from sheepfs.api.analysis.ancestry import Branch, forest, of_vdi
+from sheepfs.api.analysis.hosts import Host
+from sheepfs.api.analysis.node_groups import holding, nowhere_to_go, removal_problem
+from sheepfs.api.analysis.recovery import Recovery, node_recoveries, whole_recovery
+from sheepfs.api.session import Answers
 from sheepfs.core.clustermap import ClusterMap, endpoint
 from sheepfs.core.records import VdiRecord
 from sheepfs.metadata.snapshot_records import Snapshot

@@ -9,9 +9,9 @@ from typing import Any, NamedTuple
 from jinja2 import Environment, PackageLoader, StrictUndefined
 
 from console.pages import address_of, host_of
-from sheepctl.analysis.curve_view import format_count
-from sheepctl.output import moment, printable, time_of_day
-from sheepctl.units import format_duration, format_size
+from sheepfs.api.analysis.history import format_count
+from sheepfs.api.text import moment, printable, time_of_day
+from sheepfs.api.units import format_duration, format_size
 from sheepfs.core.names import folder_of
 
 MEDIA_TYPES = {"css": "text/css", "js": "text/javascript", "svg": "image/svg+xml"}

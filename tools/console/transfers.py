@@ -18,8 +18,8 @@ from console.forms import demand_own_site, demand_right, read_form
 from console.logins import Login
 from console.uploads import Uploads
 from console.works import Works
-from sheepctl.transfer.access import Access, Readable
-from sheepctl.transfer.images import held, send_image
+from sheepfs.api.transfer.access import Access, Readable
+from sheepfs.api.transfer.images import held, send_image
 from sheepfs.core.errors import SheepError, UsageError
 from sheepfs.core.names import snapshot_file
 from sheepfs.core.wire import Buffer

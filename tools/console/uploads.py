@@ -17,11 +17,11 @@ from itertools import count
 import trio
 
 from console.changes import Done, Form, Later, name_in, number_in
-from sheepctl.transfer.access import Access, check_new
-from sheepctl.transfer.file_copy import CHUNK
-from sheepctl.transfer.foreign_files import FORMATS, format_of, spool, spool_directory
-from sheepctl.transfer.images import Piece, import_image, import_pieces
-from sheepctl.units import format_size
+from sheepfs.api.transfer.access import Access, check_new
+from sheepfs.api.transfer.file_copy import CHUNK
+from sheepfs.api.transfer.foreign_files import FORMATS, format_of, spool, spool_directory
+from sheepfs.api.transfer.images import Piece, import_image, import_pieces
+from sheepfs.api.units import format_size
 from sheepfs.cluster.holder_requests import OnProgress
 from sheepfs.core.errors import SheepError, UsageError
 from sheepfs.core.names import check_copies, check_vdi_size

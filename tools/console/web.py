@@ -50,7 +50,7 @@ from console.pictures import Pictures
 from console.transfers import Transfers
 from console.uploads import Uploads
 from console.works import Works
-from sheepctl.analysis.curve_view import pace
+from sheepfs.api.analysis.history import pace
 from sheepfs.core.curves import HOUR, SPANS, Span
 from sheepfs.core.errors import SheepError, UsageError
 

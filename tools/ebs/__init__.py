@@ -1,1 +1,9 @@
 """The API of Amazon EBS on a sheepfs cluster: the program `sheepfs-ebs`."""
+
+from sheepfs.aliases import redirect
+
+redirect(
+    {
+        "ebs.ids": "sheepfs.core.ebs_ids",
+    }
+)

@@ -19,11 +19,11 @@ import trio
 
 from ebs.api_errors import ApiError, invalid, unsupported
 from ebs.api_records import PendingFacts, SnapshotFacts, with_facts
-from ebs.ids import SNAPSHOT
 from ebs.pending import BLOCK, Pending
 from ebs.resources import GIB, Call, Service, gib, no_snapshot
 from ebs.snapshot_actions import begin_once
 from ebs.tags import check_tags, limited
+from sheepfs.core.ebs_ids import SNAPSHOT
 from sheepfs.core.errors import RetryableError
 from sheepfs.core.geometry import BLOCK_SIZE, MAX_VDI_SIZE, OBJECT_SIZE
 from sheepfs.volume.stored_image import Image

@@ -17,10 +17,10 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 from ebs.api_records import PENDING, PendingFacts, facts_of
-from ebs.ids import Ids
 from sheepfs.cluster.birth import Birth
 from sheepfs.cluster.cluster import DEFAULT_COPIES, Cluster
 from sheepfs.cluster.holder_requests import delete_vdi
+from sheepfs.core.ebs_ids import Ids
 from sheepfs.core.errors import (
     HeldElsewhereError,
     SheepError,

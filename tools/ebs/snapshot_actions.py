@@ -11,7 +11,6 @@ from typing import Any
 from ebs.api_errors import ApiError, invalid, missing, unsupported
 from ebs.api_records import SnapshotFacts, facts_of, tags_among, with_facts
 from ebs.filters import Resource
-from ebs.ids import SNAPSHOT
 from ebs.local_machines import no_instance
 from ebs.once import make_once, reserve_id
 from ebs.pending import BLOCK, Pending
@@ -19,6 +18,7 @@ from ebs.resources import Call, Service, choose, description, gib, no_snapshot, 
 from ebs.tags import limited, specified
 from sheepfs.cluster.birth import Birth
 from sheepfs.cluster.group_snapshots import Wanted
+from sheepfs.core.ebs_ids import SNAPSHOT
 from sheepfs.core.errors import SnapshotNotFoundError, SnapshotProtectedError
 from sheepfs.metadata.snapshot_records import Snapshot
 

@@ -29,7 +29,9 @@ def _run(arguments: argparse.Namespace) -> int:
 
     import trio
 
-    from sheepctl.progress_bar import HIDDEN
+    from sheepctl.output import say
+    from sheepctl.progress_bar import HIDDEN, progress
+    from sheepfs.api.feedback import SHOW_NOTE, SHOW_PROGRESS
     from sheepfs.core.errors import (
         SheepError,
         SnapshotProtectedError,
@@ -42,6 +44,8 @@ def _run(arguments: argparse.Namespace) -> int:
 
     logging.basicConfig(level=logging.CRITICAL)
     HIDDEN.set(arguments.json)
+    SHOW_PROGRESS.set(progress)
+    SHOW_NOTE.set(say)
     module = importlib.import_module(f"sheepctl.commands.{arguments.module}")
     try:
         if arguments.asks_cluster:

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import json
 import sys
-import time
 from argparse import Namespace
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-from sheepctl.units import format_size
+from sheepfs.api.text import printable
+from sheepfs.api.units import format_size
 from sheepfs.core.errors import SheepError, TerminalError, UsageError
 
 COLOURS = {"ok": "green", "degraded": "yellow", "down": "red", "active": "green"}
@@ -72,11 +72,6 @@ def read_secret(question: str) -> str:
 
         return getpass(question).strip()
     return sys.stdin.readline().strip()
-
-
-def printable(text: str) -> str:
-    """Make a name from etcd harmless: no control character reaches the terminal."""
-    return text if text.isprintable() else ascii(text)[1:-1]
 
 
 def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
@@ -143,16 +138,6 @@ def print_verdict(verdict: str, reasons: Sequence[str]) -> None:
 def or_dash(value: object) -> object:
     """Return a value for a table cell; a dash if it is missing."""
     return "-" if value is None else value
-
-
-def moment(seconds: float) -> str:
-    """Format a timestamp as local date and time; empty for 0 (unknown)."""
-    return time.strftime("%Y-%m-%d %H:%M", time.localtime(seconds)) if seconds else ""
-
-
-def time_of_day(seconds: float) -> str:
-    """Format a timestamp as local time, without the date."""
-    return time.strftime("%H:%M:%S", time.localtime(seconds))
 
 
 def size_or_dash(value: object) -> str:

@@ -5,15 +5,14 @@ from __future__ import annotations
 import contextlib
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextvars import ContextVar
+
+from sheepfs.api.feedback import Moved
 
 AFTER_S = 1.0
 HIDDEN = ContextVar("HIDDEN", default=False)
 """Whether bars are suppressed, as with --json."""
-
-Moved = Callable[[int], None]
-"""Called with the number of bytes done since the last call."""
 
 
 @contextlib.contextmanager
@@ -65,21 +64,3 @@ def progress(title: str, total_bytes: int | None, things: bool = False) -> Itera
     finally:
         if shown:
             bar.stop()
-
-
-@contextlib.contextmanager
-def steps(title: str, step_bytes: int = 0) -> Iterator[Callable[[int, int], None]]:
-    """Yield `on_progress(done, total)`, which counts steps; the bar shows them, or their bytes."""
-    with contextlib.ExitStack() as stack:
-        moved: Moved | None = None
-        before = 0
-
-        def on_progress(done: int, total: int) -> None:
-            nonlocal moved, before
-            unit = step_bytes or 1
-            if moved is None:
-                moved = stack.enter_context(progress(title, total * unit, not step_bytes))
-            moved((done - before) * unit)
-            before = done
-
-        yield on_progress

@@ -20,7 +20,8 @@ from collections.abc import Iterator, Sequence
 from typing import NoReturn
 
 from sheepctl import progress_bar
-from sheepctl.transfer import file_copy
+from sheepfs.api.feedback import SHOW_PROGRESS
+from sheepfs.api.transfer import file_copy
 from sheepfs.core.names import split_name
 from sheepfs.service import add_version
 
@@ -360,6 +361,7 @@ def main() -> int:
     before = {number: signal.signal(number, _terminate)
               for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)}  # fmt: skip
     progress_bar.HIDDEN.set(options.quiet)
+    SHOW_PROGRESS.set(progress_bar.progress)
     copier = Copier(options)
     code = 0
     try:

@@ -10,14 +10,15 @@ from typing import Any, NamedTuple
 
 import trio
 
-from sheepctl.analysis.cluster_check import CheckFindings, ClusterCheck
-from sheepctl.analysis.health import Health, assess
-from sheepctl.analysis.recovery_view import node_recoveries, sentence, whole_recovery
-from sheepctl.cluster_session import Answers, Session, open_cluster, open_session
 from sheepctl.commands.node import print_nodes, rows_of
-from sheepctl.output import answer, print_facts, print_json, print_table, print_verdict, printable
-from sheepctl.units import format_duration, format_size, parse_duration, parse_size
+from sheepctl.output import answer, print_facts, print_json, print_table, print_verdict
 from sheepctl.watch import watch
+from sheepfs.api.analysis.cluster_check import CheckFindings, ClusterCheck
+from sheepfs.api.analysis.health import Health, assess
+from sheepfs.api.analysis.recovery import node_recoveries, sentence, whole_recovery
+from sheepfs.api.session import Answers, Session, open_cluster, open_session
+from sheepfs.api.text import printable
+from sheepfs.api.units import format_duration, format_size, parse_duration, parse_size
 from sheepfs.core.errors import TerminalError, UsageError
 from sheepfs.core.geometry import describe_oid
 from sheepfs.core.records import RecoveryRecord, SecurityRecord

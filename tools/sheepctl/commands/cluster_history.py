@@ -5,9 +5,9 @@ from __future__ import annotations
 from argparse import Namespace
 from collections.abc import Sequence
 
-from sheepctl.analysis.curve_view import FIGURES, columns, pace
-from sheepctl.cluster_session import open_session
 from sheepctl.output import print_json, print_table
+from sheepfs.api.analysis.history import FIGURES, columns, pace
+from sheepfs.api.session import open_session
 from sheepfs.core.curves import SPANS
 from sheepfs.metadata.curve_points import CurvePoints
 

@@ -16,10 +16,17 @@ from dataclasses import asdict
 
 import trio
 
-from sheepctl.analysis.loss_assessment import Assessment, Survivor, assess, group_of, waiting_groups
-from sheepctl.cluster_session import Session, open_cluster, open_session
-from sheepctl.output import answer, confirm, moment, print_table
-from sheepctl.units import format_size
+from sheepctl.output import answer, confirm, print_table
+from sheepfs.api.analysis.loss_assessment import (
+    Assessment,
+    Survivor,
+    assess,
+    group_of,
+    waiting_groups,
+)
+from sheepfs.api.session import Session, open_cluster, open_session
+from sheepfs.api.text import moment
+from sheepfs.api.units import format_size
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.cluster.space_used import stored_entries
 from sheepfs.core.clustermap import ClusterMap, NodeState

@@ -7,7 +7,6 @@ from argparse import Namespace
 from functools import partial
 from pathlib import Path
 
-from sheepctl.cluster_session import open_session
 from sheepctl.output import answer
 from sheepctl.setup.enrollment import keep_authority, make_authority, refuse_second_cluster
 from sheepctl.setup.host_disks import FIRST_PORT
@@ -23,6 +22,7 @@ from sheepctl.setup.host_plan import (
 )
 from sheepctl.setup.steps import carry_out
 from sheepctl.setup.token import Token
+from sheepfs.api.session import open_session
 from sheepfs.core.errors import UsageError
 from sheepfs.core.names import check_cluster_name
 from sheepfs.identity.authority import new_id

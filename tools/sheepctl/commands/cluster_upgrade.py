@@ -6,10 +6,10 @@ from argparse import Namespace
 
 import trio
 
-from sheepctl.cluster_session import Answers, Session, open_session
 from sheepctl.commands.node import look_without, say_without
 from sheepctl.output import answer, say
 from sheepfs import __version__
+from sheepfs.api.session import Answers, Session, open_session
 from sheepfs.core.clustermap import ClusterMap, endpoint
 from sheepfs.core.errors import UsageError
 from sheepfs.metadata.identities import Identities

@@ -5,8 +5,9 @@ from __future__ import annotations
 from argparse import Namespace
 
 from console.users import all_users, create_user, delete_user
-from sheepctl.cluster_session import open_session
-from sheepctl.output import answer, moment, print_facts, print_json, print_list, read_secret
+from sheepctl.output import answer, print_facts, print_json, print_list, read_secret
+from sheepfs.api.session import open_session
+from sheepfs.api.text import moment
 
 
 async def console_user_create(arguments: Namespace) -> int:

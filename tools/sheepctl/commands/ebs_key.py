@@ -7,8 +7,9 @@ from argparse import Namespace
 
 from ebs.access_keys import all_keys, create_key, delete_key
 from ebs.api_records import SETTINGS, EbsSettings
-from sheepctl.cluster_session import open_session
-from sheepctl.output import answer, moment, print_facts, print_json, print_list, read_secret
+from sheepctl.output import answer, print_facts, print_json, print_list, read_secret
+from sheepfs.api.session import open_session
+from sheepfs.api.text import moment
 from sheepfs.core.errors import UsageError
 
 

@@ -6,8 +6,8 @@ from argparse import Namespace
 
 from ebs.api_records import RegionRecord
 from ebs.regions import add_region, all_regions, remove_region
-from sheepctl.cluster_session import open_session
 from sheepctl.output import answer, print_list, read_secret
+from sheepfs.api.session import open_session
 from sheepfs.core.errors import UsageError
 
 

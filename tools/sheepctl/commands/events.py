@@ -8,9 +8,10 @@ from argparse import Namespace
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from sheepctl.cluster_session import Session, open_session
-from sheepctl.output import print_json, printable
-from sheepctl.units import format_duration, parse_duration
+from sheepctl.output import print_json
+from sheepfs.api.session import Session, open_session
+from sheepfs.api.text import printable
+from sheepfs.api.units import format_duration, parse_duration
 from sheepfs.core.errors import SheepError
 from sheepfs.core.records import EventRecord
 from sheepfs.metadata.event_log import EventRecords

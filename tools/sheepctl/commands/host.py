@@ -6,17 +6,17 @@ from argparse import Namespace
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 
-from sheepctl.analysis.hosts import Host, etcd_without, hosts_of, metadata_hosts
-from sheepctl.analysis.node_groups import Stopping
-from sheepctl.analysis.shortages import etcd_alarms
-from sheepctl.cluster_session import Answers, Session, open_session
 from sheepctl.commands.node import check_stop, say_without, wish
 from sheepctl.output import answer, print_json, print_table
 from sheepctl.setup.enrollment import keep_renewed, refuse_expired
 from sheepctl.setup.host_disks import add_disk, refuse_other_cluster
 from sheepctl.setup.host_etcd import endpoints
 from sheepctl.setup.host_plan import change_settings, check_host
-from sheepctl.units import format_duration, parse_duration
+from sheepfs.api.analysis.hosts import Host, etcd_without, hosts_of, metadata_hosts
+from sheepfs.api.analysis.node_groups import Stopping
+from sheepfs.api.analysis.shortages import etcd_alarms
+from sheepfs.api.session import Answers, Session, open_session
+from sheepfs.api.units import format_duration, parse_duration
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import UsageError
 from sheepfs.core.records import NodeWish

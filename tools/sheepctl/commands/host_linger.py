@@ -14,15 +14,15 @@ from contextlib import suppress
 
 import trio
 
-from sheepctl.analysis.hosts import Host, etcd_without, is_at
-from sheepctl.analysis.node_groups import without
-from sheepctl.cluster_session import Session, open_session
 from sheepctl.commands.host import hosts_with
 from sheepctl.commands.node import silent_nodes
 from sheepctl.output import answer, say
 from sheepctl.setup.enrollment import host_name
 from sheepctl.setup.host_plan import own_address
-from sheepctl.units import format_duration, parse_duration
+from sheepfs.api.analysis.hosts import Host, etcd_without, is_at
+from sheepfs.api.analysis.node_groups import without
+from sheepfs.api.session import Session, open_session
+from sheepfs.api.units import format_duration, parse_duration
 from sheepfs.core.errors import UnreachableError, UsageError, VdiNotFoundError
 from sheepfs.core.kv import Put, Transaction
 from sheepfs.core.records import Purpose

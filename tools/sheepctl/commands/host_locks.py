@@ -12,8 +12,8 @@ from contextlib import suppress
 
 import trio
 
-from sheepctl.cluster_session import open_session
 from sheepctl.output import answer
+from sheepfs.api.session import open_session
 from sheepfs.metadata.store import NO_ANSWER
 from sheepfs.mount.mountpoint import resolve
 

@@ -7,11 +7,12 @@ from argparse import Namespace
 from collections.abc import Iterable
 from pathlib import Path
 
-from sheepctl.cluster_session import Answers, Session, open_session
-from sheepctl.output import answer, moment, print_facts, print_json, print_table
+from sheepctl.output import answer, print_facts, print_json, print_table
 from sheepctl.setup.enrollment import is_renewal_due, read_key, refuse_expired, renew
 from sheepctl.setup.host_etcd import DATA
 from sheepctl.setup.stored_authority import stored_authority
+from sheepfs.api.session import Answers, Session, open_session
+from sheepfs.api.text import moment
 from sheepfs.core.errors import TerminalError, UsageError
 from sheepfs.core.records import IdentityRecord, Rotation
 from sheepfs.identity.authority import DAYS, Authority, new_id

@@ -10,10 +10,11 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-from sheepctl.output import moment, print_facts, print_json, print_table, printable
+from sheepctl.output import print_facts, print_json, print_table
 from sheepctl.progress_bar import progress
-from sheepctl.transfer.foreign_files import STREAM, check_target, write_file
-from sheepctl.units import format_size
+from sheepfs.api.text import moment, printable
+from sheepfs.api.transfer.foreign_files import STREAM, check_target, write_file
+from sheepfs.api.units import format_size
 from sheepfs.core.errors import ObjectNotFoundError, UsageError
 from sheepfs.core.geometry import (
     BLOCK_SIZE,

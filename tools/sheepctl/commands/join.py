@@ -10,7 +10,6 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from sheepctl.cluster_session import open_session
 from sheepctl.setup.enrollment import (
     addresses,
     ask_for_certificate,
@@ -31,6 +30,7 @@ from sheepctl.setup.host_plan import (
 )
 from sheepctl.setup.steps import carry_out
 from sheepctl.setup.token import Token
+from sheepfs.api.session import open_session
 from sheepfs.core.errors import UsageError
 from sheepfs.core.records import SecurityRecord
 from sheepfs.identity.credentials import Peer, describe

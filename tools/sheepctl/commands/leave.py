@@ -17,12 +17,8 @@ from functools import partial
 
 import trio
 
-from sheepctl.analysis.hosts import Host, is_at
-from sheepctl.analysis.leaving import objections
-from sheepctl.cluster_session import Session, open_session
 from sheepctl.commands.host import all_hosts
 from sheepctl.commands.node import empty, remove
-from sheepctl.disks import trash_items
 from sheepctl.output import answer, say
 from sheepctl.setup.departure import (
     end_mounts,
@@ -35,6 +31,10 @@ from sheepctl.setup.enrollment import give_up_certificate, host_name, is_init_be
 from sheepctl.setup.host_etcd import HostEtcd
 from sheepctl.setup.host_plan import IDENTITY, own_address
 from sheepctl.setup.steps import Step, carry_out
+from sheepfs.api.analysis.decommission import objections
+from sheepfs.api.analysis.hosts import Host, is_at
+from sheepfs.api.disks import trash_items
+from sheepfs.api.session import Session, open_session
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import TerminalError, UsageError
 from sheepfs.identity.files import KEY

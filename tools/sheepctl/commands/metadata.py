@@ -14,12 +14,13 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from sheepctl.analysis.export_age import reasons_for_older, refuse_older
-from sheepctl.analysis.shortages import etcd_alarms, etcd_shortages
-from sheepctl.cluster_session import Session, open_session, open_store
-from sheepctl.output import answer, confirm, moment
+from sheepctl.offline.export_age import reasons_for_older, refuse_older
+from sheepctl.output import answer, confirm
 from sheepctl.progress_bar import progress
-from sheepctl.transfer.foreign_files import (
+from sheepfs.api.analysis.shortages import etcd_alarms, etcd_shortages
+from sheepfs.api.session import Session, open_session, open_store
+from sheepfs.api.text import moment
+from sheepfs.api.transfer.foreign_files import (
     STREAM,
     check_target,
     file_errors,
@@ -27,7 +28,7 @@ from sheepctl.transfer.foreign_files import (
     read_stream,
     write_file,
 )
-from sheepctl.units import format_size
+from sheepfs.api.units import format_size
 from sheepfs.core.errors import ProtocolError, SheepError, UsageError
 from sheepfs.core.metadata_export import EPOCH_GAP, Export
 from sheepfs.metadata.transfer import accept, export_metadata, import_metadata, propose_acceptance

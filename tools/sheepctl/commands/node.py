@@ -14,30 +14,21 @@ from typing import Any
 
 import trio
 
-from sheepctl.analysis.health import held_until, sickness
-from sheepctl.analysis.node_groups import (
+from sheepctl.output import answer, or_dash, print_facts, print_json, print_table, say, size_or_dash
+from sheepctl.watch import watch
+from sheepfs.api.analysis.health import held_until, sickness
+from sheepfs.api.analysis.node_groups import (
     Stopping,
     holding,
     nowhere_to_go,
     removal_problem,
     without,
 )
-from sheepctl.analysis.shortages import etcd_alarms
-from sheepctl.cluster_session import Answers, Session, open_session
-from sheepctl.output import (
-    answer,
-    moment,
-    or_dash,
-    print_facts,
-    print_json,
-    print_table,
-    say,
-    size_or_dash,
-    time_of_day,
-)
-from sheepctl.progress_bar import steps
-from sheepctl.units import format_duration, parse_duration
-from sheepctl.watch import watch
+from sheepfs.api.analysis.shortages import etcd_alarms
+from sheepfs.api.feedback import steps
+from sheepfs.api.session import Answers, Session, open_session
+from sheepfs.api.text import moment, time_of_day
+from sheepfs.api.units import format_duration, parse_duration
 from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.errors import TerminalError, UnreachableError, UsageError
 from sheepfs.core.outliers import SLOW_FACTOR

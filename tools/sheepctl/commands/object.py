@@ -5,10 +5,10 @@ from __future__ import annotations
 from argparse import Namespace
 from typing import Any
 
-from sheepctl.cluster_session import ask_node, open_cluster
 from sheepctl.output import print_facts, print_json, print_table
-from sheepctl.typed_names import find_either
-from sheepctl.units import format_size, parse_size
+from sheepfs.api.names import find_either
+from sheepfs.api.session import ask_node, open_cluster
+from sheepfs.api.units import format_size, parse_size
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import UsageError
 from sheepfs.core.geometry import (

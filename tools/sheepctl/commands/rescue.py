@@ -9,12 +9,13 @@ from pathlib import Path
 from typing import Any
 
 from sheepctl.commands.metadata import open_directories, read_export
-from sheepctl.output import moment, print_json, print_table, printable, say
+from sheepctl.offline.rescue_image import Range, Rescued, write_image
+from sheepctl.output import print_json, print_table, say
 from sheepctl.progress_bar import progress
-from sheepctl.transfer.foreign_files import check_target, new_file
-from sheepctl.transfer.rescue_image import Range, Rescued, write_image
-from sheepctl.typed_names import mount_name
-from sheepctl.units import format_size
+from sheepfs.api.names import mount_name
+from sheepfs.api.text import moment, printable
+from sheepfs.api.transfer.foreign_files import check_target, new_file
+from sheepfs.api.units import format_size
 from sheepfs.core.errors import UsageError, VdiNotFoundError
 from sheepfs.core.geometry import OBJECT_SIZE, tag_of
 from sheepfs.core.metadata_export import NamedMap, named_maps

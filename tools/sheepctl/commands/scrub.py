@@ -10,10 +10,11 @@ from typing import Any
 
 import trio
 
-from sheepctl.analysis.object_users import User, users_of
-from sheepctl.cluster_session import Answers, Session, open_cluster, open_session
-from sheepctl.output import answer, moment, print_facts, print_json, print_table, printable
-from sheepctl.units import format_size, parse_size
+from sheepctl.output import answer, print_facts, print_json, print_table
+from sheepfs.api.analysis.object_users import User, users_of
+from sheepfs.api.session import Answers, Session, open_cluster, open_session
+from sheepfs.api.text import moment, printable
+from sheepfs.api.units import format_size, parse_size
 from sheepfs.core.clustermap import Node, NodeState
 from sheepfs.core.errors import SheepError, UsageError
 from sheepfs.core.geometry import BLOCK_SIZE

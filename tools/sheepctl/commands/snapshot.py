@@ -6,20 +6,13 @@ import time
 from argparse import Namespace
 from typing import Any
 
-from sheepctl.analysis.tree import draw, forest, of_vdi, with_snapshots
-from sheepctl.cluster_session import open_session
 from sheepctl.commands.vdi import deletion
-from sheepctl.output import (
-    answer,
-    moment,
-    print_facts,
-    print_json,
-    print_list,
-    printable,
-    report_done_on_error,
-)
-from sheepctl.typed_names import check_snapshot_names, find_id, find_snapshot
-from sheepctl.units import format_size, parse_duration
+from sheepctl.output import answer, print_facts, print_json, print_list, report_done_on_error
+from sheepfs.api.analysis.ancestry import draw, forest, of_vdi, with_snapshots
+from sheepfs.api.names import check_snapshot_names, find_id, find_snapshot
+from sheepfs.api.session import open_session
+from sheepfs.api.text import moment, printable
+from sheepfs.api.units import format_size, parse_duration
 from sheepfs.core.errors import UsageError
 from sheepfs.core.names import check_tag, snapshot_file, user_attributes
 from sheepfs.core.snapshot_lock import UNLOCKED, SnapshotLock

@@ -7,10 +7,10 @@ from typing import Any
 
 import trio
 
-from sheepctl.analysis.traffic_rates import Rate, Row, Sample, node_rates, vdi_rates
-from sheepctl.cluster_session import Session, open_session
 from sheepctl.output import print_json, print_table
 from sheepctl.watch import watch
+from sheepfs.api.analysis.traffic_rates import Rate, Row, Sample, node_rates, vdi_rates
+from sheepfs.api.session import Session, open_session
 from sheepfs.core.errors import UnreachableError
 from sheepfs.core.traffic import KINDS
 from sheepfs.core.wire import Op

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from argparse import Namespace
 
-from sheepctl.cluster_session import open_session
-from sheepctl.disks import restore, trash_facts, trash_items, trashed_file
-from sheepctl.output import answer, moment, print_list, printable, size_or_dash
-from sheepctl.typed_names import mount_name
+from sheepctl.output import answer, print_list, size_or_dash
+from sheepfs.api.disks import restore, trash_facts, trash_items, trashed_file
+from sheepfs.api.names import mount_name
+from sheepfs.api.session import open_session
+from sheepfs.api.text import moment, printable
 from sheepfs.core.errors import UsageError, VdiNotFoundError
 from sheepfs.core.records import TrashRecord
 from sheepfs.metadata.catalog import Catalog

@@ -13,9 +13,9 @@ from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import asdict
 from typing import TYPE_CHECKING
 
-from sheepctl.analysis.replica_check import Checker
-from sheepctl.cluster_session import open_cluster, open_session
-from sheepctl.disks import (
+from sheepctl.output import answer, print_facts, print_json, print_list, report_done_on_error, say
+from sheepfs.api.analysis.replica_check import Checker
+from sheepfs.api.disks import (
     all_vdis,
     check_grows,
     clone,
@@ -28,19 +28,11 @@ from sheepctl.disks import (
     vdi_facts,
     vdi_size,
 )
-from sheepctl.output import (
-    answer,
-    moment,
-    print_facts,
-    print_json,
-    print_list,
-    printable,
-    report_done_on_error,
-    say,
-)
-from sheepctl.progress_bar import steps
-from sheepctl.typed_names import find_either, find_vdi, vdi_only
-from sheepctl.units import format_size
+from sheepfs.api.feedback import steps
+from sheepfs.api.names import find_either, find_vdi, vdi_only
+from sheepfs.api.session import open_cluster, open_session
+from sheepfs.api.text import moment, printable
+from sheepfs.api.units import format_size
 from sheepfs.cluster.group_snapshots import Wanted
 from sheepfs.core.errors import SheepError, UsageError, VdiNotFoundError
 from sheepfs.core.geometry import OBJECT_SIZE
@@ -56,7 +48,7 @@ from sheepfs.core.records import VdiRecord
 from sheepfs.metadata.trash_records import TRASH_KEEP_S
 
 if TYPE_CHECKING:
-    from sheepctl.guest_agent import Frozen
+    from sheepfs.api.guest_agent import Frozen
     from sheepfs.cluster.space_used import Space
 
 
@@ -327,7 +319,7 @@ async def vdi_snapshot(arguments: Namespace) -> int:
         vdis = {record.id: name for name, record in found}
         freezing: AbstractAsyncContextManager[Frozen | None] = nullcontext()
         if arguments.freeze:
-            from sheepctl.guest_agent import frozen
+            from sheepfs.api.guest_agent import frozen
 
             freezing = frozen(arguments.freeze)
         async with freezing as guest:

@@ -10,12 +10,13 @@ from dataclasses import asdict
 from functools import partial
 from typing import TypeAlias
 
-from sheepctl.cluster_session import open_cluster
-from sheepctl.output import print_json, print_table, printable
-from sheepctl.transfer.access import Access
-from sheepctl.transfer.backup import BackedUp, Restored, backup, restore
-from sheepctl.transfer.foreign_files import STREAM
-from sheepctl.transfer.images import (
+from sheepctl.output import print_json, print_table
+from sheepfs.api.session import open_cluster
+from sheepfs.api.text import printable
+from sheepfs.api.transfer.access import Access
+from sheepfs.api.transfer.backup import BackedUp, Restored, backup, restore
+from sheepfs.api.transfer.foreign_files import STREAM
+from sheepfs.api.transfer.images import (
     Differences,
     Exported,
     Imported,
@@ -23,7 +24,7 @@ from sheepctl.transfer.images import (
     export_image,
     import_image,
 )
-from sheepctl.units import format_size
+from sheepfs.api.units import format_size
 
 Outcome: TypeAlias = Imported | Exported | BackedUp | Restored | Differences
 

@@ -11,11 +11,11 @@ from pathlib import Path
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from sheepctl.cluster_session import Session
 from sheepctl.setup.etcd_restart import EtcdRestart
 from sheepctl.setup.host_etcd import DATA
 from sheepctl.setup.host_plan import IDENTITY, share_identity
 from sheepctl.setup.steps import sync
+from sheepfs.api.session import Session
 from sheepfs.core.errors import MALFORMED, ProtocolError, TerminalError, UsageError
 from sheepfs.core.keys import Keys
 from sheepfs.core.records import IdentityRecord, SecurityRecord

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import trio
 
-from sheepctl.cluster_session import Session
 from sheepctl.setup.host_etcd import READY_S, SETTINGS
 from sheepctl.setup.steps import run
+from sheepfs.api.session import Session
 from sheepfs.core.errors import SheepError, TerminalError, UnreachableError
 from sheepfs.core.kv import Put, Transaction, Unchanged
 from sheepfs.identity.credentials import Peer

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import trio
 
-from ebs.ids import Ids
 from sheepfs.core.clustermap import ClusterMap, Node
+from sheepfs.core.ebs_ids import Ids
 from sheepfs.core.errors import SheepError, UnreachableError
 from sheepfs.core.keys import Keys
 from sheepfs.core.records import ClusterConfig, Record

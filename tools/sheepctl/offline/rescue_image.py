@@ -10,8 +10,8 @@ import os
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from sheepctl.progress_bar import Moved
-from sheepctl.transfer.file_copy import pwrite_all
+from sheepfs.api.feedback import Moved
+from sheepfs.api.transfer.file_copy import pwrite_all
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, data_object, describe_oid
 from sheepfs.core.runs import ranges
 from storaged.offline.salvage import Salvage, Salvaged

@@ -11,8 +11,8 @@ from typing import TypeAlias
 
 import trio
 
-from sheepctl.transfer.file_copy import CHUNK
-from sheepctl.typed_names import find_snapshot, find_vdi
+from sheepfs.api.names import find_snapshot, find_vdi
+from sheepfs.api.transfer.file_copy import CHUNK
 from sheepfs.callbacks import completion, read_bytes
 from sheepfs.cluster.abandoned import resync
 from sheepfs.cluster.birth import Birth

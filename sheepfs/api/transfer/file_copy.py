@@ -17,7 +17,7 @@ import fcntl
 import os
 from collections.abc import Iterator
 
-from sheepctl.progress_bar import Moved, progress
+from sheepfs.api.feedback import Moved, progress
 from sheepfs.core.geometry import OBJECT_SIZE
 from sheepfs.core.wire import Buffer
 from sheepfs.mount.mountpoint import is_sheepfs

@@ -18,7 +18,7 @@ from typing import NamedTuple
 import trio
 from xxhash import xxh3_64_hexdigest
 
-from sheepctl.cluster_session import Session
+from sheepfs.api.session import Session
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import (
     MALFORMED,

@@ -8,10 +8,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from sheepctl.analysis.recovery_view import node_recoveries, sentence, whole_recovery
-from sheepctl.analysis.shortages import etcd_alarms, etcd_shortages, node_shortages
-from sheepctl.analysis.zones import zone_advice, zone_reasons
-from sheepctl.units import format_duration
+from sheepfs.api.analysis.recovery import node_recoveries, sentence, whole_recovery
+from sheepfs.api.analysis.shortages import etcd_alarms, etcd_shortages, node_shortages
+from sheepfs.api.analysis.zones import zone_advice, zone_reasons
+from sheepfs.api.units import format_duration
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState
 from sheepfs.core.room import FULL, NEARLY_FULL, Room, can_relieve, room_of, writable
 from sheepfs.metadata.etcd_identity import EtcdMember

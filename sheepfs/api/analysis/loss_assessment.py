@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
-from sheepctl.analysis.node_groups import groups_of, waits
+from sheepfs.api.analysis.node_groups import groups_of, waits
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
 from sheepfs.core.geometry import is_map_object, pool_of
 from sheepfs.replication.inventory import Replica

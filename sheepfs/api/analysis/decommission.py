@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from sheepctl.analysis.hosts import Host, is_at
-from sheepctl.analysis.node_groups import holding, nowhere_to_go
-from sheepctl.cluster_session import Answers
-from sheepctl.units import format_size
+from sheepfs.api.analysis.hosts import Host, is_at
+from sheepfs.api.analysis.node_groups import holding, nowhere_to_go
+from sheepfs.api.session import Answers
+from sheepfs.api.units import format_size
 from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.room import NEARLY_FULL, Room, room_of
 from sheepfs.metadata.etcd_identity import EtcdMember

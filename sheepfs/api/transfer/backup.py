@@ -15,10 +15,16 @@ from dataclasses import dataclass
 
 import trio
 
-from sheepctl.output import say
-from sheepctl.progress_bar import Moved, progress
-from sheepctl.transfer.access import IN_FLIGHT, Access, ImageInfo, VolumeWriter, check_new, chunks
-from sheepctl.transfer.backup_stream import (
+from sheepfs.api.feedback import Moved, note, progress
+from sheepfs.api.transfer.access import (
+    IN_FLIGHT,
+    Access,
+    ImageInfo,
+    VolumeWriter,
+    check_new,
+    chunks,
+)
+from sheepfs.api.transfer.backup_stream import (
     BackupError,
     BackupHeader,
     BackupReader,
@@ -29,8 +35,8 @@ from sheepctl.transfer.backup_stream import (
     Zeros,
     pack,
 )
-from sheepctl.transfer.file_copy import CHUNK
-from sheepctl.transfer.foreign_files import (
+from sheepfs.api.transfer.file_copy import CHUNK
+from sheepfs.api.transfer.foreign_files import (
     STREAM,
     check_stdout,
     check_target,
@@ -44,8 +50,8 @@ from sheepctl.transfer.foreign_files import (
     spool_file,
     write_all,
 )
-from sheepctl.transfer.images import incoming, read_exactly
-from sheepctl.units import format_size
+from sheepfs.api.transfer.images import incoming, read_exactly
+from sheepfs.api.units import format_size
 from sheepfs.core.backend import OpenVolume
 from sheepfs.core.errors import SheepError, UsageError
 from sheepfs.core.names import check_tag, split_name
@@ -238,7 +244,7 @@ async def restore(access: Access, file: str, name: str, *, copies: int | None = 
             if seekable:
                 header, totals = await _verify(source, file)
             else:
-                say(f"{file} is a pipe: it is kept in {folder} until all of it is proven good")
+                note(f"{file} is a pipe: it is kept in {folder} until all of it is proven good")
                 header, totals = await _spool_and_verify(fd, source, folder, file)
             stream = _Verified(source, file, header, totals)
             if header.base_identity:
@@ -383,7 +389,7 @@ async def _take_back(access: Access, base: ImageInfo, error: BaseException) -> N
     try:
         await access.rollback(base.name, base.tag)
     except SheepError as problem:
-        say(
+        note(
             f"{base.name} is neither {base} nor the new state. Go back to {base} with:"
             f" {_rollback(base)} (it failed just now: {problem})"
         )

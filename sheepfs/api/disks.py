@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 from typing import TYPE_CHECKING, Any
 
-from sheepctl.cluster_session import Session
-from sheepctl.units import format_size, parse_size
+from sheepfs.api.session import Session
+from sheepfs.api.units import format_size, parse_size
 from sheepfs.cluster.holder_requests import delete_vdi
 from sheepfs.core.errors import ProtocolError, UsageError
 from sheepfs.core.names import check_copies, check_vdi_name, check_vdi_size, snapshot_file

@@ -17,8 +17,8 @@ from typing import Any
 
 import trio
 
-from sheepctl.transfer.file_copy import CHUNK, pwrite_all
-from sheepctl.units import format_size
+from sheepfs.api.transfer.file_copy import CHUNK, pwrite_all
+from sheepfs.api.units import format_size
 from sheepfs.core.errors import SheepError, UsageError
 from sheepfs.core.wire import Buffer
 

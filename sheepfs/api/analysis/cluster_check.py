@@ -16,7 +16,7 @@ from typing import Any
 
 import trio
 
-from sheepctl.analysis.quarantined_copies import QuarantinedCopy, list_quarantine, release, restore
+from sheepfs.api.analysis.quarantine import QuarantinedCopy, list_quarantine, release, restore
 from sheepfs.cluster.abandoned import abandoned, resync
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.cluster.space_used import stored_entries

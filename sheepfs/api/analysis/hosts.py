@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from sheepctl.cluster_session import Answers
+from sheepfs.api.session import Answers
 from sheepfs.core.clustermap import ClusterMap, endpoint
 from sheepfs.core.records import NodeWish
 from sheepfs.metadata.etcd_identity import EtcdMember

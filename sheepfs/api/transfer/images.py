@@ -11,8 +11,8 @@ from functools import partial
 
 import trio
 
-from sheepctl.progress_bar import Moved, progress
-from sheepctl.transfer.access import (
+from sheepfs.api.feedback import Moved, progress
+from sheepfs.api.transfer.access import (
     IN_FLIGHT,
     Access,
     ImageInfo,
@@ -24,8 +24,8 @@ from sheepctl.transfer.access import (
     incoming_name,
     without_zeros,
 )
-from sheepctl.transfer.file_copy import data_ranges
-from sheepctl.transfer.foreign_files import (
+from sheepfs.api.transfer.file_copy import data_ranges
+from sheepfs.api.transfer.foreign_files import (
     FORMATS,
     STREAM,
     check_foreign,
@@ -44,7 +44,7 @@ from sheepctl.transfer.foreign_files import (
     write_all,
     write_at,
 )
-from sheepctl.units import format_size
+from sheepfs.api.units import format_size
 from sheepfs.core.errors import HeldElsewhereError, SheepError, UsageError, VdiNotFoundError
 from sheepfs.core.names import check_copies, check_vdi_size, split_name
 from sheepfs.core.wire import Buffer

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from sheepctl.units import format_size
+from sheepfs.api.units import format_size
 from sheepfs.core.geometry import OBJECT_SIZE
 from sheepfs.core.room import NEARLY_FULL, room_of
 from sheepfs.metadata.etcd_identity import EtcdMember

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from sheepctl.units import format_size
+from sheepfs.api.units import format_size
 from sheepfs.core.curves import DAY, MONTH, CurvePoint, Curves, Span
 
 LEAST_POINTS = 8

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from contextlib import suppress
 
-from ebs.ids import SNAPSHOT, VOLUME, Ids, is_id
-from sheepctl.output import printable
+from sheepfs.api.text import printable
+from sheepfs.core.ebs_ids import SNAPSHOT, VOLUME, Ids, is_id
 from sheepfs.core.errors import SnapshotNotFoundError, UsageError, VdiNotFoundError
 from sheepfs.core.names import DELETED, full_name, snapshot_file, split_name
 from sheepfs.core.records import SnapshotRecord, VdiRecord

@@ -1,0 +1,93 @@
+"""Keeps released import paths working after code has moved.
+
+Each package passes one table to `redirect`. A row maps an old path to the new one:
+
+    "sheepctl.units": "sheepfs.api.units"                   a module: both are the same object
+    "sheepctl.output:moment": "sheepfs.api.text:moment"     one name
+
+Nothing is imported until a program asks for an old path.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping, Sequence
+from importlib import import_module
+from importlib.machinery import ModuleSpec, PathFinder
+from types import ModuleType
+from typing import Any
+
+
+def redirect(moved: Mapping[str, str]) -> None:
+    """Serve the old paths of a package's modules; called by its `__init__`."""
+    sys.meta_path.insert(0, _Finder(moved))
+
+
+class _Finder:
+    def __init__(self, moved: Mapping[str, str]) -> None:
+        self._modules: dict[str, str] = {}
+        self._names: dict[str, dict[str, str]] = {}
+        for old, new in moved.items():
+            module, _, name = old.partition(":")
+            if name:
+                self._names.setdefault(module, {})[name] = new
+            else:
+                self._modules[module] = new
+        self._packages = {old.rpartition(".")[0] for old in (*self._modules, *self._names)}
+
+    def find_spec(
+        self, module: str, path: Sequence[str] | None, _target: ModuleType | None = None, /
+    ) -> ModuleSpec | None:
+        loader: Any
+        if module in self._modules:
+            loader = _SameModule(self._modules[module])
+            return ModuleSpec(module, loader)
+        if path is None or not (module in self._names or module in self._packages):
+            return None
+        spec = PathFinder.find_spec(module, path)
+        # A folder that is gone may have left its __pycache__, which is found without a loader.
+        if spec is None or spec.loader is None:
+            spec = ModuleSpec(module, None, is_package=module in self._packages)
+        elif module not in self._names:
+            return spec
+        loader = _WithMovedNames(spec.loader, self._names.get(module, {}))
+        spec.loader = loader
+        return spec
+
+
+class _SameModule:
+    """Loads an old path as the new module itself, so that patches and pickles agree."""
+
+    def __init__(self, new: str) -> None:
+        self._new = new
+
+    def create_module(self, _spec: ModuleSpec) -> None:
+        return None
+
+    def exec_module(self, module: ModuleType) -> None:
+        sys.modules[module.__name__] = import_module(self._new)
+
+
+class _WithMovedNames:
+    """Loads what is left of a module, if anything, and looks up the names that left it."""
+
+    def __init__(self, loader: Any, names: Mapping[str, str]) -> None:
+        self._loader = loader
+        self._names = names
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._loader, name)  # Tracebacks and resources ask the loader for more.
+
+    def create_module(self, _spec: ModuleSpec) -> None:
+        return None
+
+    def exec_module(self, module: ModuleType) -> None:
+        def find(name: str) -> Any:
+            if name not in self._names:
+                raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")
+            new, _, attribute = self._names[name].partition(":")
+            return getattr(import_module(new), attribute)
+
+        vars(module)["__getattr__"] = find
+        if self._loader is not None:
+            self._loader.exec_module(module)

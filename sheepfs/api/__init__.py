@@ -1,0 +1,1 @@
+"""Each operation on disks, snapshots, images, nodes and health, once. Nothing here prints."""

@@ -1,0 +1,1 @@
+"""What is worked out from data directories, without their daemons."""

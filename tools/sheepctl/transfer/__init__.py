@@ -1,1 +1,0 @@
-"""Moving the data of VDIs in and out: disk images, backups, file copies, rescue."""
