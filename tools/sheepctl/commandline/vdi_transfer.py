@@ -1,0 +1,107 @@
+"""The command line of the `sheepctl vdi` commands that move data."""
+
+from __future__ import annotations
+
+from sheepctl.commandline.command import (
+    Argument,
+    Command,
+    files,
+    flag,
+    snapshot,
+    vdi,
+    vdi_or_snapshot,
+)
+
+COPIES = Argument("--copies", metavar="N", type=int, default=3, help="1 to 5 (default 3)")
+FORMAT = Argument(
+    "--format", metavar="FORMAT", help="raw, qcow2, vmdk, vdi or vhdx (default: by the suffix)"
+)
+NEW_FILE = Argument("file", metavar="FILE", help="the new file, or - (stdout)", completer=files)
+FORCE = flag("--force", "replace FILE if it exists")
+
+COMMANDS = (
+    Command(
+        "import",
+        """
+        Make a VDI from a disk image.
+
+          sheepctl vdi import debian-12.qcow2 vm1
+          zcat disk.img.gz | sheepctl vdi import - vm1
+
+        Zeros take no space. Formats other than raw need qemu-img. If the import
+        fails, nothing is left behind.
+        """,
+        Argument("file", metavar="FILE", help="a disk image, or - (stdin, raw)", completer=files),
+        Argument("name", metavar="NAME"),
+        FORMAT,
+        COPIES,
+        module="vdi_transfer",
+    ),
+    Command(
+        "export",
+        """
+        Write a VDI or a snapshot to a disk image.
+
+          sheepctl vdi export vm1@daily vm1.qcow2
+          sheepctl vdi export vm1@daily - | gzip > vm1.img.gz
+
+        Holes stay holes. A VDI in use is refused: export a snapshot of it.
+        """,
+        vdi_or_snapshot(),
+        NEW_FILE,
+        FORMAT,
+        FORCE,
+        module="vdi_transfer",
+    ),
+    Command(
+        "backup",
+        """
+        Write a snapshot, or the changes since an older one, to a backup.
+
+          sheepctl vdi backup vm1@monday /backup/vm1-full
+          sheepctl vdi backup vm1@tuesday /backup/vm1-tue --since vm1@monday
+          sheepctl vdi backup vm1@monday - | ssh other sheepctl vdi restore - vm1
+
+        An incremental backup has only blocks of 4 KiB that changed. Checksums
+        protect all of it: `sheepctl vdi restore` checks them first.
+        """,
+        snapshot(),
+        NEW_FILE,
+        Argument("--since", metavar="VDI@TAG", help="an older snapshot that the other side has"),
+        flag("--compress", "compress the data a little"),
+        FORCE,
+        module="vdi_transfer",
+    ),
+    Command(
+        "restore",
+        """
+        Make a VDI from a backup, or apply an incremental backup to it.
+
+          sheepctl vdi restore /backup/vm1-full vm1
+          sheepctl vdi restore /backup/vm1-tue vm1
+
+        A full backup makes a new VDI. An incremental one needs a VDI that did
+        not change since the backup before. The result has a snapshot with the
+        backup's tag, for the next incremental backup. A damaged backup is
+        refused, and changes nothing.
+        """,
+        Argument("file", metavar="FILE", help="a backup, or - (stdin)", completer=files),
+        vdi(),
+        Argument("--copies", metavar="N", type=int, help="of a new VDI (default: as before)"),
+        module="vdi_transfer",
+    ),
+    Command(
+        "diff",
+        """
+        Show which ranges differ between two snapshots.
+
+          sheepctl vdi diff vm1@monday vm1@tuesday
+          sheepctl vdi diff vm1@monday vm1 --json
+
+        Compares checksums, block by block. No data is read.
+        """,
+        vdi_or_snapshot("older"),
+        vdi_or_snapshot("newer"),
+        module="vdi_transfer",
+    ),
+)
