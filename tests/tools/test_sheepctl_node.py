@@ -8,7 +8,7 @@ import trio
 from fakes.memory_etcd import FakeEtcd
 from fakes.sheepctl_bench import CLUSTER, Bench
 from fakes.snapshot_taker import KEYS
-from sheepctl.commands import node as sheepctl_node
+from sheepfs.api import nodes as api_nodes
 from sheepfs.api.session import Answers, Session
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
 from sheepfs.core.records import NodeWish
@@ -17,7 +17,7 @@ from sheepfs.core.records import NodeWish
 @pytest.fixture(autouse=True)
 def five_nodes(monkeypatch: pytest.MonkeyPatch, sheepctl: Bench) -> None:
     """Nobody listens at them; node 1 is down, and node 5 is empty."""
-    monkeypatch.setattr(sheepctl_node, "LEADER_ACTS_S", 0.05)
+    monkeypatch.setattr(api_nodes, "LEADER_ACTS_S", 0.05)
     nodes = {
         n: Node(
             n, NodeState.DOWN if n == 1 else NodeState.ACTIVE, "127.0.0.1:1", n, f"z{n}", 9.0, 1e9

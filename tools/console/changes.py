@@ -17,8 +17,6 @@ from typing import NamedTuple
 import trio
 
 from sheepctl.commands.host import known_host, maintain
-from sheepctl.commands.node import remove as take_out
-from sheepctl.commands.node import wish
 from sheepfs.api.analysis.node_groups import nowhere_to_go
 from sheepfs.api.disks import (
     check_grows,
@@ -33,6 +31,8 @@ from sheepfs.api.disks import (
     trash_items,
     vdi_size,
 )
+from sheepfs.api.nodes import remove as take_out
+from sheepfs.api.nodes import wish
 from sheepfs.api.session import Session
 from sheepfs.api.transfer.access import Access
 from sheepfs.api.units import format_size

@@ -13,12 +13,12 @@ from console.links import OpenLinks
 from console.looks import CALM_S, Look
 from sheepctl.commands.events import event_names, event_text
 from sheepctl.commands.host import hosts_with
-from sheepctl.commands.node import rows_of
 from sheepctl.commands.scrub import scrub_state
 from sheepctl.commands.top import Top
 from sheepfs.api.analysis.health import Health, assess
 from sheepfs.api.analysis.hosts import Host
 from sheepfs.api.disks import all_vdis, trash_facts, trash_items
+from sheepfs.api.nodes import rows_of
 from sheepfs.api.session import Answers, Session
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.curves import Curves

@@ -6,16 +6,16 @@ import sys
 from argparse import Namespace
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, replace
-from typing import Any, NamedTuple
+from typing import Any
 
 import trio
 
-from sheepctl.commands.node import print_nodes, rows_of
+from sheepctl.commands.node import print_nodes
 from sheepctl.output import answer, print_facts, print_json, print_table, print_verdict
 from sheepctl.watch import watch
 from sheepfs.api.analysis.cluster_check import CheckFindings, ClusterCheck
-from sheepfs.api.analysis.health import Health, assess
 from sheepfs.api.analysis.recovery import node_recoveries, sentence, whole_recovery
+from sheepfs.api.health import ClusterStatus, get_status
 from sheepfs.api.session import Answers, Session, open_cluster, open_session
 from sheepfs.api.text import printable
 from sheepfs.api.units import format_duration, format_size, parse_duration, parse_size
@@ -99,47 +99,29 @@ def _without_certificate(statuses: Answers) -> list[str]:
 # -- status -----------------------------------------------------------------------------------
 
 
-class _Status(NamedTuple):
-    rows: list[dict[str, Any]]
-    health: Health
-    epoch: int
-    vdis: int
-
-
 async def cluster_status(arguments: Namespace) -> int:
-    async with open_session(arguments) as session:
-
-        async def look() -> _Status:
-            cluster_map = await session.cluster_map()
-            statuses = await session.statuses(cluster_map)
-            return _Status(
-                rows_of(cluster_map, statuses),
-                assess(cluster_map, statuses, await session.store.members()),
-                cluster_map.epoch,
-                len(await session.catalog.vdis.all()),
+    def show(found: ClusterStatus) -> int:
+        if arguments.json:
+            print_json(
+                {
+                    "cluster": arguments.cluster,
+                    "uuid": found.uuid,
+                    "epoch": found.epoch,
+                    **asdict(found.health),
+                    "vdis": found.vdis,
+                    "nodes": [asdict(node) for node in found.nodes],
+                },
+                in_one_line=arguments.watch is not None,
             )
+        else:
+            _print_status(f"{arguments.cluster} ({found.uuid})", found)
+        return 1 if found.health.verdict == "down" else 0
 
-        def show(found: _Status) -> int:
-            if arguments.json:
-                print_json(
-                    {
-                        "cluster": arguments.cluster,
-                        "uuid": session.config.cluster,
-                        "epoch": found.epoch,
-                        **asdict(found.health),
-                        "vdis": found.vdis,
-                        "nodes": found.rows,
-                    },
-                    in_one_line=arguments.watch is not None,
-                )
-            else:
-                _print_status(f"{arguments.cluster} ({session.config.cluster})", found)
-            return 1 if found.health.verdict == "down" else 0
-
-        return await watch(arguments.watch, look, show)
+    async with open_session(arguments) as session:
+        return await watch(arguments.watch, lambda: get_status(session), show)
 
 
-def _print_status(cluster: str, found: _Status) -> None:
+def _print_status(cluster: str, found: ClusterStatus) -> None:
     health = found.health
     print_verdict(health.verdict, health.reasons)
     print_facts(
@@ -174,7 +156,7 @@ def _print_status(cluster: str, found: _Status) -> None:
             ),
         )
         print()
-    print_nodes(found.rows)
+    print_nodes([asdict(node) for node in found.nodes])
 
 
 # -- check ------------------------------------------------------------------------------------

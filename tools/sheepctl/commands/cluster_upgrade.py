@@ -6,9 +6,9 @@ from argparse import Namespace
 
 import trio
 
-from sheepctl.commands.node import look_without, say_without
 from sheepctl.output import answer, say
 from sheepfs import __version__
+from sheepfs.api.nodes import look_without, say_without
 from sheepfs.api.session import Answers, Session, open_session
 from sheepfs.core.clustermap import ClusterMap, endpoint
 from sheepfs.core.errors import UsageError

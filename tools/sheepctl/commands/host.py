@@ -6,7 +6,6 @@ from argparse import Namespace
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 
-from sheepctl.commands.node import check_stop, say_without, wish
 from sheepctl.output import answer, print_json, print_table
 from sheepctl.setup.enrollment import keep_renewed, refuse_expired
 from sheepctl.setup.host_disks import add_disk, refuse_other_cluster
@@ -15,6 +14,7 @@ from sheepctl.setup.host_plan import change_settings, check_host
 from sheepfs.api.analysis.hosts import Host, etcd_without, hosts_of, metadata_hosts
 from sheepfs.api.analysis.node_groups import Stopping
 from sheepfs.api.analysis.shortages import etcd_alarms
+from sheepfs.api.nodes import check_stop, say_without, wish
 from sheepfs.api.session import Answers, Session, open_session
 from sheepfs.api.units import format_duration, parse_duration
 from sheepfs.core.clustermap import ClusterMap

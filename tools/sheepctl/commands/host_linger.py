@@ -15,12 +15,12 @@ from contextlib import suppress
 import trio
 
 from sheepctl.commands.host import hosts_with
-from sheepctl.commands.node import silent_nodes
 from sheepctl.output import answer, say
 from sheepctl.setup.enrollment import host_name
 from sheepctl.setup.host_plan import own_address
 from sheepfs.api.analysis.hosts import Host, etcd_without, is_at
 from sheepfs.api.analysis.node_groups import without
+from sheepfs.api.nodes import silent_nodes
 from sheepfs.api.session import Session, open_session
 from sheepfs.api.units import format_duration, parse_duration
 from sheepfs.core.errors import UnreachableError, UsageError, VdiNotFoundError

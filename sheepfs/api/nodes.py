@@ -1,0 +1,376 @@
+"""Operations on storage nodes: list, check before a stop, drain, weight, remove.
+
+Always holds: a node's desired state is one record in etcd (`wishes/<node>`), changed by
+compare-and-swap. A removal also requires that the map is unchanged since it was checked.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import asdict, dataclass, replace
+from typing import Any
+
+import trio
+
+from sheepfs.api.analysis.health import held_until, sickness
+from sheepfs.api.analysis.node_groups import (
+    Holding,
+    Stopping,
+    holding,
+    nowhere_to_go,
+    removal_problem,
+    without,
+)
+from sheepfs.api.analysis.shortages import etcd_alarms
+from sheepfs.api.feedback import note, steps
+from sheepfs.api.session import Answers, Session
+from sheepfs.core.clustermap import ClusterMap, Node, NodeState
+from sheepfs.core.errors import TerminalError, UnreachableError, UsageError
+from sheepfs.core.records import BY_CAPACITY, MAX_WEIGHT, NodeWish
+from sheepfs.metadata.transactions import Draft
+
+POLL_S = 0.3
+LEADER_ACTS_S = 10.0
+"""How long the leader may take to act upon a wish."""
+_REPORTED = (
+    *("leader", "objects", "used", "free", "total", "joining", "suspects"),
+    *("corrupt_blocks", "repaired_blocks", "restored_objects", "pulled_objects", "pulled_bytes"),
+    *("recovery", "connections", "version", "disk_hangs_s"),
+)
+"""The fields of `NodeStatus` that come from the node itself."""
+
+
+@dataclass(frozen=True, slots=True)
+class NodeStatus:
+    """A storage node. The fields from `leader` on are None if it does not answer.
+
+    Attributes:
+        node: its id.
+        returns: how often it came back within a short time.
+        held_until: until when a flapping node is kept out, in seconds since 1970.
+        sick: why it counts as slow or unreachable.
+        problem: why it does not answer.
+        used: bytes, as are `free` and `total`.
+        joining: placement groups that it is resyncing.
+        suspects: objects whose replicas are yet to be compared.
+    """
+
+    node: int
+    state: str
+    address: str
+    zone: str
+    weight: float
+    returns: int
+    held_until: float | None
+    sick: str | None
+    answers: bool
+    problem: str | None
+    leader: bool | None
+    objects: int | None
+    used: int | None
+    free: int | None
+    total: int | None
+    joining: int | None
+    suspects: int | None
+    corrupt_blocks: int | None
+    repaired_blocks: int | None
+    restored_objects: int | None
+    pulled_objects: int | None
+    pulled_bytes: int | None
+    recovery: Mapping[str, Any] | None
+    connections: int | None
+    version: str | None
+    disk_hangs_s: float | None
+
+
+@dataclass(frozen=True, slots=True)
+class NodeDetails:
+    """All that is known about one node.
+
+    Attributes:
+        wish: its desired state.
+        sick: why it counts as slow or unreachable; empty if it does not.
+        removal_problem: why it cannot be removed now; empty if it can.
+        status: its daemon's whole report, or why it gave none.
+    """
+
+    node: Node
+    wish: NodeWish
+    groups: Holding
+    sick: str
+    removal_problem: str
+    status: Mapping[str, Any] | str
+
+
+@dataclass(frozen=True, slots=True)
+class StopCheck:
+    """Whether nodes may stop now.
+
+    Attributes:
+        groups: what would happen to their placement groups.
+        problems: what would stop working.
+    """
+
+    nodes: tuple[int, ...]
+    groups: Stopping
+    problems: tuple[str, ...]
+
+    @property
+    def ok(self) -> bool:
+        """Whether all disks would keep working."""
+        return not self.problems
+
+
+@dataclass(frozen=True, slots=True)
+class Drain:
+    """The progress of a drain.
+
+    Attributes:
+        groups_left: node -> placement groups that are still on it.
+        problem: why the drain cannot finish; empty if it can.
+    """
+
+    groups_left: Mapping[int, int]
+    problem: str
+
+
+# -- listing ----------------------------------------------------------------------------------
+
+
+async def list_nodes(session: Session) -> list[NodeStatus]:
+    """Ask all nodes for their status; ordered by id."""
+    cluster_map = await session.cluster_map()
+    return node_statuses(cluster_map, await session.statuses(cluster_map))
+
+
+def node_statuses(cluster_map: ClusterMap, statuses: Answers) -> list[NodeStatus]:
+    """Like `list_nodes`, from a map and statuses that were already fetched."""
+    found = []
+    for node in sorted(cluster_map.nodes.values(), key=lambda node: node.id):
+        status = statuses[node.id]
+        known = {} if isinstance(status, str) else status
+        reported: dict[str, Any] = {key: known.get(key) for key in _REPORTED}
+        found.append(
+            NodeStatus(
+                node=node.id,
+                state=str(node.state),
+                address=node.address,
+                zone=node.zone,
+                weight=node.weight,
+                returns=node.returns,
+                held_until=held_until(node) or None,
+                sick=sickness(cluster_map, node, status) or None,
+                answers=bool(known),
+                problem=status if isinstance(status, str) else None,
+                **reported,
+            )
+        )
+    return found
+
+
+def rows_of(cluster_map: ClusterMap, statuses: Answers) -> list[dict[str, Any]]:
+    """Like `node_statuses`, as JSON."""
+    return [asdict(node) for node in node_statuses(cluster_map, statuses)]
+
+
+async def node_details(session: Session, node: int) -> NodeDetails:
+    """Describe one node. Raises UsageError: there is none."""
+    _, found = await known_nodes(session, [node])
+    wanted = await _read_wish(session, node)
+    known = found.nodes[node]
+    status = (await session.statuses(replace(found, nodes={node: known})))[node]
+    sick = sickness(found, known, status)
+    return NodeDetails(
+        known, wanted, holding(found, node), sick, removal_problem(found, node), status
+    )
+
+
+async def known_nodes(session: Session, ids: Iterable[int]) -> tuple[list[int], ClusterMap]:
+    """Return the ids without repeats, and the map. Raises UsageError: one is not in the map."""
+    nodes = list(dict.fromkeys(ids))
+    cluster_map, _ = await session.known_map()
+    for node in nodes:
+        if node in cluster_map.nodes:
+            continue
+        if (await _read_wish(session, node)).removed:
+            raise UsageError(f"node {node} was removed already")
+        known = ", ".join(map(str, sorted(cluster_map.nodes)))
+        raise UsageError(f"there is no node {node}; there are {known}")
+    return nodes, cluster_map
+
+
+# -- stopping ---------------------------------------------------------------------------------
+
+
+async def ok_to_stop(session: Session, ids: Iterable[int], *, wait: bool = False) -> StopCheck:
+    """Check whether nodes may stop now. Raises UsageError: one is unknown.
+
+    Args:
+        wait: first wait for the resyncs that could change the answer.
+    """
+    nodes, _ = await known_nodes(session, ids)
+    after = await check_stop(session, nodes, wait=wait)
+    stopped = [say_without(after)] if after.stopped else []
+    return StopCheck(tuple(nodes), after, (*stopped, *etcd_alarms(await session.store.members())))
+
+
+async def check_stop(session: Session, nodes: Sequence[int], *, wait: bool) -> Stopping:
+    """Like `look_without`; with `wait`, only after resyncs that could change the answer."""
+    after = await look_without(session, nodes)
+    if after.may_change and wait:
+        note("waiting until other nodes have the data, too")
+        while after.may_change:
+            await trio.sleep(POLL_S)
+            after = await look_without(session, nodes)
+    return after
+
+
+def say_without(after: Stopping) -> str:
+    """Say which placement groups stop."""
+    groups = " and ".join(f"{n} groups of {c} copies" for c, n in after.stopped.items())
+    return f"{groups} take no writes, and disks there stand still"
+
+
+async def look_without(session: Session, nodes: Sequence[int]) -> Stopping:
+    """Return what happens to placement groups if these nodes stop now."""
+    found = await session.cluster_map()
+    return without_now(found, await session.statuses(found), nodes)
+
+
+def without_now(found: ClusterMap, statuses: Answers, nodes: Sequence[int]) -> Stopping:
+    """Like `look_without`, from statuses that were already fetched."""
+    return without(found, nodes, silent_nodes(found, statuses))
+
+
+def silent_nodes(found: ClusterMap, statuses: Answers) -> set[int]:
+    """Return the nodes that do not answer as the run that the map names."""
+    return {
+        node
+        for node, status in statuses.items()
+        if isinstance(status, str) or status["incarnation"] != found.nodes[node].incarnation
+    }
+
+
+# -- changing ---------------------------------------------------------------------------------
+
+
+async def drain(session: Session, ids: Iterable[int], *, wait: bool = False) -> Drain:
+    """Have the data of nodes moved to others. Raises UsageError: one is unknown.
+
+    A drain that cannot finish stays in force, and goes on once there are nodes to take the data.
+
+    Args:
+        wait: until they are empty, or cannot become so.
+    """
+    nodes, found = await known_nodes(session, ids)
+    for node in nodes:
+        await wish(session, node, draining=True)
+    problem = await _wait_empty(session, nodes) if wait else nowhere_to_go(found, nodes)
+    return Drain(await _groups_on(session, nodes), problem)
+
+
+async def undrain(session: Session, ids: Iterable[int]) -> Drain:
+    """Let nodes take data again. Raises UsageError: one is unknown."""
+    nodes, _ = await known_nodes(session, ids)
+    for node in nodes:
+        await wish(session, node, draining=False)
+    return Drain(await _groups_on(session, nodes), "")
+
+
+async def _groups_on(session: Session, nodes: Sequence[int]) -> dict[int, int]:
+    found = await session.cluster_map()
+    return {node: holding(found, node).total for node in nodes}
+
+
+async def set_weight(session: Session, node: int, weight: float | None) -> None:
+    """Set a node's share of the data; None: by the size of its disk (UsageError)."""
+    if weight is not None and not 0 <= weight < MAX_WEIGHT:
+        raise UsageError(f"weight {weight:g}: give a number from 0 on, below {MAX_WEIGHT:g}")
+    await known_nodes(session, [node])
+    await wish(session, node, weight=BY_CAPACITY if weight is None else weight)
+
+
+async def empty(session: Session, found: ClusterMap, nodes: Sequence[int]) -> None:
+    """Drain those of the nodes that are up, and wait until they are empty.
+
+    Raises TerminalError: the data has nowhere to go.
+    """
+    up = [n for n in nodes if found.nodes[n].state is not NodeState.DOWN]
+    for node in up:
+        await wish(session, node, draining=True)
+    if problem := await _wait_empty(session, up):
+        raise TerminalError(problem)
+
+
+async def remove(session: Session, node: int) -> None:
+    """Take a node out of the cluster for good.
+
+    Raises:
+        TerminalError: it has data that others lack.
+        UnreachableError: no leader acted in time; safe to retry.
+    """
+
+    async def decide(draft: Draft) -> None:
+        found, revision = await session.known_map()
+        draft.unchanged(session.keys.map, revision)
+        if node in found.nodes:
+            if problem := removal_problem(found, node):
+                raise TerminalError(problem)
+            draft.put(session.keys.wish(node), NodeWish(node, removed=True))
+
+    await session.catalog.records.commit(decide)
+    with trio.move_on_after(LEADER_ACTS_S):
+        async with session.store.watch(session.keys.map) as hints:
+            async for _ in hints:
+                if node not in (await session.cluster_map()).nodes:
+                    return
+    raise UnreachableError(
+        f"node {node} is to be removed, but no leader acts upon it: see sheepctl cluster status"
+    )
+
+
+async def wish(session: Session, node: int, **changes: Any) -> None:
+    """Change a node's desired state."""
+    key = session.keys.wish(node)
+
+    async def decide(draft: Draft) -> None:
+        old = await draft.get(key, NodeWish) or NodeWish(node)
+        new = replace(old, **changes)
+        if new == NodeWish(node):
+            draft.delete(key)
+        else:
+            draft.put(key, new)
+
+    await session.catalog.records.commit(decide)
+
+
+async def _read_wish(session: Session, node: int) -> NodeWish:
+    key = session.keys.wish(node)
+    return await session.catalog.records.get(key, NodeWish) or NodeWish(node)
+
+
+async def _wait_empty(session: Session, nodes: Sequence[int]) -> str:
+    """Wait until no group names the nodes; return what makes that impossible, if anything."""
+    total = 0
+    with steps("groups drained") as on_progress:
+        while True:
+            found = await session.cluster_map()
+            held = {node: holding(found, node) for node in nodes if node in found.nodes}
+            left = sum(each.total for each in held.values())
+            total = max(total, left)
+            on_progress(total - left, total)
+            if not left:
+                return ""
+            if problem := nowhere_to_go(found, nodes):
+                return problem
+            for node, each in held.items():
+                if each.waiting:
+                    return removal_problem(found, node) or f"{each.waiting} groups are down"
+            await trio.sleep(POLL_S)
+
+
+async def all_wishes(session: Session) -> list[NodeWish]:
+    """Return the desired state of each node that has one."""
+    return await session.catalog.records.read_all(
+        session.keys.wishes, lambda kv: NodeWish.decode(kv.value)
+    )
