@@ -14,7 +14,7 @@ import traceback
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import NoReturn
+from typing import NoReturn, TypeVar
 
 from sheepfs import __version__
 from sheepfs.core.errors import UsageError
@@ -23,6 +23,7 @@ DEFAULT_ETCD = "127.0.0.1:2379"
 DEFAULT_CLUSTER = "default"
 SETTINGS_FILE = "/etc/default/sheepfs"
 """Settings for all programs of a host; systemd passes them to the services."""
+_T = TypeVar("_T")
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
 _SETTINGS = ("SHEEPFS_ETCD", "SHEEPFS_CLUSTER", "SHEEPFS_IDENTITY")
 
@@ -104,6 +105,18 @@ def keep_freed_memory() -> None:
         mallopt = ctypes.CDLL(None).mallopt
         mallopt(_M_MMAP_THRESHOLD, 8 << 20)
         mallopt(_M_TRIM_THRESHOLD, 32 << 20)
+
+
+def argument_type(parse: Callable[[str], _T]) -> Callable[[str], _T]:
+    """Turn a parser that raises UsageError into an argparse type."""
+
+    def convert(text: str) -> _T:
+        try:
+            return parse(text)
+        except UsageError as error:
+            raise argparse.ArgumentTypeError(str(error)) from None
+
+    return convert
 
 
 def add_version(parser: argparse.ArgumentParser) -> None:

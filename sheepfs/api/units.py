@@ -1,45 +1,159 @@
-"""Sizes and times as people write and read them: 20G, 1.5 TiB, 10m, 1 h 30 min."""
+"""Typed values as people write and read them: 20G, 10 MiB/s, 1 h 30 min, 2027-01-31.
+
+Always holds:
+- What a `format_` function returns, its `parse_` function reads again.
+- A parser raises nothing but UsageError, and returns nothing that cannot be stored and printed.
+- An ambiguous form has one fixed meaning, which a note spells out.
+"""
 
 from __future__ import annotations
 
+import math
 import re
+import time
+from datetime import datetime
+from fractions import Fraction
 
+from sheepfs.api.feedback import note
 from sheepfs.core.errors import UsageError
+from sheepfs.core.quoting import excerpt
 
+MAX_INTEGER = (1 << 63) - 1
+"""Of sizes and counts: what the wire format and etcd can hold."""
+MAX_DURATION_S = 1000 * 365 * 86400
+
+_MAX_LENGTH = 100
+_FLAGS = re.ASCII | re.IGNORECASE
 _PREFIXES = "KMGTP"
-_SIZE = re.compile(r"(\d+(?:\.\d+)?)\s*(?:([KMGTP])(i?B)?|B)?", re.IGNORECASE)
-_SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86400}
-_DURATION = re.compile(r"(\d+(?:\.\d+)?)\s*([smhd]?)", re.IGNORECASE)
+_NUMBER = r"(?:\d+(?:\.\d+)?|\.\d+)"
+_GROUPED = r"[1-9]\d{0,2}(?:,\d{3})+"
+_BYTES = re.compile(rf"({_NUMBER}|{_GROUPED}) ?(B|bytes?)?", _FLAGS)
+_SIZE = re.compile(rf"({_NUMBER}) ?([KMGTP])(i?)(B|bytes?)?", _FLAGS)
+_EXACT_SIZE = re.compile(rf"{_NUMBER} [KMGTP]?i?B \((\d+ bytes)\)", _FLAGS)
+_BIT_RATE = re.compile(rf"({_NUMBER}) ?([KMGT])(?:bits?(?:/s)?|(?-i:bps))", _FLAGS)
+_PER_SECOND = re.compile(r" ?/ ?s(?:ec)?$|(?<=B)ps$", _FLAGS)
+_INTEGER = re.compile(rf"[-+]?(?:\d+(?:_\d+)*|{_GROUPED})", _FLAGS)
+_REAL = re.compile(r"[-+]?(?:\d+\.?\d*|\.\d+)(?:e[-+]?\d+)?", _FLAGS)
+_DURATION_PART = re.compile(rf"({_NUMBER}) ?([a-z]+),? ?", _FLAGS)
+_SECONDS = {
+    name: seconds
+    for names, seconds in (
+        ("ms msec millisecond milliseconds", Fraction(1, 1000)),
+        ("s sec secs second seconds", Fraction(1)),
+        ("m min mins minute minutes", Fraction(60)),
+        ("h hr hrs hour hours", Fraction(3600)),
+        ("d day days", Fraction(86400)),
+        ("w week weeks", Fraction(7 * 86400)),
+        ("y year years", Fraction(365 * 86400)),
+    )
+    for name in names.split()
+}
+
+
+def _tidy(text: str, what: str) -> str:
+    """Collapse all kinds of spaces. The length limit keeps every later conversion cheap."""
+    tidy = " ".join(text.split())
+    if len(tidy) > _MAX_LENGTH:
+        raise _refusal(what, text, "this is far too long")
+    return tidy
+
+
+def _refusal(what: str, text: str, advice: str) -> UsageError:
+    return UsageError(f"{what} {excerpt(text)}: {advice}")
 
 
 def parse_size(text: str, what: str = "size", least: int = 0) -> int:
-    """Return bytes for `20G`, `10TiB`, `512`, `1.5t`; units are powers of 1024, as in qemu-img.
+    """Return bytes for `20G`, `20Gi`, `1.2 TiB`, `512`; units are powers of 1024, as in qemu-img.
+
+    A fraction that is no whole number of bytes is rounded up; from 1 MiB on to a multiple of
+    4 KiB, so that a disk ends with a whole sector.
 
     Args:
-        what: names it in errors.
-        least: the minimum in bytes; it catches a `20` that was meant as 20 GiB.
+        what: names it in errors and notes.
+        least: the minimum in bytes.
 
     Raises:
-        UsageError: this is not a size, not a whole number of bytes, or too small.
+        UsageError: this is not a size, or it is too small or too large.
     """
-    match = _SIZE.fullmatch(text.strip())
-    if not match:
-        raise UsageError(f"{what} {text!r}: write a size like 20G or 10TiB")
-    number, prefix = match[1], match[2]
-    scale = 1024 ** (_PREFIXES.index(prefix.upper()) + 1) if prefix else 1
-    size = float(number) * scale if "." in number else int(number) * scale
-    if size != int(size):
-        raise UsageError(f"{what} {text!r}: this is not a whole number of bytes")
+    tidy = _tidy(text, what)
+    size = _bytes(tidy, what)
+    is_bare = size > 0 and tidy.isdigit()
     if size < least:
-        hint = f": write {number}G for {number} GiB" if size and match[0] == number else ""
+        hint = f": write {tidy}G for {tidy} GiB" if is_bare else ""
         raise UsageError(
-            f"{what} {text!r} means {format_size(size)}; {format_size(least)} is the least{hint}"
+            f"{what} {tidy!r} means {format_size(size)}; {format_size(least)} is the least{hint}"
         )
-    return int(size)
+    if is_bare and size < 1 << 20:
+        note(f"{what} {tidy} has no unit and means {size} bytes; write {tidy}G for {tidy} GiB")
+    return size
+
+
+def parse_offset(text: str, what: str = "offset") -> int:
+    """Parse a position in a disk: a size for which plain bytes are usual. Raises UsageError."""
+    return _bytes(_tidy(text, what), what)
+
+
+def parse_new_size(text: str, current_bytes: int, what: str = "size") -> int:
+    """Parse a size, or a change of `current_bytes`: `+10G`, `-1G`. Raises UsageError."""
+    tidy = _tidy(text, what)
+    if not is_relative(tidy):
+        return parse_size(tidy, what)
+    change = parse_size(tidy[1:], what)
+    size = current_bytes + change if tidy[0] == "+" else current_bytes - change
+    if not 0 <= size <= MAX_INTEGER:
+        raise _refusal(what, text, f"out of range, as the size is {format_size(current_bytes)}")
+    return size
+
+
+def is_relative(text: str) -> bool:
+    """Return whether a size is a change of the current one, such as `+10G`."""
+    return text.lstrip().startswith(("+", "-"))
+
+
+def _bytes(text: str, what: str) -> int:
+    if exact := _EXACT_SIZE.fullmatch(text):
+        text = exact[1]
+    if match := _SIZE.fullmatch(text):
+        size = Fraction(match[1]) * 1024 ** (_PREFIXES.index(match[2].upper()) + 1)
+    elif plain := _BYTES.fullmatch(text):
+        size = Fraction(plain[1].replace(",", ""))
+        if size.denominator != 1:
+            raise _refusal(what, text, "this is not a whole number of bytes; add a unit, like G")
+    else:
+        raise _refusal(what, text, "write a size like 20G, 1.5T or 10TiB")
+    step = 4096 if size.denominator != 1 and size > 1 << 20 else 1
+    whole: int = math.ceil(size / step) * step
+    if whole > MAX_INTEGER:
+        raise _refusal(what, text, "this is too large")
+    if match and match[4] and not match[3] and whole:
+        note(f"{what} {text} means {match[1]} {match[2].upper()}iB ({whole} bytes)")
+    return whole
+
+
+def parse_rate(text: str, what: str = "rate", least: int = 0) -> int:
+    """Return bytes a second for `10M`, `10 MiB/s`, `1 Gbit/s`. Raises UsageError.
+
+    Args:
+        least: the minimum in bytes a second.
+    """
+    tidy = _tidy(text, what)
+    if bits := _BIT_RATE.fullmatch(tidy):
+        scale = 1000 ** (_PREFIXES.index(bits[2].upper()) + 1)
+        rate = parse_size(f"{math.ceil(Fraction(bits[1]) * scale / 8)} B", what, least)
+        note(f"{what} {tidy} counts bits and means {format_size(rate)}/s")
+        return rate
+    return parse_size(_PER_SECOND.sub("", tidy), what, least)
+
+
+def is_unlimited(text: str) -> bool:
+    """Return whether the text says that there is no limit."""
+    return text.strip().lower() == "unlimited"
 
 
 def format_size(size_bytes: float) -> str:
     """Return `20 GiB`, `1.5 TiB`, `512 B`: at most three significant digits."""
+    if not -MAX_INTEGER <= size_bytes <= MAX_INTEGER:
+        return "out of range"
     if size_bytes < 1024:
         return f"{size_bytes:.0f} B"
     exponent = 1
@@ -50,17 +164,81 @@ def format_size(size_bytes: float) -> str:
     return f"{value:.{digits}f} {_PREFIXES[exponent - 1]}iB"
 
 
-def parse_duration(text: str, what: str = "time") -> float:
-    """Return seconds for `90`, `90s`, `10m`, `1.5h`, `2d`. Raises UsageError."""
-    match = _DURATION.fullmatch(text.strip())
-    if not match:
-        raise UsageError(f"{what} {text!r}: write a time like 30s, 10m, 2h or 1d")
-    return float(match[1]) * _SECONDS[match[2].lower() or "s"]
+def parse_count(text: str, what: str = "number", least: int = 0, most: int = MAX_INTEGER) -> int:
+    """Parse a whole number from `least` to `most`: `500`, `10,000`. Raises UsageError."""
+    tidy = _tidy(text, what)
+    if not _INTEGER.fullmatch(tidy):
+        raise _refusal(what, text, "write a whole number")
+    count = int(tidy.replace(",", ""))
+    if count > most == MAX_INTEGER:
+        raise _refusal(what, text, "this is too large")
+    if not least <= count <= most:
+        limits = f"{least} or more" if most == MAX_INTEGER else f"{least} to {most}"
+        raise _refusal(what, text, f"use {limits}")
+    return count
+
+
+def parse_iops(text: str, what: str = "IOPS", most: int = MAX_INTEGER) -> int:
+    """Parse 1 to `most` requests a second: `500`, `500/s`, `500 IOPS`. Raises UsageError."""
+    units = r" ?(?:iops|(?:reads and writes)?/s)$"
+    return parse_count(re.sub(units, "", _tidy(text, what), flags=_FLAGS), what, 1, most)
+
+
+def parse_number(text: str, what: str = "number", least: float = 0, most: float = 1e9) -> float:
+    """Parse a finite number from `least` to `most`: `2`, `0.5`, `1e3`. Raises UsageError."""
+    tidy = _tidy(text, what)
+    if not (_REAL.fullmatch(tidy) and least <= float(tidy) <= most):
+        raise _refusal(what, text, f"write a number from {least:g} to {most:g}")
+    return float(tidy)
+
+
+def parse_duration(text: str, what: str = "time", unit: str | None = None) -> float:
+    """Return seconds for `90s`, `10m`, `1.5h`, `2w`, `1 h 30 min`, `30 days`.
+
+    Args:
+        unit: of a plain number, where the option's name says it (`d` for `--deep-days`).
+            Without it a plain number means seconds, with a note.
+
+    Raises:
+        UsageError: this is not a duration, or longer than MAX_DURATION_S.
+    """
+    tidy = _tidy(text, what)
+    meaning = ""
+    if _REAL.fullmatch(tidy) if unit else re.fullmatch(_NUMBER, tidy, _FLAGS):
+        seconds = float(tidy) * _SECONDS[unit or "s"]
+        meaning = f"{tidy} seconds, as it has no unit" if seconds and not unit else ""
+    else:
+        parts = _duration_parts(tidy, what)
+        seconds = float(sum(Fraction(number) * _SECONDS[name.lower()] for number, name in parts))
+        for number, name in parts:
+            if name == "M" and len(parts) == 1:
+                meaning = f"{number} minutes, not months; for longer times write 30d or 4w"
+            elif name[0] in "yY":
+                meaning = f"{seconds / 86400:g} days"
+    if not 0 <= seconds <= MAX_DURATION_S:
+        raise _refusal(what, text, "write a time from 0 to 1000 years")
+    if meaning:
+        note(f"{what} {tidy} means {meaning}")
+    return seconds
+
+
+def _duration_parts(text: str, what: str) -> list[tuple[str, str]]:
+    """Split into (number, unit), with ever smaller units: `1m 1h` is a slip."""
+    parts: list[tuple[str, str]] = _DURATION_PART.findall(text)
+    if any(name.lower() in ("mo", "mon", "month", "months") for _, name in parts):
+        raise _refusal(what, text, "months differ in length; write a time like 30d or 4w")
+    scales = [_SECONDS.get(name.lower(), 0) for _, name in parts]
+    is_whole = parts and not _DURATION_PART.sub("", text)
+    if not (is_whole and all(scales) and scales == sorted(set(scales), reverse=True)):
+        raise _refusal(what, text, "write a time like 30s, 10m, 1h30m, 1d or 2w")
+    return parts
 
 
 def format_duration(seconds: float) -> str:
     """Return `45 s`, `10 min`, `1 h 30 min`, `2 d 3 h`: two units at most."""
-    whole = max(0, round(seconds))
+    if not seconds <= MAX_DURATION_S:
+        return "forever"
+    whole = round(max(0, seconds))
     if whole < 60:
         return f"{whole} s"
     if whole < 3600:
@@ -71,3 +249,47 @@ def format_duration(seconds: float) -> str:
         return f"{hours} h" + (f" {rest // 60} min" if rest >= 60 else "")
     days, rest = divmod(whole, 86400)
     return f"{days} d" + (f" {rest // 3600} h" if rest >= 3600 else "")
+
+
+def parse_date(text: str, what: str = "date") -> float:
+    """Return seconds since 1970 for `2027-01-31`, `2027-01-31 18:00`, `2027-01-31T18:00:00Z`.
+
+    Without a zone it is local time; without a time, the start of that day.
+
+    Raises:
+        UsageError: this is no such date, or not in the years 1970 to 2999.
+    """
+    tidy = _tidy(text, what)
+    try:
+        date = datetime.fromisoformat(re.sub(r" ?(UTC|z)$", "Z", tidy))
+    except ValueError:
+        date = None
+    if date is None or not _is_date(tidy) or not 1970 <= date.year < 3000:
+        raise _refusal(what, text, "write a date like 2027-01-31 or '2027-01-31 18:00'")
+    return date.timestamp()
+
+
+def _is_date(text: str) -> bool:
+    return re.match(r"\d{4}-", text, _FLAGS) is not None
+
+
+def parse_since(text: str, what: str = "time", now: float | None = None) -> float:
+    """Return seconds since 1970 for a date, or for a time ago (`2h`). Raises UsageError."""
+    now = time.time() if now is None else now
+    tidy = _tidy(text, what)
+    if not _is_date(tidy):
+        return now - parse_duration(tidy.removesuffix(" ago"), what)
+    if (since := parse_date(tidy, what)) > now:
+        raise _refusal(what, text, "this is in the future")
+    return since
+
+
+def parse_until(text: str, what: str = "time", now: float | None = None) -> float:
+    """Return seconds since 1970 for a date, or for a time from now (`30d`). Raises UsageError."""
+    now = time.time() if now is None else now
+    tidy = _tidy(text, what).removeprefix("until ")
+    if not _is_date(tidy):
+        return now + parse_duration(tidy, what)
+    if (until := parse_date(tidy, what)) <= now:
+        raise _refusal(what, text, "this is in the past")
+    return until

@@ -17,7 +17,7 @@ from sheepfs.core.outliers import SLOW_S
 from sheepfs.core.record_format import FORMAT as FORMAT
 from sheepfs.core.record_format import LATER as LATER
 from sheepfs.core.record_format import Record as Record
-from sheepfs.core.snapshot_lock import SnapshotLock
+from sheepfs.core.snapshot_lock import LATEST, SnapshotLock
 
 
 @dataclass(frozen=True, slots=True)
@@ -222,6 +222,11 @@ class SnapshotRecord(Record):
     uid: int = 0
     gid: int = 0
     attributes: dict[str, str] = field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        # Earlier versions stored any end, even infinity, which no date and no JSON can express.
+        if self.locked_until > LATEST:
+            object.__setattr__(self, "locked_until", LATEST)
 
     @property
     def lock(self) -> SnapshotLock:

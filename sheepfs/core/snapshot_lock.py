@@ -7,6 +7,9 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+LATEST = 253_402_128_000.0
+"""9999-12-30, the last day that can be shown as a date in every time zone."""
+
 
 class SnapshotLock(NamedTuple):
     """A lock. All times are in seconds since 1970.

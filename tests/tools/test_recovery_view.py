@@ -19,7 +19,7 @@ def test_lengths_of_time_are_read(text: str, seconds: float) -> None:
     assert parse_duration(text) == seconds
 
 
-@pytest.mark.parametrize("text", ["", "m", "-1s", "1w", "1 2", "soon", "1e9", "nan", "inf"])
+@pytest.mark.parametrize("text", ["", "m", "-1s", "1x", "1 2", "soon", "1e9", "nan", "inf"])
 def test_what_is_no_length_of_time_is_an_error(text: str) -> None:
     with pytest.raises(UsageError, match="write a time"):
         parse_duration(text)

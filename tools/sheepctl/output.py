@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-from sheepfs.api.text import printable
+from sheepfs.api.text import message, printable
 from sheepfs.api.units import format_size
 from sheepfs.core.errors import SheepError, TerminalError, UsageError
 
@@ -34,7 +34,12 @@ def answer(arguments: Namespace, content: Any, *lines: str) -> int:
 
 def say(text: str) -> None:
     """Tell the user something that is not an error."""
-    print(f"sheepctl: note: {text}", file=sys.stderr)
+    complain(f"note: {text}")
+
+
+def complain(error: object) -> None:
+    """Print an error. It may quote a file or etcd, so it is escaped and limited in length."""
+    print(f"sheepctl: {message(error)}", file=sys.stderr)
 
 
 @contextmanager
@@ -60,7 +65,7 @@ def confirm(question: str, otherwise: str) -> None:
     """
     if not sys.stdin.isatty():
         raise UsageError(f"{otherwise}: add --yes to run without a terminal")
-    print(f"\n{question}")
+    print("\n" + "\n".join(map(printable, question.split("\n"))))
     if input("Type yes to do it: ").strip() != "yes":
         raise TerminalError(otherwise)
 
@@ -112,13 +117,13 @@ def print_list(
     elif items:
         print_table(columns, map(row, items))
     else:
-        print(if_empty)
+        print(message(if_empty))
     return 0
 
 
 def print_facts(facts: Iterable[tuple[str, object]]) -> None:
     """Print one fact a line, aligned."""
-    facts = list(facts)
+    facts = [(printable(name), value) for name, value in facts]
     width = max(len(name) for name, _ in facts)
     for name, value in facts:
         print(f"{name:<{width}}  {printable(str(value))}")

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from contextvars import ContextVar
 
 from sheepfs.api.feedback import Moved
+from sheepfs.api.text import printable
 
 AFTER_S = 1.0
 HIDDEN = ContextVar("HIDDEN", default=False)
@@ -48,7 +49,7 @@ def progress(title: str, total_bytes: int | None, things: bool = False) -> Itera
         TimeRemainingColumn(),
     )
     bar = Progress(*columns, console=Console(stderr=True), transient=True)
-    task = bar.add_task(title, total=total_bytes)
+    task = bar.add_task(printable(title), total=total_bytes)
     began = time.monotonic()
     shown = False
 

@@ -11,7 +11,8 @@ from collections.abc import Callable, Iterable
 from textwrap import dedent
 from typing import Any, TypeAlias
 
-from sheepfs.service import add_cluster_options, find_cluster, find_identity
+from sheepfs.core.errors import UsageError
+from sheepfs.service import add_cluster_options, argument_type, find_cluster, find_identity
 
 Completer: TypeAlias = Callable[..., Iterable[str]]
 Commands: TypeAlias = "argparse._SubParsersAction[argparse.ArgumentParser]"
@@ -96,15 +97,33 @@ def seconds(minimum: float) -> Callable[[str], float]:
     """Return an argparse type for a time in seconds."""
 
     def parse(text: str) -> float:
-        try:
-            found = float(text)
-        except ValueError:
-            raise argparse.ArgumentTypeError(f"{text!r} is not a number of seconds") from None
+        from sheepfs.api.units import parse_duration
+
+        found = parse_duration(text, "time", unit="s")
         if not minimum <= found <= 86400:
-            raise argparse.ArgumentTypeError(f"{text} s: use {minimum:g} to 86400 seconds")
+            raise UsageError(f"{found:g} s: use {minimum:g} to 86400 seconds")
         return found
 
-    return parse
+    return argument_type(parse)
+
+
+def duration_in(unit: str) -> Callable[[str], float]:
+    """Return an argparse type for a time in `unit` (`ms`, `s`, `d`), unless another is typed."""
+
+    def parse(text: str) -> float:
+        from sheepfs.api.units import parse_duration
+
+        return round(parse_duration(text, "time", unit) / parse_duration("1", unit=unit), 9)
+
+    return argument_type(parse)
+
+
+@argument_type
+def _integer(text: str) -> int:
+    from sheepfs.api.units import MAX_INTEGER, parse_count
+
+    # The command knows the range, and says it.
+    return parse_count(text, least=-MAX_INTEGER)
 
 
 WATCH = Argument(
@@ -157,6 +176,7 @@ class Command:
             formatter_class=argparse.RawDescriptionHelpFormatter,
             parents=self._parents,
         )
+        parser.register("type", int, _integer)
         for argument in self._arguments:
             argument.add_to(parser)
         name = self._name.replace("-", "_")
