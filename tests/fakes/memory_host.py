@@ -7,8 +7,8 @@ from pathlib import Path
 
 import trio
 
-from ebs.api_records import InstanceRecord
 from ebs.local_machines import LocalMachines
+from sheepfs.api.ebs_records import InstanceRecord
 from sheepfs.core.ebs_ids import Ids
 from sheepfs.metadata.catalog import Catalog
 

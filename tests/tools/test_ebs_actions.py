@@ -13,13 +13,14 @@ from typing import Any
 import pytest
 import trio
 
-from ebs.access_keys import KeyRing, create_key, delete_key
+from ebs.access_keys import KeyRing
 from ebs.actions import EC2
 from ebs.api import Api
-from ebs.api_records import EbsSettings
 from ebs.resources import GIB, Service
 from fakes.aws_client import KEY, SECRET, AwsClient
 from fakes.memory_host import VM1, MemoryHost
+from sheepfs.api.access_keys import create_key, delete_key
+from sheepfs.api.ebs_records import EbsSettings
 from sheepfs.callbacks import read_bytes
 from sheepfs.core.errors import OutcomeUnknownError, RetryableError
 from sheepfs.core.kv import Delete, Put, Transaction
@@ -417,6 +418,25 @@ def test_tags_change_of_all_resources_or_of_none() -> None:
         await shop("DeleteTags", Resources=both)
         await shop("CreateTags", Resources=[snapshot], Tags=many)
         assert len(await tags()) == 51
+
+    in_shop(story)
+
+
+def test_tag_actions_name_a_missing_parameter_as_amazon_does() -> None:
+    async def story(shop: Shop) -> None:
+        tags = [{"Key": "a", "Value": "1"}]
+        for action, given, name in (
+            ("CreateTags", {"Tags": tags}, "resourceIdSet"),
+            ("CreateTags", {}, "resourceIdSet"),
+            ("DeleteTags", {"Tags": tags}, "resourceIdSet"),
+            ("DeleteTags", {}, "resourceIdSet"),
+            ("CreateTags", {"Resources": [shop.v1]}, "tagSet"),
+        ):
+            wanted = ("MissingParameter", f"The request must contain the parameter {name}")
+            assert await shop.refused(action, **given) == wanted
+            # boto3 users write an empty list.
+            empty = {"Resources": [], "Tags": [], **given}
+            assert await shop.refused(action, **empty) == wanted
 
     in_shop(story)
 

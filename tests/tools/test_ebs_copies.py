@@ -13,12 +13,12 @@ import trio
 from botocore.exceptions import ClientError
 
 from ebs import pulls
-from ebs.api_records import RegionRecord
 from ebs.other_region import OtherRegion, RegionRefusedError
-from ebs.pending import BLOCK, LOOK_S
-from ebs.regions import add_region
 from fakes.aws_client import KEY, SECRET
 from fakes.sheepctl_bench import Bench
+from sheepfs.api.ebs_records import RegionRecord
+from sheepfs.api.pending_snapshots import BLOCK, LOOK_S
+from sheepfs.api.regions import add_region
 from sheepfs.core.errors import RetryableError
 from tools.test_ebs_actions import Shop, in_shop
 from tools.test_ebs_direct import Direct, block

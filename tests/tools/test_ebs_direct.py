@@ -15,16 +15,16 @@ import pytest
 import trio
 from botocore.exceptions import ClientError
 
-from ebs import pending
 from ebs.access_keys import KeyRing
 from ebs.api import Api
-from ebs.api_records import EbsSettings
 from ebs.direct import Tokens
-from ebs.open_snapshots import KNOWN_S
-from ebs.pending import BLOCK, LOOK_S
 from ebs.resources import GIB, Service
 from ebs.writer_turns import WriterTurns
 from fakes.aws_client import AwsClient, read, signed_by_path
+from sheepfs.api import pending_snapshots
+from sheepfs.api.ebs_records import EbsSettings
+from sheepfs.api.pending_snapshots import BLOCK, LOOK_S
+from sheepfs.api.snapshot_cache import KNOWN_S
 from sheepfs.callbacks import read_bytes
 from sheepfs.core.errors import ObjectNotFoundError, OutcomeUnknownError
 from sheepfs.replication.object_reader import ObjectReader
@@ -385,7 +385,7 @@ def test_what_a_killed_service_left_half_done_is_done_by_the_next_try(
         for place, method in (
             (cluster, "resize"),
             (cluster, "snapshot"),
-            (pending, "delete_vdi"),
+            (pending_snapshots, "delete_vdi"),
         ):
             snapshot = await direct.start()
             await direct.put(snapshot, 3, blocks[3])

@@ -100,7 +100,7 @@ def build_parser() -> argparse.ArgumentParser:
 
 def _check(args: argparse.Namespace) -> None:
     """Check the endpoint, the region and zone names, and the mount. Raises UsageError."""
-    from ebs.shared_settings import check_name
+    from sheepfs.api.ebs_settings import check_name
     from sheepfs.mount.mountpoint import connection_at, resolve
 
     find_endpoint(args)
@@ -118,7 +118,7 @@ async def _main(args: argparse.Namespace) -> None:
     from ebs.api import Api
     from ebs.http_server import application
     from ebs.resources import Service
-    from ebs.shared_settings import agree
+    from sheepfs.api.ebs_settings import agree
     from sheepfs.cluster.connecting import connect
     from sheepfs.monitoring.exporter import Exporter
 

@@ -18,8 +18,8 @@ from typing import TypeAlias
 import trio
 
 from ebs.api_errors import ApiError, from_sheepfs, unsupported
-from ebs.api_records import InstanceRecord
 from ebs.local_machines import LocalMachines
+from sheepfs.api.ebs_records import InstanceRecord
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.cluster.holder_requests import (
     OnProgress,

@@ -7,14 +7,14 @@ from dataclasses import replace
 from typing import Any
 
 from ebs.api_errors import invalid
-from ebs.api_records import PendingFacts, SnapshotFacts, facts_of, with_facts
 from ebs.once import make_once
 from ebs.other_region import Source
-from ebs.regions import find_region
 from ebs.resources import GIB, Call, Service, description, tags_of
 from ebs.snapshot_actions import begin_once
 from ebs.tags import specified
 from ebs.volume_actions import check_encryption
+from sheepfs.api.ebs_records import PendingFacts, SnapshotFacts, facts_of, with_facts
+from sheepfs.api.regions import find_region
 from sheepfs.cluster.birth import Birth
 from sheepfs.metadata.snapshot_records import Snapshot
 

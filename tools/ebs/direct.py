@@ -18,11 +18,11 @@ from typing import Any, NamedTuple
 import trio
 
 from ebs.api_errors import ApiError, invalid, unsupported
-from ebs.api_records import PendingFacts, SnapshotFacts, with_facts
-from ebs.pending import BLOCK, Pending
 from ebs.resources import GIB, Call, Service, gib, no_snapshot
 from ebs.snapshot_actions import begin_once
 from ebs.tags import check_tags, limited
+from sheepfs.api.ebs_records import PendingFacts, SnapshotFacts, with_facts
+from sheepfs.api.pending_snapshots import BLOCK, Pending
 from sheepfs.core.ebs_ids import SNAPSHOT
 from sheepfs.core.errors import RetryableError
 from sheepfs.core.geometry import BLOCK_SIZE, MAX_VDI_SIZE, OBJECT_SIZE

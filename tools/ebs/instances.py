@@ -7,12 +7,12 @@ from collections.abc import Mapping
 from typing import Any
 
 from ebs.api_errors import ApiError, invalid
-from ebs.api_records import InstanceRecord
 from ebs.instance_filters import INSTANCES, STATUSES, TYPES
 from ebs.local_machines import no_instance
 from ebs.qemu_machine import check_device
 from ebs.resources import Call, EbsVolume, Service, VolumeAttachment, choose
 from ebs.volume_actions import attachment, check_free, in_use
+from sheepfs.api.ebs_records import InstanceRecord
 from sheepfs.core.ebs_ids import VOLUME
 from sheepfs.core.errors import HeldElsewhereError, RetryableError
 

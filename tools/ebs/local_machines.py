@@ -14,10 +14,10 @@ from pathlib import Path
 import trio
 
 from ebs.api_errors import ApiError
-from ebs.api_records import InstanceRecord, VolumeFacts, facts_of
 from ebs.libvirt import Domain, look
 from ebs.qemu_machine import QemuMachine
 from ebs.qmp import MonitorError, QemuError, SilentError, connected
+from sheepfs.api.ebs_records import InstanceRecord, VolumeFacts, facts_of
 from sheepfs.core.ebs_ids import Ids
 from sheepfs.core.errors import MALFORMED, SheepError
 from sheepfs.core.names import split_name

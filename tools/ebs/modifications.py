@@ -9,9 +9,9 @@ from typing import Any
 
 from ebs import performance
 from ebs.api_errors import ApiError
-from ebs.api_records import VolumeFacts, facts_of, with_facts
 from ebs.resources import Call, Service, gib, no_volume
 from ebs.volume_actions import listed, wanted_facts, wanted_size
+from sheepfs.api.ebs_records import VolumeFacts, facts_of, with_facts
 
 FILTERS = {
     "modification-state": "ModificationState",

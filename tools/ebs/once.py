@@ -14,8 +14,8 @@ from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 from ebs.api_errors import ApiError
-from ebs.api_records import TokenRecord
 from ebs.resources import Call, Service
+from sheepfs.api.ebs_records import TokenRecord
 from sheepfs.core.errors import SheepError
 from sheepfs.metadata.transactions import Draft
 

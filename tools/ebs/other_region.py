@@ -18,7 +18,7 @@ from typing import Any, NamedTuple, TypeAlias
 import trio
 
 from ebs.api_errors import ApiError
-from ebs.api_records import RegionRecord
+from sheepfs.api.ebs_records import RegionRecord
 from sheepfs.core.errors import RetryableError
 
 Ask: TypeAlias = Callable[[str, str, dict[str, Any]], Awaitable[Mapping[str, Any]]]

@@ -17,11 +17,11 @@ from functools import partial
 import trio
 
 from ebs.api_errors import ApiError
-from ebs.api_records import PENDING, PendingFacts, RegionRecord, SnapshotFacts, facts_of
 from ebs.other_region import OtherRegion, SourceBlock, reach
-from ebs.pending import BLOCK, LOOK_S, Pending, PendingSnapshots
-from ebs.regions import find_region
 from ebs.writer_turns import take_from_dead
+from sheepfs.api.ebs_records import PENDING, PendingFacts, RegionRecord, SnapshotFacts, facts_of
+from sheepfs.api.pending_snapshots import BLOCK, LOOK_S, Pending, PendingSnapshots
+from sheepfs.api.regions import find_region
 from sheepfs.callbacks import OperationError, completion
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.core.errors import HeldElsewhereError, RetryableError, SheepError

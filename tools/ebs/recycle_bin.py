@@ -8,10 +8,10 @@ from typing import Any, NamedTuple
 
 from ebs import volume_actions
 from ebs.api_errors import ApiError
-from ebs.api_records import VolumeFacts, facts_of
 from ebs.filters import page
 from ebs.resources import Call, EbsVolume, Service, choose, description, no_snapshot, no_volume
 from ebs.snapshot_actions import describe as describe_snapshot
+from sheepfs.api.ebs_records import VolumeFacts, facts_of
 from sheepfs.core.ebs_ids import SNAPSHOT, VOLUME
 from sheepfs.core.errors import ProtocolError, VdiExistsError, VdiNotFoundError
 from sheepfs.core.records import SnapshotRecord, TrashRecord, VdiRecord

@@ -13,13 +13,20 @@ import trio
 
 from ebs.all_machines import AllMachines
 from ebs.api_errors import ApiError, invalid
-from ebs.api_records import PENDING, EbsSettings, SnapshotFacts, VolumeFacts, facts_of, tags_among
 from ebs.filters import Resource, page, select
 from ebs.local_machines import LocalMachines
-from ebs.open_snapshots import Images
-from ebs.pending import PendingSnapshots
 from ebs.pulls import Pulls
 from ebs.writer_turns import WriterTurns
+from sheepfs.api.ebs_records import (
+    PENDING,
+    EbsSettings,
+    SnapshotFacts,
+    VolumeFacts,
+    facts_of,
+    tags_among,
+)
+from sheepfs.api.pending_snapshots import PendingSnapshots
+from sheepfs.api.snapshot_cache import Images
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.core.ebs_ids import SNAPSHOT, VOLUME, Ids
 from sheepfs.core.errors import VdiNotFoundError

@@ -9,13 +9,13 @@ from functools import partial
 from typing import Any
 
 from ebs.api_errors import ApiError, invalid, missing, unsupported
-from ebs.api_records import SnapshotFacts, facts_of, tags_among, with_facts
 from ebs.filters import Resource
 from ebs.local_machines import no_instance
 from ebs.once import make_once, reserve_id
-from ebs.pending import BLOCK, Pending
 from ebs.resources import Call, Service, choose, description, gib, no_snapshot, tags_of
 from ebs.tags import limited, specified
+from sheepfs.api.ebs_records import SnapshotFacts, facts_of, tags_among, with_facts
+from sheepfs.api.pending_snapshots import BLOCK, Pending
 from sheepfs.cluster.birth import Birth
 from sheepfs.cluster.group_snapshots import Wanted
 from sheepfs.core.ebs_ids import SNAPSHOT

@@ -6,8 +6,8 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
 from ebs.api_errors import ApiError, invalid, missing
-from ebs.api_records import tags_among
 from ebs.resources import Call, Service, no_snapshot, no_volume, tags_of, volume_tags
+from sheepfs.api.ebs_records import tags_among
 from sheepfs.core.ebs_ids import VOLUME, kind_of
 from sheepfs.core.errors import VdiNotFoundError
 from sheepfs.core.names import INTERNAL
@@ -94,9 +94,9 @@ async def _resources(service: Service, call: Call) -> Collection[int]:
 
 async def create_tags(service: Service, call: Call) -> dict[str, Any]:
     """Set tags on volumes and snapshots, atomically."""
-    if not call.get("Tags"):
+    if call.get("Resources") and not call.get("Tags"):
         raise missing("tagSet")
-    tags, items = check_tags(call.get("Tags")), await _resources(service, call)
+    tags, items = check_tags(call.get("Tags", ())), await _resources(service, call)
 
     def edit(old: dict[str, str]) -> dict[str, str]:
         limited(tags_among({**old, **tags}))

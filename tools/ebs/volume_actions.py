@@ -9,7 +9,6 @@ from typing import Any
 
 from ebs import performance
 from ebs.api_errors import ApiError, invalid, missing, unsupported
-from ebs.api_records import VolumeFacts, with_facts
 from ebs.filters import Resource
 from ebs.once import make_once
 from ebs.resources import (
@@ -24,6 +23,7 @@ from ebs.resources import (
     volume_tags,
 )
 from ebs.tags import COPIES, specified
+from sheepfs.api.ebs_records import VolumeFacts, with_facts
 from sheepfs.cluster.birth import Birth
 from sheepfs.cluster.cluster import DEFAULT_COPIES
 from sheepfs.cluster.holder_requests import delete_vdi

@@ -20,8 +20,8 @@ from pathlib import Path
 import trio
 
 from ebs.api_errors import ApiError
-from ebs.api_records import PENDING, PendingFacts, facts_of
-from ebs.pending import BLOCK, DIGEST, Pending, PendingSnapshots, whole_size
+from sheepfs.api.ebs_records import PENDING, PendingFacts, facts_of
+from sheepfs.api.pending_snapshots import BLOCK, DIGEST, Pending, PendingSnapshots, whole_size
 from sheepfs.callbacks import OperationError, completion, read_bytes
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.core.errors import HeldElsewhereError, NoSpaceError, RetryableError, VdiNotFoundError

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from argparse import Namespace
 
-from ebs.api_records import RegionRecord
-from ebs.regions import add_region, all_regions, remove_region
 from sheepctl.output import answer, print_list, read_secret
+from sheepfs.api.ebs_records import RegionRecord
+from sheepfs.api.regions import add_region, all_regions, remove_region
 from sheepfs.api.session import open_session
 from sheepfs.core.errors import UsageError
 

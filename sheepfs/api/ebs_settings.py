@@ -1,11 +1,11 @@
-"""Settings that all services of a cluster share; the first service to start sets them."""
+"""Settings that all EBS services of a cluster share; the first one to start sets them."""
 
 from __future__ import annotations
 
 import re
 from typing import Any
 
-from ebs.api_records import SETTINGS, EbsSettings
+from sheepfs.api.ebs_records import SETTINGS, EbsSettings
 from sheepfs.core.errors import UsageError
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.transactions import Draft

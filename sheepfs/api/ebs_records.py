@@ -1,4 +1,4 @@
-"""The API's records in etcd, both standalone and inside those of VDIs and snapshots."""
+"""The EBS service's records in etcd, both standalone and inside those of VDIs and snapshots."""
 
 from __future__ import annotations
 

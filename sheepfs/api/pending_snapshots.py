@@ -16,7 +16,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from ebs.api_records import PENDING, PendingFacts, facts_of
+from sheepfs.api.ebs_records import PENDING, PendingFacts, facts_of
 from sheepfs.cluster.birth import Birth
 from sheepfs.cluster.cluster import DEFAULT_COPIES, Cluster
 from sheepfs.cluster.holder_requests import delete_vdi
