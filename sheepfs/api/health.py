@@ -1,14 +1,32 @@
-"""The health of a cluster, as `sheepctl cluster status` shows it."""
+"""The health of a cluster: its status, the progress of recovery, and the consistency check."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 from sheepfs.api.analysis.health import Health, PoolHealth, assess
+from sheepfs.api.analysis.recovery import NodeRecovery, Recovery, node_recoveries, whole_recovery
 from sheepfs.api.nodes import NodeStatus, node_statuses
 from sheepfs.api.session import Session
+from sheepfs.api.settings import RECOVERY
+from sheepfs.core.records import RecoveryRecord
 
-__all__ = ["ClusterStatus", "Health", "PoolHealth", "get_health", "get_status"]
+if TYPE_CHECKING:
+    from sheepfs.api.analysis.cluster_check import CheckFindings
+    from sheepfs.cluster.cluster import Cluster
+
+__all__ = [
+    "ClusterStatus",
+    "ConsistencyReport",
+    "Health",
+    "PoolHealth",
+    "RecoveryStatus",
+    "check_consistency",
+    "get_health",
+    "get_recovery",
+    "get_status",
+]
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,6 +43,34 @@ class ClusterStatus:
     health: Health
     vdis: int
     nodes: tuple[NodeStatus, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class RecoveryStatus:
+    """The limits and the progress of recovery.
+
+    Attributes:
+        whole: None if there is nothing to recover.
+    """
+
+    setting: RecoveryRecord
+    whole: Recovery | None
+    nodes: tuple[NodeRecovery, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class ConsistencyReport:
+    """The result of a consistency check.
+
+    Attributes:
+        findings: what is wrong now, after any repair.
+        restored: objects that came back from quarantine.
+        left_alone: why some were not repaired.
+    """
+
+    findings: CheckFindings
+    restored: tuple[int, ...]
+    left_alone: tuple[str, ...]
 
 
 async def get_health(session: Session) -> Health:
@@ -44,3 +90,31 @@ async def get_status(session: Session) -> ClusterStatus:
         len(await session.catalog.vdis.all()),
         tuple(node_statuses(cluster_map, statuses)),
     )
+
+
+async def get_recovery(session: Session) -> RecoveryStatus:
+    """Ask all nodes what they have left to copy."""
+    setting = await RECOVERY.get(session)
+    nodes = node_recoveries(await session.statuses(await session.cluster_map()))
+    return RecoveryStatus(setting, whole_recovery(nodes), tuple(nodes))
+
+
+async def check_consistency(
+    cluster: Cluster, *, repair: bool = False, keep: str | None = None
+) -> ConsistencyReport:
+    """Compare the maps of all VDIs and snapshots with the objects that the nodes have.
+
+    Args:
+        repair: restore objects from quarantine, and remove those that no map names.
+        keep: "current" or "quarantined": the side that a repair keeps of an object written on both.
+    """
+    # Imported late: the health query needs none of the data path.
+    from sheepfs.api.analysis.cluster_check import ClusterCheck
+
+    check = ClusterCheck(cluster)
+    restored = await check.restore(keep) if repair else []
+    findings = await check.run()
+    if repair and not findings.clean:
+        await check.repair(findings)
+        findings = await check.run()
+    return ConsistencyReport(findings, tuple(restored), tuple(check.left_alone.values()))

@@ -185,6 +185,12 @@ async def node_details(session: Session, node: int) -> NodeDetails:
     )
 
 
+async def quarantined_objects(session: Session) -> dict[int, int]:
+    """Return how many objects each node that answers has in quarantine."""
+    statuses = await session.statuses(await session.cluster_map())
+    return {n: int(s["quarantined"]) for n, s in statuses.items() if not isinstance(s, str)}
+
+
 async def known_nodes(session: Session, ids: Iterable[int]) -> tuple[list[int], ClusterMap]:
     """Return the ids without repeats, and the map. Raises UsageError: one is not in the map."""
     nodes = list(dict.fromkeys(ids))

@@ -12,12 +12,12 @@ from console.changes import Desk
 from console.logins import Logins
 from console.outlook import Outlook
 from console.uploads import Uploads
-from console.users import UserBook, create_user
 from console.web import Web
 from console.works import Works
 from fakes.browser import Browser
 from fakes.memory_etcd import FakeEtcd
 from fakes.snapshot_taker import KEYS, put
+from sheepfs.api.console_users import UserBook, create_user
 from sheepfs.api.session import Answers, Session
 from sheepfs.api.transfer.access import Access
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup

@@ -14,12 +14,12 @@ from unittest.mock import Mock
 import pytest
 import trio
 
-from console import users
 from console.__main__ import main
 from console.logins import FREE_GUESSES, LONGEST_PAUSE_S, Logins, RefusedError
-from console.users import delete_user
 from fakes.memory_console import MAP, PASSWORD, MemoryConsole, memory_console, status
 from fakes.snapshot_taker import KEYS, put, take_snapshot
+from sheepfs.api import console_users as users
+from sheepfs.api.console_users import delete_user
 from sheepfs.api.disks import create_vdi
 from sheepfs.core.curves import HOUR, CurvePoint
 from sheepfs.core.records import EventRecord, NodeWish

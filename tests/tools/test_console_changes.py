@@ -10,12 +10,12 @@ from typing import cast
 
 import pytest
 
-from console import users
 from console.changes import OF_DISKS, Desk, Later, find_disk
 from console.outlook import Disks
 from console.pages import Relative, family
 from fakes.memory_console import no_cluster
 from fakes.sheepctl_bench import Bench
+from sheepfs.api import console_users as users
 from sheepfs.api.disks import all_vdis
 from sheepfs.api.session import Session
 from sheepfs.callbacks import read_bytes

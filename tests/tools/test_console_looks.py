@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 import trio
 
-from console import users
 from console.links import OpenLinks
 from console.looks import WANTED_S
 from fakes.memory_console import ToldSession, memory_console
 from fakes.waiting import wait_until
+from sheepfs.api import console_users as users
 from sheepfs.api.session import ask_node
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.wire import Op

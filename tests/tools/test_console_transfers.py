@@ -13,13 +13,13 @@ from typing import Any
 import pytest
 import trio
 
-from console import users
 from console.uploads import SILENT_S
 from fakes.browser import Browser
 from fakes.memory_access import MemoryAccess
 from fakes.memory_backend import MemoryCluster, memory_namespace
 from fakes.memory_console import MemoryConsole, memory_console
 from fakes.waiting import wait_until
+from sheepfs.api import console_users as users
 from sheepfs.tasks import plain_errors
 
 MIB = 1 << 20

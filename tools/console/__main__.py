@@ -65,9 +65,9 @@ async def _main(args: argparse.Namespace) -> None:
     from console.logins import Logins
     from console.outlook import Outlook
     from console.uploads import Uploads
-    from console.users import UserBook
     from console.web import Web
     from console.works import Works
+    from sheepfs.api.console_users import UserBook
     from sheepfs.api.session import open_cluster, open_session
     from sheepfs.api.transfer.access import Access
     from sheepfs.metadata.event_log import events_kept

@@ -16,7 +16,6 @@ from typing import NamedTuple
 
 import trio
 
-from sheepctl.commands.host import known_host, maintain
 from sheepfs.api.analysis.node_groups import nowhere_to_go
 from sheepfs.api.disks import (
     check_grows,
@@ -31,6 +30,7 @@ from sheepfs.api.disks import (
     trash_items,
     vdi_size,
 )
+from sheepfs.api.hosts import known_host, maintain
 from sheepfs.api.nodes import remove as take_out
 from sheepfs.api.nodes import wish
 from sheepfs.api.session import Session

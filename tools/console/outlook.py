@@ -1,4 +1,4 @@
-"""The data behind the pages, gathered with sheepctl's code."""
+"""The data behind the pages, gathered through the API."""
 
 from __future__ import annotations
 
@@ -11,22 +11,18 @@ import trio
 
 from console.links import OpenLinks
 from console.looks import CALM_S, Look
-from sheepctl.commands.events import event_names, event_text
-from sheepctl.commands.host import hosts_with
-from sheepctl.commands.scrub import scrub_state
-from sheepctl.commands.top import Top
 from sheepfs.api.analysis.health import Health, assess
 from sheepfs.api.analysis.hosts import Host
 from sheepfs.api.disks import all_vdis, trash_facts, trash_items
-from sheepfs.api.nodes import rows_of
+from sheepfs.api.events import Event, list_events
+from sheepfs.api.hosts import hosts_with
+from sheepfs.api.nodes import all_wishes, rows_of
+from sheepfs.api.scrub import scrub_state
 from sheepfs.api.session import Answers, Session
+from sheepfs.api.traffic import TrafficMonitor, get_history
 from sheepfs.core.clustermap import ClusterMap
-from sheepfs.core.curves import Curves
-from sheepfs.core.records import EventRecord, NodeWish
 from sheepfs.core.traffic import KINDS
-from sheepfs.metadata.curve_points import CurvePoints
 from sheepfs.metadata.etcd_identity import EtcdMember
-from sheepfs.metadata.event_log import EventRecords
 from sheepfs.metadata.snapshot_records import Snapshot
 
 SAMPLE_S = 1.0
@@ -82,13 +78,6 @@ class Hosts(NamedTuple):
     draining: frozenset[int]
 
 
-class Event(NamedTuple):
-    """An event, and its sentence."""
-
-    record: EventRecord
-    text: str
-
-
 class Outlook:
     """All views of one cluster.
 
@@ -106,8 +95,8 @@ class Outlook:
         self._members = Look(self.session.store.members, MEMBERS_S)
         self.events = Look(self._read_events, 4.0, lambda _: self._has_settled())
         self.hosts = Look(self._look_at_hosts, CALM_S)
-        self.curves = Look(self._read_curves, 30.0)
-        self._top = Top(self.session)
+        self.curves = Look(lambda: get_history(self.session), 30.0)
+        self._top = TrafficMonitor(self.session)
         self.told: tuple[ClusterMap, Answers] = (ClusterMap(0, ""), {})
         """What the nodes said last."""
         self._measured_at = self._heard_at = float("-inf")
@@ -200,15 +189,9 @@ class Outlook:
         counter = await catalog.store.get(catalog.keys.counter("event"))
         last = counter.value if counter else b""
         if last != self._last_event:
-            found = await EventRecords(catalog.records).list()
-            names = await event_names(self.session, found)
-            self._events = [Event(event, event_text(event, names)) for event in reversed(found)]
+            self._events = (await list_events(self.session))[::-1]
             self._last_event = last
         return self._events
-
-    async def _read_curves(self) -> Curves:
-        records = self.session.catalog.records
-        return await CurvePoints(records).all(records.clock())
 
     async def _look_at_hosts(self) -> Hosts:
         disks = await self.disks.get()
@@ -220,10 +203,7 @@ class Outlook:
             for node, status in statuses.items()
             if not isinstance(status, str) and (found := status.get("scrub"))
         }
-        catalog = self.session.catalog
-        wishes = await catalog.records.read_all(
-            catalog.keys.wishes, lambda kv: NodeWish.decode(kv.value)
-        )
+        wishes = await all_wishes(self.session)
         return Hosts(
             await hosts_with(self.session, cluster_map, statuses, names),
             scrubbing,

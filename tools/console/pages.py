@@ -7,11 +7,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from console.outlook import ClusterState, Disks, Hosts
-from sheepctl.commands.host import what_needs
 from sheepfs.api.analysis.ancestry import Branch, forest, of_vdi
 from sheepfs.api.analysis.hosts import Host
 from sheepfs.api.analysis.node_groups import holding, nowhere_to_go, removal_problem
 from sheepfs.api.analysis.recovery import Recovery, node_recoveries, whole_recovery
+from sheepfs.api.hosts import what_needs
 from sheepfs.api.nodes import without_now
 from sheepfs.api.session import Answers
 from sheepfs.core.clustermap import ClusterMap, endpoint

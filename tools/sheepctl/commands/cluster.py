@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from argparse import Namespace
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, replace
+from dataclasses import asdict
 from typing import Any
 
 import trio
@@ -13,15 +13,16 @@ import trio
 from sheepctl.commands.node import print_nodes
 from sheepctl.output import answer, print_facts, print_json, print_table, print_verdict
 from sheepctl.watch import watch
-from sheepfs.api.analysis.cluster_check import CheckFindings, ClusterCheck
-from sheepfs.api.analysis.recovery import node_recoveries, sentence, whole_recovery
-from sheepfs.api.health import ClusterStatus, get_status
+from sheepfs.api.analysis.cluster_check import CheckFindings
+from sheepfs.api.analysis.recovery import sentence
+from sheepfs.api.health import ClusterStatus, check_consistency, get_recovery, get_status
 from sheepfs.api.session import Answers, Session, open_cluster, open_session
+from sheepfs.api.settings import RECOVERY, SECURITY
 from sheepfs.api.text import printable
 from sheepfs.api.units import format_duration, format_size, parse_duration, parse_size
 from sheepfs.core.errors import TerminalError, UsageError
 from sheepfs.core.geometry import describe_oid
-from sheepfs.core.records import RecoveryRecord, SecurityRecord
+from sheepfs.core.records import RecoveryRecord
 from sheepfs.service import go_first_without_memory
 
 SHOWN = 20
@@ -46,7 +47,7 @@ async def cluster_security(arguments: Namespace) -> int:
         if arguments.limit_etcd:
             await _limit_etcd(session, statuses, is_forced=arguments.force)
         changes = {"required": arguments.require} if arguments.require or arguments.open else {}
-        setting = await session.change_setting("security", SecurityRecord(), **changes)
+        setting = await SECURITY.change(session, **changes)
     return answer(
         arguments,
         {
@@ -168,21 +169,17 @@ async def cluster_check(arguments: Namespace) -> int:
         raise UsageError("--keep goes with --repair, and is 'current' or 'quarantined'")
     go_first_without_memory()  # It takes a kilobyte for each object.
     async with open_cluster(arguments) as cluster:
-        check = ClusterCheck(cluster)
-        restored = await check.restore(keep) if arguments.repair else []
-        findings = await check.run()
-        if arguments.repair and not findings.clean:
-            await check.repair(findings)
-            findings = await check.run()
+        report = await check_consistency(cluster, repair=arguments.repair, keep=keep)
+    findings, restored = report.findings, report.restored
     if arguments.json:
         done = {"restored": [describe_oid(oid) for oid in restored]} if restored else {}
-        left = {"left_alone": list(check.left_alone.values())} if check.left_alone else {}
+        left = {"left_alone": report.left_alone} if report.left_alone else {}
         print_json({**_as_json(findings), **done, **left})
     else:
         if restored:
             print(f"{len(restored)} objects restored from quarantine")
         _print_findings(findings)
-        for reason in check.left_alone.values():
+        for reason in report.left_alone:
             print(f"left alone: {reason}")
         if (findings.diverged or findings.quarantined) and not arguments.repair:
             print("sheepctl cluster check --repair restores from quarantine")
@@ -252,7 +249,7 @@ async def cluster_recovery(arguments: Namespace) -> int:
     changes = _changes(arguments)
     async with open_session(arguments) as session:
         if changes:
-            setting = await session.change_setting("recovery", RecoveryRecord(), **changes)
+            setting = await RECOVERY.change(session, **changes)
             if arguments.json:
                 print_json(_limits(setting))
             else:
@@ -285,10 +282,7 @@ def _changes(arguments: Namespace) -> dict[str, Any]:
         changes["out_after_s"] = parse_duration(arguments.out_after, "--out-after")
     if (peer_wait := getattr(arguments, "peer_wait", None)) is not None:
         changes["peer_wait_s"] = parse_duration(peer_wait, "--peer-wait")
-    try:
-        replace(RecoveryRecord(), **changes)
-    except ValueError as error:
-        raise UsageError(str(error)) from error
+    RECOVERY.check(**changes)
     if changes and arguments.watch:
         raise UsageError("--watch only shows: set the limits first, then watch")
     return changes
@@ -296,9 +290,8 @@ def _changes(arguments: Namespace) -> dict[str, Any]:
 
 async def _show_recovery(session: Session, as_json: bool) -> bool:
     """Print the progress; return whether recovery is still running."""
-    setting = await session.setting("recovery", RecoveryRecord())
-    nodes = node_recoveries(await session.statuses(await session.cluster_map()))
-    whole = whole_recovery(nodes)
+    found = await get_recovery(session)
+    setting, nodes, whole = found.setting, found.nodes, found.whole
     if as_json:
         rows = [{**asdict(node), "left_s": node.left_s} for node in nodes]
         in_all = None if whole is None else asdict(whole)

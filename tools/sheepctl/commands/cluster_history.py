@@ -8,8 +8,8 @@ from collections.abc import Sequence
 from sheepctl.output import print_json, print_table
 from sheepfs.api.analysis.history import FIGURES, columns, pace
 from sheepfs.api.session import open_session
+from sheepfs.api.traffic import get_history
 from sheepfs.core.curves import SPANS
-from sheepfs.metadata.curve_points import CurvePoints
 
 WIDTH = 60
 """Characters of a curve."""
@@ -19,7 +19,7 @@ _BARS = " ▁▂▃▄▅▆▇█"
 async def cluster_history(arguments: Namespace) -> int:
     async with open_session(arguments) as session:
         now = session.catalog.records.clock()
-        curves = await CurvePoints(session.catalog.records).all(now)
+        curves = await get_history(session)
     span = next(span for span in SPANS if span.name == arguments.span)
     points, full = curves[span.name], pace(curves)
     if arguments.json:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from argparse import Namespace
 
-from console.users import all_users, create_user, delete_user
 from sheepctl.output import answer, print_facts, print_json, print_list, read_secret
+from sheepfs.api.console_users import all_users, create_user, delete_user
 from sheepfs.api.session import open_session
 from sheepfs.api.text import moment
 

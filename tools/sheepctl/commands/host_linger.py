@@ -14,12 +14,12 @@ from contextlib import suppress
 
 import trio
 
-from sheepctl.commands.host import hosts_with
 from sheepctl.output import answer, say
 from sheepctl.setup.enrollment import host_name
 from sheepctl.setup.host_plan import own_address
 from sheepfs.api.analysis.hosts import Host, etcd_without, is_at
 from sheepfs.api.analysis.node_groups import without
+from sheepfs.api.hosts import hosts_with
 from sheepfs.api.nodes import silent_nodes
 from sheepfs.api.session import Session, open_session
 from sheepfs.api.units import format_duration, parse_duration

@@ -17,7 +17,6 @@ from functools import partial
 
 import trio
 
-from sheepctl.commands.host import all_hosts
 from sheepctl.output import answer, say
 from sheepctl.setup.departure import (
     end_mounts,
@@ -33,6 +32,7 @@ from sheepctl.setup.steps import Step, carry_out
 from sheepfs.api.analysis.decommission import objections
 from sheepfs.api.analysis.hosts import Host, is_at
 from sheepfs.api.disks import trash_items
+from sheepfs.api.hosts import all_hosts
 from sheepfs.api.nodes import empty, remove
 from sheepfs.api.session import Session, open_session
 from sheepfs.core.clustermap import ClusterMap

@@ -17,11 +17,13 @@ from sheepfs.api.nodes import (
     list_nodes,
     node_details,
     ok_to_stop,
+    quarantined_objects,
     remove,
     set_weight,
     undrain,
 )
 from sheepfs.api.session import open_session
+from sheepfs.api.settings import FLAPPING, HUNG_DISKS, QUARANTINE
 from sheepfs.api.text import moment, time_of_day
 from sheepfs.api.units import format_duration, parse_duration
 from sheepfs.core.clustermap import NodeState
@@ -29,9 +31,6 @@ from sheepfs.core.errors import UsageError
 from sheepfs.core.outliers import SLOW_FACTOR
 from sheepfs.core.records import (
     MAX_WEIGHT,
-    DiskPatience,
-    Patience,
-    QuarantineRecord,
 )
 
 
@@ -205,8 +204,8 @@ async def node_flapping(arguments: Namespace) -> int:
     if arguments.disk is not None:
         disk_changes["limit_s"] = float(_count("--disk", arguments.disk, least=1))
     async with open_session(arguments) as session:
-        nodes = await session.change_setting("patience", Patience(), **changes)
-        disks = await session.change_setting("disk-patience", DiskPatience(), **disk_changes)
+        nodes = await FLAPPING.change(session, **changes)
+        disks = await HUNG_DISKS.change(session, **disk_changes)
     return answer(
         arguments,
         {**nodes.content(), "disk_limit_s": disks.limit_s},
@@ -226,9 +225,8 @@ async def node_quarantine(arguments: Namespace) -> int:
     if arguments.keep is not None:
         changes["keep_s"] = parse_duration(arguments.keep, "--keep")
     async with open_session(arguments) as session:
-        setting = await session.change_setting("quarantine", QuarantineRecord(), **changes)
-        statuses = await session.statuses(await session.cluster_map())
-    counts = {n: int(s["quarantined"]) for n, s in statuses.items() if not isinstance(s, str)}
+        setting = await QUARANTINE.change(session, **changes)
+        counts = await quarantined_objects(session)
     lines = [
         f"node {node} has {count} objects in quarantine"
         for node, count in sorted(counts.items())

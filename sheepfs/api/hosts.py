@@ -1,0 +1,87 @@
+"""Operations on hosts: list, check before a stop, maintenance."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+
+from sheepfs.api.analysis.hosts import Host, etcd_without, hosts_of
+from sheepfs.api.analysis.node_groups import Stopping
+from sheepfs.api.analysis.shortages import etcd_alarms
+from sheepfs.api.nodes import StopCheck, all_wishes, check_stop, say_without, wish
+from sheepfs.api.session import Answers, Session
+from sheepfs.core.clustermap import ClusterMap
+from sheepfs.core.errors import UsageError
+from sheepfs.metadata.etcd_identity import EtcdMember
+
+LONGEST_MAINTENANCE_S = 30 * 86400.0
+
+
+async def all_hosts(session: Session) -> list[Host]:
+    """Return all hosts, with what runs there."""
+    cluster_map = await session.cluster_map()
+    return await hosts_with(session, cluster_map, await session.statuses(cluster_map))
+
+
+async def hosts_with(
+    session: Session,
+    cluster_map: ClusterMap,
+    statuses: Answers,
+    names: Mapping[int, str] | None = None,
+) -> list[Host]:
+    """Like `all_hosts`, from a map and statuses that were already fetched.
+
+    Args:
+        names: VDI id -> name, if already known; reading them can be slow.
+    """
+    if names is None:
+        names = {record.id: name for name, record, _ in await session.catalog.vdis.all()}
+    used: dict[str, list[str]] = defaultdict(list)
+    for vdi, lock in (await session.catalog.vdis.locks()).items():
+        used[lock.owner.partition(":")[0]].append(names.get(vdi, f"VDI {vdi}"))
+    wishes = await all_wishes(session)
+    return hosts_of(cluster_map, statuses, await session.store.members(), used, wishes)
+
+
+async def known_host(session: Session, name: str) -> Host:
+    """Return a host by its name or address. Raises UsageError: there is none."""
+    hosts = await all_hosts(session)
+    for host in hosts:
+        if name in (host.name, host.address):
+            return host
+    raise UsageError(f"there is no host {name}; there are {', '.join(one.name for one in hosts)}")
+
+
+async def ok_to_stop(session: Session, host: Host, *, wait: bool = False) -> StopCheck:
+    """Check whether a host may be switched off now.
+
+    Args:
+        wait: first wait for the resyncs that could change the answer.
+    """
+    after = await check_stop(session, host.nodes, wait=wait)
+    problems = what_needs(host, after, await session.store.members())
+    return StopCheck(host.nodes, after, tuple(problems))
+
+
+def what_needs(host: Host, after: Stopping, members: Sequence[EtcdMember]) -> list[str]:
+    """Describe what would stop working without a host."""
+    problems = [etcd_without(members, host), *(etcd_alarms(members) if host.nodes else ())]
+    if after.stopped:
+        problems.append(say_without(after))
+    if host.disks:
+        problems.append(f"programs there have {', '.join(host.disks)} open: move or stop them")
+    return list(filter(None, problems))
+
+
+async def maintain(session: Session, host: Host, expected_s: float) -> None:
+    """Let a host be down for `expected_s` before it is given up; 0: the usual timeout.
+
+    Raises:
+        UsageError: the time is negative, or longer than 30 days.
+    """
+    if not 0 <= expected_s <= LONGEST_MAINTENANCE_S:
+        raise UsageError("maintenance lasts up to 30d")
+    nodes = (await session.cluster_map()).nodes
+    for node in host.nodes:
+        run = nodes[node].incarnation if expected_s else 0
+        await wish(session, node, maintenance_s=expected_s, maintenance_of=run)
