@@ -13,6 +13,7 @@ from dataclasses import dataclass
 
 import trio
 
+from sheepfs.api.text import excerpt
 from sheepfs.core.errors import UnreachableError, UsageError, VdiExistsError, VdiNotFoundError
 from sheepfs.core.records import Record
 from sheepfs.metadata.catalog import Catalog
@@ -64,7 +65,7 @@ async def create_user(
     """
     if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,63}", name):
         raise UsageError(
-            f"name of a user {name!r}: use up to 64 letters, digits, '.', '_', '@', '-'"
+            f"name of a user {excerpt(name)}: use up to 64 letters, digits, '.', '_', '@', '-'"
         )
     password = password or secrets.token_urlsafe(15)
     if not LEAST_PASSWORD <= len(password) <= MOST_PASSWORD or not password.isprintable():
@@ -101,7 +102,7 @@ async def delete_user(catalog: Catalog, name: str) -> None:
     async def decide(draft: Draft) -> None:
         key = catalog.keys.console_users + name
         if await draft.read(key) is None:
-            raise VdiNotFoundError(f"there is no user {name!r}: sheepctl console user list")
+            raise VdiNotFoundError(f"there is no user {excerpt(name)}: sheepctl console user list")
         draft.delete(key)
 
     await catalog.records.commit(decide)

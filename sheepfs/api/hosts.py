@@ -10,6 +10,7 @@ from sheepfs.api.analysis.node_groups import Stopping
 from sheepfs.api.analysis.shortages import etcd_alarms
 from sheepfs.api.nodes import StopCheck, all_wishes, check_stop, say_without, wish
 from sheepfs.api.session import Answers, Session
+from sheepfs.api.text import printable
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import UsageError
 from sheepfs.metadata.etcd_identity import EtcdMember
@@ -49,7 +50,8 @@ async def known_host(session: Session, name: str) -> Host:
     for host in hosts:
         if name in (host.name, host.address):
             return host
-    raise UsageError(f"there is no host {name}; there are {', '.join(one.name for one in hosts)}")
+    known = ", ".join(one.name for one in hosts)
+    raise UsageError(printable(f"there is no host {name[:255]}; there are {known}"))
 
 
 async def ok_to_stop(session: Session, host: Host, *, wait: bool = False) -> StopCheck:

@@ -9,11 +9,11 @@ from typing import Any, cast
 import trio
 
 from console.changes import Desk
+from console.jobs import Jobs
 from console.logins import Logins
 from console.outlook import Outlook
 from console.uploads import Uploads
 from console.web import Web
-from console.works import Works
 from fakes.browser import Browser
 from fakes.memory_etcd import FakeEtcd
 from fakes.snapshot_taker import KEYS, put
@@ -130,11 +130,11 @@ async def memory_console(
     ToldSession.statuses_told = {n: status(n) for n in MAP.nodes}
     session = ToldSession(cast("Etcd", etcd), KEYS, catalog, ClusterConfig(CLUSTER))
     users, outlook = UserBook(catalog), Outlook(session, "test")
-    desk, works = Desk(session, no_cluster, connect), Works(outlook.changed)
-    web = Web(outlook, desk, Logins(users), works, Uploads(connect), is_secure=is_secure)
+    desk, jobs = Desk(session, no_cluster, connect), Jobs(outlook.changed)
+    web = Web(outlook, desk, Logins(users), jobs, Uploads(connect), is_secure=is_secure)
     async with trio.open_nursery() as nursery:
         await nursery.start(users.run)
-        await nursery.start(works.run)
+        await nursery.start(jobs.run)
         nursery.start_soon(outlook.run)
         yield MemoryConsole(session, web, outlook)
         nursery.cancel_scope.cancel()

@@ -156,7 +156,7 @@ async def test_forms_that_no_page_sends_do_no_harm(console: MemoryConsole) -> No
         ("/disks", b"x" * 100_000, "too large"),
         ("/disks", b"a=1&" * 30, "cannot be read"),
         ("/disks", b"\xff\xfe", "cannot be read"),
-        ("/disks", {**token, "name": "a", "size": "1G", "copies": "many"}, "is not a number"),
+        ("/disks", {**token, "name": "a", "size": "1G", "copies": "many"}, "write a whole number"),
         ("/disks", {**token, "name": "../a", "size": "1G", "copies": "3"}, "../a"),
         ("/disks", token, "give the disk a name".capitalize()),
         ("/disks/77", {**token, "what": "delete"}, "no VDI with id 77"),

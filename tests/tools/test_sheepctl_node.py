@@ -164,7 +164,7 @@ def test_limits_for_nodes_that_come_and_go_are_shown_and_set(sheepctl: Bench) ->
     assert "500 ms more" in sheepctl.good("node flapping --slow 500").out
     shown = {"returns": 5, "longest_s": 60.0, "disk_limit_s": 30.0, "slow_s": 0.5}
     assert sheepctl.good("node flapping --json").json == shown
-    assert "--longest" in sheepctl.bad(2, "node flapping --longest -1")
+    assert "--longest" in sheepctl.bad(2, "node flapping --longest 2d")
     assert "use 1 to" in sheepctl.bad(2, "node flapping --disk 0")
 
 

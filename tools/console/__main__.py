@@ -62,11 +62,11 @@ def build_parser() -> argparse.ArgumentParser:
 
 async def _main(args: argparse.Namespace) -> None:
     from console.changes import Desk
+    from console.jobs import Jobs
     from console.logins import Logins
     from console.outlook import Outlook
     from console.uploads import Uploads
     from console.web import Web
-    from console.works import Works
     from sheepfs.api.console_users import UserBook
     from sheepfs.api.session import open_cluster, open_session
     from sheepfs.api.transfer.access import Access
@@ -85,11 +85,11 @@ async def _main(args: argparse.Namespace) -> None:
             await nursery.start(users.run)
             nursery.start_soon(outlook.run)
             desk = Desk(session, lambda: open_cluster(args), access)
-            works = Works(outlook.changed)
-            await nursery.start(works.run)
+            jobs = Jobs(outlook.changed)
+            await nursery.start(jobs.run)
             is_secure = endpoint.certificate is not None
             uploads = Uploads(desk.access)
-            web = Web(outlook, desk, Logins(users), works, uploads, is_secure=is_secure)
+            web = Web(outlook, desk, Logins(users), jobs, uploads, is_secure=is_secure)
 
             async def serve_until_stopped(
                 *, task_status: trio.TaskStatus[list[str]] = trio.TASK_STATUS_IGNORED

@@ -35,7 +35,7 @@ from sheepfs.api.nodes import remove as take_out
 from sheepfs.api.nodes import wish
 from sheepfs.api.session import Session
 from sheepfs.api.transfer.access import Access
-from sheepfs.api.units import format_size
+from sheepfs.api.units import format_size, parse_count
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.cluster.holder_requests import OnProgress
 from sheepfs.core.errors import SheepError, UsageError, VdiNotFoundError
@@ -115,10 +115,7 @@ class NamedDisk(NamedTuple):
 
 def number_in(form: Form, field: str) -> int:
     """Parse a numeric form field (UsageError)."""
-    text = form.get(field, "")
-    if not (text.isascii() and text.isdigit() and len(text) < 20):
-        raise UsageError(f"{field} {text[:50]!r} is not a number")
-    return int(text)
+    return parse_count(form.get(field, ""), field)
 
 
 async def find_disk(session: Session, vdi: int) -> NamedDisk:

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Sequence
 from typing import NamedTuple
 
 from sheepfs.api.analysis.history import FIGURES, Figure, columns
+from sheepfs.api.text import moment
 from sheepfs.core.curves import MONTH, CurvePoint, Curves, Span
 
 HEIGHT = 100
@@ -125,4 +125,4 @@ def _tooltip(
 
 def _moment(at: float, span: Span) -> str:
     """Format a time of day or, for the month chart, a date."""
-    return time.strftime("%d %b" if span == MONTH else "%H:%M", time.localtime(at))
+    return moment(at, "%d %b" if span == MONTH else "%H:%M")

@@ -9,8 +9,8 @@ from typing import Any, NamedTuple
 
 import trio
 
+from console.cached_views import CALM_S, CachedView
 from console.links import OpenLinks
-from console.looks import CALM_S, Look
 from sheepfs.api.analysis.health import Health, assess
 from sheepfs.api.analysis.hosts import Host
 from sheepfs.api.disks import all_vdis, trash_facts, trash_items
@@ -89,13 +89,15 @@ class Outlook:
         self.name = name
         self._links = OpenLinks(self._hear)
         self.session = replace(session, connect=self._links.connect)
-        self.state = Look(self._look_at_nodes, 2.0, lambda state: state.health.verdict == "ok")
-        self.traffic = Look(self._measure, 5.0, _is_idle)
-        self.disks = Look(self._list_disks, CALM_S)
-        self._members = Look(self.session.store.members, MEMBERS_S)
-        self.events = Look(self._read_events, 4.0, lambda _: self._has_settled())
-        self.hosts = Look(self._look_at_hosts, CALM_S)
-        self.curves = Look(lambda: get_history(self.session), 30.0)
+        self.state = CachedView(
+            self._look_at_nodes, 2.0, lambda state: state.health.verdict == "ok"
+        )
+        self.traffic = CachedView(self._measure, 5.0, _is_idle)
+        self.disks = CachedView(self._list_disks, CALM_S)
+        self._members = CachedView(self.session.store.members, MEMBERS_S)
+        self.events = CachedView(self._read_events, 4.0, lambda _: self._has_settled())
+        self.hosts = CachedView(self._look_at_hosts, CALM_S)
+        self.curves = CachedView(lambda: get_history(self.session), 30.0)
         self._top = TrafficMonitor(self.session)
         self.told: tuple[ClusterMap, Answers] = (ClusterMap(0, ""), {})
         """What the nodes said last."""
@@ -113,7 +115,7 @@ class Outlook:
         """Keep the views in use up to date, until cancelled."""
         async with trio.open_nursery() as nursery:
             await nursery.start(self._links.run)
-            for look in (
+            for view in (
                 self.state,
                 self.traffic,
                 self.disks,
@@ -122,20 +124,20 @@ class Outlook:
                 self.curves,
                 self._members,
             ):
-                nursery.start_soon(look.run)
+                nursery.start_soon(view.run)
             nursery.start_soon(self._watch_disks)
 
     def changed(self) -> None:
         """Invalidate the views after a change made in this console."""
         self._is_hurried = True
-        for look in (self._members, self.state, self.disks, self.events, self.hosts):
-            look.changed()
+        for view in (self._members, self.state, self.disks, self.events, self.hosts):
+            view.changed()
 
     def _hear(self) -> None:
         """A node came or went."""
         self._heard_at = trio.current_time()
-        for look in (self._members, self.state, self.events, self.hosts):
-            look.hurry()
+        for view in (self._members, self.state, self.events, self.hosts):
+            view.hurry()
 
     def _has_settled(self) -> bool:
         """Return whether the last node change is too long ago to cause more events."""

@@ -28,6 +28,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from starlette.websockets import WebSocketClose
 
 from console import charts, pages
+from console.cached_views import CachedView
 from console.changes import (
     OF_ALL,
     OF_DISKS,
@@ -43,14 +44,14 @@ from console.changes import (
     tell,
 )
 from console.forms import demand_right, is_own, read_form
+from console.jobs import Jobs
 from console.logins import Login, Logins, RefusedError
-from console.looks import Look
 from console.outlook import Outlook
 from console.pictures import Pictures
 from console.transfers import Transfers
 from console.uploads import Uploads
-from console.works import Works
 from sheepfs.api.analysis.history import pace
+from sheepfs.api.units import parse_count
 from sheepfs.core.curves import HOUR, SPANS, Span
 from sheepfs.core.errors import SheepError, UsageError
 
@@ -86,7 +87,7 @@ class Web:
         outlook: Outlook,
         desk: Desk,
         logins: Logins,
-        works: Works,
+        works: Jobs,
         uploads: Uploads,
         *,
         is_secure: bool,
@@ -94,7 +95,7 @@ class Web:
         self._outlook = outlook
         self._desk = desk
         self._logins = logins
-        self._works = works
+        self._jobs = works
         self._uploads = uploads
         self._transfers = Transfers(desk, works, uploads)
         self._cookie = "__Host-sheepfs-console" if is_secure else "sheepfs-console"
@@ -122,7 +123,7 @@ class Web:
             Route("/disks/{vdi:int}/raw", known(self._download), methods=["GET"]),
             Route("/uploads", known(self._transfers.begin), methods=["POST"]),
             Route("/uploads/{number:int}", known(self._transfers.feed), methods=["PUT"]),
-            Route("/works", known(self._stop_work), methods=["POST"]),
+            Route("/works", known(self._change_job), methods=["POST"]),
             Route("/hosts", known(news(self._hosts, see.state, see.hosts)), methods=["GET"]),
             Route("/hosts/{host}", known(host), methods=["GET"]),
             Route("/hosts/{host}", known(self._change_host), methods=["POST"]),
@@ -175,22 +176,22 @@ class Web:
 
         return endpoint
 
-    def _if_news(self, answer: Answer, *looks: Look[Any]) -> Answer:
+    def _if_news(self, answer: Answer, *views: CachedView[Any]) -> Answer:
         """Add an ETag to a page, and respond with 304 if it would not change.
 
         Args:
-            looks: the views that it shows, besides the cluster's health.
+            views: the views that it shows, besides the cluster's health.
         """
 
         async def answer_if_news(request: Request, login: Login) -> Response:
             state = self._outlook.state.peek()
-            for look in looks:
-                look.peek()
+            for view in views:
+                view.peek()
             is_well = state and state.health.verdict == "ok"
             waiting = tuple(self._uploads.waiting(login.name))
             marks = (
-                *(is_well, self._outlook.state.problem, self._works.mark, waiting),
-                *(look.mark for look in looks),
+                *(is_well, self._outlook.state.problem, self._jobs.mark, waiting),
+                *(view.mark for view in views),
             )
             shown = (str(request.url), login.token, self._started_at, marks)
             tag = f'"{hashlib.sha256(repr(shown).encode()).hexdigest()[:24]}"'
@@ -252,7 +253,7 @@ class Web:
         self, request: Request, template: str, login: Login, status: int = 200, **seen: Any
     ) -> Response:
         state = await self._outlook.state.get()
-        looks = (self._outlook.state, *seen.pop("looks", ()))
+        views = (self._outlook.state, *seen.pop("views", ()))
         notices: list[str] = []
         if "x-refresh" not in request.headers:
             # A background refresh, perhaps of another tab, must not consume the notices.
@@ -263,10 +264,10 @@ class Web:
             notices=notices,
             state=state,
             cluster=self._outlook.name,
-            works=self._works.shown(),
+            jobs=self._jobs.shown(),
             waiting=self._uploads.waiting(login.name),
-            problems=[look.problem for look in looks if look.problem],
-            old_since=min((at for look in looks if (at := look.old_since)), default=None),
+            problems=[view.problem for view in views if view.problem],
+            old_since=min((at for view in views if (at := view.old_since)), default=None),
             **{"error": "", **seen, "form": defaultdict(str, seen.get("form", {}))},
         )
         return Response(page, status, media_type="text/html")
@@ -283,7 +284,7 @@ class Web:
             request,
             "overview.html",
             login,
-            looks=(self._outlook.events,),
+            views=(self._outlook.events,),
             sentences=pages.SENTENCES,
             recovery=pages.recovery_of(state) if state else None,
             load=pages.whole_load([pages.load_of(row) for row in rows]) if traffic else None,
@@ -300,12 +301,14 @@ class Web:
         disks = await self._outlook.disks.get()
         query = request.query_params
         folder, search = query.get("in", "").strip("/"), query.get("q", "")[:200]
-        page = int(number) if (number := query.get("page", "1")).isdecimal() else 1
+        page = 1
+        with suppress(UsageError):
+            page = parse_count(query.get("page", "1"))
         return await self._page(
             request,
             "disks.html",
             login,
-            looks=(self._outlook.disks,),
+            views=(self._outlook.disks,),
             folder=folder,
             search=search,
             listing=pages.listing(disks, folder, search, page) if disks else None,
@@ -323,7 +326,7 @@ class Web:
             "disk.html",
             login,
             **{"status": 200 if disk or disks is None else 404, **more},
-            looks=(self._outlook.disks,),
+            views=(self._outlook.disks,),
             disk=disk,
             is_known=disks is not None,
             snapshots=pages.snapshots_of(disks, vdi) if disks else (),
@@ -337,7 +340,7 @@ class Web:
             request,
             "hosts.html",
             login,
-            looks=(self._outlook.hosts,),
+            views=(self._outlook.hosts,),
             zones=pages.zones(state, hosts) if state and hosts else None,
             scrubbing=hosts.scrubbing if hosts else {},
         )
@@ -352,7 +355,7 @@ class Web:
             "host.html",
             login,
             **{"status": 200 if care or hosts is None else 404, **more},
-            looks=(self._outlook.hosts,),
+            views=(self._outlook.hosts,),
             care=care,
             is_known=hosts is not None,
         )
@@ -361,7 +364,7 @@ class Web:
         disks = await self._outlook.disks.get()
         trash = sorted(disks.trash, key=lambda item: -item["deleted"]) if disks else None
         return await self._page(
-            request, "trash.html", login, looks=(self._outlook.disks,), trash=trash, **more
+            request, "trash.html", login, views=(self._outlook.disks,), trash=trash, **more
         )
 
     # -- what is changed ----------------------------------------------------------------------
@@ -397,9 +400,9 @@ class Web:
         except SheepError as error:
             return await self._disk(request, login, status=422, error=f"{error}.")
 
-    async def _stop_work(self, request: Request, login: Login) -> Response:
+    async def _change_job(self, request: Request, login: Login) -> Response:
         async def stop(form: Form) -> Done:
-            return self._works.stop(number_in(form, "work"))
+            return self._jobs.stop(number_in(form, "work"))
 
         return await self._change(request, login, stop, self._overview, then="/")
 
@@ -423,7 +426,7 @@ class Web:
             with trio.fail_after(CHANGE_S):
                 done = await change(form)
             if isinstance(done, Later):
-                self._works.start(login.name, done)
+                self._jobs.start(login.name, done)
         except Exception as raised:
             error = explain(raised)
             self._outlook.changed()

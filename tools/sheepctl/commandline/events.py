@@ -21,7 +21,7 @@ AREA = Command(
         "--since",
         metavar="TIME",
         default="1d",
-        help="how far to look back: 30m, 2h, 7d (default 1d)",
+        help="how far to look back: 30m, 2h, 7d, or a date (default 1d)",
     ),
     flag("--follow", "continue until Ctrl-C; with --json one line for each event"),
 )

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from sheepctl.commandline.command import NODES, WATCH, Area, Argument, Command, flag
+from sheepctl.commandline.command import NODES, WATCH, Area, Argument, Command, duration_in, flag
 
 NODE = Argument("node", metavar="NODE", help="its number in `sheepctl node list`", completer=NODES)
 SEVERAL = Argument(
@@ -118,17 +118,22 @@ AREA = Area(
         its disk or link takes --slow more than five times as long as its peers'.
         """,
         Argument("--returns", metavar="N", type=int, help="returns without a wait (default 3)"),
-        Argument("--longest", metavar="SECONDS", type=int, help="the longest wait (default 300)"),
+        Argument(
+            "--longest",
+            metavar="SECONDS",
+            type=duration_in("s"),
+            help="the longest wait (default 300)",
+        ),
         Argument(
             "--disk",
             metavar="SECONDS",
-            type=int,
+            type=duration_in("s"),
             help="a disk counts as hung after this long without progress (default 5)",
         ),
         Argument(
             "--slow",
             metavar="MILLISECONDS",
-            type=int,
+            type=duration_in("ms"),
             help="how much slower a node may be; 0: never take a sick node out (default 50)",
         ),
         aliases=("patience",),

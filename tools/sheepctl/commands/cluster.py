@@ -19,7 +19,13 @@ from sheepfs.api.health import ClusterStatus, check_consistency, get_recovery, g
 from sheepfs.api.session import Answers, Session, open_cluster, open_session
 from sheepfs.api.settings import RECOVERY, SECURITY
 from sheepfs.api.text import printable
-from sheepfs.api.units import format_duration, format_size, parse_duration, parse_size
+from sheepfs.api.units import (
+    format_duration,
+    format_size,
+    is_unlimited,
+    parse_duration,
+    parse_rate,
+)
 from sheepfs.core.errors import TerminalError, UsageError
 from sheepfs.core.geometry import describe_oid
 from sheepfs.core.records import RecoveryRecord
@@ -272,10 +278,10 @@ def _changes(arguments: Namespace) -> dict[str, Any]:
         changes["paused"] = bool(arguments.pause)
     if arguments.parallel is not None:
         changes["parallel"] = arguments.parallel
-    if arguments.bandwidth == "unlimited":
+    if arguments.bandwidth is not None and is_unlimited(arguments.bandwidth):
         changes["bandwidth"] = 0
     elif arguments.bandwidth is not None:
-        changes["bandwidth"] = parse_size(arguments.bandwidth, "--bandwidth")
+        changes["bandwidth"] = parse_rate(arguments.bandwidth, "--bandwidth")
         if not changes["bandwidth"]:
             raise UsageError("--bandwidth 0: use --pause to stop, or 'unlimited'")
     if arguments.out_after is not None:

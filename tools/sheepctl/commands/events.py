@@ -10,8 +10,8 @@ from collections.abc import Sequence
 from sheepctl.output import print_json
 from sheepfs.api.events import Event, follow_events, list_events
 from sheepfs.api.session import open_session
-from sheepfs.api.text import printable
-from sheepfs.api.units import format_duration, parse_duration
+from sheepfs.api.text import moment, printable
+from sheepfs.api.units import format_duration, parse_since
 from sheepfs.core.records import EventRecord
 
 WORTH_A_MARK = ("warning", "error", "critical")
@@ -26,8 +26,8 @@ async def events(arguments: Namespace) -> int:
                 print(_line(event))
         sys.stdout.flush()
 
-    span_s = parse_duration(arguments.since, "--since")
-    since = time.time() - span_s
+    now = time.time()
+    since = parse_since(arguments.since, "--since", now)
     async with open_session(arguments) as session:
         if arguments.follow:
             await follow_events(session, since, show_new)
@@ -39,7 +39,7 @@ async def events(arguments: Namespace) -> int:
         print("\n".join(map(_line, found)))
     else:
         latest = f": the last event was {_moment(kept[-1].record)}" if kept else ""
-        print(f"nothing happened in the last {format_duration(span_s)}{latest}")
+        print(f"nothing happened in the last {format_duration(now - since)}{latest}")
     return 0
 
 
@@ -51,4 +51,4 @@ def _line(event: Event) -> str:
 
 
 def _moment(event: EventRecord) -> str:
-    return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(event.at))
+    return moment(event.at, "%Y-%m-%d %H:%M:%S")

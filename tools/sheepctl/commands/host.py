@@ -13,6 +13,7 @@ from sheepfs.api.analysis.hosts import Host, metadata_hosts
 from sheepfs.api.hosts import LONGEST_MAINTENANCE_S, all_hosts, known_host, maintain, ok_to_stop
 from sheepfs.api.nodes import StopCheck
 from sheepfs.api.session import open_session
+from sheepfs.api.text import printable
 from sheepfs.api.units import format_duration, parse_duration
 from sheepfs.core.errors import UsageError
 from sheepfs.identity.roles import Role
@@ -24,7 +25,7 @@ async def host_list(arguments: Namespace) -> int:
     async with open_session(arguments) as session:
         hosts = await all_hosts(session)
     if arguments.names:
-        print("\n".join(host.name for host in hosts))
+        print("\n".join(printable(host.name) for host in hosts))
     elif arguments.json:
         print_json([host._asdict() for host in hosts])
     else:

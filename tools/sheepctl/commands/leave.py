@@ -35,6 +35,7 @@ from sheepfs.api.disks import trash_items
 from sheepfs.api.hosts import all_hosts
 from sheepfs.api.nodes import empty, remove
 from sheepfs.api.session import Session, open_session
+from sheepfs.api.text import quoted
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import TerminalError, UsageError
 from sheepfs.identity.files import KEY
@@ -91,7 +92,7 @@ async def _carry_out(arguments: Namespace, steps: Sequence[Step]) -> int:
         arguments,
         content,
         "This host is in no cluster now. It can join again, or another one.",
-        *(f"To use its disk again: rm -r {directory}/*" for directory in left_data()),
+        *(f"To use its disk again: rm -r {quoted(directory)}/*" for directory in left_data()),
     )
 
 

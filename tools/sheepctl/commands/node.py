@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from argparse import Namespace
 from collections.abc import Sequence
 from dataclasses import asdict
@@ -23,9 +22,9 @@ from sheepfs.api.nodes import (
     undrain,
 )
 from sheepfs.api.session import open_session
-from sheepfs.api.settings import FLAPPING, HUNG_DISKS, QUARANTINE
+from sheepfs.api.settings import DAY_S, FLAPPING, HUNG_DISKS, QUARANTINE
 from sheepfs.api.text import moment, time_of_day
-from sheepfs.api.units import format_duration, parse_duration
+from sheepfs.api.units import format_duration, parse_count, parse_duration, parse_number
 from sheepfs.core.clustermap import NodeState
 from sheepfs.core.errors import UsageError
 from sheepfs.core.outliers import SLOW_FACTOR
@@ -195,14 +194,14 @@ async def node_weight(arguments: Namespace) -> int:
 async def node_flapping(arguments: Namespace) -> int:
     changes: dict[str, Any] = {}
     if arguments.returns is not None:
-        changes["returns"] = _count("--returns", arguments.returns)
+        changes["returns"] = _within("--returns", arguments.returns)
     if arguments.longest is not None:
-        changes["longest_s"] = float(_count("--longest", arguments.longest))
+        changes["longest_s"] = float(_within("--longest", arguments.longest))
     if arguments.slow is not None:
-        changes["slow_s"] = _count("--slow", arguments.slow) / 1000
+        changes["slow_s"] = _within("--slow", arguments.slow) / 1000
     disk_changes: dict[str, Any] = {}
     if arguments.disk is not None:
-        disk_changes["limit_s"] = float(_count("--disk", arguments.disk, least=1))
+        disk_changes["limit_s"] = float(_within("--disk", arguments.disk, least=1))
     async with open_session(arguments) as session:
         nodes = await FLAPPING.change(session, **changes)
         disks = await HUNG_DISKS.change(session, **disk_changes)
@@ -240,27 +239,22 @@ async def node_quarantine(arguments: Namespace) -> int:
     )
 
 
-def _count(option: str, value: int, least: int = 0) -> int:
-    if not least <= value <= 86400:
-        raise UsageError(f"{option} {value}: use {least} to 86400")
+def _within(option: str, value: float, least: int = 0) -> float:
+    if not least <= value <= DAY_S:
+        raise UsageError(f"{option} {value:g}: use {least} to {DAY_S}")
     return value
 
 
 def _weight(text: str) -> float | None:
-    if text == "auto":
-        return None
     try:
-        weight = float(text)
-    except ValueError:
-        weight = math.nan
-    if not 0 <= weight < MAX_WEIGHT:
-        raise UsageError(f"weight {text!r}: give a number from 0 on, or auto")
-    return weight
+        return None if text == "auto" else parse_number(text, "weight", 0, MAX_WEIGHT)
+    except UsageError as error:
+        raise UsageError(f"{error}, or auto") from None
 
 
 def _ids(texts: Sequence[str]) -> list[int]:
     """Parse node ids (UsageError)."""
-    for text in texts:
-        if not (text.isascii() and text.isdigit() and len(text) < 10):
-            raise UsageError(f"node {text!r}: give its number, see sheepctl node list")
-    return [int(text) for text in texts]
+    try:
+        return [parse_count(text, "node") for text in texts]
+    except UsageError as error:
+        raise UsageError(f"{error}; give its number, see sheepctl node list") from None

@@ -8,7 +8,7 @@ from typing import Any
 from sheepctl.output import print_facts, print_json, print_table
 from sheepfs.api.names import find_either
 from sheepfs.api.session import ask_node, open_cluster
-from sheepfs.api.units import format_size, parse_size
+from sheepfs.api.units import format_size, parse_offset
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import UsageError
 from sheepfs.core.geometry import (
@@ -27,7 +27,7 @@ from sheepfs.volume.stored_image import Image
 
 
 async def object_locate(arguments: Namespace) -> int:
-    offset = parse_size(arguments.offset, "offset")
+    offset = parse_offset(arguments.offset, "offset")
     async with open_cluster(arguments) as cluster:
         name, record = await find_either(cluster.catalog, arguments.name)
         if offset >= record.size:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import time
 from argparse import Namespace
 from collections.abc import Sequence
@@ -12,9 +11,9 @@ from typing import Any
 from sheepctl.output import answer, print_facts, print_json, print_table
 from sheepfs.api.scrub import DamagedObject, NodeScrub, get_scrub_status, scrub_state, start_scrub
 from sheepfs.api.session import open_cluster, open_session
-from sheepfs.api.settings import MIN_RATE, SCRUB
-from sheepfs.api.text import moment, printable
-from sheepfs.api.units import format_size, parse_size
+from sheepfs.api.settings import DAY_S, MIN_RATE, SCRUB, SCRUB_DAYS
+from sheepfs.api.text import excerpt, moment, printable
+from sheepfs.api.units import format_size, parse_duration, parse_rate
 from sheepfs.core.errors import UsageError
 from sheepfs.core.geometry import BLOCK_SIZE
 
@@ -53,7 +52,7 @@ async def scrub_resume(arguments: Namespace) -> int:
 async def scrub_set(arguments: Namespace) -> int:
     changes: dict[str, Any] = {}
     if arguments.rate is not None:
-        changes["rate"] = parse_size(arguments.rate, "--rate", MIN_RATE)
+        changes["rate"] = parse_rate(arguments.rate, "--rate", MIN_RATE)
     for name in ("deep_days", "light_days"):
         text = getattr(arguments, name)
         if text is not None:
@@ -62,12 +61,10 @@ async def scrub_set(arguments: Namespace) -> int:
 
 
 def _days(option: str, text: str) -> float:
-    try:
-        days = float(text)
-    except ValueError:
-        days = math.nan
-    if not 0.001 <= days <= 3650:
-        raise UsageError(f"{option} {printable(text)}: use a number of days, 0.001 to 3650")
+    days = round(parse_duration(text, option, unit="d") / DAY_S, 9)
+    least, most = SCRUB_DAYS
+    if not least <= days <= most:
+        raise UsageError(f"{option} {excerpt(text)}: use a number of days, {least} to {most}")
     return days
 
 

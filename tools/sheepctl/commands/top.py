@@ -10,6 +10,7 @@ import trio
 from sheepctl.output import print_json, print_table
 from sheepctl.watch import watch
 from sheepfs.api.session import open_session
+from sheepfs.api.text import printable
 from sheepfs.api.traffic import TrafficMonitor
 from sheepfs.core.traffic import KINDS
 
@@ -37,7 +38,7 @@ def _cells(row: dict[str, Any]) -> tuple[str, ...]:
 def _print(found: dict[str, Any]) -> None:
     print_table(("NODE", *_COLUMNS), ((row["node"], *_cells(row)) for row in found["nodes"]))
     for node, problem in found["problems"].items():
-        print(f"node {node} did not report: {problem}")
+        print(f"node {node} did not report: {printable(problem)}")
     print()
     busy = [row for row in found["vdis"] if any(_is_busy(row[kind]) for kind in KINDS)]
     print_table(

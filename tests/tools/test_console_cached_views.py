@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 import trio
 
+from console.cached_views import WANTED_S
 from console.links import OpenLinks
-from console.looks import WANTED_S
 from fakes.memory_console import ToldSession, memory_console
 from fakes.waiting import wait_until
 from sheepfs.api import console_users as users

@@ -35,7 +35,7 @@ CALM_S = 10.0
 Seen = TypeVar("Seen")
 
 
-class Look(Generic[Seen]):
+class CachedView(Generic[Seen]):
     """One view of the cluster.
 
     Args:
@@ -71,14 +71,14 @@ class Look(Generic[Seen]):
                 await self._hurry.wait()
             self._hurry = trio.Event()
             began_at = trio.current_time()
-            await self._look(began_at)
+            await self._poll(began_at)
             self._tried_at = began_at
             self._news.set()
             self._news = trio.Event()
             with trio.move_on_after(self._every_s):
                 await self._hurry.wait()
 
-    async def _look(self, began_at: float) -> None:
+    async def _poll(self, began_at: float) -> None:
         try:
             with trio.fail_after(PATIENCE_S):
                 seen = await self._fetch()

@@ -1,0 +1,121 @@
+"""Background jobs: they outlive the request that started them, and show on all pages.
+
+Always holds:
+- Jobs end with the console; an interrupted one leaves nothing half done that looks complete.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable
+from dataclasses import dataclass, field
+from itertools import count
+
+import trio
+
+from console.changes import Done, Later, explain, tell
+from sheepfs.core.errors import UsageError
+
+MOST = 20
+"""Jobs running at a time."""
+SHOWN_S = 60.0
+"""How long a finished job is still shown."""
+
+
+@dataclass(slots=True, eq=False)
+class Job:
+    """A background job.
+
+    Attributes:
+        what: half a sentence: `copying vm1.raw`.
+        done: of `total` steps or bytes.
+        outcome: a sentence, once it has ended.
+    """
+
+    number: int
+    user: str
+    what: str
+    done: int = 0
+    total: int = 0
+    outcome: str = ""
+    is_failed: bool = False
+    ended_at: float = 0.0
+    scope: trio.CancelScope = field(default_factory=trio.CancelScope)
+
+    @property
+    def percent(self) -> int:
+        """Its progress."""
+        return 100 * self.done // self.total if self.total else 0
+
+    def progress(self, done: int, total: int) -> None:
+        """Record progress."""
+        self.done, self.total = done, total
+
+
+class Jobs:
+    """The jobs that users have started in this console.
+
+    Args:
+        on_end: called when one has ended.
+    """
+
+    def __init__(self, on_end: Callable[[], None]) -> None:
+        self._on_end = on_end
+        self._numbers = count(1)
+        self._jobs: dict[int, Job] = {}
+        self._nursery: trio.Nursery | None = None
+
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Run jobs until cancelled."""
+        async with trio.open_nursery() as self._nursery:
+            task_status.started()
+            await trio.sleep_forever()
+
+    def start(self, user: str, later: Later) -> Job:
+        """Start a job. Raises UsageError if too many are running."""
+        assert self._nursery is not None
+        if sum(not one.outcome for one in self._jobs.values()) >= MOST:
+            raise UsageError("too much is under way: try again when something is done")
+        job = Job(next(self._numbers), user, later.what)
+        self._jobs[job.number] = job
+        self._nursery.start_soon(self._do, job, later)
+        return job
+
+    def stop(self, number: int) -> Done:
+        """Cancel a job. Raises UsageError if it is not running."""
+        job = self._jobs.get(number)
+        if job is None or job.outcome:
+            raise UsageError("that is not under way any more")
+        job.scope.cancel()
+        return Done(f"gave up {job.what}")
+
+    async def _do(self, job: Job, later: Later) -> None:
+        done = Done("")
+        try:
+            with job.scope:
+                done = await later.do(job.progress)
+        except Exception as raised:
+            job.is_failed = True
+            job.outcome = f"{later.what} failed: {explain(raised)}"
+        else:
+            if done.text:
+                tell(job.user, done)
+                job.outcome = f"{job.user} {done.text}"
+            else:
+                job.outcome = f"{later.what} was given up"
+        job.ended_at = trio.current_time()
+        self._on_end()
+
+    def shown(self) -> list[Job]:
+        """Return running and recently finished jobs, newest first."""
+        now = trio.current_time()
+        self._jobs = {
+            number: one
+            for number, one in self._jobs.items()
+            if not one.outcome or now - one.ended_at < SHOWN_S
+        }
+        return [*reversed(self._jobs.values())]
+
+    @property
+    def mark(self) -> Hashable:
+        """A value that changes whenever pages need redrawing."""
+        return tuple((one.number, one.percent, one.outcome) for one in self.shown())
