@@ -1,4 +1,4 @@
-"""Operations on disks, shared by sheepctl and the console."""
+"""The steps below the operations of vdis.py, snapshots.py and trash.py, and their values."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from sheepfs.api.session import Session
 from sheepfs.api.units import format_size, parse_size
+from sheepfs.cluster.birth import AS_USUAL, ORIGIN, Birth
 from sheepfs.cluster.holder_requests import delete_vdi
 from sheepfs.core.errors import ProtocolError, UsageError
 from sheepfs.core.names import check_copies, check_vdi_name, check_vdi_size, snapshot_file
@@ -38,6 +39,7 @@ def vdi_facts(name: str, record: VdiRecord, holder: str = "") -> dict[str, Any]:
     facts = record.content()
     for internal in ("generation", "maps"):
         del facts[internal]
+    facts["attributes"] = {key: text for key, text in record.attributes.items() if key != ORIGIN}
     return {"name": name, **facts, "held_by": holder or None}
 
 
@@ -49,7 +51,15 @@ async def all_vdis(catalog: Catalog) -> list[dict[str, Any]]:
     return [vdi_facts(name, record, holders.get(record.id, "")) for name, record, _ in found]
 
 
-async def create_vdi(session: Session, name: str, size: int, copies: int) -> VdiRecord:
+async def create_vdi(
+    session: Session,
+    name: str,
+    size: int,
+    copies: int,
+    birth: Birth = AS_USUAL,
+    *,
+    checks_etcd: bool = True,
+) -> VdiRecord:
     """Create an empty VDI; missing folders are made, too.
 
     Raises:
@@ -58,9 +68,12 @@ async def create_vdi(session: Session, name: str, size: int, copies: int) -> Vdi
     """
     check_vdi_name(name)
     check_copies(copies)
-    await session.refuse_restored()
+    if checks_etcd:
+        await session.refuse_restored()
     await session.catalog.entries.make_way(name, os.getuid(), os.getgid())
-    return await session.catalog.vdis.create(name, size, copies, 0o600, os.getuid(), os.getgid())
+    return await session.catalog.vdis.create(
+        name, size, copies, birth.mode, os.getuid(), os.getgid(), birth.reserved, birth.attributes
+    )
 
 
 def read_iops(text: str) -> int:
@@ -93,18 +106,18 @@ def check_grows(name: str, record: VdiRecord, size: int, otherwise: str) -> None
         )
 
 
-async def rename_vdi(catalog: Catalog, old: str, new: str) -> None:
+async def rename_vdi(catalog: Catalog, old: str, new: str, vdi: int = 0) -> None:
     """Rename a VDI to an unused name, creating missing folders (UsageError)."""
     check_vdi_name(new)
     await catalog.entries.make_way(new, os.getuid(), os.getgid())
-    await catalog.vdis.rename(old, new)
+    await catalog.vdis.rename(old, new, vdi=vdi)
 
 
-async def clone(cluster: Cluster, source: int, new: str) -> Attributes:
+async def clone(cluster: Cluster, source: int, new: str, birth: Birth = AS_USUAL) -> Attributes:
     """Clone a VDI or a snapshot (UsageError)."""
     check_vdi_name(new)
     await cluster.catalog.entries.make_way(new, os.getuid(), os.getgid())
-    return await cluster.clone(source, new)
+    return await cluster.clone(source, new, birth)
 
 
 async def delete(

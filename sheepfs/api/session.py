@@ -175,10 +175,16 @@ async def open_session(arguments: Namespace) -> AsyncIterator[Session]:
         yield session
 
 
-def open_cluster(arguments: Namespace) -> AbstractAsyncContextManager[Cluster]:
-    """Connect as a mount does, with a lease in etcd and links to all nodes."""
+def open_cluster(
+    arguments: Namespace, program: str = "sheepctl"
+) -> AbstractAsyncContextManager[Cluster]:
+    """Connect as a mount does, with a lease in etcd and links to all nodes.
+
+    Args:
+        program: others see it as the holder of a disk, after the host and the process id.
+    """
     # Imported late: many commands need etcd alone, and are fast without it.
     from sheepfs.cluster.connecting import connect
 
-    owner = f"{socket.gethostname()}:{os.getpid()}:sheepctl"
+    owner = f"{socket.gethostname()}:{os.getpid()}:{program}"
     return connect(arguments.etcd, arguments.cluster, owner)

@@ -373,8 +373,7 @@ class Cluster:
         if isinstance(item.record, SnapshotRecord):
             await self._snapshots.clone_snapshot(item.record, name, birth)
         else:
-            what = "clone" if birth == AS_USUAL else "clone as"
-            await self._at_holder(vdi, what, {"name": name, **birth.encode()})
+            await self._at_holder(vdi, birth.clone_request, {"name": name, **birth.encode()})
         self._listing.forget()
         record, _ = await self.catalog.vdis.get(name)
         return self._attributes(ListedFile(name, record, name))

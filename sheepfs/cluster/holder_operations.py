@@ -57,17 +57,20 @@ class HolderOperations:
         self._sharing = sharing or Sharing()
         self._catalog = catalog
         self._attachments = attachments
+
+        async def clone(volume: Volume, words: Mapping[str, str], _: OnProgress) -> None:
+            await snapshots.clone(volume, words["name"], Birth.decode(words))
+
         self._operations: dict[str, _Operation] = {
             "snapshot": lambda volume, words, _: snapshots.snapshot(volume, words["tag"]),
-            "clone": lambda volume, words, _: snapshots.clone(volume, words["name"]),
+            "clone": clone,
             # Separate names make older mounts refuse these instead of ignoring the `Birth`.
             "snapshot as": lambda volume, words, _: snapshots.snapshot(
                 volume, words["tag"], Birth.decode(words)
             ),
             "snapshot group": lambda volume, words, _: groups.take(volume, decode_group(words)),
-            "clone as": lambda volume, words, _: snapshots.clone(
-                volume, words["name"], Birth.decode(words)
-            ),
+            "clone as": clone,
+            "clone with size and mode": clone,
             "freeze": lambda volume, words, _: snapshots.freeze(volume),
             "flatten": lambda volume, words, on_progress: rewriting.flatten(volume, on_progress),
             "copies": lambda volume, words, on_progress: rewriting.change_copies(

@@ -18,6 +18,7 @@ from contextlib import suppress
 import trio
 
 from sheepfs.core.errors import (
+    ErrorCode,
     HeldElsewhereError,
     ProtocolError,
     RetryableError,
@@ -35,6 +36,8 @@ log = logging.getLogger(__name__)
 
 DONE = "done"
 ERROR = "error: "
+_ABOUT_ERROR = ("error code", "error holder")
+"""Arguments that the server adds to a request that failed."""
 ANSWER_POLL_S = 1.0
 """If a watch misses it: a holder soon takes back a disk that it has offered."""
 ANSWER_TIMEOUT_S = 30.0
@@ -61,7 +64,17 @@ class NoAnswerError(UnreachableError):
 
 
 class RefusedByHolderError(SheepError):
-    """The request failed on the other host; the message gives the reason."""
+    """The request failed on the other host; the message gives the reason.
+
+    Args:
+        code: of the error there; older versions do not send it.
+    """
+
+    def __init__(self, message: str, code: str = "", owner: str = "") -> None:
+        super().__init__(message)
+        self.owner = owner
+        with suppress(ValueError):
+            self.code = ErrorCode(code)
 
 
 def ignore_progress(done: int, total: int) -> None:
@@ -129,7 +142,8 @@ async def ask(
                     if request.outcome == DONE:
                         return
                     if request.outcome:
-                        raise RefusedByHolderError(request.outcome.removeprefix(ERROR))
+                        code, owner = (request.arguments.get(key, "") for key in _ABOUT_ERROR)
+                        raise RefusedByHolderError(request.outcome.removeprefix(ERROR), code, owner)
                     if await is_free():
                         raise RetryableError("it was detached before the holder answered")
             raise NoAnswerError(f"its host did not answer within {ANSWER_TIMEOUT_S:g} s")
@@ -175,7 +189,12 @@ async def ask_to_release(catalog: Catalog, vdi: int, what: str, timeout_s: float
 
 
 async def delete_vdi(
-    catalog: Catalog, name: str, keep_s: float = TRASH_KEEP_S, *, vdi: int = 0
+    catalog: Catalog,
+    name: str,
+    keep_s: float = TRASH_KEEP_S,
+    *,
+    vdi: int = 0,
+    with_snapshots: bool = False,
 ) -> None:
     """Delete a VDI, also one that a mount is just resyncing.
 
@@ -185,12 +204,12 @@ async def delete_vdi(
     Raises: HeldElsewhereError, VdiNotFoundError.
     """
     try:
-        await catalog.vdis.delete(name, keep_s=keep_s, vdi=vdi)
+        await catalog.vdis.delete(name, keep_s=keep_s, vdi=vdi, with_snapshots=with_snapshots)
     except HeldElsewhereError as error:
         record, _ = await catalog.vdis.get(name)
         if error.purpose != Purpose.RESYNC or not await make_way(catalog, record.id):
             raise
-        await catalog.vdis.delete(name, keep_s=keep_s, vdi=vdi)
+        await catalog.vdis.delete(name, keep_s=keep_s, vdi=vdi, with_snapshots=with_snapshots)
 
 
 class RequestServer:
@@ -260,6 +279,8 @@ class RequestServer:
                 except SheepError as error:
                     log.warning("%s of %s requested remotely: %s", request.what, of, error)
                     outcome = ERROR + str(error)
+                    about = dict(zip(_ABOUT_ERROR, (error.code, error.holder or ""), strict=True))
+                    latest = dataclasses.replace(latest, arguments={**latest.arguments, **about})
                 await self._tell(key, dataclasses.replace(latest, outcome=outcome))
         except SheepError as error:
             log.warning("request %s: %s", key, error)

@@ -246,10 +246,10 @@ class Snapshots:
         attributes = birth.attributes_after(source.attributes)
         ident = birth.reserved or await self._catalog.vdis.new_id()
         (layer,) = await layers.make(ident, source.family, source.copies)
-        now = time.time()
+        now, size = time.time(), max(source.size, birth.size)
         return VdiRecord(
-            ident, source.size, source.copies, layer, source.map, source.family, parent=parent,
-            mode=source.mode | 0o200, uid=source.uid, gid=source.gid, created=now, modified=now,
+            ident, size, source.copies, layer, source.map, source.family, parent=parent,
+            mode=birth.mode, uid=source.uid, gid=source.gid, created=now, modified=now,
             changed=now, maps=source.maps, allocated=source.allocated,
             attributes=attributes, generation=generation,
         )  # fmt: skip

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Sequence
-from enum import IntEnum
+from enum import IntEnum, StrEnum
 from typing import ClassVar
 
 MALFORMED = (ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError)
@@ -40,16 +40,57 @@ class Status(IntEnum):
     WRONG_CLUSTER = 33
 
 
-class SheepError(Exception):
-    """Root of all errors of sheepfs. `str(error)` is a sentence for people."""
+class ErrorCode(StrEnum):
+    """What went wrong, for programs. A code keeps its meaning; docs/python.md explains each."""
 
+    NOT_FOUND = "not_found"
+    EXISTS = "exists"
+    CONFLICT = "conflict"
+    NOT_EMPTY = "not_empty"
+    IN_USE = "in_use"
+    PROTECTED = "protected"
+    READ_ONLY = "read_only"
+    INVALID = "invalid"
+    DENIED = "denied"
+    WRONG_CLUSTER = "wrong_cluster"
+    CLOSED = "closed"
+    UNAVAILABLE = "unavailable"
+    OUTCOME_UNKNOWN = "outcome_unknown"
+    FENCED = "fenced"
+    NO_SPACE = "no_space"
+    CORRUPT = "corrupt"
+    DATA_LOST = "data_lost"
+    IO_ERROR = "io_error"
+    PROTOCOL = "protocol"
+    FAILED = "failed"
+
+
+class SheepError(Exception):
+    """Root of all errors of sheepfs. `str(error)` is a sentence for people.
+
+    Attributes:
+        code: what went wrong, for programs.
+    """
+
+    code: ErrorCode = ErrorCode.FAILED
     status: ClassVar[Status] = Status.IO_ERROR
     errno: ClassVar[int] = errno.EIO
+
+    @property
+    def retry(self) -> bool:
+        """Whether the same request may succeed later, and is safe to repeat."""
+        return self.code in (ErrorCode.UNAVAILABLE, ErrorCode.IN_USE)
+
+    @property
+    def holder(self) -> str | None:
+        """Who uses the VDI (`host:pid:mountpoint`), if that is the cause and is known."""
+        return getattr(self, "owner", "") or None
 
 
 class RetryableError(SheepError):
     """The operation may succeed when the cluster has moved on."""
 
+    code = ErrorCode.UNAVAILABLE
     status = Status.BUSY
     errno = errno.EAGAIN
 
@@ -106,6 +147,7 @@ class OutcomeUnknownError(SheepError):
     Not a `RetryableError`: neither ignoring it nor retrying is safe.
     """
 
+    code = ErrorCode.OUTCOME_UNKNOWN
     errno = errno.ETIMEDOUT
 
 
@@ -117,6 +159,7 @@ class HeldElsewhereError(RetryableError):
         purpose: what its lock says that it is held for; empty if there is no lock.
     """
 
+    code = ErrorCode.IN_USE
     errno = errno.EBUSY
 
     def __init__(self, message: str, owner: str = "", purpose: str = "") -> None:
@@ -132,22 +175,27 @@ class TerminalError(SheepError):
 class FencedError(TerminalError):
     """Another holder took the VDI over; this one may never write again."""
 
+    code = ErrorCode.FENCED
     status = Status.FENCED
 
 
 class ObjectNotFoundError(TerminalError):
     """The replica has no such object."""
 
+    code = ErrorCode.DATA_LOST
     status = Status.NOT_FOUND
 
 
 class LostWritesError(TerminalError):
     """What was written and not yet flushed may be gone: every node that had it was lost."""
 
+    code = ErrorCode.DATA_LOST
+
 
 class CorruptError(TerminalError):
     """A checksum does not match. `blocks` are the numbers of the bad blocks of the object."""
 
+    code = ErrorCode.CORRUPT
     status = Status.CORRUPT
 
     def __init__(self, message: str, blocks: Sequence[int] = ()) -> None:
@@ -158,6 +206,7 @@ class CorruptError(TerminalError):
 class NoSpaceError(TerminalError):
     """Only the reserve is left on the disk."""
 
+    code = ErrorCode.NO_SPACE
     status = Status.NO_SPACE
     errno = errno.ENOSPC
 
@@ -165,12 +214,14 @@ class NoSpaceError(TerminalError):
 class DiskError(TerminalError):
     """The disk failed; the node leaves the cluster."""
 
+    code = ErrorCode.IO_ERROR
     status = Status.IO_ERROR
 
 
 class UsageError(SheepError):
     """The caller's request is invalid."""
 
+    code = ErrorCode.INVALID
     status = Status.BAD_REQUEST
     errno = errno.EINVAL
 
@@ -178,28 +229,50 @@ class UsageError(SheepError):
 class WrongClusterError(UsageError):
     """The peer or the data directory belongs to another cluster or format."""
 
+    code = ErrorCode.WRONG_CLUSTER
     status = Status.WRONG_CLUSTER
 
 
 class NoCertificateError(UsageError):
     """Only programs with a certificate of the cluster are let in."""
 
+    code = ErrorCode.DENIED
+
 
 class VdiNotFoundError(UsageError):
     """No VDI has that name."""
 
+    code = ErrorCode.NOT_FOUND
     errno = errno.ENOENT
 
 
 class VdiExistsError(UsageError):
     """A VDI with that name exists."""
 
+    code = ErrorCode.EXISTS
     errno = errno.EEXIST
+
+
+class ConflictError(VdiExistsError):
+    """What was asked for exists, but is not as requested."""
+
+    code = ErrorCode.CONFLICT
+
+
+class StillHeldError(UsageError):
+    """The request is for a VDI that nobody uses, and this one is in use."""
+
+    code = ErrorCode.IN_USE
+
+    def __init__(self, message: str, owner: str = "") -> None:
+        super().__init__(message)
+        self.owner = owner
 
 
 class FolderNotEmptyError(UsageError):
     """There are names in the folder."""
 
+    code = ErrorCode.NOT_EMPTY
     errno = errno.ENOTEMPTY
 
 
@@ -220,17 +293,21 @@ class SnapshotExistsError(VdiExistsError):
 class SnapshotProtectedError(UsageError):
     """The snapshot is not to be deleted."""
 
+    code = ErrorCode.PROTECTED
     errno = errno.EPERM
 
 
 class ReadOnlyError(UsageError):
     """A snapshot never changes."""
 
+    code = ErrorCode.READ_ONLY
     errno = errno.EROFS
 
 
 class ProtocolError(SheepError):
     """The peer sent bytes that are not this protocol; the connection ends."""
+
+    code = ErrorCode.PROTOCOL
 
 
 _BY_STATUS: dict[Status, type[SheepError]] = {

@@ -7,6 +7,7 @@ Source: docs/snapshots.md.
 from __future__ import annotations
 
 import dataclasses
+import shlex
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -31,6 +32,16 @@ from sheepfs.turns import in_turns
 
 def _day(seconds: float) -> str:
     return time.strftime("%Y-%m-%d %H:%M", time.localtime(seconds))
+
+
+def check_deletable(file: str, record: SnapshotRecord) -> None:
+    """Raise SnapshotProtectedError if a snapshot is protected, or locked."""
+    if record.protected:
+        raise SnapshotProtectedError(
+            f"snapshot {file!r} is protected: sheepctl snapshot unprotect {shlex.quote(file)}"
+        )
+    if record.lock.holds(time.time()):
+        raise SnapshotProtectedError(f"snapshot {file!r} is locked until {_day(record.lock.until)}")
 
 
 SnapshotChange = Callable[[SnapshotRecord], SnapshotRecord]
@@ -208,16 +219,7 @@ class SnapshotRecords:
                 raise SnapshotNotFoundError(
                     f"{snapshot_file(vdi_name, tag)!r} is another snapshot by now"
                 )
-            if record.protected:
-                file = snapshot_file(vdi_name, tag)
-                raise SnapshotProtectedError(
-                    f"snapshot {file!r} is protected: sheepctl snapshot unprotect {file}"
-                )
-            if record.lock.holds(time.time()):
-                raise SnapshotProtectedError(
-                    f"snapshot {snapshot_file(vdi_name, tag)!r} is locked until"
-                    f" {_day(record.lock.until)}"
-                )
+            check_deletable(snapshot_file(vdi_name, tag), record)
             key = keys.snapshot(record.vdi, tag)
             draft.unchanged(key, revision)
             draft.delete(key)

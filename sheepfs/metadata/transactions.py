@@ -71,7 +71,9 @@ class Draft:
     def put(self, key: str, value: Record | bytes = b"", lease: int = 0) -> None:
         """Set a key; some are marks, and have no value."""
         content = value.encode() if isinstance(value, Record) else value
-        self._changes.append(Put(key, content, lease))
+        # etcd refuses a transaction that names a key twice, as two requests for a reclaim would.
+        if (put := Put(key, content, lease)) not in self._changes:
+            self._changes.append(put)
 
     def delete(self, key: str) -> None:
         """Remove a key."""

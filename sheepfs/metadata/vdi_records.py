@@ -10,7 +10,7 @@ Source: docs/etcd.md.
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 
 from sheepfs.core.errors import HeldElsewhereError, VdiExistsError, VdiNotFoundError
 from sheepfs.core.geometry import copies_of
@@ -21,14 +21,27 @@ from sheepfs.core.names import (
     check_copies,
     check_vdi_name,
     check_vdi_size,
+    snapshot_file,
 )
-from sheepfs.core.records import LockRecord, NameRecord, Purpose, RetiredRecord, VdiRecord
+from sheepfs.core.records import (
+    LockRecord,
+    NameRecord,
+    Purpose,
+    RetiredRecord,
+    SnapshotRecord,
+    VdiRecord,
+)
 from sheepfs.metadata.claims import Claims
 from sheepfs.metadata.followed import Followed
 from sheepfs.metadata.layer_records import LayerRecords
+from sheepfs.metadata.snapshot_records import check_deletable
 from sheepfs.metadata.transactions import Draft, Records
 from sheepfs.metadata.trash_records import TRASH_KEEP_S, TrashRecords
 from sheepfs.metadata.vdi_names import VdiNames
+
+SNAPSHOTS_AT_ONCE = 50
+"""Deleted in the transaction of their VDI: each takes two changes, and etcd allows 128."""
+SNAPSHOT_BYTES_AT_ONCE = 256 << 10
 
 VdiChange = Callable[[VdiRecord], VdiRecord]
 
@@ -224,13 +237,14 @@ class VdiRecords:
         return await self._records.commit(decide)
 
     async def rename(
-        self, old: str, new: str, replace: bool = False, keep_s: float = TRASH_KEEP_S
+        self, old: str, new: str, replace: bool = False, keep_s: float = TRASH_KEEP_S, vdi: int = 0
     ) -> None:
         """Give a VDI another name, attached or not; its id and its snapshots stay.
 
         Args:
             replace: Delete the VDI that has the new name, as `delete` with `lives_on`.
             keep_s: How long a VDI that is replaced can be restored.
+            vdi: The expected id; 0: any.
 
         Raises:
             VdiNotFoundError: there is no `old`.
@@ -242,6 +256,8 @@ class VdiRecords:
 
         async def decide(draft: Draft) -> None:
             record, revision = await self.get(old)
+            if vdi not in (0, record.id):
+                raise VdiNotFoundError(f"{old!r} is another VDI by now")
             if old == new:
                 return
             replaced = await draft.get(keys.vdi(new), VdiRecord) if replace else None
@@ -260,7 +276,13 @@ class VdiRecords:
         await self._records.commit(decide)
 
     async def delete(
-        self, name: str, keep_s: float = TRASH_KEEP_S, *, lives_on: bool = False, vdi: int = 0
+        self,
+        name: str,
+        keep_s: float = TRASH_KEEP_S,
+        *,
+        lives_on: bool = False,
+        vdi: int = 0,
+        with_snapshots: bool = False,
     ) -> VdiRecord:
         """Put a VDI into the trash. Its snapshots stay, and keep its name while there are any.
 
@@ -269,10 +291,12 @@ class VdiRecords:
             lives_on: A VDI in use only loses its name, like an unlinked open file, and moves to the
                 trash when it is released (`bury`).
             vdi: The expected id; 0: any.
+            with_snapshots: As many of them as fit into the transaction go too.
 
         Raises:
             VdiNotFoundError: no VDI has that name, or another one.
             HeldElsewhereError: a mount holds it, or may, and `lives_on` is false.
+            SnapshotProtectedError: `with_snapshots`, and one of them is protected.
         """
 
         async def decide(draft: Draft) -> VdiRecord:
@@ -281,7 +305,9 @@ class VdiRecords:
                 raise VdiNotFoundError(f"{name!r} is another VDI by now")
             draft.unchanged(self._keys.vdi(name), revision)
             draft.delete(self._keys.vdi(name))
-            await self._remove(name, record, keep_s, draft, lives_on=lives_on)
+            await self._remove(
+                name, record, keep_s, draft, lives_on=lives_on, with_snapshots=with_snapshots
+            )
             return record
 
         return await self._records.commit(decide)
@@ -337,7 +363,14 @@ class VdiRecords:
         return await self._records.commit(decide)
 
     async def _remove(
-        self, name: str, record: VdiRecord, keep_s: float, draft: Draft, *, lives_on: bool
+        self,
+        name: str,
+        record: VdiRecord,
+        keep_s: float,
+        draft: Draft,
+        *,
+        lives_on: bool,
+        with_snapshots: bool = False,
     ) -> bool:
         """Draft the deletion of a VDI, except for its record's own key.
 
@@ -347,6 +380,8 @@ class VdiRecords:
         keys = self._keys
         await draft.read(keys.vdi_name(record.id))
         snapshots, _ = await self._records.store.list(keys.snapshots_of(record.id))
+        if with_snapshots:
+            snapshots = self._remove_snapshots(name, snapshots, keep_s, draft)
         if snapshots:
             draft.put(keys.retired_name(name), RetiredRecord(record.id))
         lock = await draft.read(keys.lock(record.id))
@@ -367,3 +402,20 @@ class VdiRecords:
             draft.delete(keys.vdi_name(record.id))
         self._trash.put(name, "", record, keep_s, draft)
         return bool(snapshots)
+
+    def _remove_snapshots(
+        self, name: str, snapshots: Sequence[KeyValue], keep_s: float, draft: Draft
+    ) -> list[KeyValue]:
+        """Draft the deletion of a VDI's snapshots; return those that do not fit."""
+        left, size_bytes = [], 0
+        for count, kv in enumerate(snapshots):
+            tag, record = kv.key.rpartition("/")[2], SnapshotRecord.decode(kv.value)
+            check_deletable(snapshot_file(name, tag), record)
+            size_bytes += len(kv.value)
+            if count < SNAPSHOTS_AT_ONCE and size_bytes <= SNAPSHOT_BYTES_AT_ONCE:
+                draft.unchanged(kv.key, kv.mod_revision)
+                draft.delete(kv.key)
+                self._trash.put(name, tag, record, keep_s, draft)
+            else:
+                left.append(kv)
+        return left

@@ -1,0 +1,147 @@
+"""What the operations on disks, snapshots and the trash return.
+
+Sizes are in bytes, times in seconds since 1970. A field called `record` is the stored form, for
+the project's own front ends: it is not public.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Self
+
+from sheepfs.core.names import user_attributes
+from sheepfs.core.records import OpenerRecord, SnapshotRecord, TrashRecord, VdiRecord
+from sheepfs.metadata.snapshot_records import Snapshot
+
+
+@dataclass(frozen=True, slots=True)
+class VdiInfo:
+    """A disk as it was read."""
+
+    name: str
+    id: int
+    """Never changes, and is never given out again."""
+    size: int
+    allocated: int
+    """In each copy, as of the last flush."""
+    copies: int
+    mode: int
+    uid: int
+    gid: int
+    created: float
+    modified: float
+    iops: int
+    """The limit; 0: none."""
+    bandwidth: int
+    """The limit in bytes per second; 0: none."""
+    attributes: Mapping[str, str] = field(hash=False)
+    held_by: str | None
+    """`host:pid:mountpoint` of its writer."""
+    record: VdiRecord = field(repr=False, compare=False)
+
+    @classmethod
+    def of(cls, name: str, record: VdiRecord, holder: str = "") -> Self:
+        """Describe a stored record."""
+        return cls(
+            name, record.id, record.size, record.allocated, record.copies, record.mode, record.uid,
+            record.gid, record.created, record.modified, record.iops, record.bandwidth,
+            user_attributes(record.attributes), holder or None, record,
+        )  # fmt: skip
+
+
+@dataclass(frozen=True, slots=True)
+class SnapshotInfo:
+    """A snapshot as it was read."""
+
+    name: str
+    """Its file in the mount: `vm1@daily.raw`."""
+    id: int
+    tag: str
+    vdi_name: str
+    vdi_id: int
+    vdi_deleted: bool
+    size: int
+    allocated: int
+    copies: int
+    created: float
+    protected: bool
+    locked_until: float
+    """It cannot be deleted before then; 0: no such lock."""
+    attributes: Mapping[str, str] = field(hash=False)
+    record: SnapshotRecord = field(repr=False, compare=False)
+
+    @classmethod
+    def of(cls, found: Snapshot, vdi_deleted: bool = False) -> Self:
+        """Describe a stored record."""
+        record = found.record
+        return cls(
+            found.file, record.id, found.tag, found.vdi_name, record.vdi, vdi_deleted, record.size,
+            record.allocated, record.copies, record.created, record.protected, record.locked_until,
+            user_attributes(record.attributes), record,
+        )  # fmt: skip
+
+
+@dataclass(frozen=True, slots=True)
+class SpaceUsed:
+    """The data of a disk, in each copy."""
+
+    allocated: int
+    exclusive: int
+    """What its deletion would give back."""
+    shared: int
+    """With snapshots and clones."""
+
+
+@dataclass(frozen=True, slots=True)
+class VdiDetails:
+    """A disk, with what takes more requests to find out."""
+
+    vdi: VdiInfo
+    snapshots: tuple[str, ...]
+    """Their tags."""
+    openers: tuple[OpenerRecord, ...]
+    """The mounts that have it open for writing, or locked against writers."""
+    last_holder: str
+    """Its holder, also one whose lock has expired; empty if it was released."""
+    space: SpaceUsed | None
+    """None if the storage daemons cannot tell."""
+
+
+@dataclass(frozen=True, slots=True)
+class Deleted:
+    """A disk or snapshot that was deleted."""
+
+    name: str
+    id: int
+    kept_snapshots: tuple[str, ...] = ()
+    """The names of its snapshots that stay, and keep its name taken."""
+    deleted_snapshots: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Unlocked:
+    """The outcome of taking a disk from its holder."""
+
+    name: str
+    taken_from: str | None
+    held_by: str | None = None
+    """A holder that was spared, because it is not the one that was named."""
+
+
+@dataclass(frozen=True, slots=True)
+class TrashItem:
+    """A deleted disk or snapshot that can be restored."""
+
+    id: int
+    name: str
+    kind: str
+    """`vdi` or `snapshot`."""
+    size: int | None
+    """None if a newer version wrote its record."""
+    allocated: int | None
+    deleted: float
+    until: float | None
+    """When it goes for good; None while it is in use."""
+    in_use: bool
+    record: TrashRecord = field(repr=False, compare=False)

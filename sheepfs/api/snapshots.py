@@ -1,0 +1,345 @@
+"""Take, find, protect and delete snapshots; clone and roll back.
+
+A snapshot is addressed by its exact name (`vm1@daily.raw`, `vm1.raw@daily`) or by its id. Every
+operation raises SnapshotNotFoundError when its snapshot is not there; see also vdis.py.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, nullcontext, suppress
+from typing import TYPE_CHECKING
+
+from sheepfs.api import disks, vdis
+from sheepfs.api.analysis.ancestry import Branch, forest, of_vdi, with_snapshots
+from sheepfs.api.client import Client
+from sheepfs.api.exist_ok import check_same, make_or_find
+from sheepfs.api.feedback import note
+from sheepfs.api.names import find_snapshot, snapshot_name
+from sheepfs.api.records import Deleted, SnapshotInfo, VdiInfo
+from sheepfs.api.vdis import Ref
+from sheepfs.cluster.birth import AS_USUAL, Birth
+from sheepfs.core.errors import ConflictError, SnapshotNotFoundError, UsageError, VdiNotFoundError
+from sheepfs.core.names import check_tag, check_vdi_name, check_vdi_size, snapshot_file
+from sheepfs.core.snapshot_lock import UNLOCKED, SnapshotLock
+from sheepfs.metadata.snapshot_records import Snapshot
+from sheepfs.metadata.trash_records import TRASH_KEEP_S
+
+if TYPE_CHECKING:
+    from sheepfs.api.guest_agent import Frozen
+    from sheepfs.cluster.group_snapshots import Wanted
+
+
+async def get(client: Client, snapshot: Ref) -> SnapshotInfo:
+    """Return a snapshot."""
+    if isinstance(snapshot, str):
+        return await _described(client, await client.catalog.snapshots.get(*_parts(snapshot)))
+    for found in await client.catalog.snapshots.all():
+        if found.record.id == snapshot:
+            return await _described(client, found)
+    raise SnapshotNotFoundError(f"there is no snapshot with id {snapshot}")
+
+
+def _parts(text: str) -> tuple[str, str]:
+    name, tag = snapshot_name(text)
+    check_vdi_name(name)
+    check_tag(tag)
+    return name, tag
+
+
+async def resolve(client: Client, text: str) -> SnapshotInfo:
+    """Return a snapshot by a name as people type it: `vm1@daily` or `snap-0…`."""
+    return await _described(client, await find_snapshot(client.catalog, text))
+
+
+async def _described(client: Client, found: Snapshot) -> SnapshotInfo:
+    try:
+        await vdis.get(client, found.record.vdi)
+    except VdiNotFoundError:
+        return SnapshotInfo.of(found, vdi_deleted=True)
+    return SnapshotInfo.of(found)
+
+
+async def get_either(client: Client, item: Ref) -> VdiInfo | SnapshotInfo:
+    """Return a disk or a snapshot; their ids come from one counter (VdiNotFoundError)."""
+    if isinstance(item, str):
+        return await (get(client, item) if "@" in item else vdis.get(client, item))
+    try:
+        return await vdis.get(client, item)
+    except VdiNotFoundError:
+        with suppress(SnapshotNotFoundError):
+            return await get(client, item)
+        raise
+
+
+async def list_all(
+    client: Client, vdi: Ref | None = None, attributes: Mapping[str, str | None] | None = None
+) -> list[SnapshotInfo]:
+    """Return all snapshots, or those of one disk, which may be deleted; by name.
+
+    Args:
+        attributes: see `vdis.list_all`.
+    """
+    catalog = client.catalog
+    if vdi is None:
+        found = await catalog.snapshots.all()
+    else:
+        found = await catalog.snapshots.of(await _id_of(client, vdi))
+    living = {record.id for _, record, _ in await catalog.vdis.all()}
+    listed = [SnapshotInfo.of(each, each.record.vdi not in living) for each in found]
+    return [each for each in listed if vdis.has_attributes(each.attributes, attributes)]
+
+
+async def _id_of(client: Client, vdi: Ref) -> int:
+    number = vdi if isinstance(vdi, int) else await client.catalog.names.id_of(vdi)
+    if number is None:
+        raise VdiNotFoundError(f"there is no VDI {vdi!r}, and no snapshot of one")
+    return number
+
+
+async def tree(client: Client, vdi: Ref | None = None) -> list[Branch]:
+    """Return which snapshot, disk or clone was made from which."""
+    trees = forest(await client.catalog.vdis.all(), await client.catalog.snapshots.all())
+    return with_snapshots(trees) if vdi is None else of_vdi(trees, await _id_of(client, vdi))
+
+
+def default_tag() -> str:
+    """Return the tag of a snapshot that was given none: the local date and time."""
+    return time.strftime("%Y-%m-%d-%H%M%S")
+
+
+async def create(
+    client: Client,
+    vdi: Ref,
+    tag: str | None = None,
+    *,
+    attributes: Mapping[str, str] | None = None,
+    exist_ok: bool = False,
+    birth: Birth = AS_USUAL,
+) -> SnapshotInfo:
+    """Take a snapshot of a disk, also of one that is being written to; see `create_group`.
+
+    Args:
+        birth: see `vdis.create`.
+    """
+    from sheepfs.cluster.group_snapshots import Wanted
+
+    tag = default_tag() if tag is None else tag
+    wanted = Wanted(tag, vdis.born_with(birth, None, attributes))
+    return (await take(client, {vdi: wanted}, exist_ok=exist_ok))[0]
+
+
+async def create_group(
+    client: Client,
+    group: Sequence[Ref],
+    tag: str | None = None,
+    *,
+    attributes: Mapping[str, str] | None = None,
+    exist_ok: bool = False,
+    freeze: str | None = None,
+) -> list[SnapshotInfo]:
+    """Take a snapshot of each of several disks as of one instant, or of none.
+
+    Args:
+        attributes: instead of those of the disk.
+        exist_ok: return the snapshots if all disks have one with that tag and these attributes.
+        freeze: the socket of a QEMU guest agent, which freezes the guest's file systems meanwhile.
+
+    Raises:
+        SnapshotExistsError: the tag is taken; ConflictError if despite `exist_ok`.
+        UsageError: a bad tag, or the disks are in use on different hosts.
+    """
+    from sheepfs.cluster.group_snapshots import Wanted
+
+    tag = default_tag() if tag is None else tag
+    wanted = Wanted(tag, vdis.born_with(AS_USUAL, None, attributes))
+    return await take(client, dict.fromkeys(group, wanted), exist_ok=exist_ok, freeze=freeze)
+
+
+async def take(
+    client: Client,
+    group: Mapping[Ref, Wanted],
+    *,
+    exist_ok: bool = False,
+    freeze: str | None = None,
+) -> list[SnapshotInfo]:
+    """Do `create_group` with a tag, an id and unchecked attributes for each disk."""
+    if not group:
+        raise UsageError("give at least one VDI")
+    for one in group.values():
+        check_tag(one.tag)
+    wanted = {(await vdis.get(client, vdi)).id: one for vdi, one in group.items()}
+
+    async def existing() -> list[SnapshotInfo]:
+        found = [
+            SnapshotInfo.of(each)
+            for vdi, one in wanted.items()
+            for each in await client.catalog.snapshots.of(vdi)
+            if each.tag == one.tag
+        ]
+        if not found:
+            raise SnapshotNotFoundError("the snapshot was deleted just when it was made")
+        return found
+
+    async def find() -> list[SnapshotInfo]:
+        found = await existing()
+        if len(found) < len(wanted):
+            raise ConflictError(f"{found[0].name!r} exists, but not all of these VDIs have one")
+        for each in found:
+            check_same(each, wanted[each.vdi_id].birth.attributes, origin=None)
+        return found
+
+    async def make() -> list[SnapshotInfo]:
+        await _capture(client, wanted, freeze)
+        return await existing()
+
+    return await make_or_find(make, find, exist_ok)
+
+
+async def _capture(client: Client, group: Mapping[int, Wanted], freeze: str | None) -> None:
+    freezing: AbstractAsyncContextManager[Frozen | None] = nullcontext()
+    if freeze:
+        from sheepfs.api.guest_agent import frozen
+
+        freezing = frozen(freeze)
+    async with client.connect() as cluster, freezing as guest:
+        if len(group) == 1:
+            ((vdi, one),) = group.items()
+            await cluster.snapshot(vdi, one.tag, one.birth)
+        else:
+            await cluster.snapshot_group(group)
+    if guest is not None and guest.thawed_early:
+        note("the guest thawed too early: the snapshot is like a disk after a power failure")
+
+
+async def clone(
+    client: Client,
+    source: Ref,
+    name: str,
+    *,
+    size: int | None = None,
+    mode: int | None = None,
+    attributes: Mapping[str, str] | None = None,
+    exist_ok: bool = False,
+    birth: Birth = AS_USUAL,
+) -> VdiInfo:
+    """Clone a disk or a snapshot. One transaction makes it, with size, mode and attributes.
+
+    Args:
+        size: at least that of the source; None: that of the source.
+        mode: None: 0600, whatever the source has.
+        attributes: instead of those of the source.
+        exist_ok: return a disk of that name that is a clone of this source, and as requested.
+        birth: see `vdis.create`.
+
+    Raises:
+        VdiExistsError: the name is taken; ConflictError if despite `exist_ok`.
+        UsageError: a bad argument.
+    """
+    check_vdi_name(name)
+    check_vdi_size(size or 0)
+    birth = vdis.born_with(birth, mode, attributes)
+    origin = await get_either(client, source)
+
+    async def make() -> VdiInfo:
+        if size is not None and size < origin.size:
+            raise UsageError(f"a clone of {origin.name} has at least its {origin.size} bytes")
+        larger = size if size is not None and size > origin.size else 0
+        async with client.connect() as cluster:
+            cluster.names_changed()  # The source may be too new for its cached listing.
+            wanted = birth._replace(size=larger, origin=origin.id)
+            made = await disks.clone(cluster, origin.id, name, wanted)
+        return await vdis.get(client, made.id)
+
+    async def find() -> VdiInfo:
+        found = await vdis.get(client, name)
+        check_same(found, attributes, origin.id, size=size, mode=mode)
+        return found
+
+    return await make_or_find(make, find, exist_ok)
+
+
+async def rollback(client: Client, vdi: Ref, snapshot: Ref) -> VdiInfo:
+    """Roll a disk back to one of its snapshots, given by its tag or its id.
+
+    Raises:
+        HeldElsewhereError: the disk is in use.
+    """
+    found = await vdis.get(client, vdi)
+    for each in await client.catalog.snapshots.of(found.id):
+        if snapshot in (each.tag, each.record.id):
+            async with client.connect() as cluster:
+                await cluster.rollback(found.id, each.record)
+            return await vdis.get(client, found.id)
+    if isinstance(snapshot, str):
+        raise SnapshotNotFoundError(f"there is no snapshot {snapshot_file(found.name, snapshot)!r}")
+    raise SnapshotNotFoundError(f"{found.name} has no snapshot with id {snapshot}")
+
+
+async def delete(
+    client: Client, snapshot: Ref, *, keep_s: float = TRASH_KEEP_S, missing_ok: bool = False
+) -> Deleted | None:
+    """Put a snapshot into the trash; see `vdis.delete`. Raises SnapshotProtectedError."""
+    try:
+        found = await get(client, snapshot)
+        await client.catalog.snapshots.delete(found.vdi_name, found.tag, keep_s, item=found.id)
+    except SnapshotNotFoundError:
+        if not missing_ok:
+            raise
+        # Only if it is gone: it may have been renamed since it was found.
+        with suppress(SnapshotNotFoundError):
+            return await delete(client, snapshot, keep_s=keep_s)
+        return None
+    client.on_change()
+    return Deleted(found.name, found.id)
+
+
+async def rename(client: Client, snapshot: Ref, tag: str) -> SnapshotInfo:
+    """Give a snapshot another tag. Raises SnapshotExistsError."""
+    check_tag(tag)
+    found = await get(client, snapshot)
+    await client.catalog.snapshots.rename(found.vdi_name, found.tag, tag)
+    client.on_change()
+    return await get(client, snapshot_file(found.vdi_name, tag))
+
+
+async def set_attributes(
+    client: Client, snapshot: Ref, changes: Mapping[str, str | None]
+) -> SnapshotInfo:
+    """Set user attributes, all or none of them; None removes one. Raises UsageError."""
+    found = await get(client, snapshot)
+    await client.catalog.set_attributes(found.name, changes)
+    client.on_change()
+    return await get(client, found.name)
+
+
+async def protect(
+    client: Client, snapshot: Ref, *, until: float | None = None, final: bool = False
+) -> SnapshotInfo:
+    """Protect a snapshot from deletion, until `unprotect` or until a time.
+
+    Args:
+        final: the protection can only be extended; needs `until`.
+
+    Raises:
+        SnapshotProtectedError: a final protection ends later.
+    """
+    if final and until is None:
+        raise UsageError("a final protection needs an end")
+    found, now = await get(client, snapshot), time.time()
+    if until is None:
+        await client.catalog.snapshots.protect(found.vdi_name, found.tag, True)
+    else:
+        lock = SnapshotLock(now, until, now if final else 0.0)
+        await client.catalog.snapshots.lock(found.vdi_name, found.tag, lock)
+    return await get(client, found.name)
+
+
+async def unprotect(client: Client, snapshot: Ref) -> SnapshotInfo:
+    """End a snapshot's protection. Raises SnapshotProtectedError: it is final."""
+    found = await get(client, snapshot)
+    if found.record.lock != UNLOCKED:
+        await client.catalog.snapshots.lock(found.vdi_name, found.tag, UNLOCKED)
+    await client.catalog.snapshots.protect(found.vdi_name, found.tag, False)
+    return await get(client, found.name)

@@ -1,0 +1,365 @@
+"""Find, create, change and delete disks.
+
+A disk is addressed by its exact name or by its id. Every operation raises UnreachableError when
+etcd does not answer, and VdiNotFoundError when its disk is not there.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import TYPE_CHECKING, TypeAlias
+
+from sheepfs.api import disks
+from sheepfs.api.client import Client
+from sheepfs.api.exist_ok import check_same, make_or_find
+from sheepfs.api.feedback import note, steps
+from sheepfs.api.names import find_vdi, vdi_only
+from sheepfs.api.records import Deleted, SpaceUsed, Unlocked, VdiDetails, VdiInfo
+from sheepfs.api.text import printable
+from sheepfs.cluster.birth import AS_USUAL, Birth
+from sheepfs.cluster.holder_requests import OnProgress, delete_vdi
+from sheepfs.core.errors import (
+    SheepError,
+    SnapshotNotFoundError,
+    StillHeldError,
+    UsageError,
+    VdiNotFoundError,
+)
+from sheepfs.core.geometry import OBJECT_SIZE
+from sheepfs.core.names import DELETED, check_copies, check_vdi_name, check_vdi_size
+from sheepfs.core.records import LockRecord, VdiRecord
+from sheepfs.metadata.catalog import with_texts
+from sheepfs.metadata.snapshot_records import check_deletable
+from sheepfs.metadata.trash_records import TRASH_KEEP_S
+
+if TYPE_CHECKING:
+    from sheepfs.api.analysis.replica_check import Report
+
+Ref: TypeAlias = str | int
+"""An exact name, or an id."""
+
+DEFAULT_COPIES = 3
+
+
+async def get(client: Client, vdi: Ref) -> VdiInfo:
+    """Return a disk."""
+    if isinstance(vdi, str):
+        check_vdi_name(vdi_only(vdi))
+    name, record, _ = await client.catalog.vdis.find(vdi)
+    if name.startswith(DELETED):
+        raise VdiNotFoundError(f"VDI {record.id} is deleted, and in the trash")
+    return await _with_holder(client, name, record)
+
+
+async def resolve(client: Client, text: str) -> VdiInfo:
+    """Return a disk by a name as people type it: `vm1`, `vm1.raw` or `vol-0…`."""
+    return await _with_holder(client, *await find_vdi(client.catalog, text))
+
+
+async def _with_holder(client: Client, name: str, record: VdiRecord) -> VdiInfo:
+    catalog = client.catalog
+    locks = await catalog.store.get(catalog.keys.lock(record.id))
+    lock = locks and catalog.records.parsed(locks, lambda kv: LockRecord.decode(kv.value))
+    return VdiInfo.of(name, record, lock.owner if lock else "")
+
+
+async def list_all(
+    client: Client, folder: str = "", attributes: Mapping[str, str | None] | None = None
+) -> list[VdiInfo]:
+    """Return the disks in a folder and below it, by name.
+
+    Args:
+        attributes: only disks that have all of these; None stands for any value.
+
+    Raises:
+        VdiNotFoundError: there is no such folder.
+    """
+    catalog, folder = client.catalog, folder.strip("/")
+    prefix = f"{folder}/" if folder else ""
+    holders = {vdi: lock.owner for vdi, lock in (await catalog.vdis.locks()).items()}
+    found = [
+        VdiInfo.of(name, record, holders.get(record.id, ""))
+        for name, record, _ in sorted(await catalog.vdis.all(), key=lambda item: item[0])
+        if name.startswith(prefix)
+    ]
+    if folder and not found and await catalog.entries.get(folder) is None:
+        raise VdiNotFoundError(f"there is no folder {printable(folder)!r}")
+    return [vdi for vdi in found if has_attributes(vdi.attributes, attributes)]
+
+
+def has_attributes(found: Mapping[str, str], wanted: Mapping[str, str | None] | None) -> bool:
+    """Return whether all wanted attributes are there; None stands for any value."""
+    return all(key in found and text in (None, found[key]) for key, text in (wanted or {}).items())
+
+
+async def details(client: Client, vdi: Ref) -> VdiDetails:
+    """Return a disk with its snapshots, its users and the space that it takes."""
+    found, catalog = await get(client, vdi), client.catalog
+    return VdiDetails(
+        found,
+        tuple(snapshot.tag for snapshot in await catalog.snapshots.of(found.id)),
+        tuple(await catalog.claims.openers(found.id)),
+        await catalog.claims.holder(found.record),
+        await _space(client, found.record),
+    )
+
+
+async def _space(client: Client, record: VdiRecord) -> SpaceUsed | None:
+    # Imported late: shell completion lists disks, so this module must load fast.
+    from sheepfs.cluster.space_used import space_of
+
+    try:
+        async with client.connect() as cluster:
+            roots = await cluster.catalog.roots.of(record.family)
+            space = await space_of(cluster.router, roots, record.map)
+    except SheepError:
+        return None
+    return None if space is None else SpaceUsed(space.allocated, space.exclusive, space.shared)
+
+
+async def create(
+    client: Client,
+    name: str,
+    size: int,
+    *,
+    copies: int = DEFAULT_COPIES,
+    mode: int | None = None,
+    attributes: Mapping[str, str] | None = None,
+    exist_ok: bool = False,
+    birth: Birth = AS_USUAL,
+) -> VdiInfo:
+    """Create an empty disk, with its mode and attributes, in one transaction.
+
+    Missing folders are made first.
+
+    Args:
+        mode: None: 0600.
+        exist_ok: return a disk of that name that is as requested.
+        birth: for a service: a reserved id, and attributes that may be internal.
+
+    Raises:
+        VdiExistsError: the name is taken; ConflictError if despite `exist_ok`.
+        UsageError: a bad argument, or etcd was restored from older data.
+    """
+    check_vdi_name(name)
+    check_vdi_size(size)
+    check_copies(copies)
+    birth = born_with(birth, mode, attributes)
+
+    async def make() -> VdiInfo:
+        record = await disks.create_vdi(
+            client.session, name, size, copies, birth, checks_etcd=client.checks_etcd
+        )
+        client.on_change()
+        return VdiInfo.of(name, record)
+
+    async def find() -> VdiInfo:
+        found = await get(client, name)
+        wanted = {"size": size, "copies": copies, "mode": mode}
+        check_same(found, attributes, origin=None, **wanted)
+        return found
+
+    return await make_or_find(make, find, exist_ok)
+
+
+def born_with(birth: Birth, mode: int | None, attributes: Mapping[str, str] | None) -> Birth:
+    """Check a user's mode and attributes, and add them to `birth` (UsageError)."""
+    if mode is not None:
+        if not 0 <= mode <= 0o777:
+            raise UsageError(f"mode {mode:#o}: use 0 to 0o777")
+        birth = birth._replace(mode=mode)
+    if attributes is not None:
+        birth = birth._replace(attributes=with_texts(birth.attributes or {}, attributes))
+    return birth
+
+
+async def note_missing_nodes(client: Client, vdi: VdiInfo) -> None:
+    """Tell the user if the cluster is too small for a disk's copies."""
+    nodes = len((await client.session.cluster_map()).nodes)
+    if nodes < vdi.copies:
+        note(
+            f"the cluster has {nodes} nodes; {vdi.name} will have fewer than {vdi.copies} copies"
+            " until there are more"
+        )
+
+
+async def resize(
+    client: Client,
+    vdi: Ref,
+    size: int,
+    *,
+    shrink: bool = False,
+    otherwise: str = "pass shrink=True if you mean that",
+) -> VdiInfo:
+    """Grow a disk, also one in use; with `shrink`, cut off what lies beyond `size`.
+
+    Args:
+        otherwise: ends the message that refuses a smaller size (UsageError).
+    """
+    check_vdi_size(size)
+    found = await get(client, vdi)
+    if not shrink:
+        disks.check_grows(found.name, found.record, size, otherwise)
+    async with client.connect() as cluster:
+        # Another program may have grown it further meanwhile.
+        await (cluster.resize if shrink else cluster.grow)(found.id, size)
+    return await get(client, found.id)
+
+
+async def limit(
+    client: Client, vdi: Ref, *, iops: int | None = None, bandwidth: int | None = None
+) -> VdiInfo:
+    """Limit a disk's requests and bytes per second. 0: unlimited. None: unchanged."""
+    if iops:
+        disks.read_iops(str(iops))
+    if bandwidth:
+        disks.read_bandwidth(f"{bandwidth}B")
+    found = await get(client, vdi)
+    if iops is None and bandwidth is None:
+        return found
+    async with client.connect() as cluster:
+        await cluster.limit(found.id, iops, bandwidth)
+    return await get(client, found.id)
+
+
+async def rename(client: Client, vdi: Ref, new: str) -> VdiInfo:
+    """Rename a disk, also one in use; missing folders are made. Raises VdiExistsError."""
+    found = await get(client, vdi)
+    await disks.rename_vdi(client.catalog, found.name, new, found.id)
+    client.on_change()
+    return await get(client, found.id)
+
+
+async def rename_folder(client: Client, old: str, new: str) -> None:
+    """Rename a folder with its contents; missing folders are made. Raises VdiExistsError."""
+    check_vdi_name(new)
+    await client.catalog.entries.make_way(new, os.getuid(), os.getgid())
+    await client.catalog.entries.rename(old, new)
+    client.on_change()
+
+
+async def set_attributes(client: Client, vdi: Ref, changes: Mapping[str, str | None]) -> VdiInfo:
+    """Set user attributes, all or none of them; None removes one. Raises UsageError."""
+    found = await get(client, vdi)
+    await client.catalog.set_attributes(found.id, changes)
+    client.on_change()
+    return await get(client, found.id)
+
+
+async def delete(
+    client: Client,
+    vdi: Ref,
+    *,
+    keep_s: float = TRASH_KEEP_S,
+    with_snapshots: bool = False,
+    missing_ok: bool = False,
+) -> Deleted | None:
+    """Put a disk into the trash. Returns None if there was nothing to delete.
+
+    Args:
+        keep_s: how long it can be restored; 0: not at all.
+        with_snapshots: they go too, which frees the name; also those of a disk that is deleted
+            already. What does not fit into the disk's transaction follows it, and a repeated call
+            finishes that.
+
+    Raises:
+        HeldElsewhereError: it is in use; nothing was deleted.
+        SnapshotProtectedError: one of the snapshots is protected; nothing was deleted.
+    """
+    try:
+        return await _delete(client, vdi, keep_s, with_snapshots)
+    except VdiNotFoundError:
+        # Only if it is gone: it may have been renamed since it was found.
+        if not missing_ok:
+            raise
+        with suppress(VdiNotFoundError):
+            return await _delete(client, vdi, keep_s, with_snapshots)
+        return None
+    finally:
+        client.on_change()
+
+
+async def _delete(client: Client, vdi: Ref, keep_s: float, with_snapshots: bool) -> Deleted:
+    catalog = client.catalog
+    try:
+        found = await get(client, vdi)
+    except VdiNotFoundError:
+        number = vdi if isinstance(vdi, int) else await catalog.names.id_of(vdi)
+        before = await catalog.snapshots.of(number) if with_snapshots and number else []
+        if not before:
+            raise
+        name, number = before[0].vdi_name, before[0].record.vdi
+        for snapshot in before:
+            check_deletable(snapshot.file, snapshot.record)
+    else:
+        name, number = found.name, found.id
+        before = await catalog.snapshots.of(number) if with_snapshots else []
+        await delete_vdi(catalog, name, keep_s, vdi=number, with_snapshots=with_snapshots)
+    left = await catalog.snapshots.of(number)
+    if not with_snapshots:
+        return Deleted(name, number, kept_snapshots=tuple(each.file for each in left))
+    for each in left:
+        with suppress(SnapshotNotFoundError):
+            await catalog.snapshots.delete(name, each.tag, keep_s, item=each.record.id)
+    return Deleted(name, number, deleted_snapshots=tuple(each.file for each in before))
+
+
+async def unlock(
+    client: Client, vdi: Ref, *, force: bool = False, holder: str | None = None
+) -> Unlocked:
+    """Take a disk from its holder at once: fence it at every node, then remove its lock.
+
+    Args:
+        force: take it from whoever has it.
+        holder: take it only from this host, or this `host:pid:mountpoint`. Any other holder is
+            spared, so a late retry does no harm.
+
+    Raises:
+        UsageError: it has a holder, and neither is given.
+        HeldElsewhereError: it changed hands just now.
+    """
+    found, catalog = await get(client, vdi), client.catalog
+    # Read before the holder: if the disk changes hands in between, the lock does not match.
+    lock = await catalog.store.get(catalog.keys.lock(found.id))
+    owner = await catalog.claims.holder(found.record)
+    if not owner or holder not in (None, owner, owner.partition(":")[0]):
+        return Unlocked(found.name, None, owner or None)
+    if holder is None and not force:
+        raise StillHeldError(
+            f"{found.name} is in use by {owner}, whose writes would fail: add --force if it is dead"
+            " or should lose the VDI",
+            owner,
+        )
+    seen = None if holder is None else lock.create_revision if lock else 0
+    async with client.connect() as cluster:
+        return Unlocked(found.name, await cluster.attachments.take_from_holder(found.id, seen))
+
+
+async def check(client: Client, vdi: Ref, *, deep: bool = False) -> Report:
+    """Compare all replicas of a disk; with `deep`, read every byte of each."""
+    from sheepfs.api.analysis.replica_check import Checker
+
+    return await Checker(client.session, (await get(client, vdi)).record, deep).run()
+
+
+async def flatten(client: Client, vdi: Ref, on_progress: OnProgress | None = None) -> VdiInfo:
+    """Make a clone independent of its origin. Progress goes to `feedback` by default."""
+    found = await get(client, vdi)
+    async with client.connect() as cluster:
+        with steps(f"flattening {found.name}", OBJECT_SIZE) as shown:
+            await cluster.flatten(found.id, on_progress or shown)
+    return await get(client, found.id)
+
+
+async def set_copies(
+    client: Client, vdi: Ref, copies: int, on_progress: OnProgress | None = None
+) -> VdiInfo:
+    """Change a disk's number of replicas, which copies all its data once; see `flatten`."""
+    check_copies(copies)
+    found = await get(client, vdi)
+    async with client.connect() as cluster:
+        with steps(f"copying {found.name}", OBJECT_SIZE) as shown:
+            await cluster.change_copies(found.id, copies, on_progress or shown)
+    return await get(client, found.id)
