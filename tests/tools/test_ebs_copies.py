@@ -12,10 +12,10 @@ import pytest
 import trio
 from botocore.exceptions import ClientError
 
-from ebs import pulls
 from ebs.other_region import OtherRegion, RegionRefusedError
 from fakes.aws_client import KEY, SECRET
 from fakes.sheepctl_bench import Bench
+from sheepfs.api import snapshot_pull
 from sheepfs.api.ebs_records import RegionRecord
 from sheepfs.api.pending_snapshots import BLOCK, LOOK_S
 from sheepfs.api.regions import add_region
@@ -193,7 +193,7 @@ def test_what_no_other_try_mends_fails_and_says_what_to_do() -> None:
 def test_a_key_that_is_refused_is_waited_for_and_then_no_more(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(pulls, "PATIENCE_S", 3 * LOOK_S)
+    monkeypatch.setattr(snapshot_pull, "PATIENCE_S", 3 * LOOK_S)
 
     async def story(shop: Shop, direct: Direct, office: Office) -> None:
         source = await changed(shop, [0], b"a")

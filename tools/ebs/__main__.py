@@ -101,7 +101,7 @@ def build_parser() -> argparse.ArgumentParser:
 def _check(args: argparse.Namespace) -> None:
     """Check the endpoint, the region and zone names, and the mount. Raises UsageError."""
     from sheepfs.api.ebs_settings import check_name
-    from sheepfs.mount.mountpoint import connection_at, resolve
+    from sheepfs.api.mounts import check_mount
 
     find_endpoint(args)
     try:
@@ -109,8 +109,7 @@ def _check(args: argparse.Namespace) -> None:
             check_name(name)
     except ValueError as error:
         raise UsageError(f"invalid region or zone name: {error}") from error
-    if connection_at(resolve(str(args.mountpoint))) is None:
-        raise UsageError(f"{args.mountpoint} is not a sheepfs mount: sheepfs {args.mountpoint}")
+    check_mount(args.mountpoint)
 
 
 async def _main(args: argparse.Namespace) -> None:

@@ -2,21 +2,18 @@
 
 from __future__ import annotations
 
-import time
-from dataclasses import replace
 from typing import Any
 
 from ebs.api_errors import invalid
 from ebs.once import make_once
-from ebs.other_region import Source
-from ebs.resources import GIB, Call, Service, description, tags_of
+from ebs.resources import Call, Service, description, tags_of
 from ebs.snapshot_actions import begin_once
 from ebs.tags import specified
 from ebs.volume_actions import check_encryption
-from sheepfs.api.ebs_records import PendingFacts, SnapshotFacts, facts_of, with_facts
+from sheepfs.api.ebs_records import SnapshotFacts, with_facts
 from sheepfs.api.regions import find_region
+from sheepfs.api.snapshot_pull import last_copy
 from sheepfs.cluster.birth import Birth
-from sheepfs.metadata.snapshot_records import Snapshot
 
 
 async def copy_snapshot(service: Service, call: Call) -> dict[str, Any]:
@@ -40,7 +37,7 @@ async def copy_snapshot(service: Service, call: Call) -> dict[str, Any]:
 
 
 async def _copy_from_elsewhere(service: Service, call: Call) -> dict[str, Any]:
-    """Start copying a snapshot from another region; `ebs.pulls` fetches the blocks."""
+    """Start copying a snapshot from another region; its blocks are fetched in the background."""
     name, ident = call.get("SourceRegion"), call.get("SourceSnapshotId")
     region = await find_region(service.catalog, name)
     if region is None:
@@ -51,38 +48,12 @@ async def _copy_from_elsewhere(service: Service, call: Call) -> dict[str, Any]:
         call.get("Description", source.description),
         source={"region": name, "snapshot": ident, "volume": source.volume},
     )
-    parent = _last_copy(await service.snapshots(), name, source)
+    parent = last_copy(await service.snapshots(), name, source)
     call.checked()
 
     async def make(item: int) -> None:
-        pending = PendingFacts(item, source.size_gib * GIB, 0, state="copying", since=time.time())
-        if parent is not None:
-            builds_on, base = service.ids.snapshot(parent.record.id), _source(parent)["snapshot"]
-            pending = replace(pending, parent=builds_on, base=base)
-        record = parent.record if parent else None
-        await service.pending.start(pending, with_facts(tags, facts), record)
+        await service.pulls.start(item, source, with_facts(tags, facts), parent)
 
     shown = await begin_once(service, call, make)
     service.pulls.look()
     return {"SnapshotId": shown["SnapshotId"], "Tags": shown["Tags"]}
-
-
-def _source(copy: Snapshot) -> dict[str, str]:
-    """Return a snapshot's origin; empty unless it was copied from another region."""
-    facts = facts_of(copy.record.attributes, SnapshotFacts)
-    return facts.source if facts else {}
-
-
-def _last_copy(snapshots: list[Snapshot], region: str, wanted: Source) -> Snapshot | None:
-    """Return the latest copy of the same volume whose remote original still exists."""
-
-    def is_good(each: Snapshot) -> bool:
-        source = _source(each)
-        return (
-            source.get("region") == region
-            and source["volume"] == wanted.volume
-            and source["snapshot"] in wanted.siblings
-            and each.record.size <= wanted.size_gib * GIB
-        )
-
-    return max(filter(is_good, snapshots), key=lambda each: each.record.created, default=None)

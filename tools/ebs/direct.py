@@ -1,19 +1,13 @@
-"""The EBS direct APIs: snapshots are read, compared and written block by block.
-
-Always holds:
-- Data that no storage node can supply is an error, never zeros.
-- No data is read to list blocks, and a page of them takes a few seconds at most.
-"""
+"""The EBS direct APIs: snapshots are read, compared and written block by block."""
 
 from __future__ import annotations
 
 import hashlib
 import time
-from array import array
 from base64 import b64encode
-from collections.abc import AsyncGenerator, Iterator
-from contextlib import aclosing, contextmanager
-from typing import Any, NamedTuple
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
 
 import trio
 
@@ -21,11 +15,12 @@ from ebs.api_errors import ApiError, invalid, unsupported
 from ebs.resources import GIB, Call, Service, gib, no_snapshot
 from ebs.snapshot_actions import begin_once
 from ebs.tags import check_tags, limited
+from sheepfs.api.changed_blocks import allocated_blocks, changed_blocks, read_block
 from sheepfs.api.ebs_records import PendingFacts, SnapshotFacts, with_facts
-from sheepfs.api.pending_snapshots import BLOCK, Pending
+from sheepfs.api.pending_snapshots import BLOCK
 from sheepfs.core.ebs_ids import SNAPSHOT
 from sheepfs.core.errors import RetryableError
-from sheepfs.core.geometry import BLOCK_SIZE, MAX_VDI_SIZE, OBJECT_SIZE
+from sheepfs.core.geometry import MAX_VDI_SIZE
 from sheepfs.volume.stored_image import Image
 
 PAGE_S = 5.0
@@ -38,8 +33,6 @@ MOST_GIB = MAX_VDI_SIZE // GIB - 64
 """The rest is for the table of blocks."""
 MINUTE_S = 60
 DEFAULT_TIMEOUT_MIN = 60
-_PER_OBJECT = OBJECT_SIZE // BLOCK
-_PIECES = BLOCK // BLOCK_SIZE
 
 
 # -- tokens -----------------------------------------------------------------------------------
@@ -68,14 +61,6 @@ class Tokens:
 # -- reading ----------------------------------------------------------------------------------
 
 
-class _Block(NamedTuple):
-    """A block that is listed, and whether each of the two snapshots has data in it."""
-
-    number: int
-    is_in_first: bool
-    is_in_second: bool
-
-
 async def _image(service: Service, ident: str) -> Image:
     found = await service.images.get(service.ids.parse(ident, SNAPSHOT))
     if found is None:
@@ -91,56 +76,6 @@ def _answered_soon() -> Iterator[None]:
             yield
     except trio.TooSlowError as error:
         raise RetryableError("Storage nodes that have the data do not answer") from error
-
-
-async def _with_data(image: Image, start: int) -> AsyncGenerator[tuple[int, list[_Block]]]:
-    """Yield the blocks with data of each object, from object `start` on."""
-    mask = (1 << _PIECES) - 1
-    async with aclosing(image.bitmaps(start)) as objects:
-        async for index, bitmap in objects:
-            yield (
-                index,
-                [
-                    _Block(index * _PER_OBJECT + number, False, True)
-                    for number in range(_PER_OBJECT)
-                    if bitmap >> number * _PIECES & mask
-                ],
-            )
-
-
-async def _changed(
-    older: Image, newer: Image, start: int
-) -> AsyncGenerator[tuple[int, list[_Block]]]:
-    """Yield the blocks that differ in each object, from object `start` on."""
-
-    def differing(index: int, new: array[int], old: array[int]) -> Iterator[_Block]:
-        for number in range(_PER_OBJECT):
-            place = slice(number * _PIECES, (number + 1) * _PIECES)
-            if new[place] != old[place]:
-                yield _Block(index * _PER_OBJECT + number, any(old[place]), any(new[place]))
-
-    async with aclosing(newer.sums_beside(older, start)) as objects:
-        async for index, new, old in objects:
-            yield index, list(differing(index, new, old))
-
-
-async def _page(
-    objects: AsyncGenerator[tuple[int, list[_Block]]], start: int, end: int, most: int
-) -> tuple[list[_Block], int | None]:
-    """Return blocks of [start, end), and the index where the next page begins; None: no more."""
-    found: list[_Block] = []
-    enough = trio.current_time() + PAGE_S
-    async with aclosing(objects):
-        async for index, blocks in objects:
-            for block in blocks:
-                if not start <= block.number < end:
-                    continue
-                if len(found) == most:
-                    return found, block.number
-                found.append(block)
-            if trio.current_time() > enough:
-                return found, (index + 1) * _PER_OBJECT
-    return found, None
 
 
 def _start(call: Call, pages: Tokens) -> int:
@@ -165,16 +100,15 @@ async def list_snapshot_blocks(service: Service, call: Call) -> dict[str, Any]:
     """List the blocks of a snapshot that may hold data."""
     ident = call.get("SnapshotId")
     image, tokens, pages = await _image(service, ident), Tokens(ident), Tokens("pages", ident)
-    start, end = _start(call, pages), -(-image.size // BLOCK)
+    start, most = _start(call, pages), call.get("MaxResults", MOST_RESULTS)
     with _answered_soon():
-        objects = _with_data(image, start // _PER_OBJECT)
-        found, following = await _page(objects, start, end, call.get("MaxResults", MOST_RESULTS))
+        page = await allocated_blocks(image, start, most, PAGE_S)
 
     def shown() -> list[dict[str, Any]]:
-        return [{"BlockIndex": b.number, "BlockToken": tokens.make(b.number)} for b in found]
+        return [{"BlockIndex": b.number, "BlockToken": tokens.make(b.number)} for b in page.blocks]
 
     blocks = await trio.to_thread.run_sync(shown)
-    return {"Blocks": blocks, **_listed(image, pages, following)}
+    return {"Blocks": blocks, **_listed(image, pages, page.next_start)}
 
 
 async def list_changed_blocks(service: Service, call: Call) -> dict[str, Any]:
@@ -182,18 +116,17 @@ async def list_changed_blocks(service: Service, call: Call) -> dict[str, Any]:
     first, second = call.get("FirstSnapshotId", ""), call.get("SecondSnapshotId")
     older = await _image(service, first) if first else service.images.nothing()
     newer, pages = await _image(service, second), Tokens("pages", first, second)
-    start, end = _start(call, pages), -(-newer.size // BLOCK)
+    start, most = _start(call, pages), call.get("MaxResults", MOST_RESULTS)
     with _answered_soon():
-        objects = _changed(older, newer, start // _PER_OBJECT)
-        found, following = await _page(objects, start, end, call.get("MaxResults", MOST_RESULTS))
+        page = await changed_blocks(older, newer, start, most, PAGE_S)
     of_first, of_second = Tokens(first), Tokens(second)
 
     def shown() -> Iterator[dict[str, Any]]:
-        for block in found:
+        for block in page.blocks:
             # A block without a token in a snapshot is zeros there.
             tokens = {
-                "FirstBlockToken": of_first.make(block.number) if block.is_in_first else None,
-                "SecondBlockToken": of_second.make(block.number) if block.is_in_second else None,
+                "FirstBlockToken": of_first.make(block.number) if block.is_in_older else None,
+                "SecondBlockToken": of_second.make(block.number) if block.is_in_newer else None,
             }
             yield {
                 "BlockIndex": block.number,
@@ -201,7 +134,7 @@ async def list_changed_blocks(service: Service, call: Call) -> dict[str, Any]:
             }
 
     blocks = await trio.to_thread.run_sync(lambda: list(shown()))
-    return {"ChangedBlocks": blocks, **_listed(newer, pages, following)}
+    return {"ChangedBlocks": blocks, **_listed(newer, pages, page.next_start)}
 
 
 async def get_snapshot_block(service: Service, call: Call) -> dict[str, Any]:
@@ -211,7 +144,7 @@ async def get_snapshot_block(service: Service, call: Call) -> dict[str, Any]:
     if Tokens(ident).index(call.get("BlockToken")) != index:
         raise ApiError("InvalidBlockToken", f"This is not the token of block {index} of {ident}")
     with _answered_soon():
-        data = (await image.read(index * BLOCK, BLOCK)).ljust(BLOCK, b"\0")
+        data = await read_block(image, index)
     digest = await trio.to_thread.run_sync(_sha256, data)
     return {"BlockData": data, "DataLength": len(data), **_checksum(digest)}
 
@@ -275,33 +208,15 @@ async def put_snapshot_block(service: Service, call: Call) -> dict[str, Any]:
 
 async def complete_snapshot(service: Service, call: Call) -> dict[str, Any]:
     """Make a snapshot of a pending one, if all its blocks are there."""
-    ident = call.get("SnapshotId")
-    item = service.ids.parse(ident, SNAPSHOT)
-    pending = await service.pending.find(item)
-    if pending is not None and pending.facts.state != "sealed":
-        try:
-            pending = await _sealed(service, call, item)
-        except ApiError as error:
-            if error.code != "IncorrectState":
-                raise
-            pending = None  # It is complete by now, or removed.
-    if pending is not None:
-        await service.pending.finish(pending)
+    ident, wanted = call.get("SnapshotId"), call.get("ChangedBlocksCount")
+
+    def verify(count: int, digest: bytes) -> None:
+        if count != wanted:
+            raise invalid(f"{count} blocks were written, and ChangedBlocksCount is {wanted}")
+        if call.get("Checksum") not in (None, _checksum(digest)["Checksum"]):
+            raise invalid("x-amz-Checksum is not that of the blocks' checksums in their order")
+
+    await service.turns.complete(service.ids.parse(ident, SNAPSHOT), verify)
     # If nothing was pending, this may be a retry after a lost response.
     await service.changed((await service.snapshot(ident)).file)
     return {"Status": "completed"}
-
-
-async def _sealed(service: Service, call: Call, item: int) -> Pending:
-    """Verify the client's block count and checksum, then seal the snapshot. Raises ApiError."""
-    async with service.turns.take(item) as turn:
-        await turn.alone()
-        count, digest = await turn.count()
-        wanted, checksum = call.get("ChangedBlocksCount"), call.get("Checksum")
-        if count != wanted:
-            raise invalid(f"{count} blocks were written, and ChangedBlocksCount is {wanted}")
-        if checksum not in (None, _checksum(digest)["Checksum"]):
-            raise invalid("x-amz-Checksum is not that of the blocks' checksums in their order")
-        pending = await service.pending.seal(turn.pending)
-    await turn.ended.wait()
-    return pending

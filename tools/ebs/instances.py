@@ -12,9 +12,10 @@ from ebs.local_machines import no_instance
 from ebs.qemu_machine import check_device
 from ebs.resources import Call, EbsVolume, Service, VolumeAttachment, choose
 from ebs.volume_actions import attachment, check_free, in_use
+from sheepfs.api.attachments import force_detach, lock_revision
 from sheepfs.api.ebs_records import InstanceRecord
 from sheepfs.core.ebs_ids import VOLUME
-from sheepfs.core.errors import HeldElsewhereError, RetryableError
+from sheepfs.core.errors import RetryableError
 
 log = logging.getLogger(__name__)
 
@@ -53,7 +54,7 @@ async def detach_volume(service: Service, call: Call) -> dict[str, Any]:
     `Force` takes it from a host that does not answer, and fences that host's writes.
     """
     vdi = service.ids.parse(call.get("VolumeId"), VOLUME)
-    lock = await _lock(service, vdi)
+    lock = await lock_revision(service.cluster, vdi)
     volume = await service.volume(call.get("VolumeId"))
     found = _wanted(call, volume)
     call.checked()
@@ -65,30 +66,10 @@ async def detach_volume(service: Service, call: Call) -> dict[str, Any]:
         log.warning("%s is taken from %s: %s", call.get("VolumeId"), found.instance, error)
         # If the machine is switched off, any holder of its disk is someone else.
         if not await service.hosts.is_off(found.instance):
-            await _take(service, vdi, lock)
+            await force_detach(service.cluster, vdi, lock)
         await service.hosts.forget(found.instance, vdi)
     is_free = await service.is_let_go(vdi)
     return attachment(service, volume, found, "detached" if is_free else "busy")
-
-
-async def _take(service: Service, vdi: int, lock: int) -> None:
-    """Take a volume from a host, unless it has lost it since: the request may have waited long.
-
-    Raises HeldElsewhereError: another host uses it now.
-    """
-    attachments = service.cluster.attachments
-    try:
-        await attachments.take_from_holder(vdi, seen=lock)
-    except HeldElsewhereError:
-        # A mount that only holds it to resync after a dead host will release it soon.
-        if await attachments.is_kept_in_order(vdi):
-            raise
-
-
-async def _lock(service: Service, vdi: int) -> int:
-    """Return the revision that identifies a VDI's current lock; 0 if it is not locked."""
-    found = await service.catalog.store.get(service.catalog.keys.lock(vdi))
-    return found.create_revision if found else 0
 
 
 def _wanted(call: Call, volume: EbsVolume) -> VolumeAttachment:

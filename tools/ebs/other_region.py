@@ -13,12 +13,13 @@ from base64 import b64encode
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, TypeAlias
 
 import trio
 
 from ebs.api_errors import ApiError
 from sheepfs.api.ebs_records import RegionRecord
+from sheepfs.api.snapshot_pull import Source, SourceBlock
 from sheepfs.core.errors import RetryableError
 
 Ask: TypeAlias = Callable[[str, str, dict[str, Any]], Awaitable[Mapping[str, Any]]]
@@ -43,28 +44,6 @@ class RegionRefusedError(Exception):
     def __init__(self, code: str, message: str, status: int) -> None:
         super().__init__(f"{code}: {message}")
         self.code, self.status = code, status
-
-
-class Source(NamedTuple):
-    """A snapshot of another region.
-
-    Attributes:
-        volume: id of what it was taken of; empty: that is not known.
-        size_gib: of that volume.
-        siblings: ids of all snapshots of that volume.
-    """
-
-    volume: str
-    size_gib: int
-    description: str
-    siblings: frozenset[str]
-
-
-class SourceBlock(NamedTuple):
-    """A block that is to be copied. `token` is None if it is zeros."""
-
-    number: int
-    token: str | None
 
 
 class OtherRegion:

@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-import os
 import socket
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
-
-import trio
 
 from ebs.all_machines import AllMachines
 from ebs.api_errors import ApiError, invalid
@@ -17,6 +14,7 @@ from ebs.filters import Resource, page, select
 from ebs.local_machines import LocalMachines
 from ebs.pulls import Pulls
 from ebs.writer_turns import WriterTurns
+from sheepfs.api.attachments import wait_released
 from sheepfs.api.ebs_records import (
     PENDING,
     EbsSettings,
@@ -25,6 +23,7 @@ from sheepfs.api.ebs_records import (
     facts_of,
     tags_among,
 )
+from sheepfs.api.mounts import wait_visible
 from sheepfs.api.pending_snapshots import PendingSnapshots
 from sheepfs.api.snapshot_cache import Images
 from sheepfs.cluster.cluster import Cluster
@@ -35,8 +34,6 @@ from sheepfs.core.records import LockRecord, Purpose, VdiRecord
 from sheepfs.metadata.snapshot_records import Snapshot
 
 GIB = 1 << 30
-SHOWN_S = 3.0
-SHOWN_PAUSES_S = (0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0)
 FREE_S = 5.0
 """How long to wait for a mount to release a disk."""
 
@@ -173,12 +170,7 @@ class Service:
 
     async def is_let_go(self, vdi: int) -> bool:
         """Wait until no mount holds a VDI; return False on timeout."""
-        async with self.catalog.store.watch(self.catalog.keys.lock(vdi)) as hints:
-            with trio.move_on_after(FREE_S):
-                while await self.cluster.attachments.is_held(vdi):
-                    await hints.receive()
-                return True
-        return False
+        return await wait_released(self.cluster, vdi, FREE_S)
 
     async def _attached(self) -> Mapping[int, Sequence[VolumeAttachment]]:
         """Return the attachments of each VDI."""
@@ -204,19 +196,10 @@ class Service:
         return found
 
     async def changed(self, name: str) -> None:
-        """Wait until a new file is visible in this host's mount.
-
-        A timeout is not an error: the file exists even if the mount is slow to show it.
-        """
+        """Wait until a new file is visible in this host's mount, or a few seconds are over."""
         self.cluster.names_changed()
-        if self._mountpoint is None:
-            return
-        path = self._mountpoint / name
-        with trio.move_on_after(SHOWN_S):
-            for pause_s in SHOWN_PAUSES_S:
-                if await trio.to_thread.run_sync(os.path.exists, path, abandon_on_cancel=True):
-                    return
-                await trio.sleep(pause_s)
+        if self._mountpoint is not None:
+            await wait_visible(self._mountpoint / name)
 
 
 def _volume(

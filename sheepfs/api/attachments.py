@@ -1,0 +1,41 @@
+"""Who holds a VDI: waiting for its release, and taking it from a host that is gone."""
+
+from __future__ import annotations
+
+import trio
+
+from sheepfs.cluster.cluster import Cluster
+from sheepfs.core.errors import HeldElsewhereError
+
+
+async def wait_released(cluster: Cluster, vdi: int, timeout_s: float) -> bool:
+    """Wait until no mount holds a VDI; return False on timeout."""
+    async with cluster.store.watch(cluster.keys.lock(vdi)) as hints:
+        with trio.move_on_after(timeout_s):
+            while await cluster.attachments.is_held(vdi):
+                await hints.receive()
+            return True
+    return False
+
+
+async def lock_revision(cluster: Cluster, vdi: int) -> int:
+    """Return the revision that identifies a VDI's current lock; 0 if it is not locked."""
+    found = await cluster.store.get(cluster.keys.lock(vdi))
+    return found.create_revision if found else 0
+
+
+async def force_detach(cluster: Cluster, vdi: int, revision: int) -> None:
+    """Take a VDI from its holder and fence its writes, unless it has lost the VDI since.
+
+    Args:
+        revision: `lock_revision` from before the caller decided which host is gone.
+
+    Raises:
+        HeldElsewhereError: another host uses it now.
+    """
+    try:
+        await cluster.attachments.take_from_holder(vdi, seen=revision)
+    except HeldElsewhereError:
+        # A mount that only holds it to resync after a dead host will release it soon.
+        if await cluster.attachments.is_kept_in_order(vdi):
+            raise

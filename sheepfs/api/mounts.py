@@ -1,0 +1,32 @@
+"""The mount on this host, for programs that hand its files to virtual machines."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import trio
+
+from sheepfs.core.errors import UsageError
+from sheepfs.mount.mountpoint import connection_at, resolve
+
+SHOWN_S = 3.0
+SHOWN_PAUSES_S = (0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0)
+
+
+def check_mount(path: Path) -> None:
+    """Refuse a path at which sheepfs is not mounted (UsageError)."""
+    if connection_at(resolve(str(path))) is None:
+        raise UsageError(f"{path} is not a sheepfs mount: sheepfs {path}")
+
+
+async def wait_visible(path: Path) -> None:
+    """Wait until the mount shows a new file.
+
+    A timeout is not an error: the file exists even if the mount is slow to show it.
+    """
+    with trio.move_on_after(SHOWN_S):
+        for pause_s in SHOWN_PAUSES_S:
+            if await trio.to_thread.run_sync(os.path.exists, path, abandon_on_cancel=True):
+                return
+            await trio.sleep(pause_s)

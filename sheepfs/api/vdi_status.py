@@ -1,0 +1,52 @@
+"""The status of VDIs: whether they accept writes, and whether their I/O is stalled."""
+
+from __future__ import annotations
+
+import trio
+
+from sheepfs.api.session import NODE_TIMEOUT_S
+from sheepfs.cluster.cluster import Cluster
+from sheepfs.core.clustermap import ClusterMap, NodeState
+from sheepfs.core.errors import SheepError
+from sheepfs.core.geometry import OBJECT_SIZE, copies_of, data_object
+from sheepfs.core.records import VdiRecord
+from sheepfs.core.wire import Op
+from sheepfs.net.link import Link
+from sheepfs.tasks import gather
+
+OBJECTS = 4096
+"""Objects checked per VDI; further ones fall into the same groups."""
+
+
+def stopped_groups(cluster_map: ClusterMap) -> set[tuple[int, int]]:
+    """Return the placement groups that take no writes, as (pool, number)."""
+    up = {n.id for n in cluster_map.nodes.values() if n.state is not NodeState.DOWN}
+    return {
+        (copies, number)
+        for copies, groups in cluster_map.pools.items()
+        for number, group in enumerate(groups)
+        if len(up & set(group.sync)) < cluster_map.needed(copies)
+    }
+
+
+def is_writable(cluster_map: ClusterMap, stopped: set[tuple[int, int]], vdi: VdiRecord) -> bool:
+    """Return whether all of a VDI's placement groups accept writes."""
+    layer, size = vdi.layer, vdi.size
+    if all(pool != copies_of(layer) for pool, _ in stopped):
+        return True
+    objects = range(min(-(-size // OBJECT_SIZE), OBJECTS))
+    return all(cluster_map.place(data_object(layer, index)) not in stopped for index in objects)
+
+
+async def stalled_vdis(cluster: Cluster) -> set[str]:
+    """Return the names of the VDIs that storage daemons report as stalled."""
+
+    async def ask(link: Link) -> list[str]:
+        try:
+            with trio.fail_after(NODE_TIMEOUT_S):
+                return list((await link.call_json(Op.STATUS)).get("stalled") or ())
+        except (SheepError, trio.TooSlowError):
+            return []
+
+    answers = await gather(ask, list(cluster.router.links.values()))
+    return {str(text).partition(": ")[0] for _, texts in answers for text in texts}
