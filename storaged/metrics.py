@@ -50,6 +50,11 @@ def node_metrics(
     yield from traffic_metrics("sheepfs_node", "this node", [("", traffic)])
     for field, about in _COUNTERS.items():
         yield from family(f"sheepfs_node_{field}_total", "counter", about, [("", status[field])])
+    yield from family(
+        "sheepfs_node_laundered_objects_total", "counter",
+        "The former name of sheepfs_node_unverified_objects_total.",
+        [("", status["unverified_objects"])],
+    )  # fmt: skip
     for field, (name, about) in _GAUGES.items():
         yield from family(f"sheepfs_node_{name}", "gauge", about, [("", int(status.get(field, 0)))])
     yield from family(

@@ -373,6 +373,7 @@ class Services:
             "unreadable_blocks": self._objects.health.unreadable,
             "quarantined": usage.quarantined,
             **counters,
+            "laundered_objects": counters["unverified_objects"],  # Its former name.
             "unrepaired_blocks": self.replica.local.unrepaired_blocks(),
             "suspects": len(self._objects.suspects),
             "stalled": [*self.peering.waits(), *self.replica.resyncer.last_copy.waits()],

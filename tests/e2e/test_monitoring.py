@@ -88,6 +88,10 @@ def test_daemons_and_mount_tell_prometheus_what_was_done(mounted: Mounted) -> No
     assert node["sheepfs_cluster_nodes"] == 3
     assert node["sheepfs_cluster_groups_stopped"] == 0
     assert node["sheepfs_node_size_bytes"] > node["sheepfs_node_free_bytes"] > 0
+    for name in ("unverified_objects", "laundered_objects"):  # The second is its former name.
+        assert node[f"sheepfs_node_{name}_total"] == 0
+        info = json.loads(mounted.cluster.sheepctl("node", "info", "1", "--json").stdout)
+        assert info["status"][name] == 0
     mount = metrics(mounted, "mount")
     assert mount["sheepfs_vdi_writes_total"] == 8
     assert mount["sheepfs_mount_nodes_linked"] == 3
