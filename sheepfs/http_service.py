@@ -16,11 +16,13 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import trio
 
+from sheepfs.core.addresses import socket_address
 from sheepfs.core.errors import SheepError, UsageError
 from sheepfs.core.names import check_cluster_name
+from sheepfs.core.quoting import message
 from sheepfs.monitoring.logs import log_to_stderr
 from sheepfs.net.transport import TCP
-from sheepfs.service import find_cluster, find_identity, notify
+from sheepfs.service import argument_type, find_cluster, find_identity, notify
 from sheepfs.tasks import plain_errors
 
 if TYPE_CHECKING:
@@ -52,6 +54,7 @@ def add_endpoint_options(parser: argparse.ArgumentParser, listen: str, danger: s
     parser.add_argument(
         "--listen",
         metavar="ADDR:PORT",
+        type=argument_type(lambda text: socket_address(text, "address")),
         default=listen,
         help=f"where to serve (default {listen})",
     )
@@ -173,7 +176,7 @@ def run_service(
         check(args)
         trio.run(main, args)
     except (SheepError, OSError) as error:
-        print(f"{parser.prog}: {error}", file=sys.stderr)
+        print(f"{parser.prog}: {message(error)}", file=sys.stderr)
         return 2 if isinstance(error, UsageError) else 1
     except KeyboardInterrupt:
         return 130

@@ -17,7 +17,9 @@ from pathlib import Path
 from typing import NoReturn, TypeVar
 
 from sheepfs import __version__
+from sheepfs.core.addresses import etcd_addresses, socket_address
 from sheepfs.core.errors import UsageError
+from sheepfs.core.quoting import excerpt, message
 
 DEFAULT_ETCD = "127.0.0.1:2379"
 DEFAULT_CLUSTER = "default"
@@ -57,10 +59,10 @@ def run_program(main: Callable[[], int | None]) -> NoReturn:
     except SystemExit as error:
         code = error.code or 0
     except BaseException:
-        traceback.print_exc()
+        print(*map(message, traceback.format_exc().splitlines()), sep="\n", file=sys.stderr)
         code = 1
     if not isinstance(code, int):
-        print(code, file=sys.stderr)
+        print(message(code), file=sys.stderr)
         code = 1
     logging.shutdown()
     for stream in (sys.stdout, sys.stderr):
@@ -119,6 +121,13 @@ def argument_type(parse: Callable[[str], _T]) -> Callable[[str], _T]:
     return convert
 
 
+def parse_mode(text: str) -> int:
+    """Parse permission bits in octal, `644` or `0644`. Raises UsageError."""
+    if not re.fullmatch(r"(?:0o?)?[0-7]{3}", text.strip()):
+        raise UsageError(f"mode {excerpt(text)}: write three octal digits, like 644")
+    return int(text, 8)
+
+
 def add_version(parser: argparse.ArgumentParser) -> None:
     """Add `--version`."""
     parser.add_argument(
@@ -153,6 +162,7 @@ def add_metrics_option(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--metrics",
         metavar="ADDR:PORT",
+        type=argument_type(lambda text: text and socket_address(text, "address")),
         help="serve Prometheus metrics over HTTP at this address (default: off)",
     )
 
@@ -164,12 +174,13 @@ def find_cluster(etcd: str | None, cluster: str | None) -> tuple[str, str]:
     another etcd's.
 
     Raises:
-        UsageError: the file is needed, and something is wrong with it.
+        UsageError: a bad address; or the file is needed, and something is wrong with it.
     """
     is_complete = (etcd and cluster) or os.environ.get("SHEEPFS_ETCD")
     file = {} if is_complete else _read_settings()
     found = [os.environ.get(name) or file.get(name) for name in _SETTINGS]
-    return etcd or found[0] or DEFAULT_ETCD, cluster or found[1] or DEFAULT_CLUSTER
+    addresses = etcd_addresses(etcd or found[0] or DEFAULT_ETCD)
+    return addresses, (cluster or found[1] or DEFAULT_CLUSTER).strip()
 
 
 def find_identity(directory: str | None) -> Path | None:
@@ -193,12 +204,17 @@ def _read_settings() -> dict[str, str]:
     except (OSError, UnicodeDecodeError) as error:
         raise UsageError(f"cannot read {SETTINGS_FILE}: {error}") from error
     settings = {}
+    # A byte order mark may hide the first line from systemd. That does no harm to a comment, nor
+    # to SHEEPFS_ETCD: a service that does not get it reads this file itself.
+    text = re.sub(r"^\ufeff(?=\s*[#;]|\n|SHEEPFS_ETCD\b)", "", text)
     for line in text.replace("\\\n", "").splitlines():
         if not line.strip() or line.lstrip()[0] in "#;":
             continue
-        match = re.fullmatch(r"""\s*(\w+)=(["']?)(.*)\2\s*""", line)
+        match = re.fullmatch(r"""\s*(\w+)\s*=\s*(["']?)(.*)\2\s*""", line)
         if match is None:
-            raise UsageError(f"{SETTINGS_FILE}: {line.strip()!r} is not of the form NAME=VALUE")
+            raise UsageError(
+                f"{SETTINGS_FILE}: {excerpt(line.strip())} is not of the form NAME=VALUE"
+            )
         if match[1].startswith("SHEEPFS_") and match[1] not in _SETTINGS:
             raise UsageError(
                 f"{SETTINGS_FILE}: there is no {match[1]}, only {', '.join(_SETTINGS)}"

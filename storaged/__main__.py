@@ -12,14 +12,18 @@ from typing import NoReturn
 import trio
 
 from sheepfs import __version__, poller
+from sheepfs.api.units import parse_count, parse_number, parse_size
+from sheepfs.core.addresses import socket_address
 from sheepfs.core.errors import DiskError, SheepError, UsageError
 from sheepfs.core.names import check_cluster_name
+from sheepfs.core.quoting import excerpt, message
 from sheepfs.monitoring.logs import add_log_options, fields, log_to_stderr
 from sheepfs.net.transport import TCP
 from sheepfs.service import (
     add_cluster_options,
     add_metrics_option,
     add_version,
+    argument_type,
     calm_garbage_collector,
     find_cluster,
     find_identity,
@@ -48,6 +52,29 @@ stop it with SIGTERM; what it missed is copied when it is back.
 """
 
 
+def _weight(text: str) -> float:
+    """Parse a number of GiB, or a size with its unit."""
+    has_unit = text.rstrip().endswith(tuple("KMGTPiBkmgtpb"))
+    weight = parse_size(text, "weight") / (1 << 30) if has_unit else parse_number(text, "weight")
+    if weight >= 1e9:
+        raise UsageError(f"weight {excerpt(text)}: this is too large")
+    return weight
+
+
+def _advertised(text: str) -> str:
+    address = text and socket_address(text, "address")
+    if address.rpartition(":")[:2] == ("", ":") or address.endswith(":0"):
+        raise UsageError(f"{excerpt(text)}: others need both the address and the port")
+    return address
+
+
+def _zone(text: str) -> str:
+    # A line end from a settings file would silently make a zone of its own.
+    if len(text) > 255 or not text.isprintable():
+        raise UsageError(f"zone {excerpt(text)}: use up to 255 printable characters")
+    return text
+
+
 def build_parser() -> argparse.ArgumentParser:
     """Return the command line."""
     parser = argparse.ArgumentParser(
@@ -61,29 +88,32 @@ def build_parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--listen",
         metavar="ADDR:PORT",
+        type=argument_type(lambda text: socket_address(text, "address")),
         default=DEFAULT_LISTEN,
         help=f"address to listen on (default {DEFAULT_LISTEN}; port 0: any free one)",
     )
     parser.add_argument(
         "--advertise",
         metavar="ADDR:PORT",
+        type=argument_type(_advertised),
         help="address for others (default: the listen address, or the one that routes to etcd)",
     )
     parser.add_argument(
         "--zone",
         metavar="NAME",
+        type=argument_type(_zone),
         help="failure domain; copies go to different zones (default: the host's name)",
     )
     parser.add_argument(
         "--weight",
         metavar="GIB",
-        type=float,
+        type=argument_type(_weight),
         help="share of data relative to other nodes (default: the disk's size in GiB)",
     )
     parser.add_argument(
         "--pgs",
         metavar="N",
-        type=int,
+        type=argument_type(lambda text: parse_count(text, "number", 1, 65536)),
         default=256,
         help="placement groups of each pool, fixed when the first daemon creates the cluster. 7 per"
         " planned node keep the data balanced within 5 %% (default 256: up to 38 nodes)",
@@ -137,23 +167,19 @@ def main() -> None:
         etcd, cluster = find_cluster(args.etcd, args.cluster)
         check_cluster_name(cluster)
         TCP.use_identity(find_identity(args.identity))
-        if not 1 <= args.pgs <= 65536:
-            raise UsageError(f"--pgs {args.pgs}: use 1 to 65536")
-        if args.weight is not None and not 0 <= args.weight < 1e9:
-            raise UsageError(f"--weight {args.weight}: use 0 or more")
         options = Options(
             args.data_dir, etcd, cluster, args.listen, args.advertise, args.zone,
             args.weight, args.pgs, args.metrics,
         )  # fmt: skip
         poller.run(_main, Daemon(options), Standstill(args.data_dir))
     except UsageError as error:
-        print(f"sheepfs-storaged: {error}", file=sys.stderr)
+        print(f"sheepfs-storaged: {message(error)}", file=sys.stderr)
         raise SystemExit(2) from error
     except DiskError as error:
-        print(f"sheepfs-storaged: {error}", file=sys.stderr)
+        print(f"sheepfs-storaged: {message(error)}", file=sys.stderr)
         raise SystemExit(EXIT_DISK_FAILED) from error
     except (SheepError, OSError) as error:
-        print(f"sheepfs-storaged: {error}", file=sys.stderr)
+        print(f"sheepfs-storaged: {message(error)}", file=sys.stderr)
         raise SystemExit(1) from error
     except KeyboardInterrupt:
         raise SystemExit(130) from None

@@ -21,6 +21,11 @@ def excerpt(value: object, limit: int = 60) -> str:
     return printable(shown if len(shown) <= limit else shown[:limit] + "…")
 
 
+def cause(error: BaseException) -> str:
+    """Describe a parser's error briefly; its `repr` may hold the whole input."""
+    return printable(f"{type(error).__name__}: {str(error)[:100]}")
+
+
 def message(text: object) -> str:
     """Make an error or a note safe to print: printable lines, without the middle if too long."""
     whole = str(text)

@@ -6,6 +6,7 @@ import argparse
 import contextlib
 import logging
 import os
+import re
 import signal
 import socket
 import sys
@@ -19,9 +20,12 @@ from typing import NoReturn
 import trio
 
 from sheepfs import __version__, poller
+from sheepfs.api.units import parse_duration
+from sheepfs.core.addresses import socket_address
 from sheepfs.core.backend import Namespace
 from sheepfs.core.errors import SheepError, UnreachableError, UsageError
 from sheepfs.core.names import check_cluster_name
+from sheepfs.core.quoting import excerpt, message
 from sheepfs.journal import Journal, check_version, create_file
 from sheepfs.monitoring.exporter import Exporter
 from sheepfs.monitoring.logs import FORMATS, LEVELS, add_log_options, fields, log_to_stderr
@@ -29,6 +33,7 @@ from sheepfs.mount import background as daemon
 from sheepfs.mount import keeper
 from sheepfs.mount import mountpoint as mountpoints
 from sheepfs.mount.handover import Handover, Probe
+from sheepfs.mount.namespace import CREATE_MASK
 from sheepfs.mount.openers import describe as describe_users
 from sheepfs.mount.session import LEAVE_S, Place, Wishes, serve
 from sheepfs.net.transport import TCP
@@ -36,11 +41,13 @@ from sheepfs.service import (
     add_cluster_options,
     add_metrics_option,
     add_version,
+    argument_type,
     calm_garbage_collector,
     find_cluster,
     find_identity,
     keep_freed_memory,
     notify,
+    parse_mode,
     raise_open_files,
     run_program,
 )
@@ -53,6 +60,8 @@ Connect = Callable[[str, str, str, Journal], AbstractAsyncContextManager[Namespa
 
 EXIT_FAILED, EXIT_USAGE = 1, 2
 CACHES = WRITEBACK, WRITETHROUGH = "writeback", "writethrough"
+SIGTERM_CHOICES = STAY, UNMOUNT = "stay", "unmount"
+"""What SIGTERM and SIGINT do while programs have files open."""
 _STOPPING = "STOPPING=1\nEXTEND_TIMEOUT_USEC=120000000"
 """For systemd: flushing may take two minutes."""
 CLOSING_S = 0.5
@@ -79,13 +88,14 @@ good to know:
   A file that is deleted while a program has it open lives until it is closed.
   fsync, close and O_SYNC return when the data is on stable storage of every current replica.
   SIGTERM flushes, then unmounts; a second one does not wait for flushes. While programs have files
-  open, SIGTERM only logs which ones; SIGQUIT unmounts anyway.
+  open, SIGTERM only logs which ones; SIGQUIT unmounts anyway, as does -o sigterm=unmount.
   SIGUSR1 flushes and hands the mount, with all open files, to the next `sheepfs MOUNTPOINT`; until
   then programs wait. They also wait if this process is killed. While etcd is away, it goes on
   serving until `sheepfs --replace` has reached etcd.
   df and findmnt show the mount as sheepfs of type fuse.glusterfs: libvirt moves running VMs
   only between mounts of a type that it knows. -o subtype=sheepfs gives it a type of its own.
   A mount by root is for all users. New disks have mode 0600: chown or chmod a disk to share it.
+  With -o create_mask=666 they get the mode that the program's umask gives, as other files do.
   Folders and symbolic links can be made, hard links and device files cannot. A name has 1 to 128
   bytes and no @.
 
@@ -101,7 +111,7 @@ exit status: 0 mounted (in the foreground: unmounted), 1 failed, 2 wrong usage o
 _OPTIONS = frozenset(
     [
         *("allow_other", "ro", "subtype", "etcd", "cluster", "identity"),
-        *("log_file", "log_format", "log_level", "metrics", "cache"),
+        *("log_file", "log_format", "log_level", "metrics", "cache", "create_mask", "sigterm"),
     ]
 )
 _IGNORED_OPTIONS = frozenset(
@@ -155,7 +165,9 @@ class Settings:
     log_level: str
     replace: bool
     cache: str
-    wait_s: int
+    wait_s: float
+    create_mask: int = CREATE_MASK
+    sigterm: str = STAY
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -181,7 +193,7 @@ def _parser() -> argparse.ArgumentParser:
     )
     parser.add_argument(
         "--wait",
-        type=int,
+        type=argument_type(lambda text: parse_duration(text, unit="s")),
         metavar="SECONDS",
         default=0,
         help="how long to retry if the cluster is unreachable, as while its hosts boot after a "
@@ -195,7 +207,8 @@ def _parser() -> argparse.ArgumentParser:
         default=[],
         help="allow_other (for ordinary users: others may use the mount, too), ro, subtype= (the "
         f"type shown is fuse.SUBTYPE; default: {mountpoints.SUBTYPE}, which libvirt knows), etcd=, "
-        "cluster=, cache=, log_file=, log_format=, log_level=, metrics=; the usual options of "
+        "cluster=, cache=, log_file=, log_format=, log_level=, metrics=, create_mask= (default: "
+        "600), sigterm= (stay or unmount, while files are open); the usual options of "
         "fstab are accepted",
     )
     parser.add_argument(
@@ -212,27 +225,35 @@ def _parser() -> argparse.ArgumentParser:
     return parser
 
 
+def _mount_options(parser: argparse.ArgumentParser, lists: Sequence[str]) -> dict[str, str]:
+    options: dict[str, str] = {}
+    for option in ",".join(lists).split(","):
+        name, _, value = option.partition("=")
+        if name in _OPTIONS:
+            options[name] = value
+        elif name and name not in _IGNORED_OPTIONS and not name.startswith(("x-", "comment")):
+            parser.error(f"unknown mount option {excerpt(option)}")
+    return options
+
+
 def parse(arguments: Sequence[str]) -> Settings:
     """Read the command line and the environment; ends the program on --help and wrong usage."""
     parser = _parser()
     args = parser.parse_args(arguments)
     if len(args.paths) > 2:
         parser.error("one mount point, please")
-    options: dict[str, str] = {}
-    for option in ",".join(args.options).split(","):
-        name, _, value = option.partition("=")
-        if name in _OPTIONS:
-            options[name] = value
-        elif name and name not in _IGNORED_OPTIONS and not name.startswith(("x-", "comment")):
-            parser.error(f"unknown mount option {option!r}")
+    options = _mount_options(parser, args.options)
     # mount(8) gives the first column of fstab, which may be just a word.
-    source = args.paths[0] if len(args.paths) == 2 and ":" in args.paths[0] else None
+    is_address = len(args.paths) == 2 and re.search(r":|^\d+(\.\d+){3}", args.paths[0])
+    source = args.paths[0] if is_address else None
     try:
         etcd, cluster = find_cluster(
             args.etcd or options.get("etcd") or source, args.cluster or options.get("cluster")
         )
         check_cluster_name(cluster)
         identity = find_identity(args.identity or options.get("identity"))
+        create_mask = parse_mode(options.get("create_mask", f"{CREATE_MASK:o}"))
+        metrics = options.get("metrics") and socket_address(options["metrics"], "metrics=")
     except UsageError as error:
         parser.error(str(error))
     settings = Settings(
@@ -245,17 +266,21 @@ def parse(arguments: Sequence[str]) -> Settings:
         subtype=options.get("subtype", mountpoints.SUBTYPE),
         read_only="ro" in options,
         log_file=args.log_file or options.get("log_file"),
-        metrics=args.metrics or options.get("metrics"),
+        metrics=args.metrics or metrics,
         log_format=options.get("log_format") or args.log_format,
         log_level=options.get("log_level") or args.log_level,
         replace=args.replace,
         cache=options.get("cache") or args.cache,
         wait_s=args.wait,
+        create_mask=create_mask,
+        sigterm=options.get("sigterm", STAY),
     )
     if settings.log_format not in FORMATS or settings.log_level not in LEVELS:
         parser.error(f"log_format= takes {', '.join(FORMATS)}; log_level= {', '.join(LEVELS)}")
     if settings.cache not in CACHES:
         parser.error(f"cache= takes {' or '.join(CACHES)}")
+    if settings.sigterm not in SIGTERM_CHOICES:
+        parser.error(f"sigterm= takes {' or '.join(SIGTERM_CHOICES)}")
     if not settings.subtype.replace("-", "").isalnum():
         parser.error("subtype= takes a word, for example sheepfs")
     return settings
@@ -289,7 +314,7 @@ def main(arguments: Sequence[str] | None = None, connect: Connect | None = None)
         with daemon.daemonized(log_file, *how) as child:
             return _serve(settings, place, connect, child.ready)
     except (SheepError, OSError) as error:
-        print(f"sheepfs: {error}", file=sys.stderr)
+        print(f"sheepfs: {message(error)}", file=sys.stderr)
         return EXIT_USAGE if isinstance(error, UsageError) else EXIT_FAILED
 
 
@@ -301,7 +326,10 @@ def _find_place(settings: Settings) -> Place:
     if kept is None:
         mountpoints.check(path)
     again = [] if settings.foreground else [os.getcwd(), *sys.orig_argv]
-    return Place(path, settings.allow_other, settings.read_only, again, kept, settings.subtype)
+    return Place(
+        path, settings.allow_other, settings.read_only, again, kept, settings.subtype,
+        settings.create_mask,
+    )  # fmt: skip
 
 
 def _serve(
@@ -334,7 +362,7 @@ async def _mounted(
 
     async with trio.open_nursery() as nursery:
         starting = trio.CancelScope()
-        nursery.start_soon(_watch_signals, place, wishes, connected, starting, handover)
+        nursery.start_soon(_watch_signals, settings, place, wishes, connected, starting, handover)
         with starting:
             journal = await _take_journal(settings, place, connect, probe)
             nursery.start_soon(_leave_when_safe, handover, journal, wishes)
@@ -444,12 +472,14 @@ async def _leave_when_safe(handover: Handover, journal: Journal, wishes: Wishes)
 
 
 async def _watch_signals(
+    settings: Settings,
     place: Place,
     wishes: Wishes,
     connected: trio.Event,
     starting: trio.CancelScope,
     handover: Handover,
 ) -> None:
+    stays = settings.sigterm == STAY
     with trio.open_signal_receiver(*_SIGNALS) as signals:
         async for number in signals:
             name = signal.Signals(number).name
@@ -461,7 +491,7 @@ async def _watch_signals(
                 log.error("%s again: unmounting now, what was not flushed may be lost", name)
                 place.unmount()
                 os._exit(EXIT_FAILED)
-            elif number != signal.SIGQUIT and await _stays_in_use(wishes):
+            elif stays and number != signal.SIGQUIT and await _stays_in_use(wishes):
                 users = await trio.to_thread.run_sync(describe_users, place.path)
                 log.error(
                     "%s: %s is in use and stays mounted: %s. SIGQUIT unmounts it anyway",

@@ -14,6 +14,7 @@ import sys
 import syslog
 from collections.abc import Iterator
 
+from sheepfs.core import quoting
 from sheepfs.core.errors import SheepError, UsageError
 from sheepfs.monitoring.logs import TextFormatter, log_to
 from sheepfs.service import notify
@@ -140,5 +141,5 @@ def _wait_for(pid: int, pipe: int) -> int:
         print(f"sheepfs: ended before the mount was ready (status {code})", file=sys.stderr)
         return EXIT_FAILED
     if message[0]:
-        print(f"sheepfs: {message[1:].decode(errors='replace')}", file=sys.stderr)
+        print(f"sheepfs: {quoting.message(message[1:].decode(errors='replace'))}", file=sys.stderr)
     return message[0]

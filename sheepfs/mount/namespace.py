@@ -45,7 +45,7 @@ into an empty one sees here whether it is sharing (sheep-cp --reflink=always).
 _USER = b"user."
 STAT_BLOCK = 512
 STATFS_BLOCK = 4096
-_ANY, _OWN = 0o666, 0o600
+_ANY, CREATE_MASK = 0o666, 0o600
 """A new file requested with the first mode gets the second: most programs ask for it by default,
 and a VM's disk is not for all users of the host. A stricter request (tar -p) is honoured."""
 
@@ -141,8 +141,11 @@ class Directory(pyfuse3.Operations):
 
     supports_dot_lookup = False
 
-    def __init__(self, namespace: Namespace, handles: Handles) -> None:
+    def __init__(
+        self, namespace: Namespace, handles: Handles, create_mask: int = CREATE_MASK
+    ) -> None:
         super().__init__()
+        self._create_mask = create_mask
         self._namespace = namespace
         self.handles = handles
         self._uid = os.getuid()
@@ -192,7 +195,7 @@ class Directory(pyfuse3.Operations):
         """Return (mode, owner, group) of what is made; a folder with S_ISGID gives its group."""
         parent = await self._namespace.get(parent_inode)
         if not stat.S_ISDIR(mode) and stat.S_IMODE(mode) == _ANY & ~ctx.umask:
-            mode &= _OWN
+            mode &= self._create_mask
         if not parent.mode & stat.S_ISGID:
             return stat.S_IMODE(mode), ctx.uid, ctx.gid
         if stat.S_ISDIR(mode):

@@ -29,7 +29,7 @@ from sheepfs.mount import keeper
 from sheepfs.mount import mountpoint as mountpoints
 from sheepfs.mount.handles import Handles
 from sheepfs.mount.keeper import Kept
-from sheepfs.mount.namespace import Directory
+from sheepfs.mount.namespace import CREATE_MASK, Directory
 from sheepfs.mount.queue_limit import open_limit
 from sheepfs.mount.tap import Tap, socketpair
 from sheepfs.tasks import tick_after
@@ -72,6 +72,8 @@ class Place:
         subtype: see `mountpoint.mount`.
         again: see `keeper.tell_again`.
         kept: the descriptors of the mount to take over; None: there is none yet.
+        create_mask: the permissions that a new file keeps if the program asked for none in
+            particular.
     """
 
     path: str
@@ -80,6 +82,7 @@ class Place:
     again: Sequence[str] = ()
     kept: Kept | None = None
     subtype: str = mountpoints.SUBTYPE
+    create_mask: int = CREATE_MASK
 
     def mount(self, journal: Journal) -> int:
         """Mount and start the keeper, or take over the mount that it kept.
@@ -174,7 +177,8 @@ async def serve(
         async with trio.open_nursery() as nursery:
             handles = Handles(namespace, nursery, journal)
             wishes.is_in_use = lambda: bool(handles.by_fh)
-            pyfuse3.init(Directory(namespace, handles), f"/dev/fd/{pair.libfuse.detach()}", set())
+            directory = Directory(namespace, handles, place.create_mask)
+            pyfuse3.init(directory, f"/dev/fd/{pair.libfuse.detach()}", set())
             library.callback(pyfuse3.close, unmount=False)
             tap = Tap(device, pair.ours, handles, nursery, journal, is_ready, limit)
             cleanup.callback(tap.close)

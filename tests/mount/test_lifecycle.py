@@ -70,6 +70,28 @@ def test_mount_in_use_ends_by_force_alone(unmounted: MountProcess) -> None:
     assert unmounted.journal[-3:] == ["flush a.raw", "detach a.raw", "closed"]
 
 
+def test_sigterm_unmounts_a_mount_in_use_if_asked_to(unmounted: MountProcess) -> None:
+    unmounted.start("-o", "sigterm=unmount")
+    writer = unmounted.spawn("f = open('a.raw', 'wb', 0); f.write(b'x'); print(); sys.stdin.read()")
+    assert writer.stdout is not None
+    writer.stdout.readline()
+    assert unmounted.stop(signal.SIGTERM) == 0
+    assert not mounted(unmounted.path)
+    assert unmounted.journal[-3:] == ["flush a.raw", "detach a.raw", "closed"]
+
+
+@pytest.mark.parametrize(
+    ("options", "modes"),
+    [("rw", "600 600"), ("create_mask=666", "644 664"), ("create_mask=0660", "640 660")],
+)
+def test_create_mask_limits_the_mode_of_new_disks(
+    unmounted: MountProcess, options: str, modes: str
+) -> None:
+    unmounted.start("-o", options)
+    unmounted.ok("sh", "-c", "umask 022; touch a.raw; umask 002; touch b.raw")
+    assert unmounted.ok("stat", "-c", "%a", "a.raw", "b.raw").split() == modes.split()
+
+
 def test_second_signal_does_not_wait(unmounted: MountProcess) -> None:
     unmounted.start(MEMORY_VDIS="stuck.raw")
     writer = unmounted.spawn("f = os.open('stuck.raw', os.O_RDWR); os.write(f, b'x'); print()\n"
