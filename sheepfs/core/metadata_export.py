@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import dataclasses
 import json
+import re
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -24,6 +25,7 @@ from sheepfs.core.errors import MALFORMED, ProtocolError, SheepError, UsageError
 from sheepfs.core.geometry import MAX_SERIAL
 from sheepfs.core.keys import Keys
 from sheepfs.core.names import snapshot_file
+from sheepfs.core.quoting import cause, excerpt
 from sheepfs.core.records import (
     ClusterConfig,
     FencingRecord,
@@ -61,6 +63,24 @@ _CONFIG = _KEYS.config.removeprefix(_KEYS.root)
 _SECURITY = _KEYS.setting("security").removeprefix(_KEYS.root)
 _MAP = _KEYS.map.removeprefix(_KEYS.root)
 _FENCING = _KEYS.fencing.removeprefix(_KEYS.root)
+
+
+_START = re.compile(r'\s*\{\s*"(what|format|cluster|name|created|revision|keys|checksum)"')
+"""Any field may come first: tools such as jq sort them."""
+
+
+def check_start(data: bytes) -> None:
+    """Refuse a file by its first bytes, so that a disk image is not read into memory.
+
+    Raises:
+        ProtocolError: no export starts like this.
+    """
+    if not data:
+        raise ProtocolError("this is not an export of sheepfs metadata: it is empty")
+    if not _START.match(data[:4096].decode(json.detect_encoding(data), errors="replace")):
+        packed = data.startswith((b"\x1f\x8b", b"\xfd7zXZ", b"\x28\xb5\x2f\xfd", b"BZh"))
+        hint = ": it is compressed, so unpack it first" if packed else ""
+        raise ProtocolError(f"this is not an export of sheepfs metadata{hint}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,7 +138,7 @@ class Export:
                 raise ProtocolError("this is not an export of sheepfs metadata")
             if body["format"] != FORMAT:
                 raise ProtocolError(
-                    f"the export has format {body['format']}; this version knows {FORMAT}"
+                    f"the export has format {excerpt(body['format'])}; this version knows {FORMAT}"
                 )
             if body.pop("checksum") != _checksum(body):
                 raise ProtocolError("the checksum does not match: the export was altered")
@@ -131,7 +151,7 @@ class Export:
             )
         except MALFORMED as error:
             raise ProtocolError(
-                f"this is not an export of sheepfs metadata, or not all of it: {error!r}"
+                f"this is not an export of sheepfs metadata, or not all of it: {cause(error)}"
             ) from error
         export.check()
         return export
@@ -144,7 +164,7 @@ class Export:
         """
         for key in self.keys:
             if key.startswith(_LEASED) or key in ("", _IMPORTING):
-                raise ProtocolError(f"the export has a key {key!r}, which is never exported")
+                raise ProtocolError(f"the export has a key {excerpt(key)}, which is never exported")
         if _CONFIG not in self.keys:
             raise ProtocolError("the export has no 'config': it is not of a whole cluster")
         found = {ClusterConfig.decode(self.keys[_CONFIG]).cluster}
@@ -162,8 +182,8 @@ class Export:
     def counter(self, what: str) -> int:
         """Return the last id given out (ProtocolError)."""
         value = self.keys.get(f"counters/{what}", b"0")
-        if not value.isdigit():
-            raise ProtocolError(f"the export has {value!r} as counter {what!r}")
+        if not value.isdigit() or len(value) > 20:
+            raise ProtocolError(f"the export has {excerpt(value)} as counter {what!r}")
         return int(value)
 
     def epoch(self) -> int:

@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.errors import MALFORMED, ProtocolError
+from sheepfs.core.quoting import cause
 
 SLOW_S = 0.05
 SLOW_FACTOR = 5.0
@@ -137,7 +138,7 @@ class Observation:
                 is_busy=bool(content["is_busy"]),
             )
         except MALFORMED as error:
-            raise ProtocolError(f"not an observation: {error!r}") from error
+            raise ProtocolError(f"not an observation: {cause(error)}") from error
 
 
 def _seconds(value: float) -> float:

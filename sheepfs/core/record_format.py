@@ -14,6 +14,7 @@ from functools import cache
 from typing import Any, Self
 
 from sheepfs.core.errors import MALFORMED, ProtocolError
+from sheepfs.core.quoting import cause, excerpt
 
 FORMAT = 2
 """2: layer ids carry family and copies; snapshots, trash."""
@@ -69,7 +70,7 @@ class Record:
             found = raw.pop("format")
             if found != FORMAT:
                 raise ProtocolError(
-                    f"{cls.__name__} of format {found}; this version knows {FORMAT}"
+                    f"{cls.__name__} of format {excerpt(found)}; this version knows {FORMAT}"
                 )
             kinds = _kinds(cls)  # type: ignore[arg-type]  # A class can be hashed.
             unknown = {name: raw.pop(name) for name in raw.keys() - kinds.keys()}
@@ -78,7 +79,7 @@ class Record:
                 if type(value) not in _JSON_TYPES[kind] or (
                     type(value) is dict and any(type(each) is not str for each in value.values())
                 ):
-                    raise ProtocolError(f"{cls.__name__}.{name} is {value!r}, not {kind}")
+                    raise ProtocolError(f"{cls.__name__}.{name} is {excerpt(value)}, not {kind}")
             return cls(**raw, unknown=unknown)
         except MALFORMED as error:
-            raise ProtocolError(f"not a {cls.__name__}: {error!r}") from error
+            raise ProtocolError(f"not a {cls.__name__}: {cause(error)}") from error

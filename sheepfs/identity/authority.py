@@ -24,7 +24,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from sheepfs.core.errors import UsageError
 from sheepfs.identity.credentials import ETCD_PEER, common_name, role_of
-from sheepfs.identity.files import AUTHORITY, AUTHORITY_KEY, write, write_identity
+from sheepfs.identity.files import AUTHORITY, AUTHORITY_KEY, read_pem, write, write_identity
 from sheepfs.identity.private_key import PrivateKey, PublicKey, load_private, make_key, private_pem
 from sheepfs.identity.roles import Role
 
@@ -82,7 +82,7 @@ class Authority:
         try:
             files = {"certificate": AUTHORITY, "key": AUTHORITY_KEY}
             return cls.unpack(
-                {what: (directory / file).read_text() for what, file in files.items()}
+                {what: read_pem(directory / file).decode() for what, file in files.items()}
             )
         except (OSError, ValueError, UsageError) as error:
             raise UsageError(f"{directory} holds no authority: {error}") from error

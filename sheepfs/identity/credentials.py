@@ -14,7 +14,7 @@ from cryptography import x509
 from cryptography.x509.oid import NameOID
 
 from sheepfs.core.errors import UsageError
-from sheepfs.identity.files import AUTHORITY, CERTIFICATE, KEY
+from sheepfs.identity.files import AUTHORITY, CERTIFICATE, KEY, read_pem
 from sheepfs.identity.roles import Role
 from sheepfs.identity.sealing import PayloadKey
 
@@ -112,10 +112,12 @@ def _context(directory: Path, protocol: int) -> ssl.SSLContext:
     context.check_hostname = False
     context.verify_mode = ssl.CERT_REQUIRED
     try:
+        for name in (KEY, AUTHORITY):
+            read_pem(directory / name)  # OpenSSL would search a disk image to its end.
         context.load_cert_chain(directory / CERTIFICATE, directory / KEY)
         context.load_verify_locations(directory / AUTHORITY)
-    except (OSError, ssl.SSLError) as error:
-        reason = error.strerror or error
+    except (OSError, ValueError) as error:
+        reason = getattr(error, "strerror", None) or error
         raise UsageError(f"{directory} holds no identity: {reason}") from error
     return context
 
@@ -123,7 +125,7 @@ def _context(directory: Path, protocol: int) -> ssl.SSLContext:
 def describe(directory: Path) -> Peer:
     """Return what the certificate in a directory says. Raises UsageError: there is none."""
     try:
-        return read_certificate((directory / CERTIFICATE).read_bytes())
+        return read_certificate(read_pem(directory / CERTIFICATE))
     except (OSError, ValueError) as error:
         raise UsageError(f"{directory} holds no identity: {error}") from error
 

@@ -18,6 +18,16 @@ CERTIFICATE = "identity.crt"
 KEY = "identity.key"
 AUTHORITY_KEY = "authority.key"
 """Exists only where certificates are issued: its owner can impersonate anybody."""
+_MAX_PEM_BYTES = 1 << 20
+
+
+def read_pem(path: Path) -> bytes:
+    """Read a certificate or key. Raises OSError, or ValueError: it is some other file."""
+    with path.open("rb") as file:
+        content = file.read(_MAX_PEM_BYTES + 1)
+    if len(content) > _MAX_PEM_BYTES or b"-----BEGIN " not in content:
+        raise ValueError(f"{path.name} is not a PEM file")
+    return content
 
 
 def write_identity(directory: Path, key: bytes, certificate: bytes, authorities: bytes) -> None:

@@ -25,6 +25,7 @@ from typing import Any
 from sheepfs.core.errors import HeldElsewhereError, ProtocolError, SheepError
 from sheepfs.core.keys import Keys
 from sheepfs.core.kv import KeyValue
+from sheepfs.core.quoting import command
 from sheepfs.core.records import HolderRecord, LockRecord, OpenerRecord, Purpose, VdiRecord
 from sheepfs.core.wire import Op
 from sheepfs.metadata.store import Store
@@ -137,7 +138,7 @@ class Claims:
             return None
         return HeldElsewhereError(
             f"VDI {name!r} may be in use by {last.owner}, which no storage node hears: if that host"
-            f" is dead, say so (sheepctl vdi unlock --force {name})",
+            f" is dead, say so ({command('sheepctl vdi unlock --force', name)})",
             last.owner,
         )
 

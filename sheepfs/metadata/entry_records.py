@@ -20,6 +20,7 @@ from sheepfs.core.errors import (
 )
 from sheepfs.core.kv import KeyValue
 from sheepfs.core.names import check_vdi_name, folder_of
+from sheepfs.core.quoting import command
 from sheepfs.core.records import EntryRecord, MoveRecord
 from sheepfs.metadata.folder_moves import AT_ONCE, FolderMoves
 from sheepfs.metadata.followed import Followed
@@ -168,7 +169,8 @@ class EntryRecords:
             what = names[0].kv.key.removeprefix(names[0].prefix)
             rest = f" and {len(names) - 1} more" if len(names) > 1 else ""
             retired = names[0].prefix == self._keys.retired
-            hint = f": snapshots of it are left (sheepctl snapshot list {what})" if retired else ""
+            show = command("sheepctl snapshot list", what)
+            hint = f": snapshots of it are left ({show})" if retired else ""
             raise FolderNotEmptyError(f"folder {name!r} has {what!r}{rest}{hint}")
 
     async def delete(self, name: str) -> None:

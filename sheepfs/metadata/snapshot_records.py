@@ -7,7 +7,6 @@ Source: docs/snapshots.md.
 from __future__ import annotations
 
 import dataclasses
-import shlex
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -21,6 +20,7 @@ from sheepfs.core.errors import (
 )
 from sheepfs.core.kv import KeyValue
 from sheepfs.core.names import check_tag, snapshot_file
+from sheepfs.core.quoting import command
 from sheepfs.core.records import NameRecord, SnapshotRecord
 from sheepfs.core.snapshot_lock import SnapshotLock
 from sheepfs.metadata.followed import Followed
@@ -37,9 +37,8 @@ def _day(seconds: float) -> str:
 def check_deletable(file: str, record: SnapshotRecord) -> None:
     """Raise SnapshotProtectedError if a snapshot is protected, or locked."""
     if record.protected:
-        raise SnapshotProtectedError(
-            f"snapshot {file!r} is protected: sheepctl snapshot unprotect {shlex.quote(file)}"
-        )
+        unprotect = command("sheepctl snapshot unprotect", file)
+        raise SnapshotProtectedError(f"snapshot {file!r} is protected: {unprotect}")
     if record.lock.holds(time.time()):
         raise SnapshotProtectedError(f"snapshot {file!r} is locked until {_day(record.lock.until)}")
 

@@ -19,6 +19,7 @@ import dataclasses
 from sheepfs.core.errors import NotAFolderError, VdiExistsError, VdiNotFoundError
 from sheepfs.core.kv import KeyValue
 from sheepfs.core.names import check_vdi_name, folder_of
+from sheepfs.core.quoting import command
 from sheepfs.core.records import EntryRecord, NameRecord, RetiredRecord, VdiRecord
 from sheepfs.metadata.folder_moves import FolderMoves
 from sheepfs.metadata.followed import Followed
@@ -76,7 +77,7 @@ class VdiNames:
         if retired is not None and retired.vdi != vdi:
             raise VdiExistsError(
                 f"snapshots of the deleted VDI {name!r} still use its name: delete them"
-                f" (sheepctl snapshot list {name}), or take another name"
+                f" ({command('sheepctl snapshot list', name)}), or take another name"
             )
 
     async def _join(self, folder: str, draft: Draft) -> None:

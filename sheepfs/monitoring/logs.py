@@ -16,6 +16,7 @@ from typing import Any
 
 import trio
 
+from sheepfs.core.quoting import message, printable
 from sheepfs.core.traffic import KINDS, Traffic
 from sheepfs.tasks import sleep_about
 
@@ -95,7 +96,11 @@ class TextFormatter(logging.Formatter):
         line = super().formatMessage(record)
         for key, value in values.items():
             line += f" {key}={_logfmt(value)}"
-        return line.replace("\r", "\\r").replace("\n", "\\n")
+        return printable(line)
+
+    def format(self, record: logging.LogRecord) -> str:
+        """Return the lines; a traceback, too, may quote a file or a peer."""
+        return "\n".join(map(message, super().format(record).split("\n")))
 
 
 def _logfmt(value: object) -> str:

@@ -17,6 +17,7 @@ from xxhash import xxh3_64_hexdigest
 
 from sheepfs.core.errors import MALFORMED, ProtocolError
 from sheepfs.core.geometry import BLOCKS_PER_OBJECT, describe_oid
+from sheepfs.core.quoting import cause
 from storaged.scrub.schedule import Kind, Pass, Position, Schedule
 
 FORMAT = 1
@@ -125,7 +126,7 @@ def decode(data: bytes, now: float, wall: float) -> tuple[Schedule, Findings]:
             {problem.oid: problem for problem in problems_of(content["problems"])},
         )
     except MALFORMED as error:
-        raise ProtocolError(f"not the state of scrubbing: {error!r}") from error
+        raise ProtocolError(f"not the state of scrubbing: {cause(error)}") from error
     return schedule, findings
 
 

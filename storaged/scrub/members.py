@@ -22,6 +22,7 @@ from sheepfs.core.errors import (
     RecoveringError,
 )
 from sheepfs.core.geometry import describe_oid, layer_of
+from sheepfs.core.quoting import cause
 from sheepfs.core.wire import FLAG_FORWARD, Header, Op
 from sheepfs.net.link import Link
 from sheepfs.net.object_lists import list_objects
@@ -126,7 +127,7 @@ class Members:
             try:
                 version, digest = header.version, str(json.loads(body)["digest"])
             except MALFORMED as error:
-                raise ProtocolError(f"node {node} sent a bad STAT reply: {error!r}") from error
+                raise ProtocolError(f"node {node} sent a bad STAT reply: {cause(error)}") from error
         if version != copy.version:
             raise RecoveringError(f"{describe_oid(oid)} is being changed")
         return copy._replace(is_good=digest.encode() == copy.table)

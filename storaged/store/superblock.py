@@ -18,7 +18,8 @@ from dataclasses import asdict, dataclass
 from xxhash import xxh3_64_hexdigest
 
 from sheepfs.core.errors import MALFORMED, CorruptError, WrongClusterError
-from storaged.store.disk import Disk, make_directory, read_file, read_if_good, replace_file
+from sheepfs.core.quoting import cause
+from storaged.store.disk import Disk, make_directory, read_if_good, replace_file
 from storaged.store.format import FORMAT
 
 log = logging.getLogger(__name__)
@@ -79,15 +80,27 @@ def read(disk: Disk) -> Superblock | None:
         OSError: the disk failed.
     """
     try:
-        return _decode(read_file(disk, NAME))
+        return _decode(_read_start(disk, NAME))
     except FileNotFoundError:
         return None
     except (CorruptError, OSError) as error:
         with suppress(CorruptError, OSError):
-            second = _decode(read_file(disk, SECOND))
+            second = _decode(_read_start(disk, SECOND))
             log.error("%s is unusable, so its second copy is used: %s", NAME, error)
             return second
         raise
+
+
+def _read_start(disk: Disk, path: str) -> bytes:
+    """Read far more than a superblock holds, but not all of a large file in its place."""
+    fd = disk.open(path)
+    try:
+        data = b""
+        while len(data) < 1 << 20 and (piece := disk.pread(fd, 1 << 20, len(data))):
+            data += piece
+        return data
+    finally:
+        disk.close(fd)
 
 
 def _decode(data: bytes) -> Superblock:
@@ -118,7 +131,7 @@ def _decode(data: bytes) -> Superblock:
             tuple(int(run) for run in fields.get("ended", ())),
         )
     except MALFORMED as error:
-        raise CorruptError(f"{NAME} is damaged: {error!r}") from error
+        raise CorruptError(f"{NAME} is damaged: {cause(error)}") from error
 
 
 def check_vacant(disk: Disk) -> None:

@@ -23,6 +23,7 @@ from sheepctl import progress_bar
 from sheepfs.api.feedback import SHOW_PROGRESS
 from sheepfs.api.transfer import file_copy
 from sheepfs.core.names import split_name
+from sheepfs.core.quoting import printable, quoted
 from sheepfs.service import add_version
 
 _PRESERVE = ("mode", "ownership", "timestamps", "links", "context", "xattr", "all")
@@ -47,6 +48,8 @@ class Terminated(BaseException):
 
 def quote(name: str) -> str:
     """Quote a file name in a message as cp does."""
+    if not name.isprintable():
+        return quoted(name)
     if "'" in name and not any(c in name for c in '"$`\\'):
         return f'"{name}"'
     return "'" + name.replace("'", "'\\''") + "'"
@@ -245,7 +248,7 @@ def _remove(target: str) -> None:
 
 class _Parser(argparse.ArgumentParser):
     def error(self, message: str) -> NoReturn:
-        print(f"sheep-cp: {message}", file=sys.stderr)
+        print(f"sheep-cp: {printable(message)}", file=sys.stderr)
         print("Try 'sheep-cp --help' for more information.", file=sys.stderr)
         raise SystemExit(1)
 
@@ -369,11 +372,11 @@ def main() -> int:
             try:
                 copier.copy(source, target)
             except CopyError as error:
-                print(f"sheep-cp: {error}", file=sys.stderr)
+                print(f"sheep-cp: {printable(str(error))}", file=sys.stderr)
                 code = 1
         code = code or int(copier.incomplete)
     except CopyError as error:
-        print(f"sheep-cp: {error}", file=sys.stderr)
+        print(f"sheep-cp: {printable(str(error))}", file=sys.stderr)
         code = 1
     except Terminated as error:
         print("\nsheep-cp: interrupted", file=sys.stderr)

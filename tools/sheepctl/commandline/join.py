@@ -50,6 +50,7 @@ AREA = Command(
     Argument(
         "token",
         metavar="TOKEN",
+        nargs="+",  # The shell splits one that mail has wrapped.
         help="or - for standard input: other users of this host can see command lines",
     ),
     Argument(

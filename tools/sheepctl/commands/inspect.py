@@ -10,9 +10,9 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-from sheepctl.output import print_facts, print_json, print_table
+from sheepctl.output import complain, print_facts, print_json, print_table
 from sheepctl.progress_bar import progress
-from sheepfs.api.text import moment, printable
+from sheepfs.api.text import excerpt, moment, printable
 from sheepfs.api.transfer.foreign_files import STREAM, check_target, write_file
 from sheepfs.api.units import format_size
 from sheepfs.core.errors import ObjectNotFoundError, UsageError
@@ -69,12 +69,12 @@ async def inspect(arguments: Namespace) -> int:
 
 def _oid(text: str) -> int:
     try:
-        oid = int(text, 16)
+        oid = int(text, 16) if text.isascii() else -1
     except ValueError:
         oid = -1
     if not 0 <= oid < 1 << 64:
         raise UsageError(
-            f"object {text!r}: use its 16 hex digits, as sheepctl inspect --list shows"
+            f"object {excerpt(text)}: use its 16 hex digits, as sheepctl inspect --list shows"
         )
     return oid
 
@@ -314,5 +314,5 @@ async def _dump(directory: OfflineDirectory, oid: int, arguments: Namespace) -> 
             }
         )
     else:
-        _tell(whole, lambda line: print(f"sheepctl: {line}", file=sys.stderr))
+        _tell(whole, complain)
     return int(bool(whole.lost or whole.unverified))

@@ -43,7 +43,8 @@ from sheepfs.net.transport import TCP
 
 
 async def join(arguments: Namespace) -> int:
-    token = Token.decode(sys.stdin.readline() if arguments.token == "-" else arguments.token)
+    words = "".join(arguments.token)
+    token = Token.read(sys.stdin) if words == "-" else Token.decode(words)
     with tempfile.TemporaryDirectory() as directory:
         token.unpack(Path(directory))
         bearer = describe(Path(directory))

@@ -11,7 +11,7 @@ import sys
 import time
 from argparse import Namespace
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, aclosing, contextmanager
 from pathlib import Path
 
 from sheepctl.offline.export_age import reasons_for_older, refuse_older
@@ -19,7 +19,7 @@ from sheepctl.output import answer, confirm
 from sheepctl.progress_bar import progress
 from sheepfs.api.analysis.shortages import etcd_alarms, etcd_shortages
 from sheepfs.api.session import Session, open_session, open_store
-from sheepfs.api.text import moment
+from sheepfs.api.text import moment, printable
 from sheepfs.api.transfer.foreign_files import (
     STREAM,
     check_target,
@@ -30,7 +30,7 @@ from sheepfs.api.transfer.foreign_files import (
 )
 from sheepfs.api.units import format_size
 from sheepfs.core.errors import ProtocolError, SheepError, UsageError
-from sheepfs.core.metadata_export import EPOCH_GAP, Export
+from sheepfs.core.metadata_export import EPOCH_GAP, Export, check_start
 from sheepfs.metadata.transfer import accept, export_metadata, import_metadata, propose_acceptance
 from storaged.offline.offline_directory import OfflineDirectory
 from storaged.offline.salvage import Salvage
@@ -68,7 +68,7 @@ async def metadata_export(arguments: Namespace) -> int:
     vdis = _vdis(export)
     text = f"Exported cluster {export.name} to {path}: {len(export.keys)} keys, {vdis} VDIs"
     if path == STREAM:
-        print(text, file=sys.stderr)
+        print(printable(text), file=sys.stderr)
         return 0
     facts = {
         "cluster": export.cluster,
@@ -91,9 +91,12 @@ async def read_export(path: str) -> Export:
     Raises:
         SheepError: it cannot be read, or it is not a complete export.
     """
-    with file_errors(path), open_input(path) as fd:
-        parts = [data async for data in read_stream(fd)]
     try:
+        with file_errors(path), open_input(path) as fd:
+            async with aclosing(read_stream(fd)) as stream:
+                parts = [await anext(stream, b"")]
+                check_start(parts[0])
+                parts += [data async for data in stream]
         return Export.decode(b"".join(parts))
     except ProtocolError as error:
         raise SheepError(f"{path}: {error}") from error
@@ -190,13 +193,13 @@ def _reasons(export: Export, paths: Sequence[str]) -> list[str]:
 
 def _print(export: Export, reasons: list[str], looked: bool) -> None:
     print(
-        f"etcd holds cluster {export.name} as of its revision {export.revision}: {_vdis(export)}"
-        f" VDIs, epoch {export.epoch()} of the cluster map.\n{_MEANING}\n"
+        f"etcd holds cluster {printable(export.name)} as of its revision {export.revision}:"
+        f" {_vdis(export)} VDIs, epoch {export.epoch()} of the cluster map.\n{_MEANING}\n"
     )
     if reasons:
         print("The data directories know of more:")
         for reason in reasons:
-            print(f"  {reason}")
+            print(f"  {printable(reason)}")
         print("Rescue that first (sheepctl rescue --list).")
     elif looked:
         print("These data directories know of nothing that etcd does not.")

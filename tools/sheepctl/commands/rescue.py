@@ -13,7 +13,7 @@ from sheepctl.offline.rescue_image import Range, Rescued, write_image
 from sheepctl.output import print_json, print_table, say
 from sheepctl.progress_bar import progress
 from sheepfs.api.names import mount_name
-from sheepfs.api.text import moment, printable
+from sheepfs.api.text import excerpt, moment, printable
 from sheepfs.api.transfer.foreign_files import check_target, new_file
 from sheepfs.api.units import format_size
 from sheepfs.core.errors import UsageError, VdiNotFoundError
@@ -90,7 +90,7 @@ def _choose(what: str, layers: dict[int, list[int]], named: Sequence[NamedMap]) 
     except ValueError:
         hint = "" if named else ": names are only known with --metadata FILE"
         raise VdiNotFoundError(
-            f"there is no VDI {file!r}{hint}; --list shows what there is"
+            f"there is no VDI {excerpt(file, 200)}{hint}; --list shows what there is"
         ) from None
     by_number = [one for one in named if one.map == layer]
     if by_number:

@@ -22,7 +22,7 @@ from sheepfs.core.records import IdentityRecord, SecurityRecord
 from sheepfs.core.wire import Op
 from sheepfs.identity.authority import DAYS, Authority, new_id
 from sheepfs.identity.credentials import Identity, describe, read_certificate
-from sheepfs.identity.files import AUTHORITY, AUTHORITY_KEY, CERTIFICATE, KEY, replace
+from sheepfs.identity.files import AUTHORITY, AUTHORITY_KEY, CERTIFICATE, KEY, read_pem, replace
 from sheepfs.identity.private_key import PrivateKey, load_private, public_pem
 from sheepfs.identity.roles import REVOKED, Role
 from sheepfs.metadata.authority_rotation import AuthorityRotation
@@ -230,9 +230,11 @@ async def keep_renewed(session: Session, identity: Identity, *, now: bool = Fals
 def read_key(directory: Path) -> PrivateKey:
     """Read the private key of an identity. Raises UsageError."""
     try:
-        return load_private((directory / KEY).read_bytes())
+        return load_private(read_pem(directory / KEY))
     except OSError as error:
         raise UsageError(f"cannot read {directory / KEY}: {error.strerror}") from error
+    except ValueError as error:
+        raise UsageError(f"{directory} holds no identity: {error}") from error
 
 
 def trusted_in(authorities: str) -> set[str]:

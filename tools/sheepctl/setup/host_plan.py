@@ -25,6 +25,7 @@ from sheepctl.setup.host_etcd import (
 )
 from sheepctl.setup.steps import UNITS, Step, missing_programs, run, sync, with_settings, write
 from sheepfs.core.errors import TerminalError, UsageError
+from sheepfs.core.quoting import excerpt, quoted
 from sheepfs.identity.files import AUTHORITY, CERTIFICATE, KEY
 from sheepfs.mount.mountpoint import resolve
 from sheepfs.service import SETTINGS_FILE
@@ -110,9 +111,9 @@ def address_towards(host: str) -> str:
 def check_address(text: str) -> str:
     """Validate and normalize a host's IP address. Raises UsageError."""
     try:
-        address = ipaddress.ip_address(text)
+        address = ipaddress.ip_address(text.strip().removeprefix("[").removesuffix("]"))
     except ValueError as error:
-        raise UsageError(f"{text!r} is not an IP address") from error
+        raise UsageError(f"{excerpt(text)} is not an IP address") from error
     if address.is_loopback or address.is_unspecified:
         raise UsageError(f"{text}: other hosts cannot reach this one there")
     return str(address)
@@ -257,19 +258,19 @@ def check_disk(disk: Path, place: Path) -> None:
         return
     if place.is_mount():
         raise UsageError(
-            f"another disk is mounted at {place}: to use {disk}, umount {place} and remove its line"
-            f" from {FSTAB}. {_ADD} {disk}"
+            f"another disk is mounted at {place}: to use {disk}, umount {quoted(place)} and remove"
+            f" its line from {FSTAB}. {_ADD} {quoted(disk)}"
         )
     if place.exists() and any(place.iterdir()):
         raise UsageError(
             f"{place} has data: this host joined without --disk, and has its place in the cluster."
-            f" {_ADD} {disk}"
+            f" {_ADD} {quoted(disk)}"
         )
     signatures = _signatures(disk)
     if signatures and not _is_ours(signatures):
         raise UsageError(
             f"{disk} is in use, or was: {', '.join(signatures)}. If nothing on it is needed:"
-            f" wipefs --all {disk}"
+            f" wipefs --all {quoted(disk)}"
         )
     listed = listed_places(disk)
     if not listed.get(place, True):
@@ -290,7 +291,7 @@ def _check_directory(disk: Path, place: Path) -> None:
         )
     if place.exists() or place.is_symlink():
         raise UsageError(
-            f"{place} is there already: this host has a disk in the cluster. {_ADD} {disk}"
+            f"{place} is there already: this host has a disk in the cluster. {_ADD} {quoted(disk)}"
         )
 
 

@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import base64
 import json
+import re
 import zlib
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, TextIO
 
 from sheepfs.core.errors import MALFORMED, UsageError
 from sheepfs.identity.files import AUTHORITY, CERTIFICATE, KEY
 
 _START = "sheepfs-"
+_ZLIB_START = "e[NJ]"
+"""A zlib header in base64: it tells the token from `sheepfs-mount` in the text before it."""
 _MOST = 64 << 10
 """Maximum size of a decompressed token, in bytes."""
 
@@ -43,11 +47,20 @@ class Token(NamedTuple):
 
     @classmethod
     def decode(cls, text: str) -> Token:
-        """Parse a token. Raises UsageError: it is invalid or truncated."""
-        word = text.strip().removeprefix(_START)
+        """Parse a token, also one that mail has wrapped, quoted, indented or put amid text.
+
+        Raises:
+            UsageError: it is invalid or truncated.
+        """
+        letters = re.sub(r"[^A-Za-z0-9_-]", "", text)
+        word = re.sub(rf"^.*?{_START}(?={_ZLIB_START})", "", letters, count=1)
         try:
-            packed = base64.urlsafe_b64decode(word + "=" * (-len(word) % 4))
-            content = json.loads(zlib.decompressobj().decompress(packed, _MOST))
+            # The compressed stream knows its end, so what follows it does not matter.
+            packed = base64.urlsafe_b64decode(word + "A" * (-len(word) % 4))
+            stream = zlib.decompressobj()
+            content = json.loads(stream.decompress(packed, _MOST))
+            if not stream.eof:
+                raise ValueError("the checksum is missing")
             token = cls(str(content["cluster"]), str(content["etcd"]), dict(content["files"]))
         except (*MALFORMED, zlib.error) as error:
             raise UsageError(
@@ -59,6 +72,20 @@ class Token(NamedTuple):
         if not all(isinstance(text, str) and text.isascii() for text in token.files.values()):
             raise UsageError("this token has files that are not certificates")
         return token
+
+    @classmethod
+    def read(cls, stream: TextIO) -> Token:
+        """Read lines until they hold a token; on a terminal an empty line gives up (UsageError)."""
+        text = ""
+        with suppress(UnicodeDecodeError):
+            while len(text) < _MOST and (line := stream.readline(_MOST)):
+                if text and not line.strip() and stream.isatty():
+                    break
+                text += line
+                if _START in text:
+                    with suppress(UsageError):
+                        return cls.decode(text)
+        return cls.decode(text)
 
     def unpack(self, directory: Path) -> None:
         """Write the identity into a directory."""
