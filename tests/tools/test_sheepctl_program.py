@@ -55,7 +55,7 @@ def test_an_etcd_that_is_not_there_is_one_clear_line_and_exit_1() -> None:
         ("vdi", "create", "vm1", "5G", "--copies", "6"),
         ("vdi", "create", "vm1"),
         ("vdi", "frobnicate"),
-        ("--etcd", "nonsense", "vdi", "list"),
+        ("--etcd", "127.0.0.1:nonsense", "vdi", "list"),
         ("--cluster", "a/b", "vdi", "list"),
         ("snapshot", "delete", "vm1"),
         ("snapshot", "rename", "vm1@a", "b@c"),
