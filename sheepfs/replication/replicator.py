@@ -123,6 +123,11 @@ class Replicator:
         """Whether the replicas of any object are known to differ."""
         return any(state.is_uneven for state in self.objects.values())
 
+    @property
+    def is_repairing(self) -> bool:
+        """Whether replicas that are known to differ are being resynced right now."""
+        return any(state.is_uneven and state.opening for state in self.objects.values())
+
     def close(self) -> None:
         """Forget the router; writes in flight fail with EIO, and so do later ones."""
         self.router.on_map.remove(self._map_changed)

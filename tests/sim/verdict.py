@@ -55,6 +55,7 @@ async def check(world: World, shelf: Shelf) -> None:
                 await _check_all(frozen, model, world.history.event())
             named |= await _named_by(cluster, frozen.record)
             world.history.say("-", f"{name} is as it should be")
+    await world.wait_whole()  # A move may have begun meanwhile.
     await world.check_replicas(named)
 
 

@@ -634,6 +634,20 @@ async def test_an_object_that_is_read_while_it_is_discarded_goes_before_the_deta
         assert next(uses, None) is None
 
 
+async def test_a_detach_does_not_spin_on_replicas_that_nobody_resyncs(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with mounted(tmp_path, OBJECT_SIZE) as (_, here, _):
+        await here.write(0, A)
+        await here.flush()
+        here.held.replicator.state(data_object(LAYER, 0)).distrust()
+        flushes, flush = [], here.held.flusher.flush
+        monkeypatch.setattr(here.held.flusher, "flush", lambda done: flushes.append(flush(done)))
+        await here.volume.detach()
+        assert len(flushes) == 1
+        assert not here.volume.record.clean
+
+
 async def test_a_holder_asks_for_reclaim_of_what_it_overwrites(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
