@@ -6,40 +6,26 @@ Always holds:
 
 from __future__ import annotations
 
-import os
 import threading
 import time
-import warnings
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from sheepfs.identity.files import AUTHORITY, CERTIFICATE, KEY
+from sheepfs.metadata.etcd_messages import replace_generated_modules
 from sheepfs.metadata.history import History, RevisionGuard, base_of
 from sheepfs.metadata.store import Endpoint
 
 if TYPE_CHECKING:
     from http.client import HTTPConnection
 
-# etcd3's generated code dates from 2019: current protobuf loads it in the pure Python
-# implementation only, and warns. Both concern only this import, so the environment is restored
-# afterwards.
-_VARIABLE = "PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION"
-_before = os.environ.get(_VARIABLE)
-os.environ[_VARIABLE] = "python"
-try:
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore", DeprecationWarning)
-        warnings.filterwarnings("ignore", message=".*pkg_resources.*")
-        import etcd3
-        import grpc
-        from etcd3 import etcdrpc
-finally:
-    if _before is None:
-        del os.environ[_VARIABLE]
-    else:
-        os.environ[_VARIABLE] = _before
+replace_generated_modules()
+
+import etcd3  # noqa: E402
+import grpc  # noqa: E402
+from etcd3 import etcdrpc  # noqa: E402
 
 # Otherwise each thread that waits for etcd wakes ten times a second to check for signals: half the
 # work of an idle daemon. Signals go to the main thread anyway, which runs trio.
