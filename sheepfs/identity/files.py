@@ -7,10 +7,13 @@ from __future__ import annotations
 
 import os
 import shutil
+from codecs import BOM_UTF8
+from contextlib import suppress
 from pathlib import Path
 
 from sheepfs import durable
 from sheepfs.core.errors import UsageError
+from sheepfs.core.quoting import command
 
 AUTHORITY = "authority.crt"
 """The certificate of the cluster's authority; while another takes over, those of both."""
@@ -28,6 +31,15 @@ def read_pem(path: Path) -> bytes:
     if len(content) > _MAX_PEM_BYTES or b"-----BEGIN " not in content:
         raise ValueError(f"{path.name} is not a PEM file")
     return content
+
+
+def refuse_byte_order_mark(directory: Path) -> None:
+    """Raise UsageError for a file that gRPC cannot read: it would only say that etcd is away."""
+    for path in (directory / name for name in (AUTHORITY, CERTIFICATE, KEY)):
+        with suppress(OSError, ValueError):
+            if read_pem(path).startswith(BOM_UTF8 + b"-----"):
+                fix = command(r"sed -i '1s/^\xef\xbb\xbf//'", path)
+                raise UsageError(f"{path} starts with a byte order mark; remove it: {fix}")
 
 
 def write_identity(directory: Path, key: bytes, certificate: bytes, authorities: bytes) -> None:

@@ -31,6 +31,7 @@ import trio
 
 from sheepfs.core.errors import SheepError, UnreachableError, UsageError
 from sheepfs.core.kv import KeyValue, Transaction
+from sheepfs.identity.files import refuse_byte_order_mark
 from sheepfs.metadata.etcd_call import Call
 from sheepfs.metadata.etcd_errors import DeniedError, refusal_of
 from sheepfs.metadata.etcd_identity import EtcdMember, Identity, SeparateError, describe
@@ -114,8 +115,10 @@ class Etcd:
         if identity is None and TCP.identity is not None:
             identity = TCP.identity.directory
         found = parse_endpoints(endpoints)
-        if identity is None and any(endpoint.is_secure for endpoint in found):
-            raise UsageError(f"etcd at {endpoints} wants a certificate: see --identity")
+        if any(endpoint.is_secure for endpoint in found):
+            if identity is None:
+                raise UsageError(f"etcd at {endpoints} wants a certificate: see --identity")
+            refuse_byte_order_mark(identity)
         self._members = [Member(endpoint, identity, history) for endpoint in found]
         self._current = 0
         self._comparing = threading.Lock()

@@ -50,6 +50,19 @@ async def test_who_has_a_certificate_reads_writes_and_watches(
         assert found.value == b"c"
 
 
+async def test_an_identity_from_windows_is_let_in_after_the_advised_repair(
+    authority: Authority, etcd: EtcdProcess, tmp_path: Path
+) -> None:
+    authority.issue(new_id(Role.MOUNT), "host2", tmp_path / "mount")
+    for file in (tmp_path / "mount").iterdir():
+        file.write_bytes(file.read_text().replace("\n", "\r\n").encode("utf-8-sig"))
+        with pytest.raises(UsageError, match="byte order mark") as refused:
+            Etcd(f"https://{etcd.endpoint}", identity=tmp_path / "mount")
+        await trio.run_process(str(refused.value).partition("remove it: ")[2], shell=True)
+    async with Etcd(f"https://{etcd.endpoint}", identity=tmp_path / "mount") as store:
+        assert await store.get("nothing") is None
+
+
 async def test_others_are_not_let_in(etcd: EtcdProcess, tmp_path: Path) -> None:
     Authority.create("test").issue(new_id(Role.ADMIN), "stranger", tmp_path / "stranger")
     for endpoint, identity in (

@@ -120,5 +120,5 @@ def test_an_address_that_cannot_be_listened_at_is_one_clear_line(unmounted: Moun
             sys.executable, PROGRAM, "-f", "--metrics", address, str(unmounted.path)
         )
         assert done.returncode == 2
-        assert f"cannot listen at {address}" in done.stderr.splitlines()[-1]
+        assert f"{address!r}: use ADDR:PORT" in done.stderr.splitlines()[-1]
         assert not mounted(unmounted.path)
