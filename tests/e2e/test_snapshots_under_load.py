@@ -20,8 +20,11 @@ import trio
 from e2e.mounted_cluster import Mounted, run, seconds
 from e2e.soak import slow
 from local.processes import wait_for
+from sheepfs.cluster.cluster import Cluster
 from sheepfs.cluster.connecting import connect
 from sheepfs.core.geometry import OBJECT_SIZE
+from sheepfs.core.traffic import KINDS
+from sheepfs.core.wire import Op
 
 pytestmark = slow
 
@@ -233,6 +236,12 @@ def test_a_snapshot_and_a_clone_of_a_full_disk_are_instant_and_take_no_space(
     assert max(snapshot_s, clone_s) < 5
 
 
+async def requests_served(cluster: Cluster) -> int:
+    """Count the reads, writes and flushes of all nodes."""
+    answers = [await link.call_json(Op.TRAFFIC) for link in list(cluster.router.links.values())]
+    return sum(sum(answer[kind]["buckets"]) for answer in answers for kind in KINDS)
+
+
 async def test_a_thousand_snapshots_cost_as_little_each_as_ten(
     mounted: Mounted, soak: bool
 ) -> None:
@@ -246,15 +255,17 @@ async def test_a_thousand_snapshots_cost_as_little_each_as_ten(
             file.write(content)
             os.fsync(file.fileno())
     took: list[float] = []
+    cost: list[int] = []
     with path.open("r+b", buffering=0) as file:
         async with connect(cluster.etcd_address, cluster.cluster, "chain") as here:
             vdi = (await here.lookup("chain.raw")).id
             for i in range(count):
                 # One block of the last object changes: the others stay as old as they are.
                 os.pwrite(file.fileno(), STAMP.pack(i, 0) * 256, size - BLOCK)
-                start = time.monotonic()
+                before, start = await requests_served(here), time.monotonic()
                 await here.snapshot(vdi, f"n{i}")
                 took.append(time.monotonic() - start)
+                cost.append(await requests_served(here) - before)
     early, late = (sorted(part)[len(part) // 2] for part in (took[5:15], took[-10:]))
     oldest = mounted.path / "chain@n0.raw"
 
@@ -273,8 +284,9 @@ async def test_a_thousand_snapshots_cost_as_little_each_as_ten(
         f" reading behind the chain takes {ratio:.2f} times as long"
     )
     assert oldest.read_bytes()[: size - BLOCK] == content[: size - BLOCK]
-    assert late < 2 * early
+    # Background work only adds requests, so the cheapest of ten is the snapshot's own cost.
+    assert 0 < min(cost[-10:]) <= min(cost[5:15]), cost
     if soak:
+        assert late < 2 * early
         assert ratio < 1.1
-    opened = min(seconds(lambda: os.close(os.open(path, os.O_RDONLY))) for _ in range(5))
-    assert opened < 0.1
+        assert min(seconds(lambda: os.close(os.open(path, os.O_RDONLY))) for _ in range(5)) < 0.1
