@@ -112,6 +112,11 @@ want_test_tools() {
     want groff-base has_command groff
     want rsync has_command rsync
     want attr has_command setfattr
+    want xz-utils has_command xz
+    want bzip2 has_command bzip2
+    want zstd has_command zstd
+    want lz4 has_command lz4
+    want zip has_command zip
 }
 
 want_slow_test_tools() {
