@@ -1,3 +1,37 @@
-"""sheepfs: VDIs of a storage cluster, shown as raw files."""
+"""sheepfs: replicated block storage for virtual machines.
+
+    with sheepfs.connect() as cluster:
+        disk = cluster.create_vdi("vm1.raw", "20G")
+
+The names here are the public API; docs/python.md explains them. Each is imported on first use:
+the daemons import this package too, and need none of them. Type checkers read `__init__.pyi`.
+"""
+
+from importlib import import_module
 
 __version__ = "0.2.0"
+
+_PUBLIC = {
+    "sheepfs.api.blocking": ("connect", "Connection", "Vdi", "Snapshot"),
+    "sheepfs.api.connection": ("connect_async",),
+    "sheepfs.api.health": ("Health",),
+    "sheepfs.api.nodes": ("NodeStatus",),
+    "sheepfs.api.records": (
+        *("VdiInfo", "SnapshotInfo", "TrashItem"),
+        *("Deleted", "SpaceUsed", "Unlocked"),
+    ),
+    "sheepfs.api.vdi_file": ("VdiFile",),
+    "sheepfs.core.errors": ("SheepError", "FileError", "ErrorCode"),
+}
+__all__ = [name for names in _PUBLIC.values() for name in names]
+
+
+def __getattr__(name: str) -> object:
+    for module, names in _PUBLIC.items():
+        if name in names:
+            return getattr(import_module(module), name)
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *__all__})

@@ -6,7 +6,7 @@ import os
 from typing import TYPE_CHECKING, Any
 
 from sheepfs.api.session import Session
-from sheepfs.api.units import format_size, parse_size
+from sheepfs.api.units import format_size, is_unlimited, parse_iops, parse_rate, parse_size
 from sheepfs.cluster.birth import AS_USUAL, ORIGIN, Birth
 from sheepfs.cluster.holder_requests import delete_vdi
 from sheepfs.core.errors import ProtocolError, UsageError
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from sheepfs.core.backend import Attributes
 
 LEAST_SIZE = 1 << 20
-"""Bytes. The mount allows any size; here a smaller one means that the unit was forgotten."""
+"""Bytes. A smaller size without a unit gets a note (`parse_size`)."""
 LEAST_BANDWIDTH = 64 << 10
 """Bytes a second. Less would take minutes for a single request."""
 MOST_IOPS = 1 << 31
@@ -29,7 +29,7 @@ MOST_IOPS = 1 << 31
 
 def vdi_size(text: str) -> int:
     """Parse and check a VDI's size (UsageError)."""
-    size = parse_size(text, least=LEAST_SIZE)
+    size = parse_size(text)
     check_vdi_size(size)
     return size
 
@@ -78,16 +78,12 @@ async def create_vdi(
 
 def read_iops(text: str) -> int:
     """Parse a limit in requests per second; `unlimited` is 0. Raises UsageError."""
-    if text == "unlimited":
-        return 0
-    if not (text.isascii() and text.isdigit() and 0 < int(text) < MOST_IOPS):
-        raise UsageError(f"{text!r} requests a second: write a number like 500, or 'unlimited'")
-    return int(text)
+    return 0 if is_unlimited(text) else parse_iops(text, most=MOST_IOPS - 1)
 
 
 def read_bandwidth(text: str) -> int:
     """Parse a limit in bytes per second; `unlimited` is 0. Raises UsageError."""
-    return 0 if text == "unlimited" else parse_size(text, "bandwidth", LEAST_BANDWIDTH)
+    return 0 if is_unlimited(text) else parse_rate(text, "bandwidth", LEAST_BANDWIDTH)
 
 
 def say_limits(record: VdiRecord) -> str:

@@ -71,6 +71,11 @@ class SnapshotInfo:
     attributes: Mapping[str, str] = field(hash=False)
     record: SnapshotRecord = field(repr=False, compare=False)
 
+    @property
+    def file(self) -> str:
+        """The same as `name`."""
+        return self.name
+
     @classmethod
     def of(cls, found: Snapshot, vdi_deleted: bool = False) -> Self:
         """Describe a stored record."""

@@ -18,6 +18,8 @@ from sheepfs.api.exist_ok import check_same, make_or_find
 from sheepfs.api.feedback import note
 from sheepfs.api.names import find_snapshot, snapshot_name
 from sheepfs.api.records import Deleted, SnapshotInfo, VdiInfo
+from sheepfs.api.text import note_lookalike
+from sheepfs.api.units import MAX_DURATION_S
 from sheepfs.api.vdis import Ref
 from sheepfs.cluster.birth import AS_USUAL, Birth
 from sheepfs.core.errors import ConflictError, SnapshotNotFoundError, UsageError, VdiNotFoundError
@@ -213,6 +215,12 @@ async def _capture(client: Client, group: Mapping[int, Wanted], freeze: str | No
         note("the guest thawed too early: the snapshot is like a disk after a power failure")
 
 
+async def note_similar_tag(client: Client, snapshot: SnapshotInfo) -> None:
+    """Warn the user if a new tag is easily taken for another one of that disk."""
+    others = await client.catalog.snapshots.of(snapshot.vdi_id)
+    note_lookalike(snapshot.tag, (other.tag for other in others))
+
+
 async def clone(
     client: Client,
     source: Ref,
@@ -238,6 +246,7 @@ async def clone(
         UsageError: a bad argument.
     """
     check_vdi_name(name)
+    vdis.check_whole(size=size)
     check_vdi_size(size or 0)
     birth = vdis.born_with(birth, mode, attributes)
     origin = await get_either(client, source)
@@ -308,6 +317,7 @@ async def set_attributes(
     client: Client, snapshot: Ref, changes: Mapping[str, str | None]
 ) -> SnapshotInfo:
     """Set user attributes, all or none of them; None removes one. Raises UsageError."""
+    vdis.check_texts(changes)
     found = await get(client, snapshot)
     await client.catalog.set_attributes(found.name, changes)
     client.on_change()
@@ -328,10 +338,12 @@ async def protect(
     if final and until is None:
         raise UsageError("a final protection needs an end")
     found, now = await get(client, snapshot), time.time()
+    if until is not None and not 0 < until <= now + MAX_DURATION_S:
+        raise UsageError(f"until={until!r}: give seconds since 1970, not that far ahead")
     if until is None:
         await client.catalog.snapshots.protect(found.vdi_name, found.tag, True)
     else:
-        lock = SnapshotLock(now, until, now if final else 0.0)
+        lock = SnapshotLock(now, float(until), now if final else 0.0)
         await client.catalog.snapshots.lock(found.vdi_name, found.tag, lock)
     return await get(client, found.name)
 

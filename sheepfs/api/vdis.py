@@ -17,7 +17,7 @@ from sheepfs.api.exist_ok import check_same, make_or_find
 from sheepfs.api.feedback import note, steps
 from sheepfs.api.names import find_vdi, vdi_only
 from sheepfs.api.records import Deleted, SpaceUsed, Unlocked, VdiDetails, VdiInfo
-from sheepfs.api.text import printable
+from sheepfs.api.text import excerpt, note_lookalike, printable
 from sheepfs.cluster.birth import AS_USUAL, Birth
 from sheepfs.cluster.holder_requests import OnProgress, delete_vdi
 from sheepfs.core.errors import (
@@ -47,10 +47,26 @@ async def get(client: Client, vdi: Ref) -> VdiInfo:
     """Return a disk."""
     if isinstance(vdi, str):
         check_vdi_name(vdi_only(vdi))
+    else:
+        check_whole(id=vdi)
     name, record, _ = await client.catalog.vdis.find(vdi)
     if name.startswith(DELETED):
         raise VdiNotFoundError(f"VDI {record.id} is deleted, and in the trash")
     return await _with_holder(client, name, record)
+
+
+def check_whole(**numbers: int | None) -> None:
+    """Refuse a float such as `1e9`: stored, it would make its record unreadable (UsageError)."""
+    for name, number in numbers.items():
+        if number is not None and type(number) is not int:
+            raise UsageError(f"{name} {excerpt(number)}: give a whole number")
+
+
+def check_texts(attributes: Mapping[str, str | None]) -> None:
+    """Refuse attributes that are not text (UsageError)."""
+    for key, text in attributes.items():
+        if not (isinstance(key, str) and isinstance(text, str | None)):
+            raise UsageError(f"attribute {excerpt(key)}: names and values are strings")
 
 
 async def resolve(client: Client, text: str) -> VdiInfo:
@@ -144,6 +160,7 @@ async def create(
         UsageError: a bad argument, or etcd was restored from older data.
     """
     check_vdi_name(name)
+    check_whole(size=size, copies=copies)
     check_vdi_size(size)
     check_copies(copies)
     birth = born_with(birth, mode, attributes)
@@ -166,6 +183,8 @@ async def create(
 
 def born_with(birth: Birth, mode: int | None, attributes: Mapping[str, str] | None) -> Birth:
     """Check a user's mode and attributes, and add them to `birth` (UsageError)."""
+    check_whole(mode=mode)
+    check_texts(attributes or {})
     if mode is not None:
         if not 0 <= mode <= 0o777:
             raise UsageError(f"mode {mode:#o}: use 0 to 0o777")
@@ -185,6 +204,11 @@ async def note_missing_nodes(client: Client, vdi: VdiInfo) -> None:
         )
 
 
+async def note_similar_name(client: Client, name: str) -> None:
+    """Warn the user if a new name is easily taken for that of another disk."""
+    note_lookalike(name, (other for other, _, _ in await client.catalog.vdis.all()))
+
+
 async def resize(
     client: Client,
     vdi: Ref,
@@ -198,6 +222,7 @@ async def resize(
     Args:
         otherwise: ends the message that refuses a smaller size (UsageError).
     """
+    check_whole(size=size)
     check_vdi_size(size)
     found = await get(client, vdi)
     if not shrink:
@@ -212,10 +237,11 @@ async def limit(
     client: Client, vdi: Ref, *, iops: int | None = None, bandwidth: int | None = None
 ) -> VdiInfo:
     """Limit a disk's requests and bytes per second. 0: unlimited. None: unchanged."""
+    check_whole(iops=iops, bandwidth=bandwidth)
     if iops:
         disks.read_iops(str(iops))
     if bandwidth:
-        disks.read_bandwidth(f"{bandwidth}B")
+        disks.read_bandwidth(f"{bandwidth} B/s")
     found = await get(client, vdi)
     if iops is None and bandwidth is None:
         return found
@@ -242,6 +268,7 @@ async def rename_folder(client: Client, old: str, new: str) -> None:
 
 async def set_attributes(client: Client, vdi: Ref, changes: Mapping[str, str | None]) -> VdiInfo:
     """Set user attributes, all or none of them; None removes one. Raises UsageError."""
+    check_texts(changes)
     found = await get(client, vdi)
     await client.catalog.set_attributes(found.id, changes)
     client.on_change()
@@ -357,6 +384,7 @@ async def set_copies(
     client: Client, vdi: Ref, copies: int, on_progress: OnProgress | None = None
 ) -> VdiInfo:
     """Change a disk's number of replicas, which copies all its data once; see `flatten`."""
+    check_whole(copies=copies)
     check_copies(copies)
     found = await get(client, vdi)
     async with client.connect() as cluster:

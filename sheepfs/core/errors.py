@@ -304,6 +304,22 @@ class ReadOnlyError(UsageError):
     errno = errno.EROFS
 
 
+class ClosedError(UsageError):
+    """The connection was closed, or belongs to another process."""
+
+    code = ErrorCode.CLOSED
+    errno = errno.EBADF
+
+
+class FileError(SheepError, OSError):  # type: ignore[misc]
+    """An error of an open disk, for code that expects those of a file; `code` is its cause's."""
+
+    def __init__(self, cause: SheepError) -> None:
+        super().__init__(cause)
+        self.code, self.owner = cause.code, cause.holder
+        self.errno = cause.errno  # type: ignore[misc]
+
+
 class ProtocolError(SheepError):
     """The peer sent bytes that are not this protocol; the connection ends."""
 

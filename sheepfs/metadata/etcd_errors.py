@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from sheepfs.core.errors import SheepError, UnreachableError, UsageError
+from sheepfs.core.errors import ErrorCode, SheepError, UnreachableError, UsageError
 from sheepfs.metadata.etcd_member import grpc
 from sheepfs.metadata.etcd_watch import reason_of
 from sheepfs.metadata.store import MAKE_ROOM, LeaseGoneError, StoreFullError
@@ -15,6 +15,8 @@ class DeniedError(UnreachableError):
 
     Routine work treats this as an unreachable etcd, since access may be granted again.
     """
+
+    code = ErrorCode.DENIED
 
 
 def is_denial(error: grpc.RpcError) -> bool:

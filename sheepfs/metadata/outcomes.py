@@ -21,7 +21,7 @@ from typing import NamedTuple
 
 import trio
 
-from sheepfs.core.errors import OutcomeUnknownError, SheepError, UnreachableError
+from sheepfs.core.errors import ErrorCode, OutcomeUnknownError, SheepError, UnreachableError
 from sheepfs.core.kv import Delete, Put, Transaction, Unchanged
 from sheepfs.metadata.store import LeaseGoneError, Store, StoreFullError
 
@@ -36,6 +36,8 @@ ASK_AGAIN_S = 0.2
 
 class AnswerLostError(SheepError):
     """A transaction was sent, and no answer came. `Outcomes` alone ever sees this."""
+
+    code = ErrorCode.OUTCOME_UNKNOWN
 
 
 Send = Callable[[Transaction], Awaitable[int | None]]

@@ -19,7 +19,13 @@ from typing import NamedTuple, Protocol
 
 import trio
 
-from sheepfs.core.errors import OutcomeUnknownError, RetryableError, UnreachableError, UsageError
+from sheepfs.core.errors import (
+    ErrorCode,
+    OutcomeUnknownError,
+    RetryableError,
+    UnreachableError,
+    UsageError,
+)
 from sheepfs.core.kv import KeyValue, Transaction
 from sheepfs.monitoring.logs import Complaint
 from sheepfs.tasks import plain_errors, sleep_about
@@ -43,6 +49,7 @@ class StoreFullError(UnreachableError):
     Routine work treats this as an unreachable store, and goes on once there is room.
     """
 
+    code = ErrorCode.NO_SPACE
     errno = errno.ENOSPC
 
 

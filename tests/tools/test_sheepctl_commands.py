@@ -14,8 +14,7 @@ import trio
 from fakes.memory_etcd import FakeEtcd
 from fakes.sheepctl_bench import Bench
 from fakes.snapshot_taker import KEYS, take_snapshot
-from sheepctl.commands import vdi as vdi_commands
-from sheepfs.api import guest_agent
+from sheepfs.api import guest_agent, session
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
 from sheepfs.core.records import LockRecord
 from sheepfs.metadata.catalog import Catalog
@@ -53,13 +52,14 @@ def test_a_guest_that_thawed_before_its_snapshot_is_reported(
 
     @asynccontextmanager
     async def open_cluster(_arguments: object) -> AsyncIterator[SimpleNamespace]:
-        async def snapshot(vdi: int, tag: str) -> SimpleNamespace:
-            return SimpleNamespace(name=f"vm1@{tag}.raw", id=vdi + 1)
+        async def snapshot(_vdi: int, tag: str, _birth: object) -> None:
+            etcd = FakeEtcd(sheepctl.server)
+            await take_snapshot(Catalog(etcd, KEYS), etcd, "vm1.raw", tag)
 
-        yield SimpleNamespace(catalog=Catalog(FakeEtcd(sheepctl.server), KEYS), snapshot=snapshot)
+        yield SimpleNamespace(snapshot=snapshot)
 
     monkeypatch.setattr(guest_agent, "frozen", frozen)
-    monkeypatch.setattr(vdi_commands, "open_cluster", open_cluster)
+    monkeypatch.setattr(session, "open_cluster", open_cluster)
     done = sheepctl.good("vdi snapshot vm1 --tag now --freeze /run/vm1.qga")
     assert "vm1@now.raw is vm1.raw as of now" in done.out
     assert "thawed too early" in done.err
@@ -92,7 +92,7 @@ def test_without_shrink_a_disk_that_others_grow_meanwhile_is_not_cut(
 
         yield SimpleNamespace(resize=partial(note, "resize"), grow=partial(note, "grow"))
 
-    monkeypatch.setattr(vdi_commands, "open_cluster", open_cluster)
+    monkeypatch.setattr(session, "open_cluster", open_cluster)
     sheepctl.good("vdi resize vm1 2G")
     sheepctl.good("vdi resize vm1 1M --shrink")
     assert done == [("grow", vm1, 2 << 30), ("resize", vm1, 1 << 20)]

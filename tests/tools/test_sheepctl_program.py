@@ -48,8 +48,9 @@ def test_an_etcd_that_is_not_there_is_one_clear_line_and_exit_1() -> None:
     [
         ("vdi", "create", "vm1", "5Q"),
         ("vdi", "create", "vm1", "2P"),
-        ("vdi", "create", "vm1", "20"),
-        ("vdi", "resize", "vm1", "512K"),
+        ("vdi", "resize", "vm1", "huge"),
+        ("vdi", "create", "vm1", "1G", "--mode", "999"),
+        ("vdi", "create", "vm1", "1G", "--attribute", "owner"),
         ("vdi", "create", "a//b", "5G"),
         ("vdi", "create", "a@b", "5G"),
         ("vdi", "create", "vm1", "5G", "--copies", "6"),

@@ -3,13 +3,23 @@
 from __future__ import annotations
 
 import argparse
+import io
 import os
 import signal
 import sys
 from collections.abc import Sequence
+from contextlib import nullcontext, redirect_stderr, redirect_stdout
 from typing import NoReturn
 
 from sheepctl.commandline.parser import build_parser
+from sheepfs.core.errors import (
+    SheepError,
+    SnapshotProtectedError,
+    UnreachableError,
+    UsageError,
+    VdiExistsError,
+    VdiNotFoundError,
+)
 from sheepfs.service import find_cluster, find_identity, run_program
 
 
@@ -22,6 +32,32 @@ def _blame_certificate() -> None:
         print(f"sheepctl: {advice}", file=sys.stderr)
 
 
+def _exit_code(error: SheepError) -> int:
+    failed = isinstance(error, VdiNotFoundError | VdiExistsError | SnapshotProtectedError)
+    return 2 if isinstance(error, UsageError) and not failed else 1
+
+
+def _parse(parser: argparse.ArgumentParser, line: Sequence[str] | None) -> argparse.Namespace:
+    """Parse the command line; with --json a wrong one is an error like any other."""
+    words = sys.argv[1:] if line is None else line
+    if "--json" not in words:
+        return parser.parse_args(words)
+    said = io.StringIO()
+    try:
+        with redirect_stderr(said):
+            return parser.parse_args(words)
+    except SystemExit as ending:
+        if ending.code:
+            from sheepctl.json_errors import print_error
+
+            reason = said.getvalue().strip().partition(": error: ")[2]
+            with redirect_stderr(said):
+                print_error(UsageError(reason), output_is_used="-" in words)
+        raise
+    finally:
+        sys.stderr.write(said.getvalue())
+
+
 def _run(arguments: argparse.Namespace) -> int:
     # Imported late: --help and completion stay fast.
     import importlib
@@ -29,17 +65,10 @@ def _run(arguments: argparse.Namespace) -> int:
 
     import trio
 
-    from sheepctl.output import say
+    from sheepctl.json_errors import WatchedOutput, print_error, streams_data
+    from sheepctl.output import complain, say
     from sheepctl.progress_bar import HIDDEN, progress
     from sheepfs.api.feedback import SHOW_NOTE, SHOW_PROGRESS
-    from sheepfs.core.errors import (
-        SheepError,
-        SnapshotProtectedError,
-        UnreachableError,
-        UsageError,
-        VdiExistsError,
-        VdiNotFoundError,
-    )
     from sheepfs.tasks import first_error, notes_of
 
     logging.basicConfig(level=logging.CRITICAL)
@@ -47,6 +76,7 @@ def _run(arguments: argparse.Namespace) -> int:
     SHOW_PROGRESS.set(progress)
     SHOW_NOTE.set(say)
     module = importlib.import_module(f"sheepctl.commands.{arguments.module}")
+    output = WatchedOutput(sys.stdout)
     try:
         if arguments.asks_cluster:
             where = find_cluster(arguments.etcd, arguments.cluster)
@@ -55,18 +85,20 @@ def _run(arguments: argparse.Namespace) -> int:
                 from sheepfs.net.transport import TCP
 
                 TCP.use_identity(identity)
-        return int(trio.run(getattr(module, arguments.function), arguments))
+        with redirect_stdout(output) if arguments.json else nullcontext():
+            return int(trio.run(getattr(module, arguments.function), arguments))
     except BaseException as raised:
         error = first_error(raised)
         if isinstance(error, SheepError):
-            print(f"sheepctl: {error}", file=sys.stderr)
+            complain(error)
         if isinstance(error, UnreachableError):
             _blame_certificate()
         for note in notes_of(raised):
-            print(f"sheepctl: {note}", file=sys.stderr)
+            complain(note)
         if isinstance(error, SheepError):
-            failed = isinstance(error, VdiNotFoundError | VdiExistsError | SnapshotProtectedError)
-            return 2 if isinstance(error, UsageError) and not failed else 1
+            if arguments.json:
+                print_error(error, output_is_used=output.is_used or streams_data(arguments))
+            return _exit_code(error)
         if isinstance(error, KeyboardInterrupt):
             return 130
         if isinstance(error, BrokenPipeError):
@@ -84,7 +116,7 @@ def main(line: Sequence[str] | None = None) -> int:
             from sheepctl.commandline.completion import complete
 
             complete(parser)
-        arguments = parser.parse_args(line)
+        arguments = _parse(parser, line)
         if arguments.area == "completion":
             from sheepctl.commandline.completion import script
 

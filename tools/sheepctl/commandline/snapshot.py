@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from sheepctl.commandline.command import VDIS, Area, Argument, Command, flag, snapshot
+from sheepctl.commandline.vdi import HAVING, MISSING_OK, NAMING
 
 ONE_VDI = Argument("vdi", metavar="VDI", nargs="?", help="only of this VDI", completer=VDIS)
 
@@ -19,6 +20,8 @@ AREA = Area(
         """,
         ONE_VDI,
         flag("--names", "only the names, one a line"),
+        HAVING,
+        *NAMING,
     ),
     Command(
         "tree",
@@ -32,6 +35,7 @@ AREA = Area(
         rolled back to or cloned from. VDIs without snapshots are left out.
         """,
         ONE_VDI,
+        *NAMING,
     ),
     Command(
         "info",
@@ -41,6 +45,7 @@ AREA = Area(
           sheepctl snapshot info vm1@daily
         """,
         snapshot(),
+        *NAMING,
     ),
     Command(
         "delete",
@@ -56,6 +61,8 @@ AREA = Area(
         """,
         snapshot(nargs="+"),
         flag("--now", "delete for good, not into the trash"),
+        MISSING_OK,
+        *NAMING,
     ),
     Command(
         "rename",
@@ -66,6 +73,7 @@ AREA = Area(
         """,
         snapshot(),
         Argument("new", metavar="NEWTAG"),
+        *NAMING,
     ),
     Command(
         "protect",
@@ -80,8 +88,15 @@ AREA = Area(
         EBS API cannot end it early. Writing directly to etcd still can.
         """,
         snapshot(nargs="+"),
-        Argument("--for", metavar="TIME", dest="lasts", help="duration, like 12h or 30d"),
+        Argument(
+            "--for",
+            "--until",
+            metavar="TIME",
+            dest="lasts",
+            help="a duration like 30d, or a date like 2031-01-31",
+        ),
         flag("--final", "the protection cannot be ended early"),
+        *NAMING,
     ),
     Command(
         "unprotect",
@@ -91,5 +106,6 @@ AREA = Area(
           sheepctl snapshot unprotect vm1@release
         """,
         snapshot(nargs="+"),
+        *NAMING,
     ),
 )

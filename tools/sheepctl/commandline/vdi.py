@@ -12,6 +12,28 @@ from sheepctl.commandline.command import (
     vdi_or_snapshot,
 )
 from sheepctl.commandline.vdi_transfer import COMMANDS, COPIES
+from sheepfs.service import argument_type, parse_mode
+
+EXACT = flag("--exact", "names are exact: never add .raw")
+NAMING = (EXACT, flag("--by-id", "what exists is given by its number, as in --json"))
+EXIST_OK = flag("--exist-ok", "succeed if it exists as requested; fail if it differs")
+MISSING_OK = flag("--missing-ok", "succeed if it does not exist")
+MODE = Argument(
+    "--mode", metavar="OCTAL", type=argument_type(parse_mode), help="of its file (default: 600)"
+)
+HAVING = Argument(
+    "--attribute",
+    metavar="KEY[=VALUE]",
+    action="append",
+    help="only those with this attribute; may be repeated",
+)
+
+
+def _attribute(help: str) -> Argument:
+    return Argument(
+        "--attribute", metavar="KEY=VALUE", action="append", help=f"{help}; may be repeated"
+    )
+
 
 AREA = Area(
     "vdi",
@@ -30,6 +52,10 @@ AREA = Area(
         Argument("name", metavar="NAME"),
         Argument("size", metavar="SIZE", help="like 20G or 10TiB; a plain number is bytes"),
         COPIES,
+        MODE,
+        _attribute("a user attribute"),
+        EXIST_OK,
+        EXACT,
     ),
     Command(
         "list",
@@ -38,10 +64,11 @@ AREA = Area(
 
           sheepctl vdi list
           sheepctl vdi list images/100/
-          sheepctl vdi list --json
+          sheepctl vdi list --attribute owner=anna --json
         """,
         Argument("folder", metavar="FOLDER", nargs="?", default=""),
         flag("--names", "only the names, one a line"),
+        HAVING,
     ),
     Command(
         "info",
@@ -51,6 +78,7 @@ AREA = Area(
           sheepctl vdi info vm1
         """,
         vdi(),
+        *NAMING,
     ),
     Command(
         "resize",
@@ -58,13 +86,15 @@ AREA = Area(
         Grow a VDI, or shrink it.
 
           sheepctl vdi resize vm1 40G
+          sheepctl vdi resize vm1 +10G
           sheepctl vdi resize vm1 10G --shrink
 
         The VDI may be in use, on any host. Tell QEMU with its block_resize.
         """,
         vdi(),
-        Argument("size", metavar="SIZE", help="the new size, like 40G"),
+        Argument("size", metavar="SIZE", help="the new size, like 40G, or a change, like +10G"),
         flag("--shrink", "cut off the data beyond the new size"),
+        *NAMING,
     ),
     Command(
         "rename",
@@ -80,6 +110,7 @@ AREA = Area(
         """,
         vdi(),
         Argument("new", metavar="NEW", help="its new name"),
+        *NAMING,
     ),
     Command(
         "delete",
@@ -88,13 +119,17 @@ AREA = Area(
 
           sheepctl vdi delete vm1 vm2
           sheepctl vdi delete vm1 --now
+          sheepctl vdi delete vm1 --with-snapshots
 
         They stay in the trash for an hour: sheepctl trash restore brings them
-        back. A VDI in use is refused. Snapshots stay. They keep the VDI's name
-        reserved until the last of them is deleted.
+        back. A VDI in use is refused. Without --with-snapshots, snapshots stay and
+        keep the VDI's name reserved until the last of them is deleted.
         """,
         vdi(nargs="+"),
         flag("--now", "delete for good, not into the trash"),
+        flag("--with-snapshots", "delete their snapshots too, which frees their names"),
+        MISSING_OK,
+        *NAMING,
     ),
     Command(
         "unlock",
@@ -102,11 +137,18 @@ AREA = Area(
         Take a VDI from a mount that is dead.
 
           sheepctl vdi unlock vm1 --force
+          sheepctl vdi unlock vm1 --holder host2   only if host2 holds it
 
         Any mount can open the VDI then. Storage daemons refuse the old one.
         """,
         vdi(),
         flag("--force", "do it even if the mount may be alive"),
+        Argument(
+            "--holder",
+            metavar="HOST",
+            help="take it from this host, dead or not, and spare any other holder",
+        ),
+        *NAMING,
     ),
     Command(
         "check",
@@ -120,6 +162,7 @@ AREA = Area(
         """,
         vdi(),
         flag("--deep", "read every byte of every replica"),
+        *NAMING,
     ),
     Command(
         "snapshot",
@@ -149,6 +192,9 @@ AREA = Area(
             help="socket of the QEMU guest agent; not QEMU's monitor (QMP)",
             completer=files,
         ),
+        _attribute("a user attribute, instead of those of the VDI"),
+        EXIST_OK,
+        *NAMING,
     ),
     Command(
         "clone",
@@ -157,12 +203,18 @@ AREA = Area(
 
           sheepctl vdi clone golden vm2
           sheepctl vdi clone vm1@daily rescue
+          sheepctl vdi clone golden vm3 --size 40G --attribute owner=anna
 
         It takes milliseconds, whatever the size: the two share their data. What
         is written to one does not change the other.
         """,
         vdi_or_snapshot("source"),
         Argument("new", metavar="NEW", help="the name of the clone"),
+        Argument("--size", metavar="SIZE", help="make it larger than its source"),
+        MODE,
+        _attribute("a user attribute, instead of those of the source"),
+        EXIST_OK,
+        *NAMING,
     ),
     Command(
         "rollback",
@@ -176,6 +228,7 @@ AREA = Area(
         """,
         vdi(),
         Argument("tag", metavar="TAG", help="of the snapshot"),
+        *NAMING,
     ),
     Command(
         "flatten",
@@ -187,6 +240,7 @@ AREA = Area(
         Nodes copy shared data only when one of the two is deleted or changed.
         """,
         vdi(),
+        *NAMING,
     ),
     Command(
         "limit",
@@ -203,6 +257,7 @@ AREA = Area(
         vdi(),
         Argument("--iops", metavar="N", help="reads and writes per second, or 'unlimited'"),
         Argument("--bandwidth", metavar="SIZE", help="bytes per second, or 'unlimited'"),
+        *NAMING,
     ),
     Command(
         "copies",
@@ -215,6 +270,7 @@ AREA = Area(
         """,
         vdi(),
         Argument("copies", metavar="N", type=int, help="1 to 5"),
+        *NAMING,
     ),
     *COMMANDS,
     Command(
@@ -232,6 +288,7 @@ AREA = Area(
         """,
         vdi_or_snapshot(),
         Argument("pair", metavar="KEY=VALUE", nargs="+", help="KEY= removes KEY"),
+        *NAMING,
     ),
     Command(
         "get",
@@ -245,5 +302,6 @@ AREA = Area(
         """,
         vdi_or_snapshot(),
         Argument("key", metavar="KEY", nargs="?", help="only this one"),
+        *NAMING,
     ),
 )

@@ -6,28 +6,33 @@ import time
 from argparse import Namespace
 from typing import Any
 
+from sheepctl.commands.addressing import (
+    check_snapshots,
+    find_owner,
+    find_snapshot,
+    wanted_attributes,
+)
 from sheepctl.commands.vdi import deletion
 from sheepctl.output import answer, print_facts, print_json, print_list, report_done_on_error
-from sheepfs.api.analysis.ancestry import draw, forest, of_vdi, with_snapshots
-from sheepfs.api.names import check_snapshot_names, find_id, find_snapshot
-from sheepfs.api.session import open_session
+from sheepfs.api import snapshots
+from sheepfs.api.analysis.ancestry import draw
+from sheepfs.api.client import Client, open_client
+from sheepfs.api.records import SnapshotInfo
 from sheepfs.api.text import moment, printable
-from sheepfs.api.units import format_size, parse_duration
-from sheepfs.core.errors import UsageError
-from sheepfs.core.names import check_tag, snapshot_file, user_attributes
-from sheepfs.core.snapshot_lock import UNLOCKED, SnapshotLock
-from sheepfs.metadata.snapshot_records import Snapshot
+from sheepfs.api.units import format_size, parse_until
+from sheepfs.core.errors import SnapshotNotFoundError, UsageError
+from sheepfs.core.names import check_tag
 from sheepfs.metadata.trash_records import TRASH_KEEP_S
 
 NONE_YET = "No snapshots yet. Take one: sheepctl vdi snapshot vm1 --tag daily"
 
 
-def _facts(snapshot: Snapshot, living: set[int] | None = None) -> dict[str, Any]:
+def _facts(snapshot: SnapshotInfo) -> dict[str, Any]:
     facts = snapshot.record.content()
     del facts["maps"]
     vdi = facts.pop("vdi")
-    names = {"name": snapshot.file, "vdi": snapshot.vdi_name, "tag": snapshot.tag, "vdi_id": vdi}
-    return {**names, **facts, **({} if living is None else {"vdi_deleted": vdi not in living})}
+    names = {"name": snapshot.name, "vdi": snapshot.vdi_name, "tag": snapshot.tag, "vdi_id": vdi}
+    return {**names, **facts, "vdi_deleted": snapshot.vdi_deleted}
 
 
 def _protection(protected: bool, until: float) -> str:
@@ -38,18 +43,15 @@ def _protection(protected: bool, until: float) -> str:
 
 
 async def snapshot_list(arguments: Namespace) -> int:
-    async with open_session(arguments) as session:
-        catalog = session.catalog
-        if arguments.vdi is None:
-            snapshots = await catalog.snapshots.all()
-        else:
-            snapshots = await catalog.snapshots.of(await find_id(catalog, arguments.vdi))
-        living = {record.id for _, record, _ in await catalog.vdis.all()}
+    wanted = wanted_attributes(arguments)
+    async with open_client(arguments) as client:
+        vdi = await find_owner(client, arguments, arguments.vdi)
+        found = await snapshots.list_all(client, vdi, wanted)
     return print_list(
         arguments,
-        [_facts(snapshot, living) for snapshot in snapshots],
+        [_facts(snapshot) for snapshot in found],
         "name" if arguments.names else None,
-        NONE_YET,
+        "No snapshot has these attributes" if wanted else NONE_YET,
         ("NAME", ">SIZE", ">ALLOCATED", ">COPIES", "CREATED", "PROTECTED", ""),
         lambda one: (
             *(one["name"], format_size(one["size"]), format_size(one["allocated"])),
@@ -61,11 +63,8 @@ async def snapshot_list(arguments: Namespace) -> int:
 
 
 async def snapshot_tree(arguments: Namespace) -> int:
-    async with open_session(arguments) as session:
-        catalog = session.catalog
-        vdi = None if arguments.vdi is None else await find_id(catalog, arguments.vdi)
-        trees = forest(await catalog.vdis.all(), await catalog.snapshots.all())
-    trees = with_snapshots(trees) if vdi is None else of_vdi(trees, vdi)
+    async with open_client(arguments) as client:
+        trees = await snapshots.tree(client, await find_owner(client, arguments, arguments.vdi))
     if arguments.json:
         print_json([tree.as_json() for tree in trees])
         return 0
@@ -80,22 +79,19 @@ async def snapshot_tree(arguments: Namespace) -> int:
 
 
 async def snapshot_info(arguments: Namespace) -> int:
-    async with open_session(arguments) as session:
-        catalog = session.catalog
-        snapshot = await find_snapshot(catalog, arguments.name)
-        living = {record.id: name for name, record, _ in await catalog.vdis.all()}
-        others = await catalog.snapshots.all()
+    async with open_client(arguments) as client:
+        snapshot = await find_snapshot(client, arguments, arguments.name)
+        others = [] if arguments.json else await snapshots.list_all(client)
     record = snapshot.record
     if arguments.json:
-        print_json(_facts(snapshot, set(living)))
+        print_json(_facts(snapshot))
         return 0
-    parents = [other.file for other in others if other.record.id == record.parent]
-    attributes = user_attributes(record.attributes)
+    parents = [other.name for other in others if other.id == record.parent]
     print_facts(
         (
-            ("name", snapshot.file),
-            ("id", f"{record.id}, {session.ids.snapshot(record.id)}"),
-            ("of VDI", snapshot.vdi_name + ("" if record.vdi in living else " (deleted)")),
+            ("name", snapshot.name),
+            ("id", f"{record.id}, {client.session.ids.snapshot(record.id)}"),
+            ("of VDI", snapshot.vdi_name + (" (deleted)" if snapshot.vdi_deleted else "")),
             ("size", f"{format_size(record.size)} ({record.size} bytes)"),
             ("allocated", f"{format_size(record.allocated)} in each copy, shared parts included"),
             ("copies", record.copies),
@@ -104,7 +100,7 @@ async def snapshot_info(arguments: Namespace) -> int:
             ("created", moment(record.created)),
             ("protected", _protection(record.protected, record.lock.until) or "no"),
             ("mode", f"{record.mode:o} uid {record.uid} gid {record.gid}"),
-            *((f"user.{key}", value) for key, value in sorted(attributes.items())),
+            *((f"user.{key}", value) for key, value in sorted(snapshot.attributes.items())),
         )
     )
     return 0
@@ -112,62 +108,64 @@ async def snapshot_info(arguments: Namespace) -> int:
 
 async def snapshot_delete(arguments: Namespace) -> int:
     """Delete snapshots. Nothing is deleted when one of them is not there."""
-    keep_s = 0 if arguments.now else TRASH_KEEP_S
+    keep_s, missing_ok = 0 if arguments.now else TRASH_KEEP_S, arguments.missing_ok
     deleted: list[dict[str, Any]] = []
     lines: list[str] = []
-    check_snapshot_names(arguments.name)
-    async with open_session(arguments) as session:
-        found = [await find_snapshot(session.catalog, name) for name in arguments.name]
-        for snapshot in found:
+    check_snapshots(arguments, arguments.name)
+    async with open_client(arguments) as client:
+        found = [await _to_delete(client, arguments, text) for text in arguments.name]
+        for text, number in zip(arguments.name, found, strict=True):
             with report_done_on_error(lines):
-                record = await session.catalog.snapshots.delete(
-                    snapshot.vdi_name, snapshot.tag, keep_s
+                done = number and await snapshots.delete(
+                    client, number, keep_s=keep_s, missing_ok=missing_ok
                 )
-            deleted.append({"name": snapshot.file, "id": record.id})
-            lines.append(deletion(snapshot.file, record.id, keep_s))
+            if done:
+                deleted.append({"name": done.name, "id": done.id})
+                lines.append(deletion(done.name, done.id, keep_s))
+            else:
+                lines.append(f"There is no {text}: nothing to do")
     return answer(arguments, {"deleted": deleted, "kept_s": keep_s}, *lines)
 
 
+async def _to_delete(client: Client, arguments: Namespace, text: str) -> int | None:
+    try:
+        return (await find_snapshot(client, arguments, text)).id
+    except SnapshotNotFoundError:
+        if arguments.missing_ok:
+            return None
+        raise
+
+
 async def snapshot_rename(arguments: Namespace) -> int:
-    check_snapshot_names([arguments.name])
+    check_snapshots(arguments, [arguments.name])
     check_tag(arguments.new)
-    async with open_session(arguments) as session:
-        old = await find_snapshot(session.catalog, arguments.name)
-        await session.catalog.snapshots.rename(old.vdi_name, old.tag, arguments.new)
-    new = snapshot_file(old.vdi_name, arguments.new)
-    return answer(arguments, {"name": new, "old_name": old.file}, f"{old.file} is {new} now")
+    async with open_client(arguments) as client:
+        old = await find_snapshot(client, arguments, arguments.name)
+        new = await snapshots.rename(client, old.name, arguments.new)
+        await snapshots.note_similar_tag(client, new)
+    facts = {"name": new.name, "old_name": old.name}
+    return answer(arguments, facts, f"{old.name} is {new.name} now")
 
 
 async def snapshot_protect(arguments: Namespace) -> int:
-    if arguments.lasts is None:
-        if arguments.final:
-            raise UsageError("--final: say for how long, too, with --for")
-        return await _protect(arguments, True)
-    now, lasts_s = time.time(), parse_duration(arguments.lasts, "--for")
-    lock = SnapshotLock(now, now + lasts_s, now if arguments.final else 0.0)
-    check_snapshot_names(arguments.name)
-    async with open_session(arguments) as session:
-        found = [await find_snapshot(session.catalog, name) for name in arguments.name]
-        for snapshot in found:
-            await session.catalog.snapshots.lock(snapshot.vdi_name, snapshot.tag, lock)
-    files = [snapshot.file for snapshot in found]
-    lines = (f"{file} is protected until {moment(lock.until)}" for file in files)
-    return answer(arguments, {"protected": files, "until": lock.until}, *lines)
+    if arguments.lasts is None and arguments.final:
+        raise UsageError("--final: say for how long, too, with --for")
+    until = None if arguments.lasts is None else parse_until(arguments.lasts, "--for")
+    check_snapshots(arguments, arguments.name)
+    async with open_client(arguments) as client:
+        files = [(await find_snapshot(client, arguments, text)).name for text in arguments.name]
+        for file in files:
+            await snapshots.protect(client, file, until=until, final=arguments.final)
+    facts = {"protected": files, **({} if until is None else {"until": until})}
+    state = "now" if until is None else f"until {moment(until)}"
+    return answer(arguments, facts, *(f"{file} is protected {state}" for file in files))
 
 
 async def snapshot_unprotect(arguments: Namespace) -> int:
-    return await _protect(arguments, False)
-
-
-async def _protect(arguments: Namespace, protected: bool) -> int:
-    check_snapshot_names(arguments.name)
-    async with open_session(arguments) as session:
-        found = [await find_snapshot(session.catalog, name) for name in arguments.name]
-        for vdi_name, tag, record, _ in found:
-            if not protected and record.lock != UNLOCKED:
-                await session.catalog.snapshots.lock(vdi_name, tag, UNLOCKED)
-            await session.catalog.snapshots.protect(vdi_name, tag, protected)
-    state = "protected now" if protected else "not protected any more"
-    files = [snapshot.file for snapshot in found]
-    key = "protected" if protected else "unprotected"
-    return answer(arguments, {key: files}, *(f"{file} is {state}" for file in files))
+    check_snapshots(arguments, arguments.name)
+    async with open_client(arguments) as client:
+        files = [(await find_snapshot(client, arguments, text)).name for text in arguments.name]
+        for file in files:
+            await snapshots.unprotect(client, file)
+    lines = (f"{file} is not protected any more" for file in files)
+    return answer(arguments, {"unprotected": files}, *lines)

@@ -1,86 +1,66 @@
-"""The commands of `sheepctl vdi`; those that move data are in vdi_transfer.py.
-
-Rarely needed modules are imported late: shell completion runs `vdi list`, so it must be fast.
-"""
+"""The commands of `sheepctl vdi`; those that move data are in vdi_transfer.py."""
 
 from __future__ import annotations
 
-import os
-import sys
 import time
 from argparse import Namespace
-from contextlib import AbstractAsyncContextManager, nullcontext
+from contextlib import suppress
 from dataclasses import asdict
-from typing import TYPE_CHECKING
+from typing import Any
 
-from sheepctl.output import answer, print_facts, print_json, print_list, report_done_on_error, say
-from sheepfs.api.analysis.replica_check import Checker
-from sheepfs.api.disks import (
-    all_vdis,
-    check_grows,
-    clone,
-    create_vdi,
-    delete,
-    read_bandwidth,
-    read_iops,
-    rename_vdi,
-    say_limits,
-    vdi_facts,
-    vdi_size,
+from sheepctl.commands.addressing import (
+    find_any,
+    find_owner,
+    find_vdi,
+    given_attributes,
+    new_name,
+    wanted_attributes,
 )
-from sheepfs.api.feedback import steps
-from sheepfs.api.names import find_either, find_vdi, vdi_only
-from sheepfs.api.session import open_cluster, open_session
-from sheepfs.api.text import moment, printable
-from sheepfs.api.units import format_size
-from sheepfs.cluster.group_snapshots import Wanted
-from sheepfs.core.errors import SheepError, UsageError, VdiNotFoundError
-from sheepfs.core.geometry import OBJECT_SIZE
-from sheepfs.core.names import (
-    check_copies,
-    check_tag,
-    check_vdi_name,
-    full_name,
-    snapshot_file,
-    user_attributes,
-)
+from sheepctl.output import answer, print_facts, print_json, print_list, report_done_on_error
+from sheepfs.api import snapshots, vdis
+from sheepfs.api.client import Client, open_client
+from sheepfs.api.disks import read_bandwidth, read_iops, say_limits, vdi_facts, vdi_size
+from sheepfs.api.names import vdi_only
+from sheepfs.api.records import Deleted, SpaceUsed, VdiInfo
+from sheepfs.api.text import command, moment, printable
+from sheepfs.api.units import format_size, is_relative, parse_new_size
+from sheepfs.api.vdis import Ref
+from sheepfs.core.errors import UsageError, VdiNotFoundError
+from sheepfs.core.names import check_copies, check_tag, check_vdi_name, snapshot_file
 from sheepfs.core.records import VdiRecord
 from sheepfs.metadata.trash_records import TRASH_KEEP_S
 
-if TYPE_CHECKING:
-    from sheepfs.api.guest_agent import Frozen
-    from sheepfs.cluster.space_used import Space
+
+def _facts(vdi: VdiInfo) -> dict[str, Any]:
+    return vdi_facts(vdi.name, vdi.record, vdi.held_by or "")
 
 
 async def vdi_create(arguments: Namespace) -> int:
-    name, size = full_name(arguments.name), vdi_size(arguments.size)
+    name, size = new_name(arguments, arguments.name), vdi_size(arguments.size)
     check_vdi_name(name)
     check_copies(arguments.copies)
-    async with open_session(arguments) as session:
-        record = await create_vdi(session, name, size, arguments.copies)
-        nodes = len((await session.cluster_map()).nodes)
-    if nodes < record.copies:
-        say(
-            f"the cluster has {nodes} nodes; {name} will have fewer than {record.copies} copies"
-            " until there are more"
-        )
-    created = f"Created {name}: {format_size(size)}, {record.copies} copies"
-    return answer(arguments, vdi_facts(name, record), created)
+    attributes = given_attributes(arguments)
+    async with open_client(arguments) as client:
+        made = await vdis.create(
+            client, name, size, copies=arguments.copies, mode=arguments.mode,
+            attributes=attributes, exist_ok=arguments.exist_ok,
+        )  # fmt: skip
+        await vdis.note_missing_nodes(client, made)
+        await vdis.note_similar_name(client, name)
+    created = f"Created {name}: {format_size(size)}, {made.copies} copies"
+    return answer(arguments, _facts(made), created)
 
 
 async def vdi_list(arguments: Namespace) -> int:
-    folder = arguments.folder.strip("/")
-    prefix = f"{folder}/" if folder else ""
-    async with open_session(arguments) as session:
-        found = await all_vdis(session.catalog)
-        facts = [vdi for vdi in found if vdi["name"].startswith(prefix)]
-        if folder and not facts and await session.catalog.entries.get(folder) is None:
-            raise VdiNotFoundError(f"there is no folder {printable(folder)!r}")
+    folder, wanted = arguments.folder.strip("/"), wanted_attributes(arguments)
+    async with open_client(arguments) as client:
+        found = await vdis.list_all(client, folder, wanted)
+    first = command("sheepctl vdi create", f"{folder}/vm1" if folder else "vm1", "20G")
     return print_list(
         arguments,
-        facts,
+        [_facts(vdi) for vdi in found],
         "name" if arguments.names else None,
-        f"No VDIs yet. Create one: sheepctl vdi create {prefix}vm1 20G",
+        "No VDI has these attributes" if wanted else f"No VDIs yet. Create one: {first}",
         ("NAME", ">SIZE", ">ALLOCATED", ">COPIES", "MODIFIED", "HELD BY"),
         lambda vdi: (
             *(vdi["name"], format_size(vdi["size"]), format_size(vdi["allocated"])),
@@ -90,59 +70,42 @@ async def vdi_list(arguments: Namespace) -> int:
 
 
 async def vdi_info(arguments: Namespace) -> int:
-    async with open_session(arguments) as session:
-        name, record = await find_vdi(session.catalog, arguments.name)
-        lock = (await session.catalog.vdis.locks()).get(record.id)
-        last_holder = await session.catalog.claims.holder(record)
-        openers = await session.catalog.claims.openers(record.id)
-        tags = [snapshot.tag for snapshot in await session.catalog.snapshots.of(record.id)]
-    space = await _space(arguments, record)
+    async with open_client(arguments) as client:
+        found = await vdis.details(client, (await find_vdi(client, arguments, arguments.name)).id)
+    vdi, record, space, openers = found.vdi, found.vdi.record, found.space, found.openers
     if arguments.json:
         print_json(
             {
-                **vdi_facts(name, record, lock.owner if lock else ""),
-                "snapshots": tags,
+                **_facts(vdi),
+                "snapshots": found.snapshots,
                 "open_on": [opener.content() for opener in openers],
-                "allocated": space.allocated if space else record.allocated,
+                "allocated": space.allocated if space else vdi.allocated,
                 "exclusive": space.exclusive if space else None,
                 "shared": space.shared if space else None,
             }
         )
         return 0
-    attributes = user_attributes(record.attributes)
     print_facts(
         (
-            ("name", name),
-            ("id", f"{record.id}, {session.ids.volume(record.id)}"),
-            ("size", f"{format_size(record.size)} ({record.size} bytes)"),
+            ("name", vdi.name),
+            ("id", f"{vdi.id}, {client.session.ids.volume(vdi.id)}"),
+            ("size", f"{format_size(vdi.size)} ({vdi.size} bytes)"),
             *_space_facts(record, space),
-            ("copies", record.copies),
+            ("copies", vdi.copies),
             ("limits", say_limits(record) or "none"),
             ("layer", f"{record.layer:#x} of family {record.family:#x}, map {record.map:#x}"),
-            ("snapshots", ", ".join(tags) or "none"),
-            ("held by", lock.owner if lock else "nobody"),
+            ("snapshots", ", ".join(found.snapshots) or "none"),
+            ("held by", vdi.held_by or "nobody"),
             *(("open for writing on", one.owner) for one in openers if one.writable),
             *(("locked against writers on", one.owner) for one in openers if one.denies_writers),
-            ("last detach", _last_detach(record, bool(lock), last_holder)),
-            ("created", moment(record.created)),
-            ("modified", moment(record.modified)),
-            ("mode", f"{record.mode:o} uid {record.uid} gid {record.gid}"),
-            *((f"user.{key}", value) for key, value in sorted(attributes.items())),
+            ("last detach", _last_detach(record, bool(vdi.held_by), found.last_holder)),
+            ("created", moment(vdi.created)),
+            ("modified", moment(vdi.modified)),
+            ("mode", f"{vdi.mode:o} uid {vdi.uid} gid {vdi.gid}"),
+            *((f"user.{key}", value) for key, value in sorted(vdi.attributes.items())),
         )
     )
     return 0
-
-
-async def _space(arguments: Namespace, record: VdiRecord) -> Space | None:
-    """Measure the space that a VDI uses; None if the nodes cannot report it."""
-    from sheepfs.cluster.space_used import space_of
-
-    try:
-        async with open_cluster(arguments) as cluster:
-            roots = await cluster.catalog.roots.of(record.family)
-            return await space_of(cluster.router, roots, record.map)
-    except SheepError:
-        return None
 
 
 def _last_detach(record: VdiRecord, is_locked: bool, last_holder: str) -> str:
@@ -153,7 +116,7 @@ def _last_detach(record: VdiRecord, is_locked: bool, last_holder: str) -> str:
     return "unclean: recovered when opened"
 
 
-def _space_facts(record: VdiRecord, space: Space | None) -> list[tuple[str, str]]:
+def _space_facts(record: VdiRecord, space: SpaceUsed | None) -> list[tuple[str, str]]:
     if space is None:
         return [("allocated", f"{format_size(record.allocated)} in each copy, when last counted")]
     return [
@@ -164,71 +127,91 @@ def _space_facts(record: VdiRecord, space: Space | None) -> list[tuple[str, str]
 
 
 async def vdi_resize(arguments: Namespace) -> int:
-    size = vdi_size(arguments.size)
-    async with open_session(arguments) as session:
-        name, record = await find_vdi(session.catalog, arguments.name)
-    if not arguments.shrink:
-        check_grows(name, record, size, "add --shrink if you mean that")
-    async with open_cluster(arguments) as cluster:
-        # Another program may have grown it further meanwhile.
-        await (cluster.resize if arguments.shrink else cluster.grow)(record.id, size)
-    return answer(arguments, {"name": name, "size": size}, f"{name} has {format_size(size)} now")
+    size = None if is_relative(arguments.size) else vdi_size(arguments.size)
+    async with open_client(arguments) as client:
+        vdi = await find_vdi(client, arguments, arguments.name)
+        size = parse_new_size(arguments.size, vdi.size) if size is None else size
+        otherwise = "add --shrink if you mean that"
+        await vdis.resize(client, vdi.id, size, shrink=arguments.shrink, otherwise=otherwise)
+    facts = {"name": vdi.name, "size": size}
+    return answer(arguments, facts, f"{vdi.name} has {format_size(size)} now")
 
 
 async def vdi_limit(arguments: Namespace) -> int:
     iops = None if arguments.iops is None else read_iops(arguments.iops)
     bandwidth = None if arguments.bandwidth is None else read_bandwidth(arguments.bandwidth)
-    async with open_session(arguments) as session:
-        name, record = await find_vdi(session.catalog, arguments.name)
-    if iops is not None or bandwidth is not None:
-        async with open_cluster(arguments) as cluster:
-            await cluster.limit(record.id, iops, bandwidth)
-        async with open_session(arguments) as session:
-            name, record = await find_vdi(session.catalog, arguments.name)
+    async with open_client(arguments) as client:
+        vdi = await find_vdi(client, arguments, arguments.name)
+        vdi = await vdis.limit(client, vdi.id, iops=iops, bandwidth=bandwidth)
     return answer(
         arguments,
-        {"name": name, "iops": record.iops, "bandwidth": record.bandwidth},
-        f"{name} has {say_limits(record) or 'no limits'}",
+        {"name": vdi.name, "iops": vdi.iops, "bandwidth": vdi.bandwidth},
+        f"{vdi.name} has {say_limits(vdi.record) or 'no limits'}",
     )
 
 
 async def vdi_rename(arguments: Namespace) -> int:
     """Rename a VDI, or a folder (`images/`); an existing one is never replaced."""
-    is_folder = arguments.name.endswith("/")
-    new = arguments.new.rstrip("/") if is_folder else full_name(arguments.new)
-    async with open_session(arguments) as session:
-        catalog = session.catalog
-        if is_folder:
-            old = arguments.name.strip("/")
-            check_vdi_name(new)
-            await catalog.entries.make_way(new, os.getuid(), os.getgid())
-            await catalog.entries.rename(old, new)
+    async with open_client(arguments) as client:
+        if arguments.name.endswith("/"):
+            old, new = arguments.name.strip("/"), arguments.new.rstrip("/")
+            await vdis.rename_folder(client, old, new)
         else:
-            old, _ = await find_vdi(catalog, arguments.name)
+            vdi = await find_vdi(client, arguments, arguments.name)
+            old, new = vdi.name, new_name(arguments, arguments.new)
             new += old.rpartition("/")[2] if new.endswith("/") else ""
-            await rename_vdi(catalog, old, new)
+            await vdis.rename(client, vdi.id, new)
+            await vdis.note_similar_name(client, new)
     return answer(arguments, {"name": new, "old_name": old}, f"{old} is {new} now")
 
 
 async def vdi_delete(arguments: Namespace) -> int:
     """Delete VDIs; one in use is refused. Nothing is deleted when one of them is not there."""
     keep_s = 0 if arguments.now else TRASH_KEEP_S
-    deleted = []
+    deleted: list[dict[str, Any]] = []
     lines: list[str] = []
-    async with open_session(arguments) as session:
-        catalog = session.catalog
-        found = [await find_vdi(catalog, wanted) for wanted in arguments.name]
-        for name, record in found:
+    async with open_client(arguments) as client:
+        found = [await _to_delete(client, arguments, text) for text in arguments.name]
+        for text, vdi in zip(arguments.name, found, strict=True):
             with report_done_on_error(lines):
-                kept = await delete(catalog, name, record, keep_s)
-            deleted.append({"name": name, "id": record.id, "snapshots": [s.file for s in kept]})
-            lines.append(deletion(name, record.id, keep_s))
-            if kept:
-                lines.append(
-                    f"  {len(kept)} snapshot{'s' * (len(kept) > 1)} of it stay, and keep its name:"
-                    f" sheepctl snapshot list {name}"
-                )
+                done = vdi and await vdis.delete(
+                    client, vdi, keep_s=keep_s, with_snapshots=arguments.with_snapshots,
+                    missing_ok=arguments.missing_ok,
+                )  # fmt: skip
+            if not done:
+                lines.append(f"There is no {text}: nothing to do")
+                continue
+            names = {"snapshots": done.kept_snapshots, "deleted_snapshots": done.deleted_snapshots}
+            deleted.append({"name": done.name, "id": done.id, **names})
+            lines += _deletion_lines(done, keep_s)
     return answer(arguments, {"deleted": deleted, "kept_s": keep_s}, *lines)
+
+
+async def _to_delete(client: Client, arguments: Namespace, text: str) -> Ref | None:
+    try:
+        return (await find_vdi(client, arguments, text)).id
+    except VdiNotFoundError:
+        if arguments.with_snapshots:
+            # Those of a VDI that is deleted already.
+            with suppress(VdiNotFoundError):
+                owner = await find_owner(client, arguments, text)
+                if left := await snapshots.list_all(client, owner):
+                    return left[0].vdi_id
+        if arguments.missing_ok:
+            return None
+        raise
+
+
+def _deletion_lines(done: Deleted, keep_s: float) -> list[str]:
+    lines = [deletion(done.name, done.id, keep_s)]
+    if kept := len(done.kept_snapshots):
+        lines.append(
+            f"  {kept} snapshot{'s' * (kept > 1)} of it stay, and keep its name:"
+            f" {command('sheepctl snapshot list', done.name)}"
+        )
+    if gone := len(done.deleted_snapshots):
+        lines.append(f"  and {gone} snapshot{'s' * (gone > 1)} of it")
+    return lines
 
 
 def deletion(name: str, number: int, keep_s: float) -> str:
@@ -248,48 +231,40 @@ def _pair(text: str) -> tuple[str, str | None]:
 async def vdi_set(arguments: Namespace) -> int:
     """Set user attributes of a VDI or a snapshot; all or none of them."""
     changes = dict(_pair(text) for text in arguments.pair)
-    async with open_session(arguments) as session:
-        name, _ = await find_either(session.catalog, arguments.name)
-        record = await session.catalog.set_attributes(name, changes)
-    return answer(arguments, {"name": name, "attributes": user_attributes(record.attributes)})
+    async with open_client(arguments) as client:
+        found = await find_any(client, arguments, arguments.name)
+        change = vdis.set_attributes if isinstance(found, VdiInfo) else snapshots.set_attributes
+        found = await change(client, found.id, changes)
+    return answer(arguments, {"name": found.name, "attributes": found.attributes})
 
 
 async def vdi_get(arguments: Namespace) -> int:
-    async with open_session(arguments) as session:
-        name, record = await find_either(session.catalog, arguments.name)
-    attributes = user_attributes(record.attributes)
+    async with open_client(arguments) as client:
+        found = await find_any(client, arguments, arguments.name)
+    attributes = found.attributes
     if arguments.key is None:
         return answer(arguments, attributes, *(f"{k}={v}" for k, v in sorted(attributes.items())))
     if arguments.key not in attributes:
-        print(f"sheepctl: {printable(name)} has no {arguments.key!r}", file=sys.stderr)
-        return 1
+        raise VdiNotFoundError(f"{printable(found.name)} has no {arguments.key!r}")
     return answer(arguments, attributes[arguments.key], attributes[arguments.key])
 
 
 async def vdi_unlock(arguments: Namespace) -> int:
-    """Take a VDI from its holder at once: fence it at every node, then remove its lock."""
-    async with open_session(arguments) as session:
-        name, record = await find_vdi(session.catalog, arguments.name)
-        holder = await session.catalog.claims.holder(record)
-        if holder and not arguments.force:
-            raise UsageError(
-                f"{name} is in use by {holder}, whose writes would fail: add --force if it is dead"
-                " or should lose the VDI"
-            )
-    owner = None
-    if holder:
-        async with open_cluster(arguments) as cluster:
-            owner = await cluster.attachments.take_from_holder(record.id)
-    text = f"{name} is not locked: nothing to do"
-    if owner:
-        text = f"{name} was taken from {owner}; any mount can open it for writing now"
-    return answer(arguments, {"name": name, "taken_from": owner}, text)
+    async with open_client(arguments) as client:
+        vdi = await find_vdi(client, arguments, arguments.name)
+        done = await vdis.unlock(client, vdi.id, force=arguments.force, holder=arguments.holder)
+    text = f"{vdi.name} is not locked: nothing to do"
+    if done.taken_from:
+        text = f"{vdi.name} was taken from {done.taken_from}; any mount can open it for writing now"
+    elif done.held_by:
+        text = f"{vdi.name} is held by {done.held_by}, not by {arguments.holder}: nothing to do"
+    return answer(arguments, asdict(done), text)
 
 
 async def vdi_check(arguments: Namespace) -> int:
-    async with open_session(arguments) as session:
-        name, record = await find_vdi(session.catalog, arguments.name)
-        report = await Checker(session, record, arguments.deep).run()
+    async with open_client(arguments) as client:
+        vdi = await find_vdi(client, arguments, arguments.name)
+        name, report = vdi.name, await vdis.check(client, vdi.id, deep=arguments.deep)
     lines = []
     for thing, answers in report.differences.items():
         lines.append(f"{thing} differs:")
@@ -310,74 +285,68 @@ async def vdi_check(arguments: Namespace) -> int:
 
 
 async def vdi_snapshot(arguments: Namespace) -> int:
-    tag = arguments.tag or time.strftime("%Y-%m-%d-%H%M%S")
+    tag, attributes = arguments.tag or snapshots.default_tag(), given_attributes(arguments)
     check_tag(tag)
     for name in arguments.name:
         vdi_only(name)
-    async with open_cluster(arguments) as cluster:
-        found = [await find_vdi(cluster.catalog, name) for name in arguments.name]
-        vdis = {record.id: name for name, record in found}
-        freezing: AbstractAsyncContextManager[Frozen | None] = nullcontext()
-        if arguments.freeze:
-            from sheepfs.api.guest_agent import frozen
-
-            freezing = frozen(arguments.freeze)
-        async with freezing as guest:
-            start = time.monotonic()
-            if len(vdis) == 1:
-                made = [await cluster.snapshot(next(iter(vdis)), tag)]
-            else:
-                made = list(await cluster.snapshot_group(dict.fromkeys(vdis, Wanted(tag))))
-            took_s = time.monotonic() - start
-    if guest is not None and guest.thawed_early:
-        say("the guest thawed too early: the snapshot is like a disk after a power failure")
-    snapshots = [
-        {"vdi": name, "tag": tag, "name": one.name, "id": one.id}
-        for name, one in zip(vdis.values(), made, strict=True)
-    ]
+    async with open_client(arguments) as opened, opened.connected() as client:
+        group = [(await find_vdi(client, arguments, name)).id for name in arguments.name]
+        start = time.monotonic()
+        made = await snapshots.create_group(
+            client, group, tag, attributes=attributes, exist_ok=arguments.exist_ok,
+            freeze=arguments.freeze,
+        )  # fmt: skip
+        took_s = time.monotonic() - start
+        for one in made:
+            await snapshots.note_similar_tag(client, one)
+    each = [{"vdi": one.vdi_name, "tag": tag, "name": one.name, "id": one.id} for one in made]
     # A single snapshot keeps its original JSON format.
-    facts = snapshots[0] if len(made) == 1 else {"snapshots": snapshots}
+    facts = each[0] if len(made) == 1 else {"snapshots": each}
     lines = [
-        f"{one['name']} is {one['vdi']} as of now ({1000 * took_s:.0f} ms)" for one in snapshots
+        f"{one.name} is {one.vdi_name} as of"
+        f" {moment(one.created) if arguments.exist_ok else 'now'} ({1000 * took_s:.0f} ms)"
+        for one in made
     ]
     return answer(arguments, {**facts, "seconds": took_s}, *lines)
 
 
 async def vdi_clone(arguments: Namespace) -> int:
-    new = full_name(arguments.new)
+    new, attributes = new_name(arguments, arguments.new), given_attributes(arguments)
     check_vdi_name(new)
-    async with open_cluster(arguments) as cluster:
-        name, source = await find_either(cluster.catalog, arguments.source)
+    size = None if arguments.size is None else vdi_size(arguments.size)
+    async with open_client(arguments) as opened, opened.connected() as client:
+        source = await find_any(client, arguments, arguments.source)
         start = time.monotonic()
-        made = await clone(cluster, source.id, new)
+        made = await snapshots.clone(
+            client, source.id, new, size=size, mode=arguments.mode, attributes=attributes,
+            exist_ok=arguments.exist_ok,
+        )  # fmt: skip
         took_s = time.monotonic() - start
-    facts = {"name": new, "id": made.id, "source": name, "seconds": took_s}
-    return answer(arguments, facts, f"{new} is a clone of {name} ({1000 * took_s:.0f} ms)")
+        await vdis.note_similar_name(client, new)
+    facts = {"name": new, "id": made.id, "source": source.name, "seconds": took_s}
+    return answer(arguments, facts, f"{new} is a clone of {source.name} ({1000 * took_s:.0f} ms)")
 
 
 async def vdi_rollback(arguments: Namespace) -> int:
     tag = arguments.tag.removesuffix(".raw")
-    async with open_cluster(arguments) as cluster:
-        name, record = await find_vdi(cluster.catalog, arguments.name)
-        found = await cluster.catalog.snapshots.get(name, tag)
-        await cluster.rollback(record.id, found.record)
-    facts = {"name": name, "tag": tag, "size": found.record.size}
-    return answer(arguments, facts, f"{name} is as {snapshot_file(name, tag)} again")
+    async with open_client(arguments) as client:
+        vdi = await find_vdi(client, arguments, arguments.name)
+        vdi = await snapshots.rollback(client, vdi.id, tag)
+    facts = {"name": vdi.name, "tag": tag, "size": vdi.size}
+    return answer(arguments, facts, f"{vdi.name} is as {snapshot_file(vdi.name, tag)} again")
 
 
 async def vdi_flatten(arguments: Namespace) -> int:
-    async with open_cluster(arguments) as cluster:
-        name, record = await find_vdi(cluster.catalog, arguments.name)
-        with steps(f"flattening {name}", OBJECT_SIZE) as on_progress:
-            await cluster.flatten(record.id, on_progress)
-    return answer(arguments, {"name": name}, f"{name} depends on no other VDI now")
+    async with open_client(arguments) as client:
+        vdi = await vdis.flatten(client, (await find_vdi(client, arguments, arguments.name)).id)
+    return answer(arguments, {"name": vdi.name}, f"{vdi.name} depends on no other VDI now")
 
 
 async def vdi_copies(arguments: Namespace) -> int:
     copies = arguments.copies
     check_copies(copies)
-    async with open_cluster(arguments) as cluster:
-        name, record = await find_vdi(cluster.catalog, arguments.name)
-        with steps(f"copying {name}", OBJECT_SIZE) as on_progress:
-            await cluster.change_copies(record.id, copies, on_progress)
-    return answer(arguments, {"name": name, "copies": copies}, f"{name} has {copies} copies now")
+    async with open_client(arguments) as client:
+        vdi = await find_vdi(client, arguments, arguments.name)
+        await vdis.set_copies(client, vdi.id, copies)
+    facts = {"name": vdi.name, "copies": copies}
+    return answer(arguments, facts, f"{vdi.name} has {copies} copies now")

@@ -1,0 +1,452 @@
+"""The blocking, thread-safe form of the API: `sheepfs.connect()`. docs/python.md explains it.
+
+Each method is one operation of the async modules, run on the connection's loop. Every one may
+raise SheepError.
+"""
+
+from __future__ import annotations
+
+import atexit
+import os
+import threading
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, field, fields
+from functools import partial
+from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Self, TypeAlias, TypeVar
+
+from sheepfs.api import health, nodes, snapshots, trash, vdis
+from sheepfs.api.client import Client
+from sheepfs.api.connection import connect_async
+from sheepfs.api.loop_thread import Entered, LoopThread
+from sheepfs.api.records import Deleted, SnapshotInfo, SpaceUsed, TrashItem, Unlocked, VdiInfo
+from sheepfs.api.units import parse_new_size, parse_rate, parse_size
+from sheepfs.api.vdi_file import VdiFile
+from sheepfs.api.vdis import DEFAULT_COPIES, Ref
+from sheepfs.core.errors import ClosedError, UsageError
+from sheepfs.metadata.trash_records import TRASH_KEEP_S
+
+if TYPE_CHECKING:
+    from sheepfs.api.transfer.backup import BackedUp, Restored
+    from sheepfs.api.transfer.images import Exported, Imported
+
+Size: TypeAlias = int | str
+"""Bytes, or a text like `20G`."""
+File: TypeAlias = str | os.PathLike[str]
+Attributes: TypeAlias = Mapping[str, str]
+
+_P = ParamSpec("_P")
+_T = TypeVar("_T")
+
+
+def connect(
+    etcd: str | None = None, cluster: str | None = None, *, identity: File | None = None
+) -> Connection:
+    """Connect to a cluster. What is not given is found as sheepctl finds it.
+
+    Args:
+        etcd: `HOST:PORT[,HOST:PORT]`; else SHEEPFS_ETCD, /etc/default/sheepfs, 127.0.0.1:2379.
+        cluster: its name.
+        identity: the directory with this program's certificate.
+
+    Raises:
+        SheepError: `unavailable`: etcd does not answer. `invalid`: there is no such cluster.
+    """
+    loop = LoopThread()
+    try:
+        entered = Entered(loop, partial(connect_async, etcd, cluster, identity=identity))
+    except BaseException:
+        loop.close()
+        raise
+    return Connection(loop, entered)
+
+
+class Connection:
+    """A cluster. Any number of threads may use it at once."""
+
+    def __init__(self, loop: LoopThread, client: Entered[Client]) -> None:
+        self._loop = loop
+        self._client = client
+        self._files: set[VdiFile] = set()
+        self._lock = threading.Lock()
+        self._is_closed = False
+        atexit.register(self.close)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Close the files that are still open, raising what that raises, and disconnect."""
+        if self._loop.is_inherited:
+            return
+        with self._lock:
+            if self._is_closed:
+                return
+            self._is_closed, files = True, list(self._files)
+        atexit.unregister(self.close)
+        with ExitStack() as stack:
+            stack.callback(self._loop.close)
+            stack.callback(self._client.leave)
+            for file in files:
+                stack.callback(file.close)
+
+    def _run(
+        self,
+        operation: Callable[Concatenate[Client, _P], Awaitable[_T]],
+        *args: _P.args,
+        **kwargs: _P.kwargs,
+    ) -> _T:
+        return self._client.call(lambda client: operation(client, *args, **kwargs))
+
+    def _open(self, item: int, mode: str) -> VdiFile:
+        from sheepfs.api.open_vdi import open_vdi
+
+        if mode not in ("rb", "r+b", "rb+"):
+            raise UsageError(f"mode {mode!r}: use 'rb' or 'r+b'")
+        if self._is_closed:
+            raise ClosedError("the connection is closed")
+        opening = partial(open_vdi, self._client.value, item, writable="+" in mode)
+        file = VdiFile(self._loop, Entered(self._loop, opening), mode, self._forget)
+        with self._lock:
+            if not self._is_closed:
+                self._files.add(file)
+                return file
+        file.close()
+        raise ClosedError("the connection is closed")
+
+    def _forget(self, file: VdiFile) -> None:
+        with self._lock:
+            self._files.discard(file)
+
+    def _vdi(self, info: VdiInfo) -> Vdi:
+        return Vdi(**_values(info), _connection=self)
+
+    def _snapshot(self, info: SnapshotInfo) -> Snapshot:
+        return Snapshot(**_values(info), _connection=self)
+
+    # -- disks and snapshots ------------------------------------------------------------------
+
+    def create_vdi(
+        self,
+        name: str,
+        size: Size,
+        *,
+        copies: int = DEFAULT_COPIES,
+        mode: int | None = None,
+        attributes: Attributes | None = None,
+        exist_ok: bool = False,
+    ) -> Vdi:
+        """Create an empty disk; with `exist_ok`, return one that is there and as requested."""
+        made = self._run(
+            vdis.create, name, _bytes(size), copies=copies, mode=mode, attributes=attributes,
+            exist_ok=exist_ok,
+        )  # fmt: skip
+        return self._vdi(made)
+
+    def vdi(self, vdi: Ref) -> Vdi:
+        """Return a disk by its exact name or its id."""
+        return self._vdi(self._run(vdis.get, vdi))
+
+    def vdis(
+        self, folder: str = "", *, attributes: Mapping[str, str | None] | None = None
+    ) -> list[Vdi]:
+        """Return the disks in a folder and below it that have these attributes (None: any text)."""
+        return [self._vdi(each) for each in self._run(vdis.list_all, folder, attributes)]
+
+    def delete_vdi(
+        self, vdi: Ref, *, now: bool = False, with_snapshots: bool = False, missing_ok: bool = False
+    ) -> Deleted | None:
+        """Delete a disk that nobody uses; with `now` for good. None: it was not there."""
+        how = {"with_snapshots": with_snapshots, "missing_ok": missing_ok}
+        return self._run(vdis.delete, vdi, keep_s=0 if now else TRASH_KEEP_S, **how)
+
+    def snapshot(self, snapshot: Ref) -> Snapshot:
+        """Return a snapshot by its exact name (`vm1@daily.raw`) or its id."""
+        return self._snapshot(self._run(snapshots.get, snapshot))
+
+    def snapshots(
+        self, vdi: Ref | None = None, *, attributes: Mapping[str, str | None] | None = None
+    ) -> list[Snapshot]:
+        """Return all snapshots, or those of one disk, that have these attributes."""
+        return [self._snapshot(each) for each in self._run(snapshots.list_all, vdi, attributes)]
+
+    def snapshot_group(
+        self,
+        group: Sequence[Vdi | Ref],
+        tag: str | None = None,
+        *,
+        attributes: Attributes | None = None,
+        exist_ok: bool = False,
+    ) -> list[Snapshot]:
+        """Take snapshots of several disks as of one instant: of all, or of none."""
+        refs = [vdi.id if isinstance(vdi, Vdi) else vdi for vdi in group]
+        made = self._run(
+            snapshots.create_group, refs, tag, attributes=attributes, exist_ok=exist_ok
+        )
+        return [self._snapshot(each) for each in made]
+
+    def delete_snapshot(
+        self, snapshot: Ref, *, now: bool = False, missing_ok: bool = False
+    ) -> Deleted | None:
+        """Delete a snapshot; with `now` for good. None: it was not there."""
+        keep_s = 0 if now else TRASH_KEEP_S
+        return self._run(snapshots.delete, snapshot, keep_s=keep_s, missing_ok=missing_ok)
+
+    def trash(self) -> list[TrashItem]:
+        """Return what is deleted and can be brought back."""
+        return self._run(trash.list_all)
+
+    def undelete(self, item: Ref, name: str | None = None) -> str:
+        """Bring an item of the trash back, under another name if given. Returns its name."""
+        return self._run(trash.restore, item, name)
+
+    def purge(self, *items: Ref) -> list[Deleted]:
+        """Delete these items of the trash for good."""
+        return self._run(trash.purge, items)
+
+    # -- files --------------------------------------------------------------------------------
+
+    def import_image(
+        self, file: File, name: str, *, image_format: str | None = None, copies: int = 3
+    ) -> Imported:
+        """Create a disk from an image file, as `sheepctl vdi import` does."""
+        from sheepfs.api.transfer.images import import_image
+
+        work = partial(import_image, image_format=image_format, copies=copies)
+        return self._run(_transfer, work, os.fspath(file), name)
+
+    def restore_backup(self, file: File, name: str, *, copies: int | None = None) -> Restored:
+        """Create a disk from a full backup, or apply an increment to it."""
+        from sheepfs.api.transfer.backup import restore
+
+        return self._run(_transfer, partial(restore, copies=copies), os.fspath(file), name)
+
+    # -- the cluster --------------------------------------------------------------------------
+
+    def health(self) -> health.Health:
+        """Return the verdict (`ok`, `degraded`, `down`), its reasons, and the free space."""
+        return self._run(lambda client: health.get_health(client.session))
+
+    def nodes(self) -> list[nodes.NodeStatus]:
+        """Return the storage nodes."""
+        return self._run(lambda client: nodes.list_nodes(client.session))
+
+
+@dataclass(frozen=True, slots=True)
+class Vdi(VdiInfo):
+    """A disk. The fields are as they were read; a method that changes it returns it anew.
+
+    Methods address it by its id: they follow a rename, and never reach a later disk of its name.
+    """
+
+    _connection: Connection = field(repr=False, compare=False)
+
+    def _changed(
+        self,
+        operation: Callable[Concatenate[Client, int, _P], Awaitable[VdiInfo]],
+        *args: _P.args,
+        **kwargs: _P.kwargs,
+    ) -> Vdi:
+        return self._connection._vdi(self._connection._run(operation, self.id, *args, **kwargs))
+
+    def refresh(self) -> Vdi:
+        """Return it as it is now."""
+        return self._changed(vdis.get)
+
+    def open(self, mode: Literal["rb", "r+b"] = "rb") -> VdiFile:
+        """Open it as a file. `r+b` holds it until it is closed, or raises `in_use`."""
+        return self._connection._open(self.id, mode)
+
+    def resize(self, size: Size, *, shrink: bool = False) -> Vdi:
+        """Grow it, also while it is in use; `+10G` adds to its present size."""
+        wanted = parse_new_size(size, self.refresh().size) if isinstance(size, str) else size
+        return self._changed(vdis.resize, _bytes(wanted), shrink=shrink)
+
+    def rename(self, name: str) -> Vdi:
+        """Rename it; missing folders are made."""
+        return self._changed(vdis.rename, name)
+
+    def set_attributes(self, changes: Mapping[str, str | None]) -> Vdi:
+        """Set attributes, all or none; None removes one."""
+        return self._changed(vdis.set_attributes, changes)
+
+    def limit(self, *, iops: int | None = None, bandwidth: Size | None = None) -> Vdi:
+        """Limit its requests and bytes per second. 0: unlimited. None: unchanged."""
+        rate = parse_rate(bandwidth, "bandwidth") if isinstance(bandwidth, str) else bandwidth
+        return self._changed(vdis.limit, iops=iops, bandwidth=rate)
+
+    def set_copies(self, copies: int) -> Vdi:
+        """Change its number of replicas, which copies all its data once."""
+        return self._changed(vdis.set_copies, copies)
+
+    def flatten(self) -> Vdi:
+        """Make a clone independent of its origin."""
+        return self._changed(vdis.flatten)
+
+    def rollback(self, snapshot: Ref) -> Vdi:
+        """Roll it back to a snapshot, given by its tag or its id."""
+        return self._changed(snapshots.rollback, snapshot)
+
+    def space(self) -> SpaceUsed | None:
+        """Measure its data; None if the storage daemons cannot tell."""
+        return self._connection._run(vdis.details, self.id).space
+
+    def snapshot(
+        self,
+        tag: str | None = None,
+        *,
+        attributes: Attributes | None = None,
+        exist_ok: bool = False,
+    ) -> Snapshot:
+        """Take a snapshot, also while it is being written to. The default tag is the time."""
+        group = [self.id]
+        return self._connection.snapshot_group(
+            group, tag, attributes=attributes, exist_ok=exist_ok
+        )[0]
+
+    def snapshots(self) -> list[Snapshot]:
+        """Return its snapshots."""
+        return self._connection.snapshots(self.id)
+
+    def clone(
+        self,
+        name: str,
+        *,
+        size: Size | None = None,
+        mode: int | None = None,
+        attributes: Attributes | None = None,
+        exist_ok: bool = False,
+    ) -> Vdi:
+        """Clone it as it is now; see `Snapshot.clone`."""
+        return _clone(self, name, size, mode, attributes, exist_ok)
+
+    def export(
+        self, file: File, *, image_format: str | None = None, force: bool = False
+    ) -> Exported:
+        """Write it to an image file, as `sheepctl vdi export` does; nobody may be using it."""
+        return _export(self.refresh(), file, image_format, force)
+
+    def unlock(self, *, holder: str | None = None, force: bool = False) -> Unlocked:
+        """Take it from its holder: only from the host `holder`, or with `force` from any."""
+        return self._connection._run(vdis.unlock, self.id, force=force, holder=holder)
+
+    def delete(
+        self, *, now: bool = False, with_snapshots: bool = False, missing_ok: bool = False
+    ) -> Deleted | None:
+        """See `Connection.delete_vdi`."""
+        how = {"now": now, "with_snapshots": with_snapshots, "missing_ok": missing_ok}
+        return self._connection.delete_vdi(self.id, **how)
+
+
+@dataclass(frozen=True, slots=True)
+class Snapshot(SnapshotInfo):
+    """A snapshot. Fields and methods behave as those of `Vdi`."""
+
+    _connection: Connection = field(repr=False, compare=False)
+
+    def _changed(
+        self,
+        operation: Callable[Concatenate[Client, int, _P], Awaitable[SnapshotInfo]],
+        *args: _P.args,
+        **kwargs: _P.kwargs,
+    ) -> Snapshot:
+        on = self._connection
+        return on._snapshot(on._run(operation, self.id, *args, **kwargs))
+
+    def refresh(self) -> Snapshot:
+        """Return it as it is now."""
+        return self._changed(snapshots.get)
+
+    def open(self, mode: Literal["rb"] = "rb") -> VdiFile:
+        """Open it as a file, for reading."""
+        return self._connection._open(self.id, mode)
+
+    def clone(
+        self,
+        name: str,
+        *,
+        size: Size | None = None,
+        mode: int | None = None,
+        attributes: Attributes | None = None,
+        exist_ok: bool = False,
+    ) -> Vdi:
+        """Make a disk that begins as this; by default of its size and attributes, and private."""
+        return _clone(self, name, size, mode, attributes, exist_ok)
+
+    def rename(self, tag: str) -> Snapshot:
+        """Give it another tag."""
+        return self._changed(snapshots.rename, tag)
+
+    def set_attributes(self, changes: Mapping[str, str | None]) -> Snapshot:
+        """Set attributes, all or none; None removes one."""
+        return self._changed(snapshots.set_attributes, changes)
+
+    def protect(self, *, until: float | None = None, final: bool = False) -> Snapshot:
+        """Refuse its deletion until `unprotect` or a time; a `final` one can only be extended."""
+        return self._changed(snapshots.protect, until=until, final=final)
+
+    def unprotect(self) -> Snapshot:
+        """End its protection, unless that is final."""
+        return self._changed(snapshots.unprotect)
+
+    def export(
+        self, file: File, *, image_format: str | None = None, force: bool = False
+    ) -> Exported:
+        """Write it to an image file, as `sheepctl vdi export` does."""
+        return _export(self.refresh(), file, image_format, force)
+
+    def backup(
+        self, file: File, *, since: str | None = None, compress: bool = False, force: bool = False
+    ) -> BackedUp:
+        """Write it to a backup file; with the tag `since`, only what changed after that one."""
+        from sheepfs.api.transfer.backup import backup
+
+        now = self.refresh()
+        base = None if since is None else f"{now.vdi_name}@{since}"
+        work = partial(backup, since=base, compress=compress, force=force)
+        return self._connection._run(_transfer, work, now.name, os.fspath(file))
+
+    def delete(self, *, now: bool = False, missing_ok: bool = False) -> Deleted | None:
+        """See `Connection.delete_snapshot`."""
+        return self._connection.delete_snapshot(self.id, now=now, missing_ok=missing_ok)
+
+
+def _values(info: VdiInfo | SnapshotInfo) -> dict[str, Any]:
+    return {each.name: getattr(info, each.name) for each in fields(info)}
+
+
+def _bytes(size: Size) -> int:
+    return parse_size(size) if isinstance(size, str) else size
+
+
+def _clone(
+    source: Vdi | Snapshot,
+    name: str,
+    size: Size | None,
+    mode: int | None,
+    attributes: Attributes | None,
+    exist_ok: bool,
+) -> Vdi:
+    made = source._connection._run(
+        snapshots.clone, source.id, name, size=None if size is None else _bytes(size), mode=mode,
+        attributes=attributes, exist_ok=exist_ok,
+    )  # fmt: skip
+    return source._connection._vdi(made)
+
+
+def _export(source: Vdi | Snapshot, file: File, image_format: str | None, force: bool) -> Exported:
+    from sheepfs.api.transfer.images import export_image
+
+    work = partial(export_image, image_format=image_format, force=force)
+    return source._connection._run(_transfer, work, source.name, os.fspath(file))
+
+
+async def _transfer(client: Client, work: Callable[..., Awaitable[_T]], *names: str) -> _T:
+    from sheepfs.api.transfer.access import Access
+
+    async with client.connect() as cluster:
+        cluster.names_changed()
+        return await work(Access(cluster), *names)
