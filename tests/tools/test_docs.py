@@ -65,7 +65,7 @@ def test_modules_named_by_the_end_of_their_path_exist() -> None:
     modules = [path for top in (*PRODUCT, "tests") for path in (REPOSITORY / top).rglob("*.py")]
     endings = {"/".join(path.parts[start:]) for path in modules for start in range(len(path.parts))}
     named = {name for page in PAGES for name in re.findall(r"`([\w/]+\.py)`", page.read_text())}
-    assert not named - endings
+    assert not sorted(named - endings)
 
 
 def test_pages_that_the_source_names_exist() -> None:
