@@ -8,7 +8,14 @@ from collections.abc import Mapping, Sequence
 from sheepfs.api.analysis.hosts import Host, etcd_without, hosts_of
 from sheepfs.api.analysis.node_groups import Stopping
 from sheepfs.api.analysis.shortages import etcd_alarms
-from sheepfs.api.nodes import StopCheck, all_wishes, check_stop, say_without, wish
+from sheepfs.api.nodes import (
+    NodeNotFoundError,
+    StopCheck,
+    all_wishes,
+    check_stop,
+    say_without,
+    wish,
+)
 from sheepfs.api.session import Answers, Session
 from sheepfs.api.text import printable
 from sheepfs.core.clustermap import ClusterMap
@@ -51,7 +58,7 @@ async def known_host(session: Session, name: str) -> Host:
         if name in (host.name, host.address):
             return host
     known = ", ".join(one.name for one in hosts)
-    raise UsageError(printable(f"there is no host {name[:255]}; there are {known}"))
+    raise NodeNotFoundError(printable(f"there is no host {name[:255]}; there are {known}"))
 
 
 async def ok_to_stop(session: Session, host: Host, *, wait: bool = False) -> StopCheck:

@@ -25,7 +25,7 @@ from sheepfs.api.analysis.shortages import etcd_alarms
 from sheepfs.api.feedback import note, steps
 from sheepfs.api.session import Answers, Session
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState
-from sheepfs.core.errors import TerminalError, UnreachableError, UsageError
+from sheepfs.core.errors import ErrorCode, TerminalError, UnreachableError, UsageError
 from sheepfs.core.records import BY_CAPACITY, MAX_WEIGHT, NodeWish
 from sheepfs.metadata.transactions import Draft
 
@@ -38,6 +38,12 @@ _REPORTED = (
     *("recovery", "connections", "version", "disk_hangs_s"),
 )
 """The fields of `NodeStatus` that come from the node itself."""
+
+
+class NodeNotFoundError(UsageError):
+    """The cluster has no such node or host."""
+
+    code = ErrorCode.NOT_FOUND
 
 
 @dataclass(frozen=True, slots=True)
@@ -199,9 +205,9 @@ async def known_nodes(session: Session, ids: Iterable[int]) -> tuple[list[int], 
         if node in cluster_map.nodes:
             continue
         if (await _read_wish(session, node)).removed:
-            raise UsageError(f"node {node} was removed already")
+            raise NodeNotFoundError(f"node {node} was removed already")
         known = ", ".join(map(str, sorted(cluster_map.nodes)))
-        raise UsageError(f"there is no node {node}; there are {known}")
+        raise NodeNotFoundError(f"there is no node {node}; there are {known}")
     return nodes, cluster_map
 
 

@@ -11,10 +11,11 @@ from typing import TYPE_CHECKING, Any
 import trio
 
 from sheepfs.api.analysis.object_users import User, users_of
+from sheepfs.api.nodes import NodeNotFoundError
 from sheepfs.api.session import Answers, Session
 from sheepfs.api.settings import SCRUB
 from sheepfs.core.clustermap import Node, NodeState
-from sheepfs.core.errors import SheepError, UsageError
+from sheepfs.core.errors import SheepError
 from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.core.wire import Op
 
@@ -161,7 +162,7 @@ async def _nodes(session: Session, only: int | None) -> Sequence[Node]:
     if only is None:
         return [node for node in nodes.values() if node.state is not NodeState.DOWN]
     if only not in nodes:
-        raise UsageError(f"there is no node {only}: sheepctl node list shows all")
+        raise NodeNotFoundError(f"there is no node {only}: sheepctl node list shows all")
     return [nodes[only]]
 
 

@@ -20,6 +20,7 @@ from selenium.webdriver.common.by import By
 from selenium.webdriver.common.keys import Keys
 from selenium.webdriver.support.ui import WebDriverWait
 
+from console.changes import ASKED_FIRST
 from e2e.mounted_cluster import Mounted
 from e2e.soak import slow
 
@@ -151,9 +152,30 @@ def test_what_is_clicked_happens_in_the_mount(visitor: Visitor, mounted: Mounted
     visitor.open("/disks?q=vm1")
     visitor.chrome.find_element(By.PARTIAL_LINK_TEXT, "web/vm1.raw").click()
     disk.write_bytes(b"b" * 4096)
-    visitor.fill("Roll back", "Roll back")
+    visitor.fill("Roll back", "Roll back…")
+    visitor.sees("Everything written to web/vm1.raw since")
+    visitor.chrome.find_element(By.LINK_TEXT, "Cancel").click()
+    visitor.fill("Roll back", "Roll back…")
+    visitor.sees("Roll web/vm1.raw back to before?")
+    assert disk.read_bytes() == b"b" * 4096
+    visitor.tab_to("Roll back", Keys.ENTER)
     visitor.sees("You rolled web/vm1.raw back to before.")
     visitor.waits(lambda: disk.read_bytes()[:4096] == b"a" * 4096, "former content")
+    snapshot = disk.with_name("vm1@before.raw")
+    visitor.tab_to("Protect", Keys.ENTER)
+    visitor.sees("You protected the snapshot web/vm1@before.raw.")
+    assert (
+        "protected"
+        in mounted.cluster.sheepctl("snapshot", "delete", "web/vm1@before", check=False).stderr
+    )
+    visitor.tab_to("Unprotect", Keys.ENTER)
+    visitor.sees("You unprotected the snapshot")
+    visitor.tab_to("Delete…", Keys.ENTER)
+    visitor.sees("Delete the snapshot before of web/vm1.raw?")
+    assert snapshot.exists()
+    visitor.tab_to("Delete the snapshot", Keys.ENTER)
+    visitor.sees("No snapshots yet.")
+    visitor.waits(lambda: not snapshot.exists(), "snapshot that is gone")
 
 
 def test_a_disk_image_is_sent_and_becomes_a_disk(
@@ -165,6 +187,10 @@ def test_a_disk_image_is_sent_and_becomes_a_disk(
     visitor.fill("Import a disk image", "Import", name="old", file=str(image))
     visitor.sees("imported old.raw from old.img, 9 MiB.")
     assert (mounted.path / "old.raw").read_bytes() == image.read_bytes()
+    assert not Axe().run(visitor.chrome)["violations"]
+    visitor.chrome.find_element(By.XPATH, "//button[text()='Dismiss']").click()
+    visitor.waits(lambda: "imported old.raw" not in visitor.text(), "dismissal")
+    assert visitor.chrome.current_url.endswith("/disks")
 
 
 def test_the_keyboard_alone_is_enough(visitor: Visitor, mounted: Mounted) -> None:
@@ -180,10 +206,27 @@ def test_the_keyboard_alone_is_enough(visitor: Visitor, mounted: Mounted) -> Non
 def test_axe_finds_no_fault(visitor: Visitor, mounted: Mounted) -> None:
     mounted.cluster.sheepctl("vdi", "create", "seen", "1G")
     vdi = json.loads(mounted.cluster.sheepctl("vdi", "info", "seen", "--json").stdout)["id"]
+    for tag in ("kept", "plain"):
+        mounted.cluster.sheepctl("vdi", "snapshot", "seen", "--tag", tag)
+    mounted.cluster.sheepctl("snapshot", "protect", "seen@kept")
+    snapshot = json.loads(
+        mounted.cluster.sheepctl("snapshot", "info", "seen@plain", "--json").stdout
+    )["id"]
+    questions = [f"/disks/{vdi}/confirm?what={what}&source={snapshot}" for what in ASKED_FIRST]
+    visitor.open(f"/disks/{vdi}")
+    visitor.sees("kept protected")
     for scheme in ("light", "dark"):
         look = [{"name": "prefers-color-scheme", "value": scheme}]
         visitor.chrome.execute_cdp_cmd("Emulation.setEmulatedMedia", {"features": look})
-        for view in ("/", "/disks", f"/disks/{vdi}", "/hosts", "/hosts/127.0.0.1", "/trash"):
+        for view in (
+            "/",
+            "/disks",
+            f"/disks/{vdi}",
+            "/hosts",
+            "/hosts/127.0.0.1",
+            "/trash",
+            *questions,
+        ):
             visitor.open(view)
             visitor.chrome.execute_script(
                 "for (const one of document.querySelectorAll('details')) one.open = true"

@@ -85,7 +85,8 @@ class MemoryConsole:
         statuses: what nodes say, by number.
     """
 
-    def __init__(self, session: Session, web: Web, outlook: Outlook) -> None:
+    def __init__(self, session: Session, web: Web, outlook: Outlook, jobs: Jobs) -> None:
+        self.jobs = jobs
         self.session = session
         self.catalog = session.catalog
         self.etcd = cast("FakeEtcd", session.store)
@@ -136,5 +137,5 @@ async def memory_console(
         await nursery.start(users.run)
         await nursery.start(jobs.run)
         nursery.start_soon(outlook.run)
-        yield MemoryConsole(session, web, outlook)
+        yield MemoryConsole(session, web, outlook, jobs)
         nursery.cancel_scope.cancel()

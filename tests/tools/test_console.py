@@ -160,7 +160,7 @@ async def test_forms_that_no_page_sends_do_no_harm(console: MemoryConsole) -> No
         ("/disks", {**token, "name": "../a", "size": "1G", "copies": "3"}, "../a"),
         ("/disks", token, "give the disk a name".capitalize()),
         ("/disks/77", {**token, "what": "delete"}, "no VDI with id 77"),
-        ("/trash", {**token, "item": "5"}, "not in the trash"),
+        ("/trash", {**token, "item": "5"}, "no '5' in the trash"),
     ):
         page = await alice.post(url, form)
         assert page.status == 422
@@ -237,8 +237,8 @@ async def test_a_disk_is_shown_with_its_snapshots_and_family(console: MemoryCons
             console.catalog, console.etcd, "vm1.raw", tag, protected=tag == "monday"
         )
     page = await (await console.user()).get(f"/disks/{record.id}")
-    assert "monday 2023-11-14" in page.text
-    assert "protected" in page.text
+    assert "monday protected 2023-11-14" in page.text
+    assert "tuesday 2023-11-14" in page.text
     family = page.text.partition("Family")[2]
     assert family.index("vm1@monday.raw") < family.index("vm1@tuesday.raw")
     assert family.index("vm1@tuesday.raw") < family.index("vm1.raw this disk")
@@ -362,6 +362,16 @@ async def test_a_disk_is_made_renamed_deleted_and_restored(
         "alice deleted web.raw: it is in the trash",
         "alice restored web.raw",
     ]
+
+
+async def test_typed_values_are_read_as_by_sheepctl_and_notes_are_shown(console) -> None:
+    alice = await console.user()
+    page = await alice.send("/disks", name="vm1", size="20 GB", copies="3")
+    assert "Note: size 20 GB means 20 GiB" in page.text
+    assert (
+        "write 20G for 20 GiB" in (await alice.send("/disks", name="a", size="20", copies="3")).text
+    )
+    assert (await alice.get("/disks?page=" + "9" * 5000)).status == 200
 
 
 @pytest.mark.parametrize(

@@ -52,7 +52,8 @@ def test_a_disk_in_use_on_another_host_grows_and_is_snapshot_and_cloned() -> Non
             record, _ = await catalog.vdis.get(f"{name}.raw")
             async with two.other.opened(record.id) as opened:
                 assert await read_bytes(opened, 0, 1) == data
-        assert await do("grow", size="32M") == "resized v1.raw to 32 MiB"
+        assert await do("grow", size="24M") == "resized v1.raw to 24 MiB"
+        assert await do("grow", size="+8M") == "resized v1.raw to 32 MiB"
         assert (await catalog.vdis.get("v1.raw"))[0].size == 32 * MIB
         with pytest.raises(UsageError, match="would lose the data"):
             await do("grow", size="16M")

@@ -1,4 +1,4 @@
-"""What users may do in the console: the same as sheepctl does.
+"""What users may do in the console: each change reads a form, calls the API, and says so.
 
 Always holds:
 - Each change is one row of a table below; a form that asks for anything else is refused.
@@ -8,39 +8,27 @@ Always holds:
 from __future__ import annotations
 
 import logging
-import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager
-from dataclasses import replace
 from typing import NamedTuple
 
 import trio
 
+from sheepfs.api import nodes, snapshots, trash, vdis
 from sheepfs.api.analysis.node_groups import nowhere_to_go
-from sheepfs.api.disks import (
-    check_grows,
-    clone,
-    create_vdi,
-    delete,
-    read_bandwidth,
-    read_iops,
-    rename_vdi,
-    restore,
-    say_limits,
-    trash_items,
-    vdi_size,
-)
+from sheepfs.api.client import Client
+from sheepfs.api.disks import LEAST_SIZE, read_bandwidth, read_iops, say_limits
 from sheepfs.api.hosts import known_host, maintain
-from sheepfs.api.nodes import remove as take_out
-from sheepfs.api.nodes import wish
 from sheepfs.api.session import Session
+from sheepfs.api.text import message
 from sheepfs.api.transfer.access import Access
-from sheepfs.api.units import format_size, parse_count
+from sheepfs.api.units import format_size, parse_count, parse_new_size, parse_size
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.cluster.holder_requests import OnProgress
-from sheepfs.core.errors import SheepError, UsageError, VdiNotFoundError
-from sheepfs.core.names import DELETED, check_copies, check_tag, check_vdi_name, full_name
+from sheepfs.core.errors import SheepError, SnapshotNotFoundError, UsageError, VdiNotFoundError
+from sheepfs.core.names import DELETED, check_copies, check_vdi_name, full_name
 from sheepfs.core.records import VdiRecord
+from sheepfs.metadata.snapshot_records import Snapshot
 from sheepfs.monitoring.logs import fields
 from sheepfs.tasks import first_error
 
@@ -89,6 +77,11 @@ class Desk(NamedTuple):
     connect: Callable[[], AbstractAsyncContextManager[Cluster]]
     access: Callable[[], AbstractAsyncContextManager[Access]]
 
+    @property
+    def client(self) -> Client:
+        """What the API's operations on disks take."""
+        return Client(self.session, self.connect)
+
 
 def tell(user: str, done: Done) -> None:
     """Record a change in the event log."""
@@ -101,7 +94,7 @@ def explain(raised: Exception) -> str:
     if isinstance(error, trio.TooSlowError):
         return "there was no answer in time. Check whether it was done"
     if isinstance(error, SheepError):
-        return str(error)
+        return message(error)
     log.error("a change failed", exc_info=raised)
     return "this is a bug: the console's log tells more"
 
@@ -138,67 +131,89 @@ def name_in(form: Form) -> str:
 
 async def create(desk: Desk, form: Form) -> Done:
     """Create an empty disk."""
-    name, size = name_in(form), vdi_size(form.get("size", ""))
-    record = await create_vdi(desk.session, name, size, number_in(form, "copies"))
-    return Done(f"created {name}, {format_size(size)}", record.id)
+    name, size = name_in(form), parse_size(form.get("size", ""), least=LEAST_SIZE)
+    made = await vdis.create(desk.client, name, size, copies=number_in(form, "copies"))
+    await vdis.note_missing_nodes(desk.client, made)
+    return Done(f"created {name}, {format_size(size)}", made.id)
 
 
 async def bring_back(desk: Desk, form: Form) -> Done:
     """Restore what is in the trash."""
-    wanted = number_in(form, "item")
-    for item, in_use in await trash_items(desk.session.catalog):
-        if item.id == wanted:
-            name = await restore(desk.session.catalog, item, in_use)
-            return Done(f"restored {name}", 0 if item.tag else item.id)
-    raise VdiNotFoundError("it is not in the trash any more")
+    item = await trash.get(desk.client, number_in(form, "item"))
+    name = await trash.restore(desk.client, item.id)
+    return Done(f"restored {name}", item.id if item.kind == "vdi" else 0)
 
 
 async def grow(desk: Desk, disk: NamedDisk, form: Form) -> Done:
     """Make a disk larger."""
-    size = vdi_size(form.get("size", ""))
-    check_grows(disk.name, disk.record, size, "the console only lets disks grow")
-    async with desk.connect() as cluster:
-        await cluster.grow(disk.record.id, size)
+    size = parse_new_size(form.get("size", ""), disk.record.size)
+    await vdis.resize(
+        desk.client, disk.record.id, size, otherwise="the console only lets disks grow"
+    )
     return Done(f"resized {disk.name} to {format_size(size)}", disk.record.id)
 
 
 async def rename(desk: Desk, disk: NamedDisk, form: Form) -> Done:
     """Give a disk another name, or put it into another folder."""
     new = name_in(form)
-    await rename_vdi(desk.session.catalog, disk.name, new)
+    await vdis.rename(desk.client, disk.record.id, new)
     return Done(f"renamed {disk.name} to {new}", disk.record.id)
 
 
 async def snapshot(desk: Desk, disk: NamedDisk, form: Form) -> Done:
     """Take a snapshot."""
-    tag = form.get("tag", "").strip() or time.strftime("%Y-%m-%d-%H%M%S")
-    check_tag(tag)
-    async with desk.connect() as cluster:
-        made = await cluster.snapshot(disk.record.id, tag)
+    made = await snapshots.create(desk.client, disk.record.id, form.get("tag", "").strip() or None)
     return Done(f"took the snapshot {made.name}", disk.record.id)
 
 
 async def copy(desk: Desk, disk: NamedDisk, form: Form) -> Done:
     """Clone a disk or one of its snapshots."""
-    new, source = name_in(form), number_in(form, "source")
-    of_it = await desk.session.catalog.snapshots.of(disk.record.id)
-    names = {disk.record.id: disk.name, **{one.record.id: one.file for one in of_it}}
-    if source not in names:
-        raise VdiNotFoundError("that snapshot is not there any more")
-    async with desk.connect() as cluster:
-        made = await clone(cluster, source, new)
-    return Done(f"cloned {names[source]} as {new}", made.id)
+    new, source, origin = name_in(form), number_in(form, "source"), disk.name
+    if source != disk.record.id:
+        origin = (await _snapshot_in(desk, disk, form)).file
+    made = await snapshots.clone(desk.client, source, new)
+    return Done(f"cloned {origin} as {new}", made.id)
 
 
 async def roll_back(desk: Desk, disk: NamedDisk, form: Form) -> Done:
     """Roll a disk back to one of its snapshots."""
+    found = await _snapshot_in(desk, disk, form)
+    await snapshots.rollback(desk.client, disk.record.id, found.record.id)
+    return Done(f"rolled {disk.name} back to {found.tag}", disk.record.id)
+
+
+async def delete_snapshot(desk: Desk, disk: NamedDisk, form: Form) -> Done:
+    """Put a snapshot into the trash."""
+    found = await _snapshot_in(desk, disk, form)
+    await snapshots.delete(desk.client, found.record.id)
+    return Done(f"deleted the snapshot {found.file}: it is in the trash", disk.record.id)
+
+
+async def protect(desk: Desk, disk: NamedDisk, form: Form) -> Done:
+    """Protect a snapshot from deletion."""
+    found = await _snapshot_in(desk, disk, form)
+    await snapshots.protect(desk.client, found.record.id)
+    return Done(f"protected the snapshot {found.file}", disk.record.id)
+
+
+async def unprotect(desk: Desk, disk: NamedDisk, form: Form) -> Done:
+    """End a snapshot's protection, also one that lasts until a date."""
+    found = await _snapshot_in(desk, disk, form)
+    await snapshots.unprotect(desk.client, found.record.id)
+    return Done(f"unprotected the snapshot {found.file}", disk.record.id)
+
+
+def chosen_snapshot(among: Iterable[Snapshot], form: Form) -> Snapshot:
+    """Return the snapshot whose id a form gives (UsageError, SnapshotNotFoundError)."""
     wanted = number_in(form, "source")
-    for one in await desk.session.catalog.snapshots.of(disk.record.id):
+    for one in among:
         if one.record.id == wanted:
-            async with desk.connect() as cluster:
-                await cluster.rollback(disk.record.id, one.record)
-            return Done(f"rolled {disk.name} back to {one.tag}", disk.record.id)
-    raise VdiNotFoundError("that snapshot is not there any more")
+            return one
+    raise SnapshotNotFoundError("that snapshot is not there any more")
+
+
+async def _snapshot_in(desk: Desk, disk: NamedDisk, form: Form) -> Snapshot:
+    return chosen_snapshot(await desk.session.catalog.snapshots.of(disk.record.id), form)
 
 
 async def change_copies(desk: Desk, disk: NamedDisk, form: Form) -> Later:
@@ -207,8 +222,7 @@ async def change_copies(desk: Desk, disk: NamedDisk, form: Form) -> Later:
     check_copies(copies)
 
     async def do(on_progress: OnProgress) -> Done:
-        async with desk.connect() as cluster:
-            await cluster.change_copies(disk.record.id, copies, on_progress)
+        await vdis.set_copies(desk.client, disk.record.id, copies, on_progress)
         return Done(f"gave {disk.name} {copies} {'copy' if copies == 1 else 'copies'}")
 
     return Later(f"giving {disk.name} {copies} copies", do, disk.record.id)
@@ -218,32 +232,30 @@ async def limit(desk: Desk, disk: NamedDisk, form: Form) -> Done:
     """Set a disk's I/O limits; an empty field means unlimited."""
     iops = read_iops(form.get("iops", "").strip() or "unlimited")
     bandwidth = read_bandwidth(form.get("bandwidth", "").strip() or "unlimited")
-    async with desk.connect() as cluster:
-        await cluster.limit(disk.record.id, iops, bandwidth)
-    limits = say_limits(replace(disk.record, iops=iops, bandwidth=bandwidth))
+    limited = await vdis.limit(desk.client, disk.record.id, iops=iops, bandwidth=bandwidth)
+    limits = say_limits(limited.record)
     return Done(f"let {disk.name} have {limits or 'no limits'}", disk.record.id)
 
 
 async def remove(desk: Desk, disk: NamedDisk, form: Form) -> Done:
     """Put a disk into the trash."""
-    await delete(desk.session.catalog, disk.name, disk.record)
+    await vdis.delete(desk.client, disk.record.id)
     return Done(f"deleted {disk.name}: it is in the trash")
 
 
 async def drain(desk: Desk, node: int) -> Done:
     """Have a node's data moved to others."""
-    found = await desk.session.cluster_map()
-    if node not in found.nodes:
-        raise UsageError(f"there is no node {node} any more")
+    _, found = await nodes.known_nodes(desk.session, [node])
+    # Unlike sheepctl, which leaves such a drain in force and exits with 1.
     if problem := nowhere_to_go(found, [node]):
         raise UsageError(problem)
-    await wish(desk.session, node, draining=True)
+    await nodes.drain(desk.session, [node])
     return Done(f"began to empty node {node}")
 
 
 async def keep(desk: Desk, node: int) -> Done:
     """Stop draining a node."""
-    await wish(desk.session, node, draining=False)
+    await nodes.undrain(desk.session, [node])
     return Done(f"let node {node} keep its data")
 
 
@@ -261,7 +273,7 @@ async def end_maintenance(desk: Desk, host: str) -> Done:
 
 async def remove_node(desk: Desk, node: int) -> Done:
     """Take a node out of the cluster for good."""
-    await take_out(desk.session, node)
+    await nodes.remove(desk.session, node)
     return Done(f"removed node {node}")
 
 
@@ -287,4 +299,9 @@ OF_DISKS: Mapping[str, Callable[[Desk, NamedDisk, Form], Awaitable[Done | Later]
     "snapshot": snapshot,
     "clone": copy,
     "delete": remove,
+    "delete-snapshot": delete_snapshot,
+    "protect": protect,
+    "unprotect": unprotect,
 }
+ASKED_FIRST = ("rollback", "delete-snapshot")
+"""The changes whose form is on a page of its own, which says what they lose."""

@@ -27,6 +27,11 @@ def demand_right(token: str, login: Login) -> None:
     """Require a valid CSRF token and a user who may write (UsageError)."""
     if not is_own(token, login):
         raise UsageError("this page was too old, and nothing was changed: try again")
+    demand_writer(login)
+
+
+def demand_writer(login: Login) -> None:
+    """Require a user who may write (UsageError)."""
     if not login.may_write:
         raise UsageError(f"{login.name} may only look")
 

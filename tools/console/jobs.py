@@ -13,12 +13,14 @@ from itertools import count
 import trio
 
 from console.changes import Done, Later, explain, tell
+from sheepfs.api.feedback import SHOW_NOTE
 from sheepfs.core.errors import UsageError
 
 MOST = 20
-"""Jobs running at a time."""
+"""Jobs running at a time, and finished ones shown."""
 SHOWN_S = 60.0
-"""How long a finished job is still shown."""
+"""How long a job that did not fail is still shown. A failure stays until it is dismissed: whoever
+started a long job may be away."""
 
 
 @dataclass(slots=True, eq=False)
@@ -29,6 +31,7 @@ class Job:
         what: half a sentence: `copying vm1.raw`.
         done: of `total` steps or bytes.
         outcome: a sentence, once it has ended.
+        notes: what the API had to say besides.
     """
 
     number: int
@@ -40,6 +43,7 @@ class Job:
     is_failed: bool = False
     ended_at: float = 0.0
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
+    notes: list[str] = field(default_factory=list)
 
     @property
     def percent(self) -> int:
@@ -88,7 +92,18 @@ class Jobs:
         job.scope.cancel()
         return Done(f"gave up {job.what}")
 
+    def dismiss(self, number: int) -> Done | None:
+        """Stop showing a finished job; None if it is gone already. Raises UsageError: it runs."""
+        job = self._jobs.get(number)
+        if job is None:
+            return None
+        if not job.outcome:
+            raise UsageError(f"{job.what} is still under way")
+        del self._jobs[number]
+        return Done(f"dismissed the result of {job.what}")
+
     async def _do(self, job: Job, later: Later) -> None:
+        SHOW_NOTE.set(job.notes.append)
         done = Done("")
         try:
             with job.scope:
@@ -108,11 +123,12 @@ class Jobs:
     def shown(self) -> list[Job]:
         """Return running and recently finished jobs, newest first."""
         now = trio.current_time()
-        self._jobs = {
-            number: one
-            for number, one in self._jobs.items()
-            if not one.outcome or now - one.ended_at < SHOWN_S
-        }
+        finished = sorted(
+            (one for one in self._jobs.values() if one.outcome), key=lambda one: -one.ended_at
+        )
+        for place, one in enumerate(finished):
+            if place >= MOST or not (one.is_failed or now - one.ended_at < SHOWN_S):
+                del self._jobs[one.number]
         return [*reversed(self._jobs.values())]
 
     @property

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
+import re
 import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable
@@ -30,6 +31,7 @@ from starlette.websockets import WebSocketClose
 from console import charts, pages
 from console.cached_views import CachedView
 from console.changes import (
+    ASKED_FIRST,
     OF_ALL,
     OF_DISKS,
     OF_HOSTS,
@@ -38,12 +40,13 @@ from console.changes import (
     Done,
     Form,
     Later,
+    chosen_snapshot,
     explain,
     find_disk,
     number_in,
     tell,
 )
-from console.forms import demand_right, is_own, read_form
+from console.forms import demand_right, demand_writer, is_own, read_form
 from console.jobs import Jobs
 from console.logins import Login, Logins, RefusedError
 from console.outlook import Outlook
@@ -51,6 +54,7 @@ from console.pictures import Pictures
 from console.transfers import Transfers
 from console.uploads import Uploads
 from sheepfs.api.analysis.history import pace
+from sheepfs.api.feedback import SHOW_NOTE
 from sheepfs.api.units import parse_count
 from sheepfs.core.curves import HOUR, SPANS, Span
 from sheepfs.core.errors import SheepError, UsageError
@@ -120,10 +124,12 @@ class Web:
             Route("/disks", known(partial(self._change_all, "create")), methods=["POST"]),
             Route("/disks/{vdi:int}", known(disk), methods=["GET"]),
             Route("/disks/{vdi:int}", known(self._change_disk), methods=["POST"]),
+            Route("/disks/{vdi:int}/confirm", known(self._confirm), methods=["GET"]),
             Route("/disks/{vdi:int}/raw", known(self._download), methods=["GET"]),
             Route("/uploads", known(self._transfers.begin), methods=["POST"]),
             Route("/uploads/{number:int}", known(self._transfers.feed), methods=["PUT"]),
-            Route("/works", known(self._change_job), methods=["POST"]),
+            Route("/works", known(self._stop_job), methods=["POST"]),
+            Route("/jobs/dismiss", known(self._dismiss_job), methods=["POST"]),
             Route("/hosts", known(news(self._hosts, see.state, see.hosts)), methods=["GET"]),
             Route("/hosts/{host}", known(host), methods=["GET"]),
             Route("/hosts/{host}", known(self._change_host), methods=["POST"]),
@@ -329,10 +335,30 @@ class Web:
             views=(self._outlook.disks,),
             disk=disk,
             is_known=disks is not None,
+            now=time.time(),
             snapshots=pages.snapshots_of(disks, vdi) if disks else (),
             family=pages.family(disks, vdi) if disks and disk else (),
             load=pages.loads(self._outlook.traffic.peek()).get(vdi),
         )
+
+    async def _confirm(self, request: Request, login: Login) -> Response:
+        """Say what a change of a snapshot loses. Only the page's form makes the change."""
+        vdi: int = request.path_params["vdi"]
+        query = request.query_params
+        disks = await self._outlook.disks.get()
+        disk = next((one for one in disks.vdis if one["id"] == vdi), None) if disks else None
+        if disks is None or disk is None:
+            return await self._disk(request, login)
+        try:
+            demand_writer(login)
+            if query.get("what") not in ASKED_FIRST:
+                raise UsageError("the console does not know how to do that")
+            snapshot = chosen_snapshot(pages.snapshots_of(disks, vdi), query)
+        except SheepError as error:
+            return await self._disk(request, login, status=422, error=_sentence(str(error)))
+        shown = {"what": query["what"], "disk": disk, "snapshot": snapshot}
+        views = (self._outlook.disks,)
+        return await self._page(request, "confirm.html", login, 200, views=views, **shown)
 
     async def _hosts(self, request: Request, login: Login) -> Response:
         state, hosts = await self._outlook.state.get(), await self._outlook.hosts.get()
@@ -400,17 +426,25 @@ class Web:
         except SheepError as error:
             return await self._disk(request, login, status=422, error=f"{error}.")
 
-    async def _change_job(self, request: Request, login: Login) -> Response:
+    async def _stop_job(self, request: Request, login: Login) -> Response:
         async def stop(form: Form) -> Done:
             return self._jobs.stop(number_in(form, "work"))
 
         return await self._change(request, login, stop, self._overview, then="/")
 
+    async def _dismiss_job(self, request: Request, login: Login) -> Response:
+        async def dismiss(form: Form) -> None:
+            # No notice: it would take the place of what the user wants out of the way.
+            if done := self._jobs.dismiss(number_in(form, "job")):
+                tell(login.name, done)
+
+        return await self._change(request, login, dismiss, self._overview, _page_before(request))
+
     async def _change(
         self,
         request: Request,
         login: Login,
-        change: Callable[[Form], Awaitable[Done | Later]],
+        change: Callable[[Form], Awaitable[Done | Later | None]],
         again: Callable[..., Awaitable[Response]],
         then: str = "",
     ) -> Response:
@@ -420,6 +454,8 @@ class Web:
             then: where to redirect if there is no disk to show; empty: the request's path.
         """
         form: Form = {}
+        notes: list[str] = []
+        outer = SHOW_NOTE.set(notes.append)
         try:
             form = await read_form(request)
             demand_right(form.get("token", ""), login)
@@ -428,16 +464,31 @@ class Web:
             if isinstance(done, Later):
                 self._jobs.start(login.name, done)
         except Exception as raised:
-            error = explain(raised)
+            error = _sentence(explain(raised))
             self._outlook.changed()
-            return await again(
-                request, login, status=422, error=f"{error[:1].upper()}{error[1:]}.", form=form
-            )
+            return await again(request, login, status=422, error=error, form=form)
+        finally:
+            SHOW_NOTE.reset(outer)
         self._outlook.changed()
         if isinstance(done, Done):
             tell(login.name, done)
             login.notices.append(f"You {done.text}.")
-        return RedirectResponse(f"/disks/{done.vdi}" if done.vdi else then or request.url.path, 303)
+        login.notices += (f"Note: {note}." for note in notes)
+        path = f"/disks/{done.vdi}" if done and done.vdi else then or request.url.path
+        return RedirectResponse(path, 303)
+
+
+def _sentence(text: str) -> str:
+    return f"{text[:1].upper()}{text[1:]}."
+
+
+def _page_before(request: Request) -> str:
+    """Return the console's page that sent a form; the overview if that is unknown."""
+    found = re.fullmatch(
+        r"https?://[^/]+((?:/(?:disks|hosts|trash)[^?]*|/)(?:\?.*)?)",
+        request.headers.get("referer", ""),
+    )
+    return found[1] if found else "/"
 
 
 def _span(request: Request) -> Span:

@@ -1,0 +1,95 @@
+"""The console's background jobs: how long their results are shown, and their dismissal."""
+
+from __future__ import annotations
+
+import logging
+
+import pytest
+import trio
+import trio.testing
+
+from console.changes import Done, Later
+from console.jobs import MOST, SHOWN_S
+from fakes.memory_console import memory_console
+from sheepfs.api import console_users
+from sheepfs.api.feedback import note
+from sheepfs.core.errors import UsageError
+
+
+@pytest.fixture
+async def console(monkeypatch):
+    monkeypatch.setattr(console_users, "_COST", 2)
+    async with memory_console() as found:
+        yield found
+
+
+async def succeed(_on_progress):
+    note("it was packed twice")
+    return Done("copied a.raw")
+
+
+async def fail(_on_progress):
+    raise UsageError("no room")
+
+
+async def start(console, do):
+    job = console.jobs.start("alice", Later("copying a.raw", do))
+    await trio.testing.wait_all_tasks_blocked()
+    return str(job.number)
+
+
+@pytest.mark.parametrize(
+    ("do", "shown"),
+    [
+        (succeed, "alice copied a.raw. Note: it was packed twice."),
+        (fail, "copying a.raw failed: no room."),
+    ],
+)
+async def test_a_finished_job_is_dismissed_by_a_writer(console, caplog, do, shown):
+    caplog.set_level(logging.INFO)
+    alice, wall = await console.user(), await console.user(is_read_only=True)
+    job = await start(console, do)
+    assert f"{shown} Dismiss" in (await alice.get("/trash")).text
+    assert "Dismiss" not in (await wall.get("/trash")).text
+    assert "may only look" in (await wall.send("/jobs/dismiss", job=job)).text
+    refused = await alice.post("/jobs/dismiss", {"job": job})
+    assert "too old" in refused.text
+    assert shown in refused.text
+    for _ in range(2):  # Another user may have been faster.
+        page = await alice.send("/jobs/dismiss", job=job)
+        assert (page.status, "a.raw" in page.text) == (200, False)
+    assert caplog.messages.count("alice dismissed the result of copying a.raw") == 1
+
+
+async def test_a_running_job_is_not_dismissed(console):
+    alice = await console.user()
+    job = await start(console, lambda _: trio.sleep_forever())
+    page = await alice.send("/jobs/dismiss", job=job)
+    assert "Copying a.raw is still under way" in page.text
+    assert "Give up" in page.text
+
+
+async def test_dismissing_leads_back_to_the_page_and_never_elsewhere(console):
+    alice = await console.user()
+    for referer, path in (
+        ("http://console:8780/disks?q=vm", "/disks?q=vm"),
+        ("http://console:8780/?last=day", "/?last=day"),
+        ("http://console:8780/jobs/dismiss", "/"),
+        ("http://console:8780//other.example/disks", "/"),
+        ("", "/"),
+    ):
+        page = await alice.post(
+            "/jobs/dismiss", {"token": alice.token, "job": "1"}, referer=referer
+        )
+        assert page.headers["location"] == path
+
+
+async def test_failures_stay_and_successes_go_by_themselves(console, autojump_clock):
+    for do in (succeed, fail):
+        await start(console, do)
+    await trio.sleep(2 * SHOWN_S)
+    assert [job.is_failed for job in console.jobs.shown()] == [True]
+    for _ in range(MOST):
+        await trio.sleep(1)
+        await start(console, fail)
+    assert [job.number for job in console.jobs.shown()] == [*range(MOST + 2, 2, -1)]
