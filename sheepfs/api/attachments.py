@@ -4,8 +4,26 @@ from __future__ import annotations
 
 import trio
 
+from sheepfs.api.records import VdiInfo
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.core.errors import HeldElsewhereError
+from sheepfs.core.records import Purpose
+from sheepfs.metadata.catalog import Catalog
+
+
+async def users(catalog: Catalog) -> dict[int, str]:
+    """Return the holder of each VDI that is in use; a brief lock, as for a snapshot, is no use."""
+    locks = await catalog.vdis.locks()
+    return {vdi: lock.owner for vdi, lock in locks.items() if lock.purpose == Purpose.USE}
+
+
+async def attached_vdi(catalog: Catalog, vdi: int) -> VdiInfo:
+    """Return a VDI, without its holder; also one that was deleted while a machine has it open.
+
+    Raises: VdiNotFoundError.
+    """
+    name, record, _ = await catalog.vdis.find(vdi)
+    return VdiInfo.of(name, record)
 
 
 async def wait_released(cluster: Cluster, vdi: int, timeout_s: float) -> bool:

@@ -14,9 +14,9 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from typing import TypeVar
 
+from sheepfs.api.client import Client
 from sheepfs.api.ebs_records import TokenRecord
-from sheepfs.cluster.cluster import Cluster
-from sheepfs.core.errors import SheepError, UsageError
+from sheepfs.core.errors import ConflictError, SheepError
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.transactions import Draft
 
@@ -27,7 +27,7 @@ RESERVED_S = 600
 _T = TypeVar("_T")
 
 
-class TokenReusedError(UsageError):
+class TokenReusedError(ConflictError):
     """A client token was used with other parameters, or what it created is deleted."""
 
     def __init__(self, why: str) -> None:
@@ -47,7 +47,7 @@ class ClientToken:
 
 
 async def create_once(
-    cluster: Cluster,
+    client: Client,
     token: ClientToken | None,
     find: Callable[[int], Awaitable[_T | None]],
     make: Callable[[int], Awaitable[object]],
@@ -63,13 +63,13 @@ async def create_once(
         TokenReusedError: the token was used with other parameters, or its resource is deleted.
         SheepError: it could not be made.
     """
-    catalog = cluster.catalog
+    catalog = client.catalog
     item, is_new = await _reserve(catalog, token) if token else (await reserve_id(catalog), True)
     made = None if is_new else await find(item)
     if made is not None:
         return made
     # The source may be too new for the cached listing.
-    cluster.names_changed()
+    client.on_change()
     failed: SheepError | None = None
     try:
         await make(item)

@@ -8,6 +8,7 @@ from pathlib import Path
 import trio
 
 from sheepfs.core.errors import UsageError
+from sheepfs.core.quoting import command, printable
 from sheepfs.mount.mountpoint import connection_at, resolve
 
 SHOWN_S = 3.0
@@ -17,7 +18,9 @@ SHOWN_PAUSES_S = (0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0)
 def check_mount(path: Path) -> None:
     """Refuse a path at which sheepfs is not mounted (UsageError)."""
     if connection_at(resolve(str(path))) is None:
-        raise UsageError(f"{path} is not a sheepfs mount: sheepfs {path}")
+        raise UsageError(
+            f"{printable(str(path))} is not a sheepfs mount: {command('sheepfs', path)}"
+        )
 
 
 async def wait_visible(path: Path) -> None:

@@ -13,9 +13,9 @@ from typing import NamedTuple
 
 import trio
 
+from sheepfs.api.records import SnapshotInfo
 from sheepfs.core.errors import UnreachableError
 from sheepfs.core.records import SnapshotRecord
-from sheepfs.metadata.snapshot_records import Snapshot
 from sheepfs.net.router import Router
 from sheepfs.replication.object_reader import ObjectReader
 from sheepfs.volume.stored_image import Image
@@ -37,7 +37,9 @@ class Images:
         find: returns a snapshot; None: there is none.
     """
 
-    def __init__(self, router: Router, find: Callable[[int], Awaitable[Snapshot | None]]) -> None:
+    def __init__(
+        self, router: Router, find: Callable[[int], Awaitable[SnapshotInfo | None]]
+    ) -> None:
         self._router = router
         self._find = find
         self._open: OrderedDict[int, _Open] = OrderedDict()

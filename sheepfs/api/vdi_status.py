@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from dataclasses import dataclass
+
 import trio
 
 from sheepfs.api.session import NODE_TIMEOUT_S
@@ -16,6 +19,26 @@ from sheepfs.tasks import gather
 
 OBJECTS = 4096
 """Objects checked per VDI; further ones fall into the same groups."""
+
+
+@dataclass(frozen=True, slots=True)
+class VdiStatus:
+    """How the I/O of a VDI fares."""
+
+    is_writable: bool
+    """All of its placement groups accept writes."""
+    is_stalled: bool
+    """A storage daemon reports that its requests wait."""
+
+
+async def statuses(cluster: Cluster, vdis: Mapping[str, VdiRecord]) -> dict[str, VdiStatus]:
+    """Return the status of VDIs by name. Nodes that do not answer are passed over."""
+    cluster_map, stalled = cluster.router.map, await _stalled(cluster)
+    stopped = stopped_groups(cluster_map)
+    return {
+        name: VdiStatus(is_writable(cluster_map, stopped, record), name in stalled)
+        for name, record in vdis.items()
+    }
 
 
 def stopped_groups(cluster_map: ClusterMap) -> set[tuple[int, int]]:
@@ -38,7 +61,7 @@ def is_writable(cluster_map: ClusterMap, stopped: set[tuple[int, int]], vdi: Vdi
     return all(cluster_map.place(data_object(layer, index)) not in stopped for index in objects)
 
 
-async def stalled_vdis(cluster: Cluster) -> set[str]:
+async def _stalled(cluster: Cluster) -> set[str]:
     """Return the names of the VDIs that storage daemons report as stalled."""
 
     async def ask(link: Link) -> list[str]:

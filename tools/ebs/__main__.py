@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import argparse
 import logging
-import os
-import socket
 from pathlib import Path
 from typing import NoReturn
 
@@ -118,16 +116,17 @@ async def _main(args: argparse.Namespace) -> None:
     from ebs.http_server import application
     from ebs.resources import Service
     from sheepfs.api.ebs_settings import agree
-    from sheepfs.cluster.connecting import connect
+    from sheepfs.api.session import open_cluster
+    from sheepfs.api.snapshot_upload import PROGRAM
     from sheepfs.monitoring.exporter import Exporter
 
-    owner = f"{socket.gethostname()}:{os.getpid()}:sheepfs-ebs"
     with plain_errors(), stop_signals(log) as stopped:
-        async with connect(args.etcd, args.cluster, owner) as me, trio.open_nursery() as nursery:
+        async with open_cluster(args, PROGRAM) as me, trio.open_nursery() as nursery:
             settings = await agree(me.catalog, args.region, args.zones, args.encrypted_disks)
             keys = KeyRing(me.catalog)
             await nursery.start(keys.run)
-            service = Service(me, settings, args.mountpoint, args.qmp_sockets, args.libvirt)
+            config = await me.catalog.config()
+            service = Service(me, settings, args.mountpoint, args.qmp_sockets, args.libvirt, config)
             nursery.start_soon(service.hosts.run)
             nursery.start_soon(service.pending.run)
             nursery.start_soon(service.pulls.run)

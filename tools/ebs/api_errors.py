@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from ebs.xml_text import xml_text
 from sheepfs.core.errors import (
+    ConflictError,
     HeldElsewhereError,
     NoSpaceError,
     OutcomeUnknownError,
@@ -99,6 +100,8 @@ def from_sheepfs(error: SheepError) -> ApiError:
         return ApiError("Unavailable", text)
     if isinstance(error, NoSpaceError):
         return ApiError("InsufficientVolumeCapacity", text)
+    if isinstance(error, ConflictError):
+        return ApiError("IdempotentParameterMismatch", text)
     if isinstance(error, UsageError):
         return invalid(text)
     return ApiError("InternalError", text)

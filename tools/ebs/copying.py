@@ -5,15 +5,14 @@ from __future__ import annotations
 from typing import Any
 
 from ebs.api_errors import invalid
-from ebs.once import make_once
 from ebs.resources import Call, Service, description, tags_of
 from ebs.snapshot_actions import begin_once
 from ebs.tags import specified
 from ebs.volume_actions import check_encryption
+from sheepfs.api import provisioning
 from sheepfs.api.ebs_records import SnapshotFacts, with_facts
 from sheepfs.api.regions import find_region
 from sheepfs.api.snapshot_pull import last_copy
-from sheepfs.cluster.birth import Birth
 
 
 async def copy_snapshot(service: Service, call: Call) -> dict[str, Any]:
@@ -25,13 +24,8 @@ async def copy_snapshot(service: Service, call: Call) -> dict[str, Any]:
     facts = SnapshotFacts(call.get("Description", description(source)))
     attributes = with_facts(specified(call, "snapshot"), facts)
     call.checked()
-
-    async def make(item: int) -> None:
-        tag = service.ids.snapshot(item)
-        await service.cluster.copy_snapshot(source.record.id, tag, Birth(item, attributes))
-
-    made = await make_once(service, call, service.find_snapshot, make)
-    await service.changed(made.file)
+    made = await provisioning.copy_snapshot(service.client, source.id, attributes)
+    await service.changed(made.name)
     ident = service.ids.snapshot(made.record.id)
     return {"SnapshotId": ident, "Tags": tags_of(made.record.attributes)}
 

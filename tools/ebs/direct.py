@@ -7,7 +7,7 @@ import time
 from base64 import b64encode
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import trio
 
@@ -21,7 +21,9 @@ from sheepfs.api.pending_snapshots import BLOCK
 from sheepfs.core.ebs_ids import SNAPSHOT
 from sheepfs.core.errors import RetryableError
 from sheepfs.core.geometry import MAX_VDI_SIZE
-from sheepfs.volume.stored_image import Image
+
+if TYPE_CHECKING:
+    from sheepfs.volume.stored_image import Image
 
 PAGE_S = 5.0
 ANSWER_S = 30.0
@@ -218,5 +220,5 @@ async def complete_snapshot(service: Service, call: Call) -> dict[str, Any]:
 
     await service.turns.complete(service.ids.parse(ident, SNAPSHOT), verify)
     # If nothing was pending, this may be a retry after a lost response.
-    await service.changed((await service.snapshot(ident)).file)
+    await service.changed((await service.snapshot(ident)).name)
     return {"Status": "completed"}

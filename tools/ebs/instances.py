@@ -16,6 +16,7 @@ from sheepfs.api.attachments import force_detach, lock_revision
 from sheepfs.api.ebs_records import InstanceRecord
 from sheepfs.core.ebs_ids import VOLUME
 from sheepfs.core.errors import RetryableError
+from sheepfs.core.quoting import command
 
 log = logging.getLogger(__name__)
 
@@ -98,7 +99,7 @@ def _wanted(call: Call, volume: EbsVolume) -> VolumeAttachment:
     raise ApiError(
         "IncorrectState",
         f"Volume '{ident}' is in use by {volume.holder}, and not by an instance."
-        f" If that is dead: sheepctl vdi unlock --force {volume.name}",
+        f" If that is dead: {command('sheepctl vdi unlock --force', volume.name)}",
     )
 
 

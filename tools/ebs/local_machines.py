@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 import os
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import trio
 
@@ -17,12 +18,15 @@ from ebs.api_errors import ApiError
 from ebs.libvirt import Domain, look
 from ebs.qemu_machine import QemuMachine
 from ebs.qmp import MonitorError, QemuError, SilentError, connected
+from sheepfs.api.attachments import attached_vdi
 from sheepfs.api.ebs_records import InstanceRecord, VolumeFacts, facts_of
 from sheepfs.core.ebs_ids import Ids
 from sheepfs.core.errors import MALFORMED, SheepError
 from sheepfs.core.names import split_name
-from sheepfs.metadata.catalog import Catalog
 from sheepfs.tasks import sleep_about
+
+if TYPE_CHECKING:
+    from sheepfs.metadata.catalog import Catalog
 
 log = logging.getLogger(__name__)
 
@@ -205,7 +209,7 @@ class LocalMachines:
     async def attach(self, instance: str, vdi: int, device: str) -> None:
         """Plug a VDI into an instance. Raises ApiError, SheepError."""
         machine = self._machine(instance)
-        name, _, _ = await self._catalog.vdis.find(vdi)
+        name = (await attached_vdi(self._catalog, vdi)).name
         await machine.attach(vdi, self._ids.volume(vdi), device, self._mountpoint / name)
         await self._limit_new(machine)
 
@@ -240,7 +244,7 @@ class LocalMachines:
                     log.warning("%s has VDI %d without its limits: %s", machine.ident, vdi, error)
 
     async def _limit(self, machine: QemuMachine | Domain, vdi: int) -> None:
-        _, record, _ = await self._catalog.vdis.find(vdi)
+        record = (await attached_vdi(self._catalog, vdi)).record
         facts = facts_of(record.attributes, VolumeFacts) or VolumeFacts()
         await machine.limit(vdi, facts.iops, facts.throughput)
 

@@ -11,8 +11,11 @@ from ebs import performance
 from ebs.api_errors import ApiError
 from ebs.resources import Call, Service, gib, no_volume
 from ebs.volume_actions import listed, wanted_facts, wanted_size
+from sheepfs.api import vdis
+from sheepfs.api.attributes import edit_attributes
 from sheepfs.api.ebs_records import VolumeFacts, facts_of, with_facts
 
+_ONLY_GROWS = "a volume can only grow"
 FILTERS = {
     "modification-state": "ModificationState",
     "original-iops": "OriginalIops",
@@ -40,8 +43,7 @@ async def modify_volume(service: Service, call: Call) -> dict[str, Any]:
     call.checked()
     started = time.time()
     if size != record.size:
-        await service.cluster.grow(record.id, size)
-        size = (await service.volume(ident)).record.size
+        size = (await vdis.resize(service.client, record.id, size, otherwise=_ONLY_GROWS)).size
     modification = {
         **_limits("Original", old, before),
         **_limits("Target", new, gib(size)),
@@ -57,8 +59,7 @@ async def modify_volume(service: Service, call: Call) -> dict[str, Any]:
         )  # fmt: skip
         return with_facts(attributes, changed)
 
-    await service.catalog.edit_attributes([record.id], edit)
-    service.cluster.names_changed()
+    await edit_attributes(service.client, [record.id], edit)
     for each in volume.attachments:
         await service.hosts.do("change", each.instance, record.id, size=str(size))
     return {"VolumeModification": _modification(ident, modification)}

@@ -21,6 +21,7 @@ from ebs.api_errors import ApiError
 from sheepfs.api.ebs_records import RegionRecord
 from sheepfs.api.snapshot_pull import Source, SourceBlock
 from sheepfs.core.errors import RetryableError
+from sheepfs.core.quoting import quoted
 
 Ask: TypeAlias = Callable[[str, str, dict[str, Any]], Awaitable[Mapping[str, Any]]]
 """Does an action of a service, `ec2` or `ebs`, with parameters. Raises RegionRefusedError, or
@@ -64,7 +65,7 @@ class OtherRegion:
             if error.code in _NOT_LET_IN:
                 raise RetryableError(
                     f"{self._name} does not let the key {self._key} in ({error}). Give another one:"
-                    f" sheepctl ebs region add {self._name} … --key ID"
+                    f" sheepctl ebs region add {quoted(self._name)} … --key ID"
                 ) from error
             if error.status >= 500 or error.code in _BUSY:
                 raise RetryableError(f"{self._name} cannot answer now ({error})") from error

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 from ebs.api_errors import ApiError
 from ebs.other_region import reach
 from sheepfs.api.pending_snapshots import PendingSnapshots
 from sheepfs.api.snapshot_pull import SnapshotPulls
-from sheepfs.cluster.cluster import Cluster
+
+if TYPE_CHECKING:
+    from sheepfs.cluster.cluster import Cluster
 
 
 class Pulls(SnapshotPulls):

@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from ebs import volume_actions
 from ebs.api_errors import ApiError
 from ebs.filters import page
-from ebs.resources import Call, EbsVolume, Service, choose, description, no_snapshot, no_volume
+from ebs.resources import Call, EbsVolume, Service, choose, description_or, no_snapshot, no_volume
 from ebs.snapshot_actions import describe as describe_snapshot
+from sheepfs.api import trash
 from sheepfs.api.ebs_records import VolumeFacts, facts_of
 from sheepfs.core.ebs_ids import SNAPSHOT, VOLUME
 from sheepfs.core.errors import ProtocolError, VdiExistsError, VdiNotFoundError
+from sheepfs.core.names import snapshot_file
 from sheepfs.core.records import SnapshotRecord, TrashRecord, VdiRecord
-from sheepfs.metadata.snapshot_records import Snapshot
 
 
 class _Deleted(NamedTuple):
@@ -26,13 +26,18 @@ class _Deleted(NamedTuple):
 async def _deleted(service: Service, kind: type[VdiRecord | SnapshotRecord]) -> list[_Deleted]:
     """Return the VDIs or the snapshots in the trash, skipping records of a newer version."""
     found = []
-    for item, _ in await service.catalog.trash.all():
-        if bool(item.tag) == (kind is SnapshotRecord):
+    for each in await trash.list_all(service.client):
+        item = each.record
+        if not each.in_use and bool(item.tag) == (kind is SnapshotRecord):
             try:
                 found.append(_Deleted(item, kind.decode(item.record.encode())))
             except ProtocolError:
                 continue
     return found
+
+
+async def _is_deleted(service: Service, kind: type[VdiRecord | SnapshotRecord], item: int) -> bool:
+    return any(each.item.id == item for each in await _deleted(service, kind))
 
 
 def _times(item: TrashRecord) -> dict[str, float]:
@@ -73,7 +78,7 @@ async def list_snapshots(service: Service, call: Call) -> dict[str, Any]:
             {
                 "SnapshotId": service.ids.snapshot(record.id),
                 "VolumeId": service.ids.volume(record.vdi),
-                "Description": description(Snapshot(item.name, item.tag, record, 0)),
+                "Description": description_or(record, snapshot_file(item.name, item.tag)),
                 **_times(item),
             }
         )
@@ -85,17 +90,15 @@ async def restore_volume(service: Service, call: Call) -> dict[str, Any]:
     """Restore a volume; if its file name is taken by now, name the file after its id."""
     ident = call.get("VolumeId")
     item = service.ids.parse(ident, VOLUME)
-    trashed = await service.catalog.trash.find(item)
-    if trashed is None or trashed[1]:
+    if not await _is_deleted(service, VdiRecord, item):
         raise no_volume(ident)
     call.checked()
     try:
-        await service.catalog.entries.make_way(trashed[0], os.getuid(), os.getgid())
-        name = await service.catalog.trash.restore(item)
+        name = await trash.restore(service.client, item)
     except VdiNotFoundError as error:
         raise no_volume(ident) from error
     except VdiExistsError:
-        name = await service.catalog.trash.restore(item, f"{ident}.raw")
+        name = await trash.restore(service.client, item, f"{ident}.raw")
     await service.changed(name)
     return {"Return": True}
 
@@ -104,12 +107,11 @@ async def restore_snapshot(service: Service, call: Call) -> dict[str, Any]:
     """Bring a snapshot back, also if its volume is gone."""
     ident = call.get("SnapshotId")
     item = service.ids.parse(ident, SNAPSHOT)
-    trashed = await service.catalog.trash.find(item)
-    if trashed is None or not trashed[1]:
+    if not await _is_deleted(service, SnapshotRecord, item):
         raise no_snapshot(ident)
     call.checked()
     try:
-        name = await service.catalog.trash.restore(item)
+        name = await trash.restore(service.client, item)
     except VdiNotFoundError as error:
         raise no_snapshot(ident) from error
     except VdiExistsError as error:

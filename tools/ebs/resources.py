@@ -6,7 +6,7 @@ import socket
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from ebs.all_machines import AllMachines
 from ebs.api_errors import ApiError, invalid
@@ -14,7 +14,9 @@ from ebs.filters import Resource, page, select
 from ebs.local_machines import LocalMachines
 from ebs.pulls import Pulls
 from ebs.writer_turns import WriterTurns
-from sheepfs.api.attachments import wait_released
+from sheepfs.api import snapshots, vdis
+from sheepfs.api.attachments import users, wait_released
+from sheepfs.api.client import Client
 from sheepfs.api.ebs_records import (
     PENDING,
     EbsSettings,
@@ -25,13 +27,15 @@ from sheepfs.api.ebs_records import (
 )
 from sheepfs.api.mounts import wait_visible
 from sheepfs.api.pending_snapshots import PendingSnapshots
+from sheepfs.api.records import SnapshotInfo, VdiInfo
 from sheepfs.api.snapshot_cache import Images
-from sheepfs.cluster.cluster import Cluster
-from sheepfs.core.ebs_ids import SNAPSHOT, VOLUME, Ids
-from sheepfs.core.errors import VdiNotFoundError
-from sheepfs.core.names import DELETED
-from sheepfs.core.records import LockRecord, Purpose, VdiRecord
-from sheepfs.metadata.snapshot_records import Snapshot
+from sheepfs.core.ebs_ids import SNAPSHOT, VOLUME
+from sheepfs.core.errors import SnapshotNotFoundError, VdiNotFoundError
+from sheepfs.core.names import snapshot_file
+from sheepfs.core.records import ClusterConfig, SnapshotRecord, VdiRecord
+
+if TYPE_CHECKING:
+    from sheepfs.cluster.cluster import Cluster
 
 GIB = 1 << 30
 FREE_S = 5.0
@@ -102,8 +106,10 @@ class Service:
         mountpoint: where the files of new volumes and snapshots appear; None: there is no mount.
         sockets: the directory with the monitors of this host's QEMUs.
         libvirt: URI of this host's libvirt; empty: it is left alone.
+        config: the cluster's; only its id is used, so the default takes that from the map.
 
     Attributes:
+        client: for the operations of `sheepfs.api`.
         zones: zone name -> zone id.
     """
 
@@ -114,10 +120,12 @@ class Service:
         mountpoint: Path | None,
         sockets: Path,
         libvirt: str = "",
+        config: ClusterConfig | None = None,
     ) -> None:
         self.cluster = cluster
         self.catalog = cluster.catalog
-        self.ids = Ids(cluster.router.map.cluster)
+        self.client = Client.over(cluster, config or ClusterConfig(cluster.router.map.cluster))
+        self.ids = self.client.session.ids
         self.settings = settings
         names = enumerate(settings.zones.split(","), 1)
         self.zones = {name: f"{settings.region}-az{number}" for number, name in names}
@@ -144,22 +152,24 @@ class Service:
 
     async def volumes(self) -> list[EbsVolume]:
         """Return all VDIs except those of pending snapshots."""
-        locks, attached = await self.catalog.vdis.locks(), await self._attached()
+        holders, attached = await users(self.catalog), await self._attached()
         return [
-            _volume(name, record, locks, attached)
-            for name, record, _ in await self.catalog.vdis.all()
-            if PENDING not in record.attributes
+            _volume(vdi, holders, attached)
+            for vdi in await vdis.list_all(self.client)
+            if PENDING not in vdi.record.attributes
         ]
 
     async def find_volume(self, item: int) -> EbsVolume | None:
         """Return a VDI by its number; None: there is none, or it is deleted."""
         try:
-            name, record, _ = await self.catalog.vdis.find(item)
+            vdi = await vdis.get(self.client, item)
         except VdiNotFoundError:
             return None
-        if name.startswith(DELETED) or PENDING in record.attributes:
-            return None
-        return _volume(name, record, await self.catalog.vdis.locks(), await self._attached())
+        return None if PENDING in vdi.record.attributes else await self.as_volume(vdi)
+
+    async def as_volume(self, vdi: VdiInfo) -> EbsVolume:
+        """Return a VDI with its user and its attachments."""
+        return _volume(vdi, await users(self.catalog), await self._attached())
 
     async def volume(self, ident: str) -> EbsVolume:
         """Return a VDI by its id. Raises ApiError: there is none."""
@@ -180,15 +190,18 @@ class Service:
                 found[int(vdi)].append(VolumeAttachment(ident, device, float(instance.since[vdi])))
         return found
 
-    async def snapshots(self) -> list[Snapshot]:
+    async def snapshots(self) -> list[SnapshotInfo]:
         """Return all snapshots."""
-        return await self.catalog.snapshots.all()
+        return await snapshots.list_all(self.client)
 
-    async def find_snapshot(self, item: int) -> Snapshot | None:
+    async def find_snapshot(self, item: int) -> SnapshotInfo | None:
         """Return a snapshot by its number; None: there is none, or it is deleted."""
-        return next((found for found in await self.snapshots() if found.record.id == item), None)
+        try:
+            return await snapshots.get(self.client, item)
+        except SnapshotNotFoundError:
+            return None
 
-    async def snapshot(self, ident: str) -> Snapshot:
+    async def snapshot(self, ident: str) -> SnapshotInfo:
         """Return a snapshot by its id. Raises ApiError: there is none."""
         found = await self.find_snapshot(self.ids.parse(ident, SNAPSHOT))
         if found is None:
@@ -197,22 +210,16 @@ class Service:
 
     async def changed(self, name: str) -> None:
         """Wait until a new file is visible in this host's mount, or a few seconds are over."""
-        self.cluster.names_changed()
+        self.client.on_change()
         if self._mountpoint is not None:
             await wait_visible(self._mountpoint / name)
 
 
 def _volume(
-    name: str,
-    record: VdiRecord,
-    locks: Mapping[int, LockRecord],
-    attached: Mapping[int, Sequence[VolumeAttachment]],
+    vdi: VdiInfo, holders: Mapping[int, str], attached: Mapping[int, Sequence[VolumeAttachment]]
 ) -> EbsVolume:
-    facts = facts_of(record.attributes, VolumeFacts) or VolumeFacts()
-    lock = locks.get(record.id)
-    # A brief lock for a snapshot or a resize does not count as in use.
-    holder = lock.owner if lock and lock.purpose == Purpose.USE else ""
-    return EbsVolume(name, record, facts, holder, attached.get(record.id, ()))
+    facts = facts_of(vdi.record.attributes, VolumeFacts) or VolumeFacts()
+    return EbsVolume(vdi.name, vdi.record, facts, holders.get(vdi.id, ""), attached.get(vdi.id, ()))
 
 
 def no_volume(ident: str) -> ApiError:
@@ -242,10 +249,15 @@ def tags_of(attributes: Mapping[str, str], default_name: str = "") -> list[dict[
     return [{"Key": key, "Value": tags[key]} for key in sorted(tags)]
 
 
-def description(snapshot: Snapshot) -> str:
+def description(snapshot: SnapshotInfo) -> str:
     """Return a snapshot's description, or its file name if the API did not create it."""
-    facts = facts_of(snapshot.record.attributes, SnapshotFacts)
-    return snapshot.file if facts is None else facts.description
+    return description_or(snapshot.record, snapshot_file(snapshot.vdi_name, snapshot.tag))
+
+
+def description_or(record: SnapshotRecord, default: str) -> str:
+    """Return the description in a snapshot's record, if the API created it."""
+    facts = facts_of(record.attributes, SnapshotFacts)
+    return default if facts is None else facts.description
 
 
 def choose(

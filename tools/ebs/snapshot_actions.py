@@ -11,16 +11,16 @@ from typing import Any
 from ebs.api_errors import ApiError, invalid, missing, unsupported
 from ebs.filters import Resource
 from ebs.local_machines import no_instance
-from ebs.once import make_once, reserve_id
+from ebs.once import make_once
 from ebs.resources import Call, Service, choose, description, gib, no_snapshot, tags_of
 from ebs.tags import limited, specified
+from sheepfs.api import provisioning, snapshots
+from sheepfs.api.attributes import edit_attributes
 from sheepfs.api.ebs_records import SnapshotFacts, facts_of, tags_among, with_facts
 from sheepfs.api.pending_snapshots import BLOCK, Pending
-from sheepfs.cluster.birth import Birth
-from sheepfs.cluster.group_snapshots import Wanted
+from sheepfs.api.records import SnapshotInfo
 from sheepfs.core.ebs_ids import SNAPSHOT
 from sheepfs.core.errors import SnapshotNotFoundError, SnapshotProtectedError
-from sheepfs.metadata.snapshot_records import Snapshot
 
 FILTERS = {
     "description": "Description",
@@ -54,7 +54,7 @@ _OF_SEVERAL = (
 """The fields that CreateSnapshots returns for each snapshot."""
 
 
-def describe(service: Service, snapshot: Snapshot) -> dict[str, Any]:
+def describe(service: Service, snapshot: SnapshotInfo) -> dict[str, Any]:
     """Return a snapshot in response form; it is complete from the beginning."""
     record = snapshot.record
     return {
@@ -98,13 +98,8 @@ async def create_snapshot(service: Service, call: Call) -> dict[str, Any]:
     volume = await service.volume(call.get("VolumeId"))
     attributes = with_facts(specified(call, "snapshot"), SnapshotFacts(call.get("Description", "")))
     call.checked()
-
-    async def make(item: int) -> None:
-        tag = service.ids.snapshot(item)
-        await service.cluster.snapshot(volume.record.id, tag, Birth(item, attributes))
-
-    made = await make_once(service, call, service.find_snapshot, make)
-    await service.changed(made.file)
+    made = await provisioning.create_snapshot(service.client, volume.record.id, attributes)
+    await service.changed(made.name)
     return describe(service, made)
 
 
@@ -130,15 +125,11 @@ async def create_snapshots(service: Service, call: Call) -> dict[str, Any]:
     group = {}
     for volume in volumes:
         copied = tags_among(volume.record.attributes) if call.get("CopyTagsFromSource") else {}
-        item = await reserve_id(service)
-        attributes = with_facts(limited({**copied, **specified_tags}), facts)
-        group[volume.record.id] = Wanted(service.ids.snapshot(item), Birth(item, attributes))
-    made = await service.cluster.snapshot_group(group)
+        group[volume.record.id] = with_facts(limited({**copied, **specified_tags}), facts)
+    made = await provisioning.create_snapshot_group(service.client, group)
     for each in made:
         await service.changed(each.name)
-    items = {each.id for each in made}
-    found = [each for each in await service.snapshots() if each.record.id in items]
-    shown = [describe(service, each) for each in found]
+    shown = [describe(service, each) for each in made]
     return {"Snapshots": [{name: each[name] for name in _OF_SEVERAL} for each in shown]}
 
 
@@ -194,14 +185,11 @@ async def delete_snapshot(service: Service, call: Call) -> dict[str, Any]:
         raise _protected(ident)
     call.checked()
     try:
-        await service.catalog.snapshots.delete(
-            snapshot.vdi_name, snapshot.tag, item=snapshot.record.id
-        )
+        await snapshots.delete(service.client, snapshot.id)
     except SnapshotNotFoundError as error:
         raise ApiError("Unavailable", f"{ident} was renamed or deleted just now") from error
     except SnapshotProtectedError as error:
         raise _protected(ident) from error
-    service.cluster.names_changed()
     return {}
 
 
@@ -220,7 +208,7 @@ async def describe_snapshot_attribute(service: Service, call: Call) -> dict[str,
 # -- fast restores: volumes are complete from the beginning here, whatever is asked for ------------
 
 
-def _fast(service: Service, snapshot: Snapshot) -> list[dict[str, Any]]:
+def _fast(service: Service, snapshot: SnapshotInfo) -> list[dict[str, Any]]:
     """Return the zones for which fast restores of a snapshot are enabled."""
     facts = facts_of(snapshot.record.attributes, SnapshotFacts) or SnapshotFacts()
     return [
@@ -267,16 +255,16 @@ async def _change_fast(service: Service, call: Call, change: Any) -> dict[str, A
     if not zones:
         raise missing("AvailabilityZone")
     idents = call.get("SourceSnapshotIds")
-    snapshots = [await service.snapshot(ident) for ident in idents]
+    chosen = [await service.snapshot(ident) for ident in idents]
     call.checked()
 
-    def edit(snapshot: Snapshot, attributes: dict[str, str]) -> Mapping[str, str]:
+    def edit(snapshot: SnapshotInfo, attributes: dict[str, str]) -> Mapping[str, str]:
         facts = facts_of(attributes, SnapshotFacts) or SnapshotFacts(description(snapshot))
         changed = replace(facts, fast_restores=change(facts.fast_restores, zones))
         return with_facts(attributes, changed)
 
-    for snapshot in snapshots:
-        await service.catalog.edit_attributes([snapshot.record.id], partial(edit, snapshot))
+    for snapshot in chosen:
+        await edit_attributes(service.client, [snapshot.record.id], partial(edit, snapshot))
     state = "enabled" if call.action.startswith("Enable") else "disabled"
     done = [
         {"SnapshotId": ident, "AvailabilityZone": zone, "State": state}

@@ -7,11 +7,13 @@ from typing import Any
 
 from ebs.api_errors import ApiError, invalid, missing
 from ebs.resources import Call, Service, choose, no_snapshot
+from sheepfs.api.snapshot_locks import set_lock
 from sheepfs.core.errors import SnapshotProtectedError
 from sheepfs.core.snapshot_lock import UNLOCKED, SnapshotLock
 
 FILTERS = {"lock-state": "LockState"}
 DAY_S, HOUR_S = 86400, 3600
+MOST_DAYS = 36500
 
 
 def _state(lock: SnapshotLock, now: float) -> str:
@@ -48,8 +50,8 @@ def _wanted(call: Call, now: float) -> SnapshotLock:
             if days is None
             else invalid("LockDuration and ExpirationDate cannot be used together")
         )
-    if days is not None and not 1 <= days <= 36500:
-        raise invalid(f"LockDuration {days}: it must be from 1 to 36500 days")
+    if days is not None and not 1 <= days <= MOST_DAYS:
+        raise invalid(f"LockDuration {days}: it must be from 1 to {MOST_DAYS} days")
     if cool_off is not None and not is_final:
         raise invalid("CoolOffPeriod is for locks in compliance mode")
     if cool_off is not None and not 1 <= cool_off <= 72:
@@ -57,6 +59,8 @@ def _wanted(call: Call, now: float) -> SnapshotLock:
     until = now + days * DAY_S if end is None else float(end)
     if until <= now:
         raise invalid("ExpirationDate must be in the future")
+    if until > now + MOST_DAYS * DAY_S:
+        raise invalid(f"ExpirationDate must be within {MOST_DAYS} days")
     return SnapshotLock(now, until, now + (cool_off or 0) * HOUR_S if is_final else 0.0)
 
 
@@ -77,7 +81,7 @@ async def _change(service: Service, call: Call, lock: SnapshotLock) -> None:
     found = await service.snapshot(call.get("SnapshotId"))
     call.checked()
     try:
-        await service.catalog.snapshots.lock(found.vdi_name, found.tag, lock)
+        await set_lock(service.client, found.id, lock)
     except SnapshotProtectedError as error:
         raise ApiError("OperationNotPermitted", str(error)) from error
 

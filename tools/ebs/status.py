@@ -6,7 +6,7 @@ from typing import Any
 
 from ebs.resources import Call, EbsVolume, Service
 from ebs.volume_actions import describe, listed
-from sheepfs.api.vdi_status import is_writable, stalled_vdis, stopped_groups
+from sheepfs.api.vdi_status import is_writable, statuses
 from sheepfs.core.clustermap import ClusterMap
 
 FILTERS = {
@@ -28,18 +28,17 @@ FILTERS = {
 
 
 def takes_writes(cluster_map: ClusterMap, stopped: set[tuple[int, int]], volume: EbsVolume) -> bool:
-    """Return whether all of a volume's placement groups accept writes."""
+    """Not used; kept for existing callers. See `is_writable`."""
     return is_writable(cluster_map, stopped, volume.record)
 
 
 async def describe_volume_status(service: Service, call: Call) -> dict[str, Any]:
     """List volumes with their status."""
-    cluster_map, stalled = service.cluster.router.map, await stalled_vdis(service.cluster)
-    stopped = stopped_groups(cluster_map)
+    volumes = await service.volumes()
+    known = await statuses(service.cluster, {each.name: each.record for each in volumes})
     found = []
-    for volume in await service.volumes():
-        is_good = takes_writes(cluster_map, stopped, volume)
-        moves = volume.name not in stalled
+    for volume in volumes:
+        is_good, moves = known[volume.name].is_writable, not known[volume.name].is_stalled
         shown = describe(service, volume)
         found.append(
             {
@@ -61,5 +60,5 @@ async def describe_volume_status(service: Service, call: Call) -> dict[str, Any]
                 ],
             }
         )
-    statuses, token = listed(call, found, FILTERS)
-    return {"VolumeStatuses": statuses, "NextToken": token}
+    chosen, token = listed(call, found, FILTERS)
+    return {"VolumeStatuses": chosen, "NextToken": token}

@@ -7,6 +7,7 @@ from typing import Any
 
 from ebs.api_errors import ApiError, invalid, missing
 from ebs.resources import Call, Service, no_snapshot, no_volume, tags_of, volume_tags
+from sheepfs.api.attributes import edit_attributes
 from sheepfs.api.ebs_records import tags_among
 from sheepfs.core.ebs_ids import VOLUME, kind_of
 from sheepfs.core.errors import VdiNotFoundError
@@ -125,10 +126,9 @@ async def delete_tags(service: Service, call: Call) -> dict[str, Any]:
 
 async def _edit(service: Service, items: Collection[int], edit: Any) -> None:
     try:
-        await service.catalog.edit_attributes(items, edit)
+        await edit_attributes(service.client, items, edit)
     except VdiNotFoundError as error:
         raise ApiError("InvalidID", f"A resource was deleted meanwhile: {error}") from error
-    service.cluster.names_changed()
 
 
 async def describe_tags(service: Service, call: Call) -> dict[str, Any]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
@@ -10,7 +9,7 @@ from typing import Any
 from ebs import performance
 from ebs.api_errors import ApiError, invalid, missing, unsupported
 from ebs.filters import Resource
-from ebs.once import make_once
+from ebs.once import token_of
 from ebs.resources import (
     GIB,
     Call,
@@ -23,10 +22,8 @@ from ebs.resources import (
     volume_tags,
 )
 from ebs.tags import COPIES, specified
+from sheepfs.api import provisioning, vdis
 from sheepfs.api.ebs_records import VolumeFacts, with_facts
-from sheepfs.cluster.birth import Birth
-from sheepfs.cluster.cluster import DEFAULT_COPIES
-from sheepfs.cluster.holder_requests import delete_vdi
 from sheepfs.core.clustermap import MAX_COPIES
 from sheepfs.core.errors import HeldElsewhereError, VdiNotFoundError
 from sheepfs.core.geometry import MAX_VDI_SIZE
@@ -155,25 +152,14 @@ async def _make(
     attributes: Mapping[str, str],
     *,
     source: int,
-    copies: int = 0,
+    copies: int = vdis.DEFAULT_COPIES,
 ) -> EbsVolume:
     """Create a volume: a clone of the VDI or snapshot `source`, or an empty one if that is 0."""
-
-    async def make(item: int) -> None:
-        name = f"{service.ids.volume(item)}.raw"
-        if source:
-            await service.cluster.clone(source, name, Birth(item, attributes))
-        else:
-            await service.catalog.vdis.create(
-                name, size, copies, 0o600, os.getuid(), os.getgid(), item, attributes
-            )
-
-    made = await make_once(service, call, service.find_volume, make)
-    if made.record.size < size:
-        await service.cluster.grow(made.record.id, size)
-        made = made._replace(record=replace(made.record, size=size))
+    made = await provisioning.create_vdi(
+        service.client, size, attributes, source=source, copies=copies, token=token_of(call)
+    )
     await service.changed(made.name)
-    return made
+    return await service.as_volume(made)
 
 
 async def create_volume(service: Service, call: Call) -> dict[str, Any]:
@@ -193,7 +179,7 @@ async def create_volume(service: Service, call: Call) -> dict[str, Any]:
     call.checked()
     made = await _make(
         service, call, size, with_facts(tags, facts), source=source.id if source else 0,
-        copies=copies or DEFAULT_COPIES,
+        copies=copies or vdis.DEFAULT_COPIES,
     )  # fmt: skip
     return describe(service, made)
 
@@ -239,12 +225,11 @@ async def delete_volume(service: Service, call: Call) -> dict[str, Any]:
     await check_free(service, ident, volume)
     call.checked()
     try:
-        await delete_vdi(service.catalog, volume.name, vdi=volume.record.id)
+        await vdis.delete(service.client, volume.record.id)
     except VdiNotFoundError as error:
         raise ApiError("Unavailable", f"{ident} was renamed or deleted just now") from error
     except HeldElsewhereError as error:
         raise in_use(ident, error.owner or "a mount that does not answer") from error
-    service.cluster.names_changed()
     return {}
 
 
