@@ -18,9 +18,8 @@ SHOWN_PAUSES_S = (0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0)
 def check_mount(path: Path) -> None:
     """Refuse a path at which sheepfs is not mounted (UsageError)."""
     if connection_at(resolve(str(path))) is None:
-        raise UsageError(
-            f"{printable(str(path))} is not a sheepfs mount: {command('sheepfs', path)}"
-        )
+        advice = command("sheepfs", path)
+        raise UsageError(f"{printable(str(path))} is not a sheepfs mount: {advice}")
 
 
 async def wait_visible(path: Path) -> None:

@@ -21,7 +21,7 @@ import h11
 import trio
 
 from sheepfs.monitoring.exposition import CONTENT_TYPE, family
-from sheepfs.net.transport import Listener, Transport
+from sheepfs.net.transport import TCP, Listener, Transport
 from sheepfs.tasks import plain_errors
 
 log = logging.getLogger(__name__)
@@ -63,6 +63,14 @@ class Exporter:
     def connections(self) -> int:
         """How many are open."""
         return len(self._open)
+
+    async def run(
+        self, address: str, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
+    ) -> None:
+        """Listen at `HOST:PORT`, and serve until cancelled."""
+        listener = await TCP.listen(address)
+        task_status.started()
+        await self.serve(listener)
 
     async def serve(self, listener: Listener) -> None:
         """Accept connections until cancelled."""

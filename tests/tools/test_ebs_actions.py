@@ -280,6 +280,8 @@ def test_a_snapshot_is_locked_and_stays() -> None:
         end = datetime.fromtimestamp(int(time.time()) + 9 * 86400, UTC)
         longer = {"SnapshotId": ident, "LockMode": "compliance", "ExpirationDate": end}
         assert (await shop("LockSnapshot", **longer))["LockExpiresOn"] == end
+        absurd = {**longer, "ExpirationDate": datetime(9999, 12, 31, tzinfo=UTC)}
+        assert await shop.code("LockSnapshot", **absurd) == "InvalidParameterValue"
         states = [{"Name": "lock-state", "Values": ["compliance"]}]
         (listed,) = (await shop("DescribeLockedSnapshots", Filters=states))["Snapshots"]
         assert (listed["SnapshotId"], listed["LockDuration"]) == (ident, 9)

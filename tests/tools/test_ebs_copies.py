@@ -242,6 +242,10 @@ def test_regions_are_added_listed_and_removed(
     assert "secret" in add(2, f"x --key {KEY}", secret="")
     (tmp_path / "ca").write_text("nothing")
     assert "no certificate" in add(2, f"x https://h --key {KEY} --ca {tmp_path / 'ca'}")
+    (tmp_path / "ca").write_bytes(b"\xff" * (2 << 20))
+    assert "no certificate" in add(2, f"x https://h --key {KEY} --ca {tmp_path / 'ca'}")
+    (tmp_path / "ca").write_text("-----BEGIN CERTIFICATE-----\n", "utf-8-sig")
+    add(0, f"office https://10.1.0.1:8773 --key {KEY} --ca {tmp_path / 'ca'}")
     listed = sheepctl.good("ebs region list --json")
     assert [each["name"] for each in listed.json] == ["eu-central-1", "office"]
     assert "s" * 20 not in listed.out

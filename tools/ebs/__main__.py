@@ -19,7 +19,6 @@ from sheepfs.http_service import (
     stop_signals,
 )
 from sheepfs.monitoring.logs import add_log_options, fields
-from sheepfs.net.transport import TCP
 from sheepfs.service import (
     add_cluster_options,
     add_metrics_option,
@@ -134,7 +133,7 @@ async def _main(args: argparse.Namespace) -> None:
             await service.hosts.here.ready()
             api = Api(service, keys)
             if args.metrics:
-                nursery.start_soon(Exporter(api.metrics).serve, await TCP.listen(args.metrics))
+                await nursery.start(Exporter(api.metrics).run, args.metrics)
 
             async def serve_until_stopped(
                 *, task_status: trio.TaskStatus[list[str]] = trio.TASK_STATUS_IGNORED

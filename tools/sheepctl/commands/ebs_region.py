@@ -3,21 +3,18 @@
 from __future__ import annotations
 
 from argparse import Namespace
+from pathlib import Path
 
 from sheepctl.output import answer, print_list, read_secret
 from sheepfs.api.ebs_records import RegionRecord
 from sheepfs.api.regions import add_region, all_regions, remove_region
 from sheepfs.api.session import open_session
 from sheepfs.core.errors import UsageError
+from sheepfs.identity.files import read_pem
 
 
 async def ebs_region_add(arguments: Namespace) -> int:
-    try:
-        ca = arguments.ca.read_text("ascii") if arguments.ca else ""
-    except (OSError, ValueError) as error:
-        raise UsageError(f"certificates of {arguments.ca} cannot be read: {error}") from error
-    if arguments.ca and "-----BEGIN CERTIFICATE-----" not in ca:
-        raise UsageError(f"{arguments.ca} has no certificate (PEM)")
+    ca = _read_certificates(arguments.ca) if arguments.ca else ""
     secret = read_secret("Secret access key: ")
     region = RegionRecord(arguments.key, secret, arguments.url, ca)
     async with open_session(arguments) as session:
@@ -43,6 +40,18 @@ async def ebs_region_remove(arguments: Namespace) -> int:
     async with open_session(arguments) as session:
         region = await remove_region(session.catalog, arguments.name)
     return answer(arguments, _facts(arguments.name, region), f"Removed region {arguments.name}")
+
+
+def _read_certificates(path: Path) -> str:
+    try:
+        text = read_pem(path).decode("utf-8-sig")
+    except OSError as error:
+        raise UsageError(f"certificates of {path} cannot be read: {error}") from error
+    except ValueError:
+        text = ""
+    if not text.isascii() or "-----BEGIN CERTIFICATE-----" not in text:
+        raise UsageError(f"{path} has no certificate (PEM)")
+    return text
 
 
 def _facts(name: str, region: RegionRecord) -> dict[str, object]:
