@@ -371,6 +371,8 @@ async def test_typed_values_are_read_as_by_sheepctl_and_notes_are_shown(console)
     assert (
         "write 20G for 20 GiB" in (await alice.send("/disks", name="a", size="20", copies="3")).text
     )
+    page = await alice.send("/disks", name="VM1", size="1G", copies="3")
+    assert "Note:" in page.text
     assert (await alice.get("/disks?page=" + "9" * 5000)).status == 200
 
 

@@ -133,6 +133,7 @@ async def create(desk: Desk, form: Form) -> Done:
     """Create an empty disk."""
     name, size = name_in(form), parse_size(form.get("size", ""), least=LEAST_SIZE)
     made = await vdis.create(desk.client, name, size, copies=number_in(form, "copies"))
+    await vdis.note_similar_name(desk.client, name)
     await vdis.note_missing_nodes(desk.client, made)
     return Done(f"created {name}, {format_size(size)}", made.id)
 
@@ -157,12 +158,14 @@ async def rename(desk: Desk, disk: NamedDisk, form: Form) -> Done:
     """Give a disk another name, or put it into another folder."""
     new = name_in(form)
     await vdis.rename(desk.client, disk.record.id, new)
+    await vdis.note_similar_name(desk.client, new)
     return Done(f"renamed {disk.name} to {new}", disk.record.id)
 
 
 async def snapshot(desk: Desk, disk: NamedDisk, form: Form) -> Done:
     """Take a snapshot."""
     made = await snapshots.create(desk.client, disk.record.id, form.get("tag", "").strip() or None)
+    await snapshots.note_similar_tag(desk.client, made)
     return Done(f"took the snapshot {made.name}", disk.record.id)
 
 
@@ -172,6 +175,7 @@ async def copy(desk: Desk, disk: NamedDisk, form: Form) -> Done:
     if source != disk.record.id:
         origin = (await _snapshot_in(desk, disk, form)).file
     made = await snapshots.clone(desk.client, source, new)
+    await vdis.note_similar_name(desk.client, new)
     return Done(f"cloned {origin} as {new}", made.id)
 
 
