@@ -108,6 +108,14 @@ class MemoryAccess(Access):
         await self.namespace.delete(name)
         self._snapshots.pop(vdi, None)
 
+    @asynccontextmanager
+    async def unlinked(self, name: str, volume: MemoryVolume) -> AsyncIterator[None]:
+        """The VDI keeps its name: only a real cluster has leases that could end."""
+        yield
+
+    async def names_in_use(self) -> list[str]:
+        return self.names
+
     async def snapshot(self, name: str, tag: str, attributes: Mapping[str, str]) -> None:
         check_tag(tag)
         found = await self.find(name)

@@ -86,7 +86,8 @@ async def test_who_comes_back_is_asked_for_the_rest_and_silence_ends_it(
     assert "waits for the rest of old.img: 1 MiB of 9.0 MiB came" in (await alice.get("/")).text
     assert "waits for the rest" not in (await wall.get("/")).text
     await trio.sleep(SILENT_S)
-    assert "nothing more came for 10 minutes" in (await alice.get("/")).text
+    while "nothing more came for 10 minutes" not in (await alice.get("/")).text:
+        await trio.sleep(10)  # The clock does not wait for the thread that unpacks.
     assert access.names == []
 
 
@@ -117,9 +118,25 @@ async def test_a_qcow2_image_becomes_a_disk(
     assert access.contents("vm1") == raw.read_bytes()
     number = (await begin(alice, data, "b.img", name="vm2"))["upload"]
     await send(alice, number, 0, data)
-    with trio.fail_after(10):
-        while "looks like qcow2: give it that extension" not in (await alice.get("/")).text:
+    await wait_until(lambda: "vm2.raw" in access.names)
+    assert access.contents("vm2") == raw.read_bytes()
+
+
+async def test_the_form_chooses_a_member_or_raw_and_a_refusal_names_the_cause(
+    console: MemoryConsole, access: MemoryAccess, tmp_path: Path
+) -> None:
+    (tmp_path / "a.img").write_bytes(b"a" * 512)
+    (tmp_path / "b.img").write_bytes(IMAGE)
+    data = subprocess.check_output(["tar", "-C", tmp_path, "-cz", "a.img", "b.img"])
+    alice = await console.user()
+    for name, more in {"none": {}, "b": {"member": "b.img"}, "raw": {"format": "raw"}}.items():
+        number = (await begin(alice, data, "vm.tgz", name=name, **more))["upload"]
+        await send(alice, number, 0, data)
+    with trio.fail_after(30):
+        while "vm.tgz: has 2 disks" not in (await alice.get("/")).text:
             await trio.sleep(0.01)
+    await wait_until(lambda: access.names == ["b.raw", "raw.raw"])
+    assert (access.contents("b"), access.contents("raw")) == (IMAGE, data)
 
 
 async def test_a_disk_is_fetched_whole_by_who_may_change_it(
@@ -148,7 +165,7 @@ async def test_a_disk_is_fetched_whole_by_who_may_change_it(
 async def test_an_image_that_is_refused_is_not_waited_for(
     console: MemoryConsole, monkeypatch: pytest.MonkeyPatch, autojump_clock: trio.testing.MockClock
 ) -> None:
-    monkeypatch.setattr("console.works.MOST", 0)
+    monkeypatch.setattr("console.jobs.MOST", 0)
     alice = await console.user()
     assert "too much is under way" in (await begin(alice, IMAGE))["error"]
     await trio.sleep(60)

@@ -15,7 +15,7 @@ import trio
 
 from fakes.memory_access import MemoryAccess
 from fakes.memory_backend import MemoryCluster, MemoryVolume, memory_namespace
-from sheepfs.api.transfer import foreign_files as transfer_files
+from sheepfs.api.transfer import files as transfer_files
 from sheepfs.api.transfer.backup import ORIGIN, backup, restore
 from sheepfs.api.transfer.backup_stream import AlteredError, BackupError, TruncatedError
 from sheepfs.core.backend import Done

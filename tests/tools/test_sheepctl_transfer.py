@@ -18,7 +18,7 @@ from hypothesis import strategies as st
 from fakes.memory_access import MemoryAccess
 from fakes.memory_backend import MemoryCluster, MemoryVolume, memory_namespace
 from sheepfs.api.transfer.access import incoming_name, without_zeros
-from sheepfs.api.transfer.foreign_files import write_file
+from sheepfs.api.transfer.files import write_file
 from sheepfs.api.transfer.images import diff, export_image, import_image
 from sheepfs.core.backend import Done
 from sheepfs.core.errors import (
@@ -181,16 +181,6 @@ async def test_a_missing_file_is_one_sentence(tmp_path: Path) -> None:
             await import_image(access, str(tmp_path), "vm1")
 
 
-async def test_a_raw_file_that_looks_like_another_format_is_not_guessed_at(tmp_path: Path) -> None:
-    path = tmp_path / "disk"
-    path.write_bytes(b"QFI\xfb" + bytes(MIB))
-    async with cluster() as access:
-        with pytest.raises(UsageError, match="looks like qcow2"):
-            await import_image(access, str(path), "vm1")
-        await import_image(access, str(path), "vm1", image_format="raw")
-        assert access.contents("vm1") == path.read_bytes()
-
-
 @needs_qemu_img
 @pytest.mark.parametrize("image_format", ["qcow2", "vmdk", "vdi", "vhdx"])
 async def test_other_formats_go_out_and_come_back(
@@ -217,7 +207,7 @@ async def test_an_image_that_names_other_files_is_refused(tmp_path: Path) -> Non
     command = ["qemu-img", "create", "-q", "-f", "qcow2", "-b", str(secret), "-F", "raw"]
     subprocess.run([*command, str(overlay)], check=True)
     async with cluster() as access:
-        with pytest.raises(UsageError, match=f"takes data from another file, {secret}"):
+        with pytest.raises(UsageError, match=f"takes data from another file, {str(secret)[:70]}"):
             await import_image(access, str(overlay), "vm1")
         assert access.names == []
 
@@ -227,7 +217,7 @@ async def test_a_broken_image_is_one_sentence(tmp_path: Path) -> None:
     broken = tmp_path / "broken.qcow2"
     broken.write_bytes(b"QFI\xfb" + b"\xff" * 500)
     async with cluster() as access:
-        with pytest.raises(SheepError, match=r"qemu-img: .*broken.qcow2"):
+        with pytest.raises(SheepError, match=r"broken.qcow2: damaged: its header"):
             await import_image(access, str(broken), "vm1")
 
 

@@ -15,9 +15,9 @@ from starlette.types import Receive, Scope, Send
 
 from console.changes import Desk, Done, find_disk, number_in, tell
 from console.forms import demand_own_site, demand_right, read_form
+from console.jobs import Jobs
 from console.logins import Login
 from console.uploads import Uploads
-from console.works import Works
 from sheepfs.api.transfer.access import Access, Readable
 from sheepfs.api.transfer.images import held, send_image
 from sheepfs.core.errors import SheepError, UsageError
@@ -31,9 +31,9 @@ log = logging.getLogger(__name__)
 class Transfers:
     """Handles uploads and downloads of whole disks; both need a user who may write."""
 
-    def __init__(self, desk: Desk, works: Works, uploads: Uploads) -> None:
+    def __init__(self, desk: Desk, works: Jobs, uploads: Uploads) -> None:
         self._desk = desk
-        self._works = works
+        self._jobs = works
         self._uploads = uploads
 
     async def begin(self, request: Request, login: Login) -> Response:
@@ -41,7 +41,7 @@ class Transfers:
         try:
             form = await read_form(request)
             demand_right(form.get("token", ""), login)
-            number = self._uploads.begin(login.name, form, self._works.start)
+            number = self._uploads.begin(login.name, form, self._jobs.start)
         except SheepError as error:
             return JSONResponse({"error": str(error)}, 422)
         return JSONResponse({"upload": number, "at": 0})

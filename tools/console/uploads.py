@@ -9,18 +9,16 @@ Always holds:
 from __future__ import annotations
 
 import os
-import tempfile
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
-from contextlib import AbstractAsyncContextManager, aclosing
+from collections.abc import AsyncIterator, Callable
+from contextlib import AbstractAsyncContextManager
 from itertools import count
 
 import trio
 
 from console.changes import Done, Form, Later, name_in, number_in
-from sheepfs.api.transfer.access import Access, check_new
-from sheepfs.api.transfer.file_copy import CHUNK
-from sheepfs.api.transfer.foreign_files import FORMATS, format_of, spool, spool_directory
-from sheepfs.api.transfer.images import Piece, import_image, import_pieces
+from sheepfs.api.text import printable
+from sheepfs.api.transfer.access import Access
+from sheepfs.api.transfer.images import check_format, import_stream
 from sheepfs.api.units import format_size
 from sheepfs.cluster.holder_requests import OnProgress
 from sheepfs.core.errors import SheepError, UsageError
@@ -38,6 +36,8 @@ class Upload:
     Attributes:
         at: bytes received so far.
         file: its name on the user's side.
+        format: None: by the contents.
+        member: the disk to take from an archive that has several.
     """
 
     def __init__(self, user: str, form: Form) -> None:
@@ -47,8 +47,8 @@ class Upload:
         self.file = os.path.basename(form.get("file", ""))[:255]
         self.size = number_in(form, "size")
         self.copies = number_in(form, "copies")
-        suffix = self.file.rpartition(".")[2].lower()
-        self.format = suffix if suffix in FORMATS else "raw"
+        self.format = check_format(form.get("format") or None)
+        self.member = form.get("member") or None
         check_copies(self.copies)
         check_vdi_size(self.size)
         self.at = 0
@@ -86,51 +86,30 @@ class Upload:
         finally:
             self._is_fed = False
 
-    async def _received(self) -> AsyncGenerator[Piece]:
-        """Yield the received data in pieces of 4 MiB."""
-        offset, waiting = 0, bytearray()
-        while True:
-            with trio.move_on_after(SILENT_S) as patience:
-                try:
-                    waiting += await self._pieces.receive()
-                except trio.EndOfChannel:
-                    break
-            if patience.cancelled_caught:
-                raise SheepError(f"nothing more came for {SILENT_S / 60:g} minutes")
-            if not offset and self.format == "raw" and (looks := format_of(bytes(waiting[:64]))):
-                raise UsageError(f"{self.file} looks like {looks}: give it that extension")
-            while len(waiting) >= CHUNK:
-                yield offset, bytes(waiting[:CHUNK])
-                offset += CHUNK
-                del waiting[:CHUNK]
-        if waiting:
-            yield offset, bytes(waiting)
-
     async def store(self, access: Access, on_progress: OnProgress) -> Done:
         """Import the image as it arrives. Raises SheepError: no disk was created."""
+        received = 0
 
-        def moved(_: int) -> None:
-            on_progress(self.at, self.size)
+        async def receive() -> bytes:
+            nonlocal received
+            if received == self.size:
+                return b""
+            with trio.move_on_after(SILENT_S):
+                data = await self._pieces.receive()
+                received += len(data)
+                on_progress(received, self.size)
+                return data
+            raise SheepError(f"nothing more came for {SILENT_S / 60:g} minutes")
 
         try:
-            name = await check_new(access, self.name)
-            async with aclosing(self._received()) as pieces:
-                if self.format == "raw":
-                    done = await import_pieces(access, pieces, name, self.size, self.copies, moved)
-                else:
-                    with tempfile.TemporaryDirectory(dir=spool_directory()) as folder:
-                        path = os.path.join(folder, f"image.{self.format}")
-                        with open(path, "wb", buffering=0) as file:  # noqa: ASYNC230
-                            async for _, data in pieces:
-                                await spool(file.fileno(), folder, data)
-                                moved(len(data))
-                        done = await import_image(
-                            access, path, name, image_format=self.format, copies=self.copies
-                        )
+            done = await import_stream(
+                access, receive, self.file, self.name,
+                image_format=self.format, copies=self.copies, member=self.member,
+            )  # fmt: skip
         finally:
             self.is_over = True
             self._pieces.close()
-        return Done(f"imported {done.name} from {self.file}, {format_size(done.size)}")
+        return Done(f"imported {done.name} from {printable(self.file)}, {format_size(done.size)}")
 
 
 class Uploads:
@@ -145,7 +124,7 @@ class Uploads:
         """Start an upload and return its number. Raises UsageError.
 
         Args:
-            start: runs the import in the background (`Works.start`).
+            start: runs the import in the background (`Jobs.start`).
         """
         upload, number = Upload(user, form), next(self._numbers)
 

@@ -12,6 +12,7 @@ from typing import TypeAlias
 import trio
 
 from sheepfs.api.names import find_snapshot, find_vdi
+from sheepfs.api.text import note_lookalike
 from sheepfs.api.transfer.file_copy import CHUNK
 from sheepfs.callbacks import completion, read_bytes
 from sheepfs.cluster.abandoned import resync
@@ -125,6 +126,33 @@ class Access:
         await self._catalog.vdis.delete(found.name, keep_s=0)
         self._cluster.names_changed()
 
+    @asynccontextmanager
+    async def unlinked(self, name: str, volume: OpenVolume) -> AsyncIterator[None]:
+        """Keep an open VDI deleted for the block, like an unlinked open file.
+
+        If this process dies meanwhile, the VDI goes to the trash and expires there.
+        """
+        await volume.attach()
+        with trio.CancelScope(shield=True):
+            record = await self._catalog.vdis.delete(name, lives_on=True)
+        self._cluster.names_changed()
+        try:
+            yield
+        except BaseException:
+            # With its name back, the caller can delete it without the trash.
+            with trio.CancelScope(shield=True), suppress(SheepError):
+                await self._catalog.vdis.bring_back(record.id)
+            raise
+        else:
+            with trio.CancelScope(shield=True):
+                await self._catalog.vdis.bring_back(record.id)
+        finally:
+            self._cluster.names_changed()
+
+    async def names_in_use(self) -> list[str]:
+        """Return the names of all VDIs."""
+        return [name for name, _, _ in await self._catalog.vdis.all()]
+
     async def snapshot(self, name: str, tag: str, attributes: Mapping[str, str]) -> None:
         """Make a snapshot, even of a VDI that this access has open and attached."""
         found = await self.find(name)
@@ -172,6 +200,7 @@ async def check_new(access: Access, name: str) -> str:
     with suppress(VdiNotFoundError):
         found = await access.find(name)
         raise VdiExistsError(f"there is a VDI {found.name!r} already")
+    note_lookalike(name, await access.names_in_use())
     return name
 
 

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 import trio
 
 from sheepfs.api.feedback import Moved, note, progress
+from sheepfs.api.text import command, printable
 from sheepfs.api.transfer.access import (
     IN_FLIGHT,
     Access,
@@ -25,6 +26,7 @@ from sheepfs.api.transfer.access import (
     chunks,
 )
 from sheepfs.api.transfer.backup_stream import (
+    MAGIC,
     BackupError,
     BackupHeader,
     BackupReader,
@@ -36,7 +38,7 @@ from sheepfs.api.transfer.backup_stream import (
     pack,
 )
 from sheepfs.api.transfer.file_copy import CHUNK
-from sheepfs.api.transfer.foreign_files import (
+from sheepfs.api.transfer.files import (
     STREAM,
     check_stdout,
     check_target,
@@ -45,11 +47,13 @@ from sheepfs.api.transfer.foreign_files import (
     new_file,
     open_input,
     read_at,
+    read_some,
     read_stream,
     spool,
     spool_file,
     write_all,
 )
+from sheepfs.api.transfer.image_formats import FORMATS, HEAD, identify, shown
 from sheepfs.api.transfer.images import incoming, read_exactly
 from sheepfs.api.units import format_size
 from sheepfs.core.backend import OpenVolume
@@ -244,7 +248,6 @@ async def restore(access: Access, file: str, name: str, *, copies: int | None = 
             if seekable:
                 header, totals = await _verify(source, file)
             else:
-                note(f"{file} is a pipe: it is kept in {folder} until all of it is proven good")
                 header, totals = await _spool_and_verify(fd, source, folder, file)
             stream = _Verified(source, file, header, totals)
             if header.base_identity:
@@ -287,6 +290,8 @@ async def _reading(fd: int, file: str, title: str) -> AsyncIterator[AsyncIterato
         with _naming(file):
             with file_errors(file):
                 while data := await read_at(fd, offset, CHUNK):
+                    if not offset:
+                        _check_start(data)
                     offset += len(data)
                     # One part at a time: a few bytes may decompress to a lot of memory.
                     for part in reader.feed(data):
@@ -304,7 +309,15 @@ def _naming(file: str) -> Iterator[None]:
     try:
         yield
     except BackupError as error:
-        raise type(error)(f"{file}: {error}") from error
+        raise type(error)(f"{printable(file)}: {error}") from error
+
+
+def _check_start(data: bytes) -> None:
+    """Say what to do with a file that is known to be something else than a backup."""
+    if data.startswith(MAGIC) or (kind := identify(data[:HEAD])) == "raw":
+        return
+    advice = "unpack it first, or " if kind not in FORMATS else ""
+    raise BackupError(f"this is not a backup but {kind}: {advice}use `sheepctl vdi import`")
 
 
 async def _verify(fd: int, file: str) -> tuple[BackupHeader, Totals]:
@@ -323,12 +336,20 @@ async def _spool_and_verify(
 ) -> tuple[BackupHeader, Totals]:
     """Spool a pipe to a file; stop at the first error in the stream."""
     reader = BackupReader()
+
+    async def take(data: bytes) -> None:
+        for _ in reader.feed(data):
+            pass
+        await spool(target, folder, data)
+
     async with aclosing(read_stream(fd)) as stream:
         with _naming(file):
+            _check_start(data := await read_some(fd))
+            await take(data)
+            if data:
+                note(f"{file} is a pipe: it is kept in {folder} until all of it is proven good")
             async for data in stream:
-                for _ in reader.feed(data):
-                    pass
-                await spool(target, folder, data)
+                await take(data)
             reader.finish()
     return await _verify(target, file)
 
@@ -340,7 +361,7 @@ async def _restore_full(
     name = await check_new(access, name)
     copies = header.copies if copies is None else copies
     async with incoming(access, name, header.size, copies) as temporary:
-        async with access.open(temporary) as volume:
+        async with access.open(temporary) as volume, access.unlinked(temporary, volume):
             await stream.apply(volume, name)
         await access.snapshot(temporary, header.tag, {ORIGIN: header.identity})
     return _outcome(stream, name, "")
@@ -382,7 +403,7 @@ async def _restore_increment(access: Access, stream: _Verified, name: str) -> Re
 
 
 def _rollback(base: ImageInfo) -> str:
-    return f"sheepctl vdi rollback {base.name} {base.tag}"
+    return command("sheepctl vdi rollback", base.name, base.tag)
 
 
 async def _take_back(access: Access, base: ImageInfo, error: BaseException) -> None:
@@ -416,9 +437,10 @@ async def _find_base(access: Access, found: ImageInfo, header: BackupHeader) -> 
         )
     ]
     if not fitting:
+        wanted = shown(f"{header.name}@{header.base_tag}", 255)
         raise UsageError(
-            f"{found.name} has no snapshot that is {header.name}@{header.base_tag} (id"
-            f" {header.base_snapshot} of cluster {header.cluster}), on which this increment"
+            f"{found.name} has no snapshot that is {wanted} (id"
+            f" {header.base_snapshot} of cluster {shown(header.cluster)}), on which this increment"
             " builds: restore that backup first"
         )
     return max(fitting, key=lambda snapshot: snapshot.snapshot)

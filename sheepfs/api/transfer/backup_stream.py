@@ -32,6 +32,7 @@ from typing import Any, TypeAlias
 
 from xxhash import xxh3_64_intdigest, xxh3_128
 
+from sheepfs.api.text import printable
 from sheepfs.core.errors import MALFORMED, SheepError
 from sheepfs.core.geometry import MAX_VDI_SIZE, OBJECT_SIZE
 from sheepfs.core.wire import Buffer
@@ -379,5 +380,5 @@ def _parse_header(content: bytes) -> BackupHeader:
         if not 0 <= header.size <= MAX_VDI_SIZE:
             raise ValueError(f"size {header.size}")
     except MALFORMED as error:
-        raise BackupError(f"its header is not understood: {error}") from error
+        raise BackupError(f"its header is not understood: {printable(str(error))[:100]}") from error
     return header

@@ -42,9 +42,8 @@ class ReadError(OSError):
     """The source cannot be read."""
 
 
-def data_ranges(fd: int, size_bytes: int) -> Iterator[tuple[int, int]]:
+def data_ranges(fd: int, size_bytes: int, offset: int = 0) -> Iterator[tuple[int, int]]:
     """Yield the half-open ranges [start, end) of a file that may hold data, in order."""
-    offset = 0
     while offset < size_bytes:
         try:
             start = os.lseek(fd, offset, os.SEEK_DATA)

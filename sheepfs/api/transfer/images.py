@@ -1,17 +1,16 @@
-"""The implementation of `sheepctl vdi import|export|diff`."""
+"""Import, export and comparison of disks (docs/images.md)."""
 
 from __future__ import annotations
 
 import os
-import tempfile
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import aclosing, asynccontextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 
 import trio
 
-from sheepfs.api.feedback import Moved, progress
+from sheepfs.api.feedback import Moved, note, progress
 from sheepfs.api.transfer.access import (
     IN_FLIGHT,
     Access,
@@ -24,26 +23,29 @@ from sheepfs.api.transfer.access import (
     incoming_name,
     without_zeros,
 )
-from sheepfs.api.transfer.file_copy import data_ranges
-from sheepfs.api.transfer.foreign_files import (
-    FORMATS,
+from sheepfs.api.transfer.compression import compressor
+from sheepfs.api.transfer.files import (
     STREAM,
-    check_foreign,
+    absolute,
     check_stdout,
     check_target,
-    convert,
-    file_errors,
-    guess_format,
-    is_seekable,
     new_file,
-    open_input,
-    qemu_img,
-    read_at,
     read_stream,
-    spool_directory,
+    spool_file,
     write_all,
     write_at,
 )
+from sheepfs.api.transfer.image_formats import (
+    COMPRESSORS,
+    FORMATS,
+    decompressed_name,
+    kind_by_name,
+    shown,
+    suffix_of,
+)
+from sheepfs.api.transfer.image_reader import ImageReader, Input, Receive, open_image_file
+from sheepfs.api.transfer.qemu import require, write_image
+from sheepfs.api.transfer.sources import Piece as Piece
 from sheepfs.api.units import format_size
 from sheepfs.core.errors import HeldElsewhereError, SheepError, UsageError, VdiNotFoundError
 from sheepfs.core.names import check_copies, check_vdi_size, split_name
@@ -52,8 +54,7 @@ from sheepfs.tasks import in_order
 from sheepfs.volume.stored_image import Change
 
 _ZEROS = bytes(1 << 20)
-Piece = tuple[int, bytes]
-"""Offset and data."""
+Send = Callable[[Buffer], Awaitable[None]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,6 +65,8 @@ class Imported:
     size: int
     data: int
     """Bytes stored; zeros are skipped."""
+    format: str = "raw"
+    """Of the disk in the file."""
 
     def __str__(self) -> str:
         return f"Imported {self.name}: {format_size(self.size)}, {format_size(self.data)} of data"
@@ -78,6 +81,7 @@ class Exported:
     format: str
     size: int
     data: int
+    compression: str = ""
 
     def __str__(self) -> str:
         return (
@@ -142,56 +146,82 @@ async def incoming(access: Access, name: str, size: int, copies: int) -> AsyncIt
 
 
 async def import_image(
-    access: Access, file: str, name: str, *, image_format: str | None = None, copies: int = 3
+    access: Access,
+    file: str,
+    name: str,
+    *,
+    image_format: str | None = None,
+    copies: int = 3,
+    member: str | None = None,
 ) -> Imported:
-    """Create a VDI from a disk image.
+    """Create a VDI from a disk image, which may be compressed or in an archive.
 
     Args:
-        file: path, or `-` for standard input (raw only).
-        image_format: one of `FORMATS`; None: by the file's suffix.
+        file: path, or `-` for standard input.
+        image_format: one of `FORMATS`; None: by the contents. `raw`, like a name that ends with
+            `.raw`, takes the bytes as they are.
+        member: the disk to take from an archive that has several.
 
     Raises:
-        VdiExistsError, UsageError, SheepError: nothing was made.
+        VdiExistsError, UsageError, ImageError, SheepError: nothing was made.
     """
-    if image_format is not None and image_format not in FORMATS:
-        raise UsageError(f"format {image_format!r}: use one of {', '.join(FORMATS)}")
+    image_format = check_format(image_format)
     name = await check_new(access, name)
-    with open_input(file) as fd:
-        if file == STREAM and image_format not in (None, "raw"):
-            raise UsageError(f"{image_format} cannot be read from a pipe: give a file")
-        image_format = image_format or guess_format(file, fd)
-        if image_format == "raw":
-            return await _import_raw(access, fd, file, name, copies)
-    await check_foreign(file, image_format)
-    with tempfile.TemporaryDirectory(prefix="sheepctl-", dir=spool_directory()) as folder:
-        raw = os.path.join(folder, "image.raw")
-        try:
-            await convert(file, image_format, raw, "raw")
-        except SheepError as error:
-            raise SheepError(
-                f"{file} could not be made raw in {folder} (TMPDIR chooses where): {error}"
-            ) from error
-        with open_input(raw) as fd:
-            return await _import_raw(access, fd, file, name, copies)
+    async with open_image_file(file, image_format) as given:
+        return await _import(access, ImageReader(given, name, image_format, member), name, copies)
 
 
-async def _import_raw(access: Access, fd: int, file: str, name: str, copies: int) -> Imported:
-    size, total = 0, None
-    ranges: list[tuple[int, int]] | None = None
-    if is_seekable(fd):
-        size = os.lseek(fd, 0, os.SEEK_END)
-        with file_errors(file):
-            ranges = list(data_ranges(fd, size))
-        total = sum(end - start for start, end in ranges)
-    with progress(name, total) as moved:
-        async with _file_pieces(fd, file, ranges) as pieces:
-            return await import_pieces(access, pieces, name, size, copies, moved)
+async def import_stream(
+    access: Access,
+    receive: Receive,
+    file: str,
+    name: str,
+    *,
+    image_format: str | None = None,
+    copies: int = 3,
+    member: str | None = None,
+) -> Imported:
+    """Like `import_image`, for bytes that come from elsewhere; no file of this host is read.
+
+    Args:
+        receive: returns the next bytes; empty at the end.
+        file: the name that the sender gave them.
+    """
+    image_format = check_format(image_format)
+    name = await check_new(access, name)
+    reader = ImageReader(Input(shown(file, 255), receive), name, image_format, member)
+    return await _import(access, reader, name, copies)
+
+
+def check_format(image_format: str | None) -> str | None:
+    """Return the name in `FORMATS` for a typed one: `VPC` is `vhd`. Raises UsageError."""
+    if image_format is None:
+        return None
+    if (known := kind_by_name(f"disk.{image_format}")) not in FORMATS:
+        raise UsageError(f"format {shown(image_format)!r}: use one of {', '.join(FORMATS)}")
+    return known
+
+
+async def _import(access: Access, reader: ImageReader, name: str, copies: int) -> Imported:
+    check_copies(copies)
+    async with aclosing(reader.pieces()) as pieces:
+        # Most wrong files are refused here, before the cluster is changed.
+        first = await anext(pieces)
+
+        async def all_pieces() -> AsyncGenerator[Piece]:
+            yield first
+            async for piece in pieces:
+                yield piece
+
+        async with aclosing(all_pieces()) as again:
+            done = await import_pieces(access, again, name, 0, copies, lambda _count: None)
+    return replace(done, format=reader.format)
 
 
 async def import_pieces(
     access: Access, pieces: AsyncIterator[Piece], name: str, size: int, copies: int, moved: Moved
 ) -> Imported:
-    """Create a VDI from pieces that arrive in order; holes may be left out.
+    """Create a VDI from pieces that do not overlap; holes may be left out.
 
     Args:
         size: of the VDI, in bytes; it grows if more data arrives.
@@ -202,11 +232,13 @@ async def import_pieces(
     async with (
         incoming(access, name, size, copies) as temporary,
         access.open(temporary) as volume,
+        access.unlinked(temporary, volume),
     ):
         writer = VolumeWriter(volume, name)
         stored = end = 0
         async for offset, data in pieces:
-            end = offset + len(data)
+            end = max(end, offset + len(data))
+            check_vdi_size(end)
             for start, part in without_zeros(offset, data):
                 await writer.write(start, part)
                 stored += len(part)
@@ -214,45 +246,9 @@ async def import_pieces(
         await writer.settle()
         if end > size:
             size = end
-            check_vdi_size(size)
             await volume.resize(size)
         await writer.flush()
     return Imported(name, size, stored)
-
-
-@asynccontextmanager
-async def _file_pieces(
-    fd: int, file: str, ranges: list[tuple[int, int]] | None
-) -> AsyncIterator[AsyncIterator[Piece]]:
-    """Read ranges of a file ahead, or a pipe (`ranges` None) as it comes."""
-    if ranges is None:
-        async with aclosing(_stream_pieces(fd)) as stream:
-            yield stream
-        return
-
-    async def read(place: tuple[int, int]) -> Piece:
-        start, end = place
-        with file_errors(file):
-            data = await read_at(fd, start, end - start)
-        if len(data) != end - start:
-            raise SheepError(f"{file} became shorter while it was read")
-        return start, data
-
-    async def places() -> AsyncGenerator[tuple[int, int]]:
-        for start, end in ranges:
-            for piece in chunks(start, end):
-                yield piece
-
-    async with in_order(read, places(), IN_FLIGHT) as pieces:
-        yield pieces
-
-
-async def _stream_pieces(fd: int) -> AsyncGenerator[Piece]:
-    offset = 0
-    async with aclosing(read_stream(fd)) as stream:
-        async for data in stream:
-            yield offset, data
-            offset += len(data)
 
 
 # -- export ---------------------------------------------------------------------------------
@@ -263,17 +259,17 @@ async def export_image(
 ) -> Exported:
     """Write a snapshot, or a VDI that nobody uses, to a file or to standard output (`-`, raw).
 
-    The file appears under its name when it is complete and durable.
+    The file appears under its name when it is complete and durable. Its suffixes choose the format
+    and the compressor: `vm1.qcow2`, `vm1.img.zst`, `vm1.vmdk.gz`.
+
+    Args:
+        image_format: one of `FORMATS`, in place of the one that the name says.
 
     Raises:
         HeldElsewhereError: the VDI is in use; a snapshot of it can be exported.
         VdiNotFoundError, UsageError, SheepError: no file was made.
     """
-    if image_format is None:
-        suffix = os.path.splitext(file)[1].lstrip(".").lower()
-        image_format = suffix if suffix in FORMATS else "raw"
-    if image_format not in FORMATS:
-        raise UsageError(f"format {image_format!r}: use one of {', '.join(FORMATS)}")
+    image_format = _export_format(file, check_format(image_format))
     if file == STREAM:
         if image_format != "raw":
             raise UsageError(f"{image_format} cannot be written to a pipe: give a file")
@@ -281,7 +277,7 @@ async def export_image(
     else:
         check_target(file, force)
         if image_format != "raw":
-            await qemu_img("--version")
+            require("qemu-nbd")
     name, tag = split_name(source)
     found = await access.find(name, tag)
     if tag:
@@ -289,6 +285,19 @@ async def export_image(
         return await _export(image, found, file, image_format)
     async with held(access, found) as volume:
         return await _export(volume, found, file, image_format)
+
+
+def _export_format(file: str, chosen: str | None) -> str:
+    inner = decompressed_name(file)
+    named = kind_by_name(inner)
+    if chosen is None and named not in ("", *FORMATS):
+        raise UsageError(
+            f"{shown(file, 255)}: .{suffix_of(inner)} cannot be written; use .qcow2, .vmdk, .raw"
+            " or .raw.gz, for example"
+        )
+    if chosen and named not in ("", chosen):
+        note(f"{shown(file, 255)} is written as {chosen}, although its name says {named}")
+    return chosen or named or "raw"
 
 
 @asynccontextmanager
@@ -307,19 +316,49 @@ async def held(access: Access, found: ImageInfo) -> AsyncIterator[OpenImage]:
 
 
 async def _export(image: Readable, found: ImageInfo, file: str, image_format: str) -> Exported:
+    compression = kind if (kind := kind_by_name(file)) in COMPRESSORS else ""
     with progress(str(found), found.allocated or None) as moved:
         if file == STREAM:
             data = await send_image(image, partial(write_all, check_stdout()), moved)
         else:
-            async with new_file(file) as (fd, temporary):
-                if image_format == "raw":
-                    data = await _export_raw(image, fd, moved)
+            async with new_file(file) as (fd, _):
+                if compression:
+                    async with _compressing(fd, compression) as send:
+                        data = await _send_as(image, send, file, image_format, moved)
                 else:
-                    folder, base = os.path.split(temporary)
-                    with tempfile.NamedTemporaryFile(dir=folder, prefix=base + ".") as raw:
-                        data = await _export_raw(image, raw.fileno(), moved)
-                        await convert(raw.name, "raw", temporary, image_format)
-    return Exported(str(found), file, image_format, image.size, data)
+                    data = await _write_as(image, fd, file, image_format, moved)
+    return Exported(str(found), file, image_format, image.size, data, compression)
+
+
+@asynccontextmanager
+async def _compressing(fd: int, kind: str) -> AsyncIterator[Send]:
+    stream = compressor(kind)
+
+    async def send(data: Buffer) -> None:
+        await write_all(fd, await trio.to_thread.run_sync(stream.compress, data))
+
+    yield send
+    await write_all(fd, await trio.to_thread.run_sync(stream.flush))
+
+
+async def _send_as(image: Readable, send: Send, file: str, image_format: str, moved: Moved) -> int:
+    if image_format == "raw":
+        return await send_image(image, send, moved)
+    # The other formats cannot be written from start to end.
+    with spool_file(os.path.dirname(absolute(file))) as (fd, _):
+        stored = await _write_as(image, fd, decompressed_name(file), image_format, moved)
+        async with aclosing(read_stream(fd)) as stream:
+            async for data in stream:
+                await send(data)
+    return stored
+
+
+async def _write_as(image: Readable, fd: int, file: str, image_format: str, moved: Moved) -> int:
+    if image_format == "raw":
+        os.ftruncate(fd, image.size)
+        return await _write_data(image, partial(write_at, fd), moved)
+    async with write_image(fd, file, image_format, image.size) as disk:
+        return await _write_data(image, disk.write, moved)
 
 
 @asynccontextmanager
@@ -347,21 +386,20 @@ async def read_exactly(image: Readable, start: int, end: int) -> bytes:
     return data
 
 
-async def _export_raw(image: Readable, fd: int, moved: Moved) -> int:
-    os.ftruncate(fd, image.size)
+async def _write_data(
+    image: Readable, write: Callable[[int, bytes], Awaitable[None]], moved: Moved
+) -> int:
     stored = 0
     async with image_pieces(image) as pieces:
         async for offset, data in pieces:
             for start, part in without_zeros(offset, data):
-                await write_at(fd, start, part)
+                await write(start, part)
                 stored += len(part)
             moved(len(data))
     return stored
 
 
-async def send_image(
-    image: Readable, send: Callable[[Buffer], Awaitable[None]], moved: Moved
-) -> int:
+async def send_image(image: Readable, send: Send, moved: Moved) -> int:
     """Send all bytes of an image in order, holes as zeros. Returns how many were data."""
     position = stored = 0
 

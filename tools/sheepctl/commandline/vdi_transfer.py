@@ -14,7 +14,7 @@ from sheepctl.commandline.command import (
 
 COPIES = Argument("--copies", metavar="N", type=int, default=3, help="1 to 5 (default 3)")
 FORMAT = Argument(
-    "--format", metavar="FORMAT", help="raw, qcow2, vmdk, vdi or vhdx (default: by the suffix)"
+    "--format", metavar="FORMAT", help="raw, qcow2, vmdk, vdi, vhdx, vhd, qcow, qed or parallels"
 )
 NEW_FILE = Argument("file", metavar="FILE", help="the new file, or - (stdout)", completer=files)
 FORCE = flag("--force", "replace FILE if it exists")
@@ -26,14 +26,18 @@ COMMANDS = (
         Make a VDI from a disk image.
 
           sheepctl vdi import debian-12.qcow2 vm1
-          zcat disk.img.gz | sheepctl vdi import - vm1
+          sheepctl vdi import appliance.ova vm2 --member disk2.vmdk
+          ssh other cat disk.img.xz | sheepctl vdi import - vm3
 
-        Zeros take no space. Formats other than raw need qemu-img. If the import
-        fails, nothing is left behind.
+        The contents decide the format, also inside gzip, xz, bzip2, zstd, lz4,
+        tar, zip and OVA. With --format raw or a name that ends with .raw, the
+        bytes are taken as they are: use that for a disk that a guest wrote.
+        Zeros take no space. If the import fails, nothing is left behind.
         """,
-        Argument("file", metavar="FILE", help="a disk image, or - (stdin, raw)", completer=files),
+        Argument("file", metavar="FILE", help="a disk image, or - (stdin)", completer=files),
         Argument("name", metavar="NAME"),
         FORMAT,
+        Argument("--member", metavar="NAME", help="which disk, if an archive has several"),
         COPIES,
         module="vdi_transfer",
     ),
@@ -43,9 +47,11 @@ COMMANDS = (
         Write a VDI or a snapshot to a disk image.
 
           sheepctl vdi export vm1@daily vm1.qcow2
-          sheepctl vdi export vm1@daily - | gzip > vm1.img.gz
+          sheepctl vdi export vm1@daily vm1.raw.zst
 
-        Holes stay holes. A VDI in use is refused: export a snapshot of it.
+        The name decides the format and the compressor (.gz, .xz, .bz2, .zst,
+        .lz4); standard output gets raw. Holes stay holes. A VDI in use is
+        refused: export a snapshot of it.
         """,
         vdi_or_snapshot(),
         NEW_FILE,

@@ -15,7 +15,7 @@ from sheepfs.api.session import open_cluster
 from sheepfs.api.text import printable
 from sheepfs.api.transfer.access import Access
 from sheepfs.api.transfer.backup import BackedUp, Restored, backup, restore
-from sheepfs.api.transfer.foreign_files import STREAM
+from sheepfs.api.transfer.files import STREAM
 from sheepfs.api.transfer.images import (
     Differences,
     Exported,
@@ -30,7 +30,8 @@ Outcome: TypeAlias = Imported | Exported | BackedUp | Restored | Differences
 
 
 async def vdi_import(arguments: Namespace) -> int:
-    work = partial(import_image, image_format=arguments.format, copies=arguments.copies)
+    how = {"copies": arguments.copies, "member": getattr(arguments, "member", None)}
+    work = partial(import_image, image_format=arguments.format, **how)
     return await _run(arguments, work, arguments.file, arguments.name)
 
 
