@@ -20,11 +20,12 @@ from benchmarks.fio_jobs import JOBS, MIB, Result, command, evaluate, in_use, la
 from sheepfs.api.units import parse_size
 from sheepfs.core.errors import UsageError
 
+SUBCOMMANDS = ("recovery", "growth", "programs", "limits", "footprint", "images")
 EPILOG = (
     "`tools/bench recovery` measures recovery, on a cluster of its own, `tools/bench growth` what"
     " very many objects cost, `tools/bench programs` qemu-img, PostgreSQL and several disks at"
     " once, `tools/bench footprint` idle processor time and peak memory, `tools/bench limits` what"
-    " FUSE and the disk allow: see their --help."
+    " FUSE and the disk allow, `tools/bench images` the memory of an import: see their --help."
 )
 
 
@@ -57,7 +58,7 @@ def table(results: Sequence[Result]) -> str:
 
 def main() -> int:
     """Entry point."""
-    if sys.argv[1:2] in (["recovery"], ["growth"], ["programs"], ["limits"], ["footprint"]):
+    if sys.argv[1:] and sys.argv[1] in SUBCOMMANDS:
         return int(import_module(f"benchmarks.bench_{sys.argv.pop(1)}").main())
     parser = argparse.ArgumentParser(prog="tools/bench", description=__doc__, epilog=EPILOG)
     parser.add_argument("file", type=Path, help="the file to measure; ITS CONTENT IS OVERWRITTEN")
