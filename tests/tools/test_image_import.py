@@ -208,7 +208,7 @@ REFUSED = {
     "escape.qcow2": (r"qemu-img create -qf qcow2 -ub $'\e[2J' -F raw $F 1M", r"\x1b[2J"),
     "data.qcow2": ("qemu-img create -qf qcow2 -o data_file=e $F 1M", "another file"),
     "v-s001.vmdk": ("vmdk twoGbMaxExtentSparse", "give its descriptor"),
-    "path.tar": ("descriptor 'RW 1 FLAT \"../d\" 0' >v; tar cf $F v", "another directory"),
+    "path.tar": ("descriptor 'RW 1 FLAT \"../d\" 0' >v.vmdk; tar cf $F v.*", "another directory"),
     "link.tar": ("ln -s d disk.raw; tar cf $F disk.raw", "no regular file"),
     "link.zip": ("ln -s d disk.raw; zip -qy $F disk.raw", "no regular file"),
     "extent.tar": ("halves; ln -sf d v-f002.vmdk; tar cf $F v*", "not in the archive"),

@@ -15,6 +15,7 @@ import trio
 
 from fakes.memory_access import MemoryAccess
 from fakes.memory_backend import MemoryCluster, MemoryVolume, memory_namespace
+from sheepfs.api.feedback import SHOW_NOTE
 from sheepfs.api.transfer import files as transfer_files
 from sheepfs.api.transfer.backup import ORIGIN, backup, restore
 from sheepfs.api.transfer.backup_stream import AlteredError, BackupError, TruncatedError
@@ -250,9 +251,11 @@ async def test_an_increment_that_fails_leaves_the_vdi_as_its_base(
 
 
 async def test_a_pipe_is_kept_until_it_is_proven_good(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("TMPDIR", str(tmp_path))
+    notes: list[str] = []
+    SHOW_NOTE.set(notes.append)
     async with clusters() as (source, target):
         full, _ = await write_both(source, tmp_path)
         for command, problem in (("cat", None), ("head -c 1000000", TruncatedError)):
@@ -265,7 +268,7 @@ async def test_a_pipe_is_kept_until_it_is_proven_good(
                         await restore(target, "-", "second")
                 else:
                     await restore(target, "-", "copy")
-            assert str(tmp_path) in capsys.readouterr().err
+            assert str(tmp_path) in notes.pop()
         assert target.contents("copy") == await snapshot_contents(source, "vm1", "a")
         assert target.names == ["copy.raw"]
         assert sorted(os.listdir(tmp_path)) == ["full", "increment"]

@@ -67,9 +67,16 @@ class ImageInfo:
 
 
 class Access:
-    """The cluster operations that import, export, backup and restore need, for one command."""
+    """The cluster operations that import, export, backup and restore need, for one command.
 
-    def __init__(self, cluster: Cluster) -> None:
+    Args:
+        exact_names: `vm1` never means `vm1.raw`.
+    """
+
+    exact_names = False
+
+    def __init__(self, cluster: Cluster, *, exact_names: bool = False) -> None:
+        self.exact_names = exact_names
         self._cluster = cluster
         self._catalog = cluster.catalog
         self.cluster = cluster.router.map.cluster
@@ -77,9 +84,14 @@ class Access:
 
     async def find(self, name: str, tag: str = "") -> ImageInfo:
         """Find by the name as given (`vm1` or `vm1.raw`). Raises VdiNotFoundError."""
+        if tag and self.exact_names:
+            return _found(await self._catalog.snapshots.get(name, tag))
         if tag:
             return _found(await find_snapshot(self._catalog, f"{name}@{tag}"))
-        name, record = await find_vdi(self._catalog, name)
+        if self.exact_names:
+            record, _ = await self._catalog.vdis.get(name)
+        else:
+            name, record = await find_vdi(self._catalog, name)
         return ImageInfo(
             name, "", record.id, 0, record.size, record.copies, record.allocated, record.created,
             record.attributes,
@@ -195,7 +207,7 @@ async def check_new(access: Access, name: str) -> str:
         VdiExistsError: there is one already.
         UsageError: the name is invalid.
     """
-    name = full_name(name)
+    name = name if access.exact_names else full_name(name)
     check_vdi_name(name)
     with suppress(VdiNotFoundError):
         found = await access.find(name)

@@ -33,7 +33,7 @@ from typing import Any, TypeAlias
 from xxhash import xxh3_64_intdigest, xxh3_128
 
 from sheepfs.api.text import printable
-from sheepfs.core.errors import MALFORMED, SheepError
+from sheepfs.core.errors import MALFORMED, ErrorCode, SheepError
 from sheepfs.core.geometry import MAX_VDI_SIZE, OBJECT_SIZE
 from sheepfs.core.wire import Buffer
 
@@ -59,6 +59,8 @@ class _Kind(IntEnum):
 
 class BackupError(SheepError):
     """A backup cannot be used; the text says why and where."""
+
+    code = ErrorCode.CORRUPT
 
 
 class TruncatedError(BackupError):

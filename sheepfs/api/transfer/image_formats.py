@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 from sheepfs.api.text import printable
 from sheepfs.api.transfer.backup_stream import MAGIC as BACKUP_MAGIC
-from sheepfs.core.errors import SheepError, UsageError
+from sheepfs.core.errors import ErrorCode, SheepError, UsageError
 
 SECTOR = 512
 HEAD = 64 << 10
@@ -82,6 +82,8 @@ _EXTENT = re.compile(r'\w+\s+(\d{1,18})\s+(\w+)(?:\s+"([^"]+)"(?:\s+(\d{1,18}))?
 
 class ImageError(SheepError):
     """An image is truncated, damaged or no disk at all."""
+
+    code = ErrorCode.CORRUPT
 
 
 def shown(text: str, most: int = 80) -> str:

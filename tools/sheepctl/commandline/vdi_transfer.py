@@ -18,6 +18,7 @@ FORMAT = Argument(
 )
 NEW_FILE = Argument("file", metavar="FILE", help="the new file, or - (stdout)", completer=files)
 FORCE = flag("--force", "replace FILE if it exists")
+EXACT = flag("--exact", "names are exact: never add .raw")
 
 COMMANDS = (
     Command(
@@ -39,6 +40,7 @@ COMMANDS = (
         FORMAT,
         Argument("--member", metavar="NAME", help="which disk, if an archive has several"),
         COPIES,
+        EXACT,
         module="vdi_transfer",
     ),
     Command(
@@ -57,6 +59,7 @@ COMMANDS = (
         NEW_FILE,
         FORMAT,
         FORCE,
+        EXACT,
         module="vdi_transfer",
     ),
     Command(
@@ -76,6 +79,7 @@ COMMANDS = (
         Argument("--since", metavar="VDI@TAG", help="an older snapshot that the other side has"),
         flag("--compress", "compress the data a little"),
         FORCE,
+        EXACT,
         module="vdi_transfer",
     ),
     Command(
@@ -94,6 +98,7 @@ COMMANDS = (
         Argument("file", metavar="FILE", help="a backup, or - (stdin)", completer=files),
         vdi(),
         Argument("--copies", metavar="N", type=int, help="of a new VDI (default: as before)"),
+        EXACT,
         module="vdi_transfer",
     ),
     Command(
@@ -108,6 +113,7 @@ COMMANDS = (
         """,
         vdi_or_snapshot("older"),
         vdi_or_snapshot("newer"),
+        EXACT,
         module="vdi_transfer",
     ),
 )

@@ -58,7 +58,8 @@ async def vdi_diff(arguments: Namespace) -> int:
 async def _run(arguments: Namespace, work: Callable[..., Awaitable[Outcome]], *names: str) -> int:
     """Call `work` with the cluster and the VDI and file names; print the outcome."""
     async with open_cluster(arguments) as cluster:
-        outcome = await work(Access(cluster), *names)
+        access = Access(cluster, exact_names=getattr(arguments, "exact", False))
+        outcome = await work(access, *names)
     return report(outcome, arguments.json)
 
 
