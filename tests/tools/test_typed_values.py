@@ -6,12 +6,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from fakes.snapshot_taker import KEYS
 from sheepctl.commandline.parser import build_parser
 from sheepfs.api import units
 from sheepfs.api.feedback import SHOW_NOTE
 from sheepfs.api.text import moment, time_of_day
 from sheepfs.core.errors import UsageError
-from sheepfs.core.records import SnapshotRecord
+from sheepfs.core.records import NameRecord, SnapshotRecord
 
 SEEDED = settings(derandomize=True, max_examples=300, deadline=None)
 NOW = 1_800_000_000.0
@@ -189,12 +190,15 @@ def test_whatever_is_stored_can_be_printed(value):
 
 
 @pytest.mark.parametrize("end", ["8.64e+18", "Infinity"])
-def test_a_lock_without_end_that_was_stored_still_holds_and_can_be_shown(end):
-    stored = SnapshotRecord(1, 2, G, 3, 4, 4, locked_until=7.0).encode()
-    record = SnapshotRecord.decode(stored.replace(b"7.0", end.encode()))
-    assert record.lock.holds(NOW)
-    assert moment(record.lock.until).startswith("9999-12-")
-    assert json.dumps(record.content(), allow_nan=False)
+def test_a_lock_without_end_that_was_stored_still_holds_and_can_be_shown(end, sheepctl):
+    vdi = sheepctl.good("vdi create vm1 1G --json").json["id"]
+    stored = SnapshotRecord(99, vdi, G, 3, 4, 4, locked_until=7.0).encode()
+    sheepctl.put(KEYS.snapshot(vdi, "t"), stored.replace(b"7.0", end.encode()))
+    sheepctl.put(KEYS.vdi_name(vdi), NameRecord("vm1.raw").encode())
+    assert "until 9999-12-" in sheepctl.good("snapshot list").out
+    assert "Infinity" not in sheepctl.good("snapshot list --json").out
+    assert "locked until 9999-12-" in sheepctl.bad(1, "snapshot delete vm1@t")
+    assert "1000 years" in sheepctl.bad(2, "snapshot protect vm1@t --for 99999999999999d")
 
 
 def test_sheepctl_reads_numbers_and_times_with_this_parser(capsys):
