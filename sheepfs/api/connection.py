@@ -39,6 +39,9 @@ _numbers = itertools.count(1)
 _identity_lock = threading.Lock()
 _identities: list[Path | None] = []
 """Of each open connection."""
+_inherited: list[Path | None] = []
+"""Of those that were open when this process was forked."""
+os.register_at_fork(after_in_child=lambda: _inherited.extend(_identities))
 
 
 @asynccontextmanager
@@ -54,6 +57,9 @@ async def connect_async(
         UnreachableError: etcd does not answer.
         UsageError: there is no such cluster, or a setting is wrong.
     """
+    if _inherited:
+        # gRPC's threads did not come along, and calls to etcd would hang.
+        raise UsageError("this process was forked while a connection was open: use `spawn`")
     etcd, cluster = find_cluster(etcd, cluster)
     check_cluster_name(cluster)
     directory = find_identity(None if identity is None else os.fspath(identity))

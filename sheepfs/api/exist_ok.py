@@ -43,10 +43,13 @@ def check_same(
     """Raise ConflictError unless what exists is as requested; None: anything will do.
 
     Attributes that were added since do not count.
+
+    Args:
+        origin: the id of a clone's source; 0: it is no clone.
     """
     differences = []
-    if origin is not None and found.record.attributes.get(ORIGIN) != str(origin):
-        differences.append("it is not a clone of that source")
+    if origin is not None and found.record.attributes.get(ORIGIN, "0") != str(origin):
+        differences.append("it is not a clone of that source" if origin else "it is a clone")
     for name, wanted in fields.items():
         if wanted not in (None, there := getattr(found, name)):
             form = "o" if name == "mode" else "d"

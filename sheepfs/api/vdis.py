@@ -175,7 +175,7 @@ async def create(
     async def find() -> VdiInfo:
         found = await get(client, name)
         wanted = {"size": size, "copies": copies, "mode": mode}
-        check_same(found, attributes, origin=None, **wanted)
+        check_same(found, attributes, origin=0, **wanted)
         return found
 
     return await make_or_find(make, find, exist_ok)

@@ -95,7 +95,8 @@ def test_without_shrink_a_disk_that_others_grow_meanwhile_is_not_cut(
     monkeypatch.setattr(session, "open_cluster", open_cluster)
     sheepctl.good("vdi resize vm1 2G")
     sheepctl.good("vdi resize vm1 1M --shrink")
-    assert done == [("grow", vm1, 2 << 30), ("resize", vm1, 1 << 20)]
+    sheepctl.good("vdi resize vm1 +2G")
+    assert done == [("grow", vm1, 2 << 30), ("resize", vm1, 1 << 20), ("grow", vm1, 3 << 30)]
 
 
 def test_deleted_vdi_comes_back_from_the_trash(sheepctl: Bench) -> None:
