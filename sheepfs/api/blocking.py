@@ -210,12 +210,18 @@ class Connection:
     # -- files --------------------------------------------------------------------------------
 
     def import_image(
-        self, file: File, name: str, *, image_format: str | None = None, copies: int = 3
+        self,
+        file: File,
+        name: str,
+        *,
+        image_format: str | None = None,
+        copies: int = DEFAULT_COPIES,
+        member: str | None = None,
     ) -> Imported:
         """Create a disk from an image file, as `sheepctl vdi import` does."""
         from sheepfs.api.transfer.images import import_image
 
-        work = partial(import_image, image_format=image_format, copies=copies)
+        work = partial(import_image, image_format=image_format, copies=copies, member=member)
         return self._run(_transfer, work, os.fspath(file), name)
 
     def restore_backup(self, file: File, name: str, *, copies: int | None = None) -> Restored:
@@ -449,4 +455,4 @@ async def _transfer(client: Client, work: Callable[..., Awaitable[_T]], *names: 
 
     async with client.connect() as cluster:
         cluster.names_changed()
-        return await work(Access(cluster), *names)
+        return await work(Access(cluster, exact_names=True), *names)

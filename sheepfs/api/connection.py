@@ -30,6 +30,7 @@ from sheepfs.tasks import plain_errors
 
 if TYPE_CHECKING:
     from sheepfs.cluster.cluster import Cluster
+    from sheepfs.identity.credentials import Identity
 
 log = logging.getLogger(__name__)
 
@@ -39,8 +40,10 @@ _numbers = itertools.count(1)
 _identity_lock = threading.Lock()
 _identities: list[Path | None] = []
 """Of each open connection."""
+_before: list[Identity | None] = []
+"""What the process used before the first of them."""
 _inherited: list[Path | None] = []
-"""Of those that were open when this process was forked."""
+"""Of the connections that were open when this process was forked."""
 os.register_at_fork(after_in_child=lambda: _inherited.extend(_identities))
 
 
@@ -100,6 +103,7 @@ def _using(directory: Path | None) -> Iterator[None]:
                 " all that are open at once use the same"
             )
         if not _identities:
+            _before[:] = [TCP.identity]
             TCP.use_identity(directory)
         _identities.append(directory)
     try:
@@ -107,8 +111,8 @@ def _using(directory: Path | None) -> Iterator[None]:
     finally:
         with _identity_lock:
             _identities.pop()
-            if directory and not _identities:
-                TCP.identity = None
+            if not _identities:
+                TCP.identity = _before.pop()
 
 
 class _Daemons:

@@ -41,6 +41,7 @@ REQUEST_BYTES = 1 << 20
 IN_FLIGHT = 8
 
 _writers: set[Volume] = set()
+"""The volumes that a file writes to; those of one connection share their lock in etcd."""
 
 
 @asynccontextmanager
@@ -120,9 +121,12 @@ class OpenVdi:
     async def size(self) -> int:
         """Return its size; a reader learns of changes that other hosts have flushed."""
         async with self._call("read"):
-            if self._held is None and isinstance(self._volume, Volume):
-                await self._volume.revalidate()
+            await self._learn_size()
             return self._volume.size
+
+    async def _learn_size(self) -> None:
+        if self._held is None and isinstance(self._volume, Volume):
+            await self._volume.revalidate()
 
     async def read(self, offset: int, length: int) -> bytes:
         """Read; fewer bytes only at the end of the disk. Raises SheepError."""
@@ -138,6 +142,8 @@ class OpenVdi:
             self._volume.read(begin, end - begin, read)
 
         async with self._call("read"):
+            if offset + length > self._volume.size:
+                await self._learn_size()
             await self._in_pieces(start, offset, min(offset + length, self._volume.size))
         return b"".join(parts[begin] for begin in sorted(parts))
 

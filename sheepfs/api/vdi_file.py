@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import operator
 import os
+import sys
 import threading
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
@@ -126,10 +127,18 @@ class VdiFile(io.BufferedIOBase):
         """Read up to `size` bytes."""
         return self.read(READ_AHEAD_BYTES if size < 0 else size)
 
-    def peek(self, size: int = 0, /) -> bytes:
-        """Return the next bytes, and keep the position."""
+    def readline(self, size: int | None = -1, /) -> bytes:
+        """Read up to a newline, `size` bytes or the end."""
+        line, most = bytearray(), sys.maxsize if size is None or size < 0 else size
         with self._turn():
-            return self._read(max(size, READ_AHEAD_BYTES))
+            while not line.endswith(b"\n"):
+                data = self._read(min(READ_AHEAD_BYTES, most - len(line)))
+                if not data:
+                    break
+                data = data[: data.find(b"\n") + 1] or data
+                self._position += len(data)
+                line += data
+        return bytes(line)
 
     def readinto(self, buffer: WriteableBuffer, /) -> int:
         """Fill a buffer, as `read` does; return the number of bytes."""

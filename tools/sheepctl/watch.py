@@ -8,6 +8,7 @@ from typing import TypeVar
 
 import trio
 
+from sheepctl.output import complain
 from sheepfs.core.errors import SheepError, UsageError
 from sheepfs.tasks import first_error
 
@@ -48,4 +49,4 @@ async def _next(interval_s: float, look: Callable[[], Awaitable[Shown]]) -> Show
         except* UsageError:
             raise
         except* SheepError as group:
-            print(f"sheepctl: {first_error(group)}; trying again", file=sys.stderr, flush=True)
+            complain(f"{first_error(group)}; trying again")
