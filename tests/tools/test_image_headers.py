@@ -63,7 +63,7 @@ def test_a_real_image_is_recognised_and_passes(image):
 @given(st.data())
 def test_every_proper_prefix_of_an_image_is_truncated(image, draw):
     kind, data = image
-    end = 3 << 20 if kind == "vhdx" else len(data)  # QEMU checks the data blocks of a VHDX.
+    end = len(data.rstrip(b"\0")) if kind == "vhdx" else len(data)  # Its last block is padded.
     cut = draw.draw(st.integers(1, end) | st.integers(1, 4096))
     with pytest.raises(ImageError, match=r"^truncated"):
         check(kind, data, end - cut)
@@ -85,6 +85,17 @@ def test_a_damaged_header_passes_or_is_refused_in_one_short_line(image, changes)
         return
     assert text.isprintable()
     assert len(text) < 200
+
+
+def test_a_vmdk_footer_cannot_hide_a_header_that_opens_other_files():
+    def header(sectors, directory):
+        fields = (b"KDMV", 1, 0, sectors, 128, 1, 1, 512, directory, 0)
+        return struct.pack("<4sIIQQQQI8xQQ", *fields).ljust(512, b"\0")
+
+    rest = bytes(1024) + header(128, 2) + bytes(512)
+    check("vmdk", header(128, 2**64 - 1) + rest)
+    with pytest.raises(ImageError, match="header is invalid"):
+        check("vmdk", header(0, 2**64 - 1) + rest)
 
 
 @seeded

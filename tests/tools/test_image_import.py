@@ -89,6 +89,7 @@ IMAGES = {
     "halves.tar": "sparse_halves; tar -b1 -cf $F v.vmdk v-s*",
 }  # fmt: skip
 PADDING = {"stream.vmdk": 65536, "preallocated.qcow2": 65536, "qcow2.img": 512, "zstd.qcow2": 512}
+PADDING["d.vhdx"] = MIB
 """Bytes at the end of a file that nothing depends on."""
 
 
@@ -304,6 +305,28 @@ async def test_a_sparse_tar_member_beyond_8_gib_has_its_size(tmp_path):
         done = await from_file(access, tmp_path / "a.tgz")
         assert (done.size, done.data) == (10 << 30, 512)
         assert access.vdi("vm").get(9 << 30, 512) == b"x" * 512
+
+
+@both_ways
+async def test_a_vmdk_with_its_tables_at_the_end_as_vmware_writes_it(make, how):
+    path = make("stream.vmdk", IMAGES["stream.vmdk"])
+    data = path.read_bytes()
+    footer = struct.pack("<QII496x", 1, 0, 3) + data[:512] + bytes(512)
+    path.write_bytes(data[:56] + b"\xff" * 8 + data[64:] + footer)
+    assert await imported(how, path) == DISK
+    assert await imported(how, make("vm.ova", "tar cf $F stream.vmdk")) == DISK
+    os.truncate(path, len(data))
+    assert "footer is missing" in await refusal(how, path)
+
+
+async def test_the_last_block_of_a_large_vhdx_is_checked(make):
+    recipe = "truncate -s 5G d; printf x | dd of=d bs=1 seek=$((5*2**30-1)) status=none; "
+    path = make("large.vhdx", recipe + IMAGES["d.vhdx"] + ",block_state_zero=on")
+    async with cluster() as access:
+        assert (await from_file(access, path)).size == 5 << 30
+        assert access.vdi("vm").get((5 << 30) - 1, 1) == b"x"
+    os.truncate(path, path.stat().st_size - 4096)
+    assert "truncated" in await refusal(from_file, path)
 
 
 def children():

@@ -22,10 +22,15 @@ from sheepfs.api.transfer.image_formats import SECTOR, ImageError, check_no_pare
 
 ReadAt = Callable[[int, int], bytes]
 """Takes an offset and a length that lie inside the file."""
+Ranges = list[tuple[int, int]]
+"""Ranges [start, end) of a disk, in order."""
 
 _QCOW2_OFFSET = 0x00FF_FFFF_FFFF_FE00
+_VHDX_BLOCKS = UUID("2dc27766-f623-4200-9d64-115e9bfd4a08").bytes_le
 _VHDX_METADATA = UUID("8b7ca206-4790-4b9a-b8fe-575f050f886e").bytes_le
 _VHDX_PARAMETERS = UUID("caa16737-fa36-4d43-b3b6-33f0aa44e76b").bytes_le
+_VHDX_SIZE = UUID("2fa54224-cd1b-4876-b211-5dbed83bf4b8").bytes_le
+_VHDX_SECTOR = UUID("8141bf1d-a96f-4709-ba47-f233a8faab5f").bytes_le
 _TABLE_STEP = 8192
 """Entries read at a time."""
 
@@ -65,17 +70,20 @@ class _File:
         return self.read(offset, length).decode(errors="replace") if is_inside else ""
 
 
-def check_image(image_format: str, read: ReadAt, size: int) -> None:
+def check_image(image_format: str, read: ReadAt, size: int) -> Ranges | None:
     """Refuse an image that is truncated, encrypted or incomplete without another file.
 
     Args:
         image_format: as `identify` gives it; not raw.
         size: of the file, in bytes.
 
+    Returns:
+        Where a VHDX has data, which QEMU does not tell; None for the other formats.
+
     Raises:
         ImageError, UsageError.
     """
-    _CHECKS[image_format](_File(read, size))
+    return _CHECKS[image_format](_File(read, size))
 
 
 def _expect(condition: object, what: str = "its header is invalid") -> None:
@@ -166,13 +174,14 @@ def _qed(file: _File) -> None:
 def _vmdk(file: _File) -> None:
     layout = "<4sIIQQQQI8xQQ"
     header = file.fields(layout, 0)
+    # Without a capacity, QEMU would open the files that the embedded descriptor names.
+    _expect(header[3])
     if header[8] == (1 << 64) - 1:  # Stream-optimized: the real header is in the footer.
         file.need(4 * SECTOR)
         header = file.fields(layout, file.size - 2 * SECTOR)
         if header[0] != b"KDMV":
             raise ImageError("truncated: its footer is missing")
     magic, _, flags, sectors, grain, text, text_sectors, entries, directory, overhead = header
-    # Without a capacity, QEMU would open the files that the embedded descriptor names.
     _expect(magic == b"KDMV" and sectors and grain and 0 < entries <= 512)
     if text:
         descriptor = file.read(text * SECTOR, min(text_sectors, 2048) * SECTOR)
@@ -208,19 +217,37 @@ def _vhd(file: _File) -> None:
         raise ImageError("truncated: its footer is missing")
 
 
-def _vhdx(file: _File) -> None:
-    # QEMU itself compares the data blocks with the size of the file, but in whole sectors.
-    file.need(file.size + -file.size % SECTOR)
-    regions = 192 << 10
-    signature, count = file.fields("<4s4xI", regions)
+def _vhdx(file: _File) -> Ranges:
+    table = 192 << 10
+    signature, count = file.fields("<4s4xI", table)
     _expect(signature == b"regi" and count < 2048)
-    for _, region, offset, length in file.table("<16sQI4x", regions + 16, count):
-        file.need(offset + length)
-        if region != _VHDX_METADATA:
-            continue
-        for _, item, at in file.table("<16sI12x", offset + 32, file.fields("<H", offset + 10)[0]):
-            if item == _VHDX_PARAMETERS and file.fields("<I", offset + at + 4)[0] & 2:
-                raise needs_parent()
+    regions = {key: place for _, key, *place in file.table("<16sQI4x", table + 16, count)}
+    _expect(_VHDX_BLOCKS in regions and _VHDX_METADATA in regions)
+    file.need(max(offset + length for offset, length in regions.values()))
+    metadata, _ = regions[_VHDX_METADATA]
+    entries = file.table("<16sI12x", metadata + 32, file.fields("<H", metadata + 10)[0])
+    items = {key: metadata + offset for _, key, offset in entries}
+    _expect({_VHDX_PARAMETERS, _VHDX_SIZE, _VHDX_SECTOR} <= items.keys())
+    block, flags = file.fields("<II", items[_VHDX_PARAMETERS])
+    if flags & 2:
+        raise needs_parent()
+    (size,), (sector,) = (
+        file.fields("<Q", items[_VHDX_SIZE]),
+        file.fields("<I", items[_VHDX_SECTOR]),
+    )
+    _expect(block)
+    # After this many blocks, the table has an entry for their sector bitmap.
+    chunk_blocks = (sector << 23) // block
+    offset, length = regions[_VHDX_BLOCKS]
+    ranges: Ranges = []
+    for index, entry in file.table("<Q", offset, length // 8):
+        chunk, within = divmod(index, chunk_blocks + 1)
+        start = (index - chunk) * block
+        if entry & 7 == 6 and within < chunk_blocks and start < size:  # 6: fully present.
+            end = min(start + block, size)
+            file.need((entry >> 20 << 20) + end - start)
+            ranges.append((ranges.pop()[0] if ranges and ranges[-1][1] == start else start, end))
+    return ranges
 
 
 def _parallels(file: _File) -> None:
@@ -231,7 +258,7 @@ def _parallels(file: _File) -> None:
         file.need((entry * unit + used) * SECTOR)
 
 
-_CHECKS = {
+_CHECKS: dict[str, Callable[[_File], Ranges | None]] = {
     "qcow": _qcow,
     "qcow2": _qcow2,
     "qed": _qed,

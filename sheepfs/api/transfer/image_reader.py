@@ -17,6 +17,7 @@ from sheepfs.api.transfer import image_formats as formats
 from sheepfs.api.transfer.access import chunks
 from sheepfs.api.transfer.file_copy import data_ranges
 from sheepfs.api.transfer.files import STREAM, file_errors, is_seekable, open_input, read_some
+from sheepfs.api.transfer.nbd import NbdClient
 from sheepfs.api.transfer.qemu import read_image
 from sheepfs.api.transfer.sources import FileRange, Piece, Source
 from sheepfs.api.transfer.unpacking import CheckedImage, Unpacker, naming
@@ -123,15 +124,27 @@ class ImageReader:
         async with read_image(image) as disk:
             if not disk.size:
                 raise formats.ImageError("empty: its disk has no bytes")
+            if image.extent_size not in (None, disk.size):
+                raise formats.ImageError("damaged: an extent's size differs from its descriptor")
             check_vdi_size(disk.size)
             total = 0
-            async with aclosing(disk.extents()) as extents:
+            async with aclosing(_extents(image, disk)) as extents:
                 async for start, end in extents:
                     total += end - start
             with progress(self._title, total) as moved:
-                async with aclosing(disk.extents()) as extents:
+                async with aclosing(_extents(image, disk)) as extents:
                     async for start, end in extents:
                         for first, last in chunks(image.offset + start, image.offset + end):
                             yield first, await disk.read(first - image.offset, last - first)
                             moved(last - first)
             yield image.offset + disk.size, b""
+
+
+async def _extents(image: CheckedImage, disk: NbdClient) -> AsyncGenerator[tuple[int, int]]:
+    if image.data is not None:
+        for extent in image.data:
+            yield extent
+        return
+    async with aclosing(disk.extents()) as extents:
+        async for extent in extents:
+            yield extent

@@ -28,7 +28,7 @@ from sheepfs.api.transfer.compression import decompress
 from sheepfs.api.transfer.file_copy import pwrite_all
 from sheepfs.api.transfer.files import check_spool_space, spool_file
 from sheepfs.api.transfer.image_formats import AS_RAW, HEAD, SECTOR, ImageError, shown
-from sheepfs.api.transfer.image_headers import check_image
+from sheepfs.api.transfer.image_headers import Ranges, check_image
 from sheepfs.api.transfer.sources import FileRange, Piece, Source
 from sheepfs.core.errors import UsageError
 
@@ -48,6 +48,8 @@ class CheckedImage:
 
     format: str
     file: FileRange
+    data: Ranges | None
+    """None: QEMU knows where the data is."""
     offset: int = 0
     """Of its first byte in the disk."""
     extent_size: int | None = None
@@ -138,7 +140,7 @@ class Unpacker:
             self._found(kind)
             if kind == "vmdk" and not head[SECTOR : 2 * SECTOR].strip(b"\0"):
                 raise UsageError("truncated, or one extent of a split VMDK: give its descriptor")
-            self.images.append(CheckedImage(kind, self._checked(kind, source)))
+            self.images.append(self._checked(kind, source))
 
     def _is_literal(self, name: str) -> bool:
         return (self._wanted or formats.kind_by_name(name)) == "raw"
@@ -195,10 +197,9 @@ class Unpacker:
             raise ImageError(f"truncated: it has {size} bytes, its partitions {end}; {AS_RAW}")
         return size
 
-    def _checked(self, image_format: str, source: Source) -> FileRange:
+    def _checked(self, image_format: str, source: Source) -> CheckedImage:
         file = self._seekable(source)
-        check_image(image_format, file.read, file.size)
-        return file
+        return CheckedImage(image_format, file, check_image(image_format, file.read, file.size))
 
     def _seekable(self, source: Source) -> FileRange:
         if source.file:
@@ -293,8 +294,8 @@ class Unpacker:
                     yield from Source("", source.take_exactly(extent.size)).pieces(offset)
                     source.skip()
                 elif extent.kind == "sparse":
-                    file = self._checked("vmdk", open_extent(extent.file))
-                    self.images.append(CheckedImage("vmdk", file, offset, extent.size))
+                    image = self._checked("vmdk", open_extent(extent.file))
+                    self.images.append(replace(image, offset=offset, extent_size=extent.size))
             offset += extent.size
         if imported:
             raise ImageError("the archive also has a VMDK extent without its descriptor")
