@@ -42,9 +42,8 @@ _identities: list[Path | None] = []
 """Of each open connection."""
 _before: list[Identity | None] = []
 """What the process used before the first of them."""
-_inherited: list[Path | None] = []
-"""Of the connections that were open when this process was forked."""
-os.register_at_fork(after_in_child=lambda: _inherited.extend(_identities))
+_processes: set[int] = set()
+"""The one that has connected; a fork inherits its parent."""
 
 
 @asynccontextmanager
@@ -60,9 +59,10 @@ async def connect_async(
         UnreachableError: etcd does not answer.
         UsageError: there is no such cluster, or a setting is wrong.
     """
-    if _inherited:
-        # gRPC's threads did not come along, and calls to etcd would hang.
-        raise UsageError("this process was forked while a connection was open: use `spawn`")
+    if _processes - {os.getpid()}:
+        # gRPC's state does not survive a fork: calls to etcd may hang, even after a close.
+        raise UsageError("this is a fork of a process that has connected: start it with `spawn`")
+    _processes.add(os.getpid())
     etcd, cluster = find_cluster(etcd, cluster)
     check_cluster_name(cluster)
     directory = find_identity(None if identity is None else os.fspath(identity))

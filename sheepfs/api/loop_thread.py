@@ -60,7 +60,7 @@ class LoopThread:
     def start(self, work: Callable[[], Awaitable[_T]], scope: trio.CancelScope) -> Future[_T]:
         """Begin `work` on the loop, within `scope`. Raises ClosedError."""
         if self.is_inherited:
-            raise ClosedError("a connection does not survive fork(): connect in the new process")
+            raise ClosedError("a connection does not survive fork(): start workers with `spawn`")
         if threading.current_thread() is self._thread:
             raise UsageError("a blocking call was made from the connection's own thread")
         result: Future[_T] = Future()
