@@ -45,10 +45,11 @@ def cluster_of(tmp_path: Path) -> Iterator[Callable[[int], Mounted]]:
 
 
 def told(mounted: Mounted, *arguments: str, code: int = 0) -> Any:
-    """Run sheepctl; gives its JSON, or what it says on stderr if it failed."""
+    """Run sheepctl; gives its JSON, or the message if that is an error."""
     done = mounted.cluster.sheepctl(*arguments, "--json", check=False, timeout_s=120)
     assert done.returncode == code, done.stdout + done.stderr
-    return json.loads(done.stdout) if done.stdout else done.stderr
+    answer = json.loads(done.stdout)
+    return answer["error"]["message"] if "error" in answer else answer
 
 
 class Writer(threading.Thread):
@@ -116,7 +117,7 @@ def test_a_node_is_drained_under_writes_removed_and_never_comes_back(
     wait_for(clean, 30, "maps and objects to agree, and moved groups' copies to be gone")
     refused = run(*daemon.argv, check=False)
     assert "node 4 was removed from the cluster" in refused
-    assert told(mounted, "node", "remove", "4", code=2).endswith("node 4 was removed already\n")
+    assert told(mounted, "node", "remove", "4", code=2) == "node 4 was removed already"
 
 
 def pair_without_the_map(mounted: Mounted) -> tuple[int, int]:
