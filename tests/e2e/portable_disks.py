@@ -150,7 +150,7 @@ class PortableCluster:
 
     def _is_healthy(self) -> bool:
         status = LocalCluster(self._data).sheepctl("cluster", "status", "--json", check=False)
-        return bool(status.stdout) and json.loads(status.stdout)["verdict"] == "ok"
+        return bool(status.stdout) and json.loads(status.stdout).get("verdict") == "ok"
 
     def _is_nothing_held(self) -> bool:
         return not any(vdi["held_by"] for vdi in self._sheepctl("vdi", "list"))

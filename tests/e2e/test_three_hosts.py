@@ -158,8 +158,8 @@ def set_up(systems: list[System], steps: Steps) -> None:
 def status(system: System, steps: Steps) -> dict[str, Any]:
     """Return what the README's last command tells; nothing while it fails."""
     done = system.type(f"{steps.look} --json 2>/dev/null || true")
-    found: dict[str, Any] = json.loads(done or '{"verdict": "", "nodes": []}')
-    return found
+    found: dict[str, Any] = json.loads(done or "{}")
+    return {"verdict": "", "nodes": [], **found}
 
 
 def wait_healthy(system: System, steps: Steps, nodes: int = len(NAMES)) -> None:
