@@ -19,20 +19,22 @@ from sheepctl.commandline import (
     metadata,
     node,
     object,
+    quickstart,
     rescue,
     scrub,
     snapshot,
     top,
     trash,
+    units,
     vdi,
 )
 from sheepctl.commandline.command import where
 from sheepfs.service import add_version
 
 AREAS = (
-    *(cluster, join, leave, host, node, scrub, top, events),
+    *(quickstart, cluster, join, leave, host, node, scrub, top, events),
     *(vdi, object, snapshot, trash),
-    *(console, ebs, identity, metadata, inspect, rescue, completion, man),
+    *(console, ebs, identity, metadata, inspect, rescue, units, completion, man),
 )
 DESCRIPTION = "Administer a sheepfs cluster: disks, snapshots, the trash, the cluster itself."
 EPILOG = """\

@@ -83,7 +83,7 @@ def check_host(*, keeps_data: bool = True, needs_etcd: bool = True) -> None:
     if missing:
         raise UsageError(
             f"not installed here: {', '.join(missing)}. Debian has etcd-server and etcd-client; the"
-            " packages sheepfs and sheepctl have the rest"
+            " packages sheepfs and sheepctl have the rest. After pip, run `sheepctl units`"
         )
 
 

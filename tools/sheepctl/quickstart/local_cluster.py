@@ -23,7 +23,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from local.processes import SLOWDOWN, ManagedProcess, StartError, wait_for
+from sheepctl.quickstart.processes import SLOWDOWN, ManagedProcess, StartError, wait_for
 from sheepfs import durable
 from sheepfs.identity.authority import Authority, new_id
 from sheepfs.identity.credentials import ETCD_PEER, Identity

@@ -1,0 +1,73 @@
+"""What pip installs is the whole product, with no checkout beside it."""
+
+import os
+import shutil
+import subprocess
+import sys
+import sysconfig
+from pathlib import Path
+
+import pytest
+
+from e2e.mounted_cluster import missing_for_mount
+from e2e.soak import slow
+from sheepctl.quickstart.local_cluster import LocalCluster
+
+pytestmark = slow
+
+REPOSITORY = Path(__file__).parents[2]
+PROGRAM = """
+import sheepfs
+assert "installed" in sheepfs.__file__
+with sheepfs.connect() as cluster, cluster.vdi("vm2.raw").open("rb") as file:
+    print(file.read(4))
+"""
+
+
+def run(*argv, cwd, **variables):
+    env = {name: text for name, text in os.environ.items() if name != "PYTHONPATH"} | variables
+    done = subprocess.run(argv, cwd=cwd, env=env, capture_output=True, text=True, timeout=600)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+@pytest.fixture(scope="module")
+def programs(tmp_path_factory):
+    """The `bin` of a new environment, which borrows only the libraries from this one."""
+    source, venv = tmp_path_factory.mktemp("source"), tmp_path_factory.mktemp("installed")
+    for name in ("sheepfs", "storaged", "systemd", "tools"):
+        shutil.copytree(REPOSITORY / name, source / name, symlinks=True)
+    for name in ("LICENSE", "README.md", "pyproject.toml"):
+        shutil.copy(REPOSITORY / name, source)
+    run(sys.executable, "-m", "venv", "--without-pip", venv, cwd=venv)
+    pip = (sys.executable, "-m", "pip", "--python", venv / "bin/python")
+    run(*pip, "install", "--no-deps", source, cwd=venv)
+    shutil.rmtree(source)
+    (site,) = venv.glob("lib/*/site-packages")
+    (site / "libraries.pth").write_text(sysconfig.get_path("purelib"))
+    assert (site / "sheepfs/py.typed").exists()
+    return venv / "bin"
+
+
+def test_quickstart_gives_a_mount_a_console_and_the_api(programs, tmp_path):
+    if reason := missing_for_mount():
+        pytest.skip(reason)
+    try:
+        said = run(programs / "sheepctl", "quickstart", "--detach", "--console", cwd=tmp_path)
+        assert "(name admin, password " in said
+        run("qemu-img", "create", "-f", "raw", "mnt/vm2.raw", "8M", cwd=tmp_path)
+        run("qemu-io", "-f", "raw", "-c", "write -P 120 0 4k", "mnt/vm2.raw", cwd=tmp_path)
+        etcd = LocalCluster(tmp_path / ".sheepfs").etcd_address
+        read = run(programs / "python", "-c", PROGRAM, cwd=tmp_path, SHEEPFS_ETCD=etcd)
+        assert read == "b'xxxx'\n"
+        run(programs / "sheepctl", "quickstart", "--stop", cwd=tmp_path)
+        assert not LocalCluster(tmp_path / ".sheepfs").running()
+    finally:
+        LocalCluster(tmp_path / ".sheepfs").destroy()
+
+
+def test_the_units_run_the_installed_programs(programs, tmp_path):
+    run(programs / "sheepctl", "units", "units", cwd=tmp_path)
+    for unit in (REPOSITORY / "systemd").iterdir():
+        wanted = unit.read_text().replace("/opt/sheepfs/.venv/bin", str(programs))
+        assert (tmp_path / "units" / unit.name).read_text() == wanted

@@ -1,0 +1,61 @@
+"""What a release let programs import still imports."""
+
+import ast
+import importlib
+import subprocess
+import tarfile
+from io import BytesIO
+from pathlib import Path
+
+import pytest
+
+REPOSITORY = Path(__file__).parents[2]
+RELEASE = "b71d4b1"
+PACKAGES = ("sheepfs", "storaged", "tools/sheepctl", "tools/ebs", "tools/console", "tools/local")
+
+
+def released_modules():
+    done = subprocess.run(
+        ["git", "archive", RELEASE, *PACKAGES], cwd=REPOSITORY, capture_output=True
+    )
+    if done.returncode:
+        pytest.skip(f"this checkout does not have {RELEASE}")
+    with tarfile.open(fileobj=BytesIO(done.stdout)) as archive:
+        for file in archive:
+            if file.name.endswith(".py"):
+                path = file.name.removeprefix("tools/").removesuffix(".py")
+                name = path.removesuffix("/__init__").replace("/", ".")
+                yield name, ast.parse(archive.extractfile(file).read())
+
+
+def public_names(tree):
+    for node in tree.body:
+        targets = getattr(node, "targets", [getattr(node, "target", node)])
+        for target in targets:
+            name = getattr(target, "name", getattr(target, "id", "_"))
+            if not name.startswith("_") and name != "log":
+                yield name
+
+
+def test_every_released_name_imports():
+    assert not [
+        f"{module}:{name}"
+        for module, tree in released_modules()
+        for name in public_names(tree)
+        if not hasattr(importlib.import_module(module), name)
+    ]
+
+
+def test_an_old_path_is_the_new_module_itself():
+    import sheepctl.analysis.tree
+    from sheepctl.analysis import health
+
+    assert sheepctl.analysis.tree is importlib.import_module("sheepfs.api.analysis.ancestry")
+    assert health.__name__ == health.__spec__.name == "sheepfs.api.analysis.health"
+
+
+def test_what_never_was_there_is_the_usual_error():
+    with pytest.raises(ModuleNotFoundError):
+        importlib.import_module("sheepctl.analysis.nothing")
+    with pytest.raises(ImportError):
+        from sheepctl.output import nothing  # noqa: F401
