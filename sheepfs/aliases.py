@@ -2,8 +2,9 @@
 
 Each package passes one table to `redirect`. A row maps an old path to the new one:
 
-    "sheepctl.units": "sheepfs.api.units"                   a module: both are the same object
-    "sheepctl.output:moment": "sheepfs.api.text:moment"     one name
+    "sheepctl.units": "sheepfs.api.units"              a module: both are the same object
+    "sheepctl.output:moment,time_of_day": "sheepfs.api.text"    some of a module's names
+    "console.jobs:Works": "console.jobs:Jobs"                   a name that changed
 
 Nothing is imported until a program asks for an old path.
 """
@@ -28,9 +29,9 @@ class _Finder:
         self._modules: dict[str, str] = {}
         self._names: dict[str, dict[str, str]] = {}
         for old, new in moved.items():
-            module, _, name = old.partition(":")
-            if name:
-                self._names.setdefault(module, {})[name] = new
+            module, _, names = old.partition(":")
+            if names:
+                self._names.setdefault(module, {}).update(dict.fromkeys(names.split(","), new))
             else:
                 self._modules[module] = new
         self._packages = {old.rpartition(".")[0] for old in (*self._modules, *self._names)}
@@ -86,7 +87,7 @@ class _WithMovedNames:
             if name not in self._names:
                 raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")
             new, _, attribute = self._names[name].partition(":")
-            return getattr(import_module(new), attribute)
+            return getattr(import_module(new), attribute or name)
 
         vars(module)["__getattr__"] = find
         if self._loader is not None:

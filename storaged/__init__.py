@@ -4,8 +4,7 @@ from sheepfs.aliases import redirect
 
 redirect(
     {
-        "storaged.leader.leader:FOLLOW_PING_S": "storaged.leader.election:FOLLOW_PING_S",
-        "storaged.leader.leader:FOLLOW_PINGS_PER_S": "storaged.leader.election:FOLLOW_PINGS_PER_S",
-        "storaged.leader.leader:FOLLOW_POLL_S": "storaged.leader.election:FOLLOW_POLL_S",
+        "storaged.leader.leader:FOLLOW_PINGS_PER_S,FOLLOW_PING_S": "storaged.leader.election",
+        "storaged.leader.leader:FOLLOW_POLL_S": "storaged.leader.election",
     }
 )

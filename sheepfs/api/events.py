@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from typing import Any
 
@@ -10,7 +11,7 @@ from sheepfs.api.feedback import note
 from sheepfs.api.session import Session
 from sheepfs.core.errors import SheepError
 from sheepfs.core.records import EventRecord
-from sheepfs.metadata.event_log import EventRecords
+from sheepfs.metadata.event_log import EventRecords, events_kept
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,3 +80,8 @@ def event_text(event: EventRecord, names: Mapping[int, str]) -> str:
 def _name(event: EventRecord, names: Mapping[int, str]) -> str:
     vdi = event.details.get("vdi", "")
     return names.get(int(vdi), "") if vdi.isdecimal() else ""
+
+
+def recording(session: Session, source: str) -> AbstractAsyncContextManager[object]:
+    """Add the events that this program logs in the block to the cluster's."""
+    return events_kept(session.catalog.records, source)

@@ -10,10 +10,10 @@ import pytest
 import trio
 
 from console.cached_views import WANTED_S
-from console.links import OpenLinks
 from fakes.memory_console import ToldSession, memory_console
 from fakes.waiting import wait_until
 from sheepfs.api import console_users as users
+from sheepfs.api.link_pool import OpenLinks
 from sheepfs.api.session import ask_node
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.wire import Op

@@ -68,9 +68,9 @@ async def _main(args: argparse.Namespace) -> None:
     from console.uploads import Uploads
     from console.web import Web
     from sheepfs.api.console_users import UserBook
+    from sheepfs.api.events import recording
     from sheepfs.api.session import open_cluster, open_session
     from sheepfs.api.transfer.access import Access
-    from sheepfs.metadata.event_log import events_kept
 
     endpoint = find_endpoint(args)
     with plain_errors(), stop_signals(log) as stopped:
@@ -95,7 +95,7 @@ async def _main(args: argparse.Namespace) -> None:
                 *, task_status: trio.TaskStatus[list[str]] = trio.TASK_STATUS_IGNORED
             ) -> None:
                 source = f"console:{os.getpid()}:{socket.gethostname()}"
-                async with events_kept(session.catalog.records, source):
+                async with recording(session, source):
                     await serve(web.application(), endpoint, stopped, task_status=task_status)
                 nursery.cancel_scope.cancel()
 

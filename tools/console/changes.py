@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import trio
 
@@ -23,14 +23,16 @@ from sheepfs.api.session import Session
 from sheepfs.api.text import message
 from sheepfs.api.transfer.access import Access
 from sheepfs.api.units import format_size, parse_count, parse_new_size, parse_size
-from sheepfs.cluster.cluster import Cluster
-from sheepfs.cluster.holder_requests import OnProgress
 from sheepfs.core.errors import SheepError, SnapshotNotFoundError, UsageError, VdiNotFoundError
 from sheepfs.core.names import DELETED, check_copies, check_vdi_name, full_name
 from sheepfs.core.records import VdiRecord
-from sheepfs.metadata.snapshot_records import Snapshot
 from sheepfs.monitoring.logs import fields
 from sheepfs.tasks import first_error
+
+if TYPE_CHECKING:
+    from sheepfs.cluster.cluster import Cluster
+    from sheepfs.cluster.holder_requests import OnProgress
+    from sheepfs.metadata.snapshot_records import Snapshot
 
 log = logging.getLogger(__name__)
 

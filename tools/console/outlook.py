@@ -5,25 +5,27 @@ from __future__ import annotations
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import trio
 
 from console.cached_views import CALM_S, CachedView
-from console.links import OpenLinks
 from sheepfs.api.analysis.health import Health, assess
 from sheepfs.api.analysis.hosts import Host
 from sheepfs.api.disks import all_vdis, trash_facts, trash_items
 from sheepfs.api.events import Event, list_events
 from sheepfs.api.hosts import hosts_with
+from sheepfs.api.link_pool import OpenLinks
 from sheepfs.api.nodes import all_wishes, rows_of
 from sheepfs.api.scrub import scrub_state
 from sheepfs.api.session import Answers, Session
 from sheepfs.api.traffic import TrafficMonitor, get_history
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.traffic import KINDS
-from sheepfs.metadata.etcd_identity import EtcdMember
-from sheepfs.metadata.snapshot_records import Snapshot
+
+if TYPE_CHECKING:
+    from sheepfs.metadata.etcd_identity import EtcdMember
+    from sheepfs.metadata.snapshot_records import Snapshot
 
 SAMPLE_S = 1.0
 ALL_THE_SAME_S = 300.0

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from console.outlook import ClusterState, Disks, Hosts
 from sheepfs.api.analysis.ancestry import Branch, forest, of_vdi
@@ -16,7 +16,9 @@ from sheepfs.api.nodes import without_now
 from sheepfs.api.session import Answers
 from sheepfs.core.clustermap import ClusterMap, endpoint
 from sheepfs.core.records import VdiRecord
-from sheepfs.metadata.snapshot_records import Snapshot
+
+if TYPE_CHECKING:
+    from sheepfs.metadata.snapshot_records import Snapshot
 
 SENTENCES = {
     "ok": "All is well.",

@@ -6,17 +6,7 @@ redirect(
     {
         "local.local_cluster": "sheepctl.quickstart.local_cluster",
         "local.processes": "sheepctl.quickstart.processes",
-        **{
-            f"local.quickstart:{name}": f"sheepctl.commands.quickstart:{name}"
-            for name in (
-                "FIRST_VDI",
-                "console_login",
-                "next_steps",
-                "run",
-                "start",
-                "stop_on",
-                "watch",
-            )
-        },
+        "local.quickstart:FIRST_VDI,console_login,next_steps,run": "sheepctl.commands.quickstart",
+        "local.quickstart:start,stop_on,watch": "sheepctl.commands.quickstart",
     }
 )

@@ -61,6 +61,7 @@ def _parse(parser: argparse.ArgumentParser, line: Sequence[str] | None) -> argpa
 def _run(arguments: argparse.Namespace) -> int:
     # Imported late: --help and completion stay fast.
     import importlib
+    import inspect
     import logging
 
     import trio
@@ -86,7 +87,9 @@ def _run(arguments: argparse.Namespace) -> int:
 
                 TCP.use_identity(identity)
         with redirect_stdout(output) if arguments.json else nullcontext():
-            return int(trio.run(getattr(module, arguments.function), arguments))
+            command = getattr(module, arguments.function)
+            is_async = inspect.iscoroutinefunction(command)
+            return int(trio.run(command, arguments) if is_async else command(arguments))
     except BaseException as raised:
         error = first_error(raised)
         if isinstance(error, SheepError):

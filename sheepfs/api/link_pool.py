@@ -1,4 +1,4 @@
-"""Connections to storage daemons, kept open while someone views a page.
+"""Connections to storage daemons, kept open for a program that asks them often.
 
 Always holds:
 - A connection is closed when a request on it goes unanswered; the next request reconnects.
