@@ -281,7 +281,7 @@ class Attached:
             if unflushed or self.map.is_dirty or flusher.is_asked:
                 continue
             is_done = not flusher.discarded and not replicator.is_repairing
-            if is_done or trio.current_time() > deadline:
+            if is_done or trio.current_time() >= deadline:
                 break
             # A discarded object is in use, by a read that was issued before; or replicas are being
             # made equal after a write that failed.
