@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from fakes.waiting import wait_until
-from local.processes import wait_for
+from sheepctl.quickstart.processes import wait_for
 from storaged import standstill
 
 

@@ -12,7 +12,7 @@ from typing import Any
 
 from e2e.guest import Guest, assert_alive, control
 from e2e.tpm import Tpm
-from local.processes import StartError, wait_for
+from sheepctl.quickstart.processes import StartError, wait_for
 
 DATABASES = ("wal", "truncate", "delete")
 """Named after SQLite's journal modes. Of these, `delete` is durable only with `synchronous=EXTRA`:

@@ -15,7 +15,7 @@ import pytest
 
 from e2e.mounted_cluster import Mounted, QuickCluster, missing_for_mount
 from e2e.soak import SOAK
-from local.local_cluster import LocalCluster
+from sheepctl.quickstart.local_cluster import LocalCluster
 from sheepfs.net.transport import TCP
 
 HERE = Path(__file__).parent

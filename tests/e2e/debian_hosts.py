@@ -15,8 +15,8 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from local.local_cluster import is_mounted
-from local.processes import wait_for
+from sheepctl.quickstart.local_cluster import is_mounted
+from sheepctl.quickstart.processes import wait_for
 
 BOOT_S = 180.0
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"

@@ -23,8 +23,8 @@ from typing import Any
 
 from e2e.mounted_cluster import run
 from e2e.power import missing as missing_for_mkfs
-from local.local_cluster import is_mounted, unmount_lazily
-from local.processes import StartError, wait_for
+from sheepctl.quickstart.local_cluster import is_mounted, unmount_lazily
+from sheepctl.quickstart.processes import StartError, wait_for
 
 START_S = 20.0
 END_S = 20.0

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from e2e.mounted_cluster import run
 from e2e.soak import SOAK
-from local.processes import wait_for
+from sheepctl.quickstart.processes import wait_for
 
 PACING = ("--time_based", "--thinktime", "--verify_backlog")
 

@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any
 
 from e2e import forked
-from local.local_cluster import LocalCluster, unmount_lazily
-from local.processes import StartError, process_start, wait_for
+from sheepctl.quickstart.local_cluster import LocalCluster, unmount_lazily
+from sheepctl.quickstart.processes import StartError, process_start, wait_for
 from sheepfs.core.geometry import OBJECT_SIZE
 
 SETTLE_S = 60.0

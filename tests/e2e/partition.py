@@ -19,8 +19,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from e2e.mounted_cluster import QuickCluster
-from local.local_cluster import is_mounted, unmount_lazily
-from local.processes import process_start, wait_for
+from sheepctl.quickstart.local_cluster import is_mounted, unmount_lazily
+from sheepctl.quickstart.processes import process_start, wait_for
 
 NAMESPACES = Path("/run/netns")
 PREFIX = "sheepfs-hosts"

@@ -24,8 +24,8 @@ from random import Random
 from typing import Any
 
 from e2e.oracle import FALLOC_FL_KEEP_SIZE, FALLOC_FL_PUNCH_HOLE, Oracle, fallocate
-from local.local_cluster import LocalCluster
-from local.processes import StartError, wait_for
+from sheepctl.quickstart.local_cluster import LocalCluster
+from sheepctl.quickstart.processes import StartError, wait_for
 
 QUICKSTART = Path(__file__).parents[2] / "tools/quickstart"
 PIECE_BYTES = 1 << 20

@@ -12,8 +12,8 @@ from pathlib import Path
 
 from e2e.mounted_cluster import Mounted, QuickCluster
 from e2e.volatile_device import VolatileDevice
-from local.local_cluster import is_mounted, unmount_lazily
-from local.processes import wait_for
+from sheepctl.quickstart.local_cluster import is_mounted, unmount_lazily
+from sheepctl.quickstart.processes import wait_for
 
 HEALTHY_S = 180.0
 """For nodes to start, replay their logs and catch up, all at once, on a machine that is busy."""

@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from e2e.debian_hosts import System
-from local.processes import wait_for
+from sheepctl.quickstart.processes import wait_for
 
 PATIENCE_S = 240.0
 """Less than a host waits for guests: one that waits without need fails the test."""

@@ -27,8 +27,8 @@ from e2e.mounted_cluster import Mounted
 from e2e.soak import slow
 from e2e.test_hostile_frames import ALLOWED_GROWTH_KIB, greeting, resident_kib
 from e2e.witness import StampingWriter, now
-from local.local_cluster import LocalCluster
-from local.processes import wait_for
+from sheepctl.quickstart.local_cluster import LocalCluster
+from sheepctl.quickstart.processes import wait_for
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import SheepError
 from sheepfs.core.keys import Keys

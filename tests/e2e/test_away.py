@@ -14,7 +14,7 @@ from e2e.load import longest_wait_s, verifying
 from e2e.mounted_cluster import Mounted, QuickCluster, missing_for_mount
 from e2e.soak import slow
 from e2e.test_kill_under_load import LONGEST_STALL_S
-from local.processes import wait_for
+from sheepctl.quickstart.processes import wait_for
 
 pytestmark = slow
 

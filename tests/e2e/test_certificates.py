@@ -22,8 +22,8 @@ from e2e.mounted_cluster import Mounted
 from e2e.soak import slow
 from e2e.test_attacks import authority_of
 from e2e.witness import StampingWriter, now
-from local.local_cluster import LocalCluster
-from local.processes import wait_for
+from sheepctl.quickstart.local_cluster import LocalCluster
+from sheepctl.quickstart.processes import wait_for
 from sheepfs.identity.credentials import describe
 from sheepfs.identity.files import AUTHORITY
 

@@ -11,7 +11,7 @@ import pytest
 
 from e2e.mounted_cluster import Mounted, object_bytes, run
 from e2e.test_monitoring import metrics
-from local.processes import wait_for
+from sheepctl.quickstart.processes import wait_for
 from sheepfs.core.geometry import OBJECT_SIZE
 
 BLOCK = 4096

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from e2e.mounted_cluster import Mounted, run
-from local.processes import wait_for
+from sheepctl.quickstart.processes import wait_for
 
 PROGRAM = """
 import os, sys

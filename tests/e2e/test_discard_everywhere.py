@@ -16,7 +16,7 @@ import pytest
 from e2e import slow_disk
 from e2e.mounted_cluster import Mounted, QuickCluster, missing_for_mount, running
 from e2e.test_full_disk import discard
-from local.processes import wait_for
+from sheepctl.quickstart.processes import wait_for
 from sheepfs.core.geometry import OBJECT_SIZE
 
 BLOCK = b"\x07" * 4096

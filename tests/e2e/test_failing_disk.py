@@ -16,7 +16,7 @@ from e2e.failing_disk import FailingDisk, missing
 from e2e.mounted_cluster import Mounted, QuickCluster, missing_for_mount, object_bytes, run
 from e2e.soak import slow
 from e2e.stamped_writer import Writer, check
-from local.processes import wait_for
+from sheepctl.quickstart.processes import wait_for
 from sheepfs.core.geometry import OBJECT_SIZE
 from storaged.__main__ import EXIT_DISK_FAILED
 

@@ -15,7 +15,7 @@ from e2e.guest import DONE, build_guest, control, missing_for_guest
 from e2e.mounted_cluster import Mounted, QuickCluster, run
 from e2e.power import LosableDisk, missing
 from e2e.soak import slow
-from local.processes import wait_for
+from sheepctl.quickstart.processes import wait_for
 
 pytestmark = slow
 

@@ -9,7 +9,7 @@ import pytest
 from e2e.load import longest_wait_s, verify_saved_state, verifying
 from e2e.mounted_cluster import Mounted, object_bytes
 from e2e.soak import quick_or_slow
-from local.processes import wait_for
+from sheepctl.quickstart.processes import wait_for
 
 LONGEST_STALL_S = 2.0
 RECOVERY_S = 180.0

@@ -23,7 +23,7 @@ from e2e.family_oracle import seed_of
 from e2e.mounted_cluster import Mounted
 from e2e.soak import always_or_at_full_length, slow
 from e2e.test_families import check_clean
-from local.processes import wait_for
+from sheepctl.quickstart.processes import wait_for
 from sheepfs.cluster.abandoned import abandoned
 from sheepfs.cluster.connecting import connect
 from sheepfs.cluster.holder_requests import delete_vdi

@@ -8,7 +8,7 @@ import time
 from pathlib import Path
 
 from e2e.mounted_cluster import Mounted
-from local.processes import wait_for
+from sheepctl.quickstart.processes import wait_for
 from sheepfs.mount.protocol import MAX_BACKGROUND
 
 WRITES = 60

@@ -20,7 +20,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from e2e.mounted_cluster import Mounted, object_bytes
 from e2e.soak import slow
-from local.processes import wait_for
+from sheepctl.quickstart.processes import wait_for
 from sheepfs import __version__
 
 pytestmark = slow

@@ -14,7 +14,7 @@ import pytest
 
 from e2e.mounted_cluster import Mounted, QuickCluster, missing_for_mount, run
 from e2e.soak import slow
-from local.processes import wait_for
+from sheepctl.quickstart.processes import wait_for
 from sheepfs.core.geometry import OBJECT_SIZE, is_map_object
 
 pytestmark = slow

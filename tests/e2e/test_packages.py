@@ -16,7 +16,7 @@ from e2e.debian_hosts import REPOSITORY, Layer, System, run_in_tree
 from e2e.partition import Hosts
 from e2e.power_cycles import Writer
 from e2e.soak import always_or_at_full_length, slow
-from local.processes import wait_for
+from sheepctl.quickstart.processes import wait_for
 from sheepctl.setup.enrollment import read_key
 from sheepfs.identity.authority import Authority
 from sheepfs.identity.credentials import describe

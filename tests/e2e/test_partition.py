@@ -23,7 +23,7 @@ from e2e.mounted_cluster import Mounted, missing_for_mount
 from e2e.partition import ADMIN, Hosts, HostsCluster
 from e2e.soak import SOAK, always_or_at_full_length, slow
 from e2e.witness import StampingWriter, Taker, assert_nothing_lost, now
-from local.processes import wait_for
+from sheepctl.quickstart.processes import wait_for
 from sheepfs.cluster.abandoned import PAUSE_S
 from sheepfs.cluster.attachments import LEASE_TTL_S
 

@@ -15,7 +15,7 @@ import pytest
 from e2e.mounted_cluster import Mounted
 from e2e.soak import slow
 from e2e.stamped_writer import Writer, check
-from local.processes import ManagedProcess, wait_for
+from sheepctl.quickstart.processes import ManagedProcess, wait_for
 
 pytestmark = slow
 

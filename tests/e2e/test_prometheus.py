@@ -18,7 +18,7 @@ import pytest
 from e2e.mounted_cluster import Mounted
 from e2e.soak import slow
 from fakes.etcd_process import free_ports
-from local.processes import wait_for
+from sheepctl.quickstart.processes import wait_for
 
 pytestmark = slow
 

@@ -16,7 +16,7 @@ import pytest
 
 import sheepfs
 from e2e.mounted_cluster import Mounted
-from local.processes import wait_for
+from sheepctl.quickstart.processes import wait_for
 
 REPOSITORY = Path(__file__).parents[2]
 EXAMPLES = re.findall(r"```python\n(.*?)```", (REPOSITORY / "docs/python.md").read_text(), re.S)

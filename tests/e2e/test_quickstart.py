@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from e2e.mounted_cluster import missing_for_mount
-from local.local_cluster import LocalCluster, is_mounted, unmount_lazily
-from local.processes import wait_for
+from sheepctl.quickstart.local_cluster import LocalCluster, is_mounted, unmount_lazily
+from sheepctl.quickstart.processes import wait_for
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 

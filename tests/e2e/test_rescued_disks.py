@@ -15,8 +15,8 @@ import pytest
 
 from e2e.mounted_cluster import Mounted, object_bytes
 from e2e.soak import slow
-from local.processes import wait_for
 from sheepctl.__main__ import main
+from sheepctl.quickstart.processes import wait_for
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
 
 pytestmark = slow

@@ -17,7 +17,7 @@ from e2e.mounted_cluster import Mounted, QuickCluster, missing_for_mount, run
 from e2e.soak import slow
 from e2e.stamped_writer import Writer, check
 from e2e.test_pause import until_fsyncs
-from local.processes import wait_for
+from sheepctl.quickstart.processes import wait_for
 
 pytestmark = slow
 

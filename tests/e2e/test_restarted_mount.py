@@ -19,7 +19,7 @@ from e2e.mounted_cluster import Mounted, QuickCluster
 from e2e.soak import slow
 from e2e.stamped_writer import Writer, check
 from e2e.test_failing_disk import until_fsyncs
-from local.processes import process_start, wait_for
+from sheepctl.quickstart.processes import process_start, wait_for
 
 pytestmark = slow
 

@@ -16,7 +16,7 @@ from e2e.soak import slow
 from e2e.stamped_writer import Writer, check
 from e2e.test_upgrade import OURS, former
 from fakes.old_kernel import without_resend
-from local.processes import wait_for
+from sheepctl.quickstart.processes import wait_for
 
 __all__ = ["former"]
 pytestmark = slow

@@ -16,8 +16,8 @@ import pytest
 
 from e2e.mounted_cluster import Mounted
 from e2e.soak import slow
-from local.processes import ManagedProcess, wait_for
 from sheepctl.__main__ import main
+from sheepctl.quickstart.processes import ManagedProcess, wait_for
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, serial_of
 
 pytestmark = slow

@@ -10,7 +10,7 @@ import trio
 
 from e2e.mounted_cluster import Mounted, run, seconds
 from e2e.soak import slow
-from local.processes import wait_for
+from sheepctl.quickstart.processes import wait_for
 from sheepfs.core.keys import Keys
 from sheepfs.core.kv import Delete, Put, Transaction
 from sheepfs.core.records import NameRecord, VdiRecord

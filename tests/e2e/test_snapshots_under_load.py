@@ -19,7 +19,7 @@ import trio
 
 from e2e.mounted_cluster import Mounted, run, seconds
 from e2e.soak import slow
-from local.processes import wait_for
+from sheepctl.quickstart.processes import wait_for
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.cluster.connecting import connect
 from sheepfs.core.geometry import OBJECT_SIZE

@@ -9,7 +9,7 @@ from random import Random
 
 from e2e.mounted_cluster import Mounted
 from e2e.soak import slow
-from local.processes import wait_for
+from sheepctl.quickstart.processes import wait_for
 from sheepfs.core.geometry import OBJECT_SIZE
 
 pytestmark = slow

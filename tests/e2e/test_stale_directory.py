@@ -10,7 +10,7 @@ import sys
 import pytest
 
 from e2e.mounted_cluster import Mounted, QuickCluster, missing_for_mount, run
-from local.processes import wait_for
+from sheepctl.quickstart.processes import wait_for
 
 
 @pytest.fixture

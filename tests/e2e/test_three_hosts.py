@@ -30,7 +30,7 @@ from e2e.mounted_cluster import run
 from e2e.partition import Hosts
 from e2e.power_cycles import PATIENCE_S, Writer, lose_power, power_off_in_order, power_on
 from e2e.soak import always_or_at_full_length, slow
-from local.processes import StartError, wait_for
+from sheepctl.quickstart.processes import StartError, wait_for
 from sheepfs.core.records import Rotation
 from sheepfs.identity.credentials import TOKEN
 

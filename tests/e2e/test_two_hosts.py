@@ -10,7 +10,7 @@ from contextlib import ExitStack, contextmanager, suppress
 
 import pytest
 
-from local.processes import wait_for
+from sheepctl.quickstart.processes import wait_for
 
 HANDOVER = "user.sheepfs.handover"
 BLOCK = 4096

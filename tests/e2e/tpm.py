@@ -7,7 +7,7 @@ import shutil
 import subprocess
 
 from e2e.guest import IS_ARM
-from local.processes import wait_for
+from sheepctl.quickstart.processes import wait_for
 
 DISABLED_BY_FIRMWARE = "80010000000a00000185"
 """TPM_RC_HIERARCHY: SeaBIOS disables a TPM that answers it late, until the next boot."""

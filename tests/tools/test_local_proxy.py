@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from fakes.etcd_process import EtcdProcess, free_ports
-from local.local_cluster import direct_opener
+from sheepctl.quickstart.local_cluster import direct_opener
 
 
 def test_http_proxy_is_ignored(etcd_process: EtcdProcess, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from local.processes import ManagedProcess, StartError, process_start, wait_for
+from sheepctl.quickstart.processes import ManagedProcess, StartError, process_start, wait_for
 
 FOREVER = "import signal; print('up', flush=True); signal.pause()"
 STUBBORN = """import signal

@@ -22,8 +22,8 @@ from typing import Any, TypeVar
 from e2e.mounted_cluster import Mounted, run
 from e2e.partition import HostsCluster
 from e2e.power import LosableDisk
-from local.local_cluster import LocalCluster, is_mounted
-from local.processes import ManagedProcess, StartError
+from sheepctl.quickstart.local_cluster import LocalCluster, is_mounted
+from sheepctl.quickstart.processes import ManagedProcess, StartError
 from torture.disk_model import Violation
 
 NODES = ("node1", "node2", "node3")

@@ -14,7 +14,7 @@ from typing import Any
 
 from benchmarks.fio_jobs import JOBS, MIB, command, in_use, lay_out
 from benchmarks.own_directory import place_for, run_in, say
-from local.local_cluster import LocalCluster
+from sheepctl.quickstart.local_cluster import LocalCluster
 
 DISKS = 20
 SIZE_BYTES = 1024 * MIB

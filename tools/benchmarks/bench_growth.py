@@ -25,8 +25,8 @@ from benchmarks import loop_turns as turns
 from benchmarks import many_records
 from benchmarks.bigstore import BYTES_OF_AN_OBJECT, fill, objects_of
 from benchmarks.own_directory import place_for, run_in, say
-from local.local_cluster import LocalCluster, direct_opener
-from local.processes import wait_for
+from sheepctl.quickstart.local_cluster import LocalCluster, direct_opener
+from sheepctl.quickstart.processes import wait_for
 from sheepfs.core.geometry import OBJECT_SIZE
 from storaged.store.directory import DataDirectory
 from storaged.store.objects import ObjectStore

@@ -17,7 +17,7 @@ from typing import Any
 
 from benchmarks.fio_jobs import MIB
 from benchmarks.own_directory import place_for, run_in, say
-from local.local_cluster import LocalCluster
+from sheepctl.quickstart.local_cluster import LocalCluster
 from sheepfs.api.transfer.compression import compressor
 from sheepfs.api.units import format_size, parse_size
 from sheepfs.core.errors import UsageError

@@ -22,8 +22,8 @@ from typing import Any
 
 from benchmarks.fio_jobs import lay_out
 from benchmarks.own_directory import place_for, run_in, say
-from local.local_cluster import LocalCluster
-from local.processes import StartError, wait_for
+from sheepctl.quickstart.local_cluster import LocalCluster
+from sheepctl.quickstart.processes import StartError, wait_for
 from sheepfs.api.units import format_size, parse_size
 from sheepfs.core.errors import UsageError
 

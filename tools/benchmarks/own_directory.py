@@ -12,7 +12,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from local.processes import StartError
+from sheepctl.quickstart.processes import StartError
 from sheepfs.api.units import format_size
 
 

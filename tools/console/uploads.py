@@ -12,6 +12,7 @@ import os
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager
 from itertools import count
+from typing import TYPE_CHECKING
 
 import trio
 
@@ -20,9 +21,11 @@ from sheepfs.api.text import printable
 from sheepfs.api.transfer.access import Access
 from sheepfs.api.transfer.images import check_format, import_stream
 from sheepfs.api.units import format_size
-from sheepfs.cluster.holder_requests import OnProgress
 from sheepfs.core.errors import SheepError, UsageError
 from sheepfs.core.names import check_copies, check_vdi_size
+
+if TYPE_CHECKING:
+    from sheepfs.cluster.holder_requests import OnProgress
 
 SILENT_S = 600.0
 """An upload is aborted after this long without data."""

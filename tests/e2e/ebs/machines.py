@@ -12,7 +12,7 @@ from typing import Any
 
 from e2e.guest import control
 from e2e.mounted_cluster import QuickCluster
-from local.processes import ManagedProcess
+from sheepctl.quickstart.processes import ManagedProcess
 
 ARGV = (
     *("qemu-system-x86_64", "-accel", "tcg", "-machine", "q35", "-m", "64"),

@@ -19,7 +19,7 @@ from botocore.exceptions import BotoCoreError, ClientError
 
 from e2e.ebs.conftest import Ebs
 from e2e.soak import slow
-from local.processes import wait_for
+from sheepctl.quickstart.processes import wait_for
 
 pytestmark = slow
 

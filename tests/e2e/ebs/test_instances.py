@@ -17,7 +17,7 @@ from e2e.ebs.machines import CONTROLLER, Machine, OtherHost, other_service
 from e2e.libvirt import hypervisor
 from e2e.libvirt.hypervisor import DISKS, Hypervisor
 from e2e.soak import slow
-from local.processes import wait_for
+from sheepctl.quickstart.processes import wait_for
 
 pytestmark = slow
 

@@ -11,7 +11,7 @@ import pytest
 
 from e2e.ebs.conftest import Ebs
 from e2e.soak import slow
-from local.processes import wait_for
+from sheepctl.quickstart.processes import wait_for
 
 pytestmark = slow
 

@@ -14,7 +14,7 @@ from e2e.guest import REPOSITORY, build_guest, control, missing_for_guest
 from e2e.mounted_cluster import QuickCluster, missing_for_mount, run
 from e2e.soak import SOAK, slow
 from e2e.tpm import DISABLED_BY_FIRMWARE, counts, missing_for_tpm
-from local.processes import wait_for
+from sheepctl.quickstart.processes import wait_for
 
 MOVES = 20 if SOAK else 2
 COMMITS = 2

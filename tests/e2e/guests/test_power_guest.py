@@ -13,7 +13,7 @@ from e2e.guest import build_guest, missing_for_guest
 from e2e.mounted_cluster import missing_for_mount
 from e2e.power import Powered, missing
 from e2e.soak import slow
-from local.processes import wait_for
+from sheepctl.quickstart.processes import wait_for
 
 pytestmark = slow
 

@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from e2e.guest import Guest
-from local.processes import wait_for
+from sheepctl.quickstart.processes import wait_for
 
 QEMU_USER = 64055
 """libvirt-qemu, as Debian's package numbers it."""

@@ -14,7 +14,7 @@ from e2e.libvirt.hypervisor import DISKS, FILES, QEMU_USER, Hypervisor
 from e2e.mounted_cluster import Mounted, missing_for_mount, run
 from e2e.partition import HostsCluster
 from e2e.soak import slow
-from local.processes import wait_for
+from sheepctl.quickstart.processes import wait_for
 
 pytestmark = [slow, pytest.mark.skipif(IS_ARM, reason="its domain is a PC")]
 
