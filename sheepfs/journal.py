@@ -11,7 +11,7 @@ Always holds:
 - A process of an earlier version may have served in between. If it knew nothing of the write cache,
   the cache's contents are older than its writes, and are dropped. If it knew nothing of the disks'
   state machines, they are derived from what it did write.
-Source: docs/holding.md has the format.
+Source: docs/internals/holding.md has the format.
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ _DESCRIPTORS = "/proc/self/fd"
 
 
 def headroom(directory: DataDirectory) -> dict[str, dict[str, int]]:
-    """Return the fields `inodes` and `descriptors`, as far as they are known (docs/wire.md)."""
+    """Return the fields `inodes` and `descriptors`, where known (docs/internals/wire.md)."""
     found = {}
     with suppress(OSError):
         if (inodes := directory.space.inodes()).total:

@@ -51,7 +51,7 @@ class Presence:
             self._gone.popitem(last=False)
 
     def describe(self, name: str) -> dict[str, Any]:
-        """Return the fields that docs/wire.md lists for the STATUS of a client."""
+        """Return the fields that docs/internals/wire.md lists for the STATUS of a client."""
         connected = [client.pinged for client in self._clients if client.name == name]
         gone = None if connected else self._gone.get(name)
         silent_s = trio.current_time() - max(self._since, *connected, gone.since if gone else 0.0)

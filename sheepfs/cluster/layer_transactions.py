@@ -4,7 +4,7 @@ Always holds:
 - A layer whose map is being made is `building/…` under a lease, and the transaction that publishes
   it requires that key: reclaim never takes what becomes visible.
 - Each operation becomes visible in one transaction; before it, nothing of it can be seen.
-Source: docs/snapshots.md.
+Source: docs/internals/snapshots.md.
 """
 
 from __future__ import annotations

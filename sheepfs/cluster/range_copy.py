@@ -5,7 +5,7 @@ Always holds:
   frozen first.
 - The target's map is marked as building until it is stored. Then the source's record is checked
   again. If the source is gone, the mark has expired or etcd does not answer, the sharing is undone,
-  since reclaim may not have seen it (snapshots.md).
+  since reclaim may not have seen it (docs/internals/snapshots.md).
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Snapshots, clones and rollback, by the mount (or tool) that holds the VDI.
 
 Always holds: see layer_transactions.py.
-Source: docs/snapshots.md.
+Source: docs/internals/snapshots.md.
 """
 
 from __future__ import annotations

@@ -112,7 +112,7 @@ def format_oid(oid: int) -> str:
 
 
 def object_path(oid: int, pool: int, pg: int) -> str:
-    """Return the path of an object's file in a data directory (docs/on-disk.md)."""
+    """Return the path of an object's file in a data directory (docs/internals/on-disk.md)."""
     return f"objects/{pool}/{pg:04x}/{format_oid(oid)}"
 
 

@@ -1,4 +1,4 @@
-"""The keys that a cluster keeps in etcd; docs/etcd.md lists every one with an example."""
+"""The keys that a cluster keeps in etcd; docs/internals/etcd.md lists each with its fields."""
 
 from __future__ import annotations
 

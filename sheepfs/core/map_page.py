@@ -2,7 +2,7 @@
 
 A page is a 4 KiB block: for each of 512 neighbouring objects the layer that owns its data, as a
 little-endian 64-bit number; 0 is a hole.
-Source: docs/on-disk.md.
+Source: docs/internals/on-disk.md.
 """
 
 from __future__ import annotations

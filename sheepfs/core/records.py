@@ -3,7 +3,7 @@
 Always holds:
 - About 1 KB for each VDI; never a record for each object.
 - Ids (node, VDI, layer) come from counters that only grow.
-Source: docs/etcd.md lists every key with an example.
+Source: docs/internals/etcd.md lists every key with its fields.
 """
 
 from __future__ import annotations

@@ -77,7 +77,7 @@ USAGE = struct.Struct("<QQII")
 
 
 class Op(IntEnum):
-    """Operations. Numbers are part of the protocol; docs/wire.md explains each."""
+    """Operations. Numbers are part of the protocol; docs/internals/wire.md explains each."""
 
     HELLO = 1
     PING = 2

@@ -8,7 +8,7 @@ Always holds:
   counter. A payload's number takes the place of the checksum in its header.
 - A payload that goes to several nodes is encrypted once, with its sender's key, which all have.
   Replies go to one client, so a daemon has a separate payload key for each.
-Source: docs/wire.md.
+Source: docs/internals/wire.md.
 """
 
 from __future__ import annotations

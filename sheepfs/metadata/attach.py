@@ -11,7 +11,7 @@ Always holds:
   between.
 - A holder cut off from etcd remains the holder until etcd names another one (I10).
 - Whether a VDI without a lock may be taken is decided in claims.py.
-Source: docs/etcd.md.
+Source: docs/internals/etcd.md.
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ Always holds:
   of a process that held the VDI for programs frees it only for a new mount at the same place.
 - A VDI that programs have open for writing, or locked against writers, is not rolled back or
   deleted, whether it is held or not.
-Source: docs/etcd.md.
+Source: docs/internals/etcd.md.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 Always holds:
 - A folder that is removed had nothing in it: no VDI, no snapshot of a deleted one, no folder.
 - Renaming a folder moves its contents too (sheepfs.metadata.folder_moves).
-Source: docs/etcd.md.
+Source: docs/internals/etcd.md.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ Always holds:
   no folder is renamed or removed (`settle`). If the initiator dies, the next caller finishes the
   move.
 - While `moving` is there, names in its source are to be read as names in its target.
-Source: docs/etcd.md.
+Source: docs/internals/etcd.md.
 """
 
 from __future__ import annotations

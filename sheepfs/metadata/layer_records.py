@@ -5,7 +5,7 @@ Always holds:
 - Layer ids come from `counters/layer` and are never given out twice (I4).
 - A reference to an object of a frozen layer is copied only into a map that is in `building/` from
   before the copy until the map is stored (and published, if it is new).
-Source: docs/snapshots.md.
+Source: docs/internals/snapshots.md.
 """
 
 from __future__ import annotations

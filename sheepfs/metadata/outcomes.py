@@ -8,7 +8,7 @@ Always holds:
 - A mark is removed soon only if its transaction was answered. All others stay until their lease
   ends, long after any delayed copy could arrive.
 Cost: a key put and one removed with each transaction; a lease for each client every half hour.
-Source: docs/etcd.md.
+Source: docs/internals/etcd.md.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Reclaim requests: a deletion queues its family, and the leader frees what is unused.
 
 A transaction asks with `draft.put(keys.reclaim_family(family))`.
-Source: docs/snapshots.md.
+Source: docs/internals/snapshots.md.
 """
 
 from __future__ import annotations

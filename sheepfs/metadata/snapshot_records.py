@@ -1,7 +1,7 @@
 """The snapshots of a cluster: their records in etcd. Taking one is up to the VDI's holder.
 
 Always holds: deleting a snapshot rewrites `vdi-names/<id>`; vdi_names.py explains why.
-Source: docs/snapshots.md.
+Source: docs/internals/snapshots.md.
 """
 
 from __future__ import annotations

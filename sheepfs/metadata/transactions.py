@@ -2,7 +2,7 @@
 
 Always holds:
 - A change is one transaction on the revisions that were read (I9); a lost race reads again.
-Source: docs/etcd.md.
+Source: docs/internals/etcd.md.
 """
 
 from __future__ import annotations

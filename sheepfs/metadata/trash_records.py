@@ -3,7 +3,7 @@
 Always holds:
 - Whatever is in the trash is a root: none of its data goes before it is purged (I4).
 - Purging requests a reclaim of the family in the same transaction.
-Source: docs/snapshots.md, docs/etcd.md.
+Source: docs/internals/snapshots.md, docs/internals/etcd.md.
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ Always holds:
 - Adding or removing a snapshot rewrites `vdi-names/<id>` (or, on taking one, the VDI's record);
   deleting a VDI requires both to be unchanged. So the name of a deleted VDI is kept exactly as long
   as it has snapshots, whatever happens concurrently.
-Source: docs/etcd.md.
+Source: docs/internals/etcd.md.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ Always holds:
 - `vdis/<name>` and `vdi-names/<id>` change together: a VDI is found by either, whatever its name.
 - Ids come from `counters/…` in the transaction that uses them, so no id is given out twice (I4).
 - A deleted VDI is in the trash, or `reclaim/<family>` asks for its objects to be freed.
-Source: docs/etcd.md.
+Source: docs/internals/etcd.md.
 """
 
 from __future__ import annotations

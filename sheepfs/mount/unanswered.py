@@ -12,7 +12,7 @@ Always holds:
   that is repeated then would cover newer data.
 - A slot keeps its size and some memory. So after a long queue, all slots are removed once all are
   free.
-Source: docs/holding.md has the format.
+Source: docs/internals/holding.md has the format.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ Always holds:
 - The receive buffer grows only as data arrives: a frame that is only declared takes no memory.
 - What `send` was given goes out in that order, and in one system call for all that is queued.
 - The payload given to the handler is a view into the receive buffer: valid during the call only.
-Source: docs/wire.md.
+Source: docs/internals/wire.md.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ Always holds:
 - Nothing else passes before both sides know that they belong to one cluster.
 - Two programs with certificates greet each other through TLS. What follows is encrypted, except
   within one host.
-Source: docs/wire.md.
+Source: docs/internals/wire.md.
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@ Always holds:
 - Nothing is read through the mapping: a page fault may wait for the disk, or raise SIGBUS.
 
 A read can still start the disk if a page is evicted between the check and the read, or if it meets
-a mark that came or stayed unnoticed. docs/performance.md lists those cases.
+a mark that came or stayed unnoticed. docs/internals/data-path.md lists those cases.
 Source: Linux mm/filemap.c (filemap_get_pages), mm/readahead.c, mm/mincore.c.
 """
 

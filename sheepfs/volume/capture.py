@@ -5,7 +5,7 @@ Always holds:
   not for etcd.
 - What the copy names is durable before anybody learns of it.
 - When it fails at any point nothing is lost: the holder goes on with the next open layer.
-Source: docs/snapshots.md.
+Source: docs/internals/snapshots.md.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ Commit = Callable[[Captured], Awaitable[None]]
 
 
 async def capture(held: Attached, begin: Begin, commit: Commit, together: Together = ALONE) -> None:
-    """Freeze what is written so far under a map of its own (docs/snapshots.md).
+    """Freeze what is written so far under a map of its own (docs/internals/snapshots.md).
 
     Args:
         begin: returns the ids of two new layers: the next open one, and that of the map.

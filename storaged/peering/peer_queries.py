@@ -89,7 +89,7 @@ class PeerQueries:
         )
 
     def handle(self, client: Client, header: Header, payload: Buffer) -> None:
-        """PEER: see docs/wire.md."""
+        """PEER: see docs/internals/wire.md."""
         self._replica.requests.answer(client, header, self._answer)
 
     async def _answer(self, client: Client, header: Header) -> None:

@@ -1,4 +1,4 @@
-"""What peering keeps in the data directory (docs/on-disk.md).
+"""What peering keeps in the data directory (docs/internals/on-disk.md).
 
 A note that is missing or damaged reads as empty: the node then claims nothing, and still starts.
 """

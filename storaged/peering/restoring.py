@@ -48,7 +48,7 @@ LISTED_AT_ONCE = 10_000
 
 
 class Restoring:
-    """QUARANTINE: see docs/wire.md."""
+    """QUARANTINE: see docs/internals/wire.md."""
 
     def __init__(self, replica: Replica, notes: Notes, divergence: Divergence) -> None:
         self._replica = replica

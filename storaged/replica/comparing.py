@@ -207,7 +207,7 @@ class Comparing:
             log.error("%s: was missing here; restored from a peer", describe_oid(oid))
 
     def list(self, client: Client, header: Header, payload: Buffer) -> None:
-        """LIST: objects and versions of one group (see docs/wire.md); of pool 0: the fences."""
+        """LIST: objects and versions of a group (docs/internals/wire.md); of pool 0: the fences."""
         if header.pool:
             self._requests.answer(client, header, self._list)
         else:

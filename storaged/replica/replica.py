@@ -239,7 +239,7 @@ class Replica:
         role: Role,
         entry: StoredObject | None,
     ) -> None:
-        """Carry out a change, or find out what has to come first (docs/wire.md)."""
+        """Carry out a change, or find out what has to come first (docs/internals/wire.md)."""
         join = None
         if role is Role.JOINING:
             join = self.local.joins.of_group(header.pool, header.pg)

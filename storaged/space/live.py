@@ -2,7 +2,7 @@
 
 Always holds:
 - Only objects of frozen layers are ever called dead: nobody writes to these, and references to
-  them are only copied from live maps or removed (docs/snapshots.md).
+  them are only copied from live maps or removed (docs/internals/snapshots.md).
 - A map object is live while a record names its layer as a map.
 """
 

@@ -2,7 +2,7 @@
 
 Always holds:
 - An object is removed only if its layer was frozen before the first map was read, and no root's map
-  named it (`LayerCatalog.read_maps`; docs/snapshots.md says why that needs no lock).
+  named it (`LayerCatalog.read_maps`; docs/internals/snapshots.md says why that needs no lock).
 - If a map may be changing, or its replicas may differ, a reference in any replica counts.
 - A map that cannot be read stops the family's reclaim: what it names is not known.
 - Nothing is freed if etcd was restored from older data: it would miss references.

@@ -110,7 +110,7 @@ def test_a_vdi_takes_less_than_a_kilobyte() -> None:
 
 
 def test_keys_are_pinned() -> None:
-    """docs/etcd.md lists them; daemons of two versions share them."""
+    """docs/internals/etcd.md lists them; daemons of two versions share them."""
     keys = Keys("main")
     assert keys.map == "/sheepfs/main/map"
     assert keys.leader == "/sheepfs/main/leader"

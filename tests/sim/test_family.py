@@ -1,4 +1,4 @@
-"""Operations on families of VDIs, by seed; see docs/simulation.md."""
+"""Operations on families of VDIs, by seed; see docs/internals/simulation.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Whole clusters in simulation, by seed; see docs/simulation.md."""
+"""Whole clusters in simulation, by seed; see docs/internals/simulation.md."""
 
 from __future__ import annotations
 

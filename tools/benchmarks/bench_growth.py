@@ -134,8 +134,7 @@ class Node:
 
     def _status(self) -> dict[str, Any]:
         done = self.cluster.sheepctl("cluster", "status", "--json", check=False)
-        status: dict[str, Any] = json.loads(done.stdout or '{"nodes": [], "pools": []}')
-        return status
+        return {"nodes": [], "pools": [], **json.loads(done.stdout or "{}")}
 
     def _node(self, number: int) -> dict[str, Any]:
         port = f":{self.cluster.ports[f'node{number}']}"
