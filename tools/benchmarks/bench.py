@@ -20,12 +20,13 @@ from benchmarks.fio_jobs import JOBS, MIB, Result, command, evaluate, in_use, la
 from sheepfs.api.units import parse_size
 from sheepfs.core.errors import UsageError
 
-SUBCOMMANDS = ("recovery", "growth", "programs", "limits", "footprint", "images")
+SUBCOMMANDS = ("recovery", "growth", "programs", "limits", "footprint", "images", "workloads")
 EPILOG = (
     "`tools/bench recovery` measures recovery, on a cluster of its own, `tools/bench growth` what"
     " very many objects cost, `tools/bench programs` qemu-img, PostgreSQL and several disks at"
     " once, `tools/bench footprint` idle processor time and peak memory, `tools/bench limits` what"
-    " FUSE and the disk allow, `tools/bench images` the memory of an import: see their --help."
+    " FUSE and the disk allow, `tools/bench images` the memory of an import, `tools/bench"
+    " workloads` large, snapshotted and cold disks: see their --help."
 )
 
 

@@ -1,0 +1,59 @@
+"""What the kernel has counted: a disk's flushes and bytes, and time that the hypervisor took.
+
+Source: Linux, Documentation/block/stat.rst and proc_stat(5).
+"""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import NamedTuple
+
+SECTOR = 512
+
+
+class Counters(NamedTuple):
+    """Totals since boot, or between two readings. A disk's count all that uses it.
+
+    Attributes:
+        flushes, written_bytes: None if the directory is on no block device.
+        stolen_ticks, ticks: of all processors.
+    """
+
+    flushes: int | None
+    written_bytes: int | None
+    stolen_ticks: int
+    ticks: int
+
+    def since(self, older: Counters) -> Counters:
+        """Return what was added after an earlier reading."""
+        flushes, written = (
+            None if new is None or old is None else new - old
+            for new, old in zip(self[:2], older[:2], strict=True)
+        )
+        stolen = self.stolen_ticks - older.stolen_ticks
+        return Counters(flushes, written, stolen, self.ticks - older.ticks)
+
+    @property
+    def steal(self) -> float:
+        """The share of the processors' time that the hypervisor gave to others."""
+        return self.stolen_ticks / max(self.ticks, 1)
+
+
+def parse(disk_stat: str, proc_stat: str) -> Counters:
+    """Read a disk's `stat` file (empty: there is no disk) and /proc/stat."""
+    disk = [int(field) for field in disk_stat.split()]
+    # The two fields after steal are the time of guests, which user and nice include already.
+    times = [int(field) for field in proc_stat.split()[1:9]]
+    flushes, written = (disk[15], disk[6] * SECTOR) if disk else (None, None)
+    return Counters(flushes, written, times[7], sum(times))
+
+
+def read_counters(directory: Path) -> Counters:
+    """Read the counters of this machine, and of the disk that holds a directory."""
+    number = directory.stat().st_dev
+    device = Path(f"/sys/dev/block/{os.major(number)}:{os.minor(number)}").resolve()
+    if (device / "partition").exists():
+        device = device.parent  # Only the whole disk counts flushes.
+    disk_stat = (device / "stat").read_text() if device.exists() else ""
+    return parse(disk_stat, Path("/proc/stat").read_text())
