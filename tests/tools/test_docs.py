@@ -11,6 +11,8 @@ REPOSITORY = Path(__file__).parents[2]
 PAGES = [REPOSITORY / "README.md", *sorted((REPOSITORY / "docs").rglob("*.md"))]
 INVARIANTS = REPOSITORY / "docs" / "invariants.md"
 PRODUCT = ("sheepfs", "storaged", "tools")
+# Other projects' docs are cited too: by URL, or as .rst files.
+OUR_DOCS = re.compile(r"(?<![\w/])docs/[\w/-]+\.(?:md|yml|json|png)\b(?:#[\w-]+)?")
 
 each_page = pytest.mark.parametrize(
     "page", PAGES, ids=lambda page: str(page.relative_to(REPOSITORY))
@@ -74,7 +76,7 @@ def test_pages_that_the_source_names_exist() -> None:
         for top in (*PRODUCT, "tests", "systemd")
         for path in (REPOSITORY / top).rglob("*")
         if path.is_file() and "__pycache__" not in path.parts
-        for link in re.findall(r"\bdocs/[\w/-]+\.\w+(?:#[\w-]+)?", path.read_text(errors="replace"))
+        for link in OUR_DOCS.findall(path.read_text(errors="replace"))
         if not resolves(link, REPOSITORY / "README.md")
     ]
     assert not missing
