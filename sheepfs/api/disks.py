@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from sheepfs.api.session import Session
 from sheepfs.api.units import format_size, is_unlimited, parse_iops, parse_rate, parse_size
-from sheepfs.cluster.birth import AS_USUAL, ORIGIN, Birth
+from sheepfs.cluster.birth import AS_USUAL, ORIGIN, PRIVATE, Birth
 from sheepfs.cluster.holder_requests import delete_vdi
 from sheepfs.core.errors import ProtocolError, UsageError
 from sheepfs.core.names import check_copies, check_vdi_name, check_vdi_size, snapshot_file
@@ -71,8 +71,9 @@ async def create_vdi(
     if checks_etcd:
         await session.refuse_restored()
     await session.catalog.entries.make_way(name, os.getuid(), os.getgid())
+    mode = PRIVATE if birth.mode is None else birth.mode
     return await session.catalog.vdis.create(
-        name, size, copies, birth.mode, os.getuid(), os.getgid(), birth.reserved, birth.attributes
+        name, size, copies, mode, os.getuid(), os.getgid(), birth.reserved, birth.attributes
     )
 
 

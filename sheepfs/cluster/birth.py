@@ -22,22 +22,32 @@ class Birth(NamedTuple):
         reserved: its id (`VdiRecords.reserve_id`); 0: the next one.
         attributes: None: it inherits the user attributes of its source.
         size: of a clone, in bytes, if that is more than its source has.
-        mode: of a VDI.
+        mode: of a VDI; None: `PRIVATE`, and for a clone see `mode_after`.
         origin: to be kept as `ORIGIN`; 0: none. A holder of an older version leaves it out.
     """
 
     reserved: int = 0
     attributes: Mapping[str, str] | None = None
     size: int = 0
-    mode: int = PRIVATE
+    mode: int | None = None
     origin: int = 0
 
     @property
     def clone_request(self) -> str:
         """The request that asks a holder for this clone; one that would ignore a part refuses."""
-        if (self.size, self.mode) != (0, PRIVATE):
+        if self.size or self.mode is not None:
             return "clone with size and mode"
         return "clone" if self._replace(origin=0) == AS_USUAL else "clone as"
+
+    def mode_after(self, source: int) -> int:
+        """Return a clone's mode, given that of its source: who used that can use the clone.
+
+        The exception is a template, which everybody may read and nobody write.
+        """
+        if self.mode is not None:
+            return self.mode
+        is_template = source & 0o004 and not source & 0o222
+        return PRIVATE if is_template else source | 0o200
 
     def attributes_after(self, source: Mapping[str, str]) -> dict[str, str]:
         """Return its attributes, given those of its source. Raises UsageError."""
@@ -49,10 +59,8 @@ class Birth(NamedTuple):
         """Return it as arguments of a request to a VDI's holder; none if nothing is preassigned."""
         if self == AS_USUAL:
             return {}
-        numbers = {
-            name: str(getattr(self, name)) for name in ("reserved", "size", "mode", "origin")
-        }
-        return {**numbers, "attributes": json.dumps(self.attributes)}
+        words = {name: str(value) for name, value in self._asdict().items() if value is not None}
+        return {**words, "attributes": json.dumps(self.attributes)}
 
     @classmethod
     def decode(cls, arguments: Mapping[str, str]) -> Self:
@@ -62,8 +70,9 @@ class Birth(NamedTuple):
             isinstance(attributes, dict) and all(isinstance(v, str) for v in attributes.values())
         ):
             raise ValueError("attributes must map names to strings")
-        size, mode = int(arguments.get("size", 0)), int(arguments.get("mode", PRIVATE))
-        if not (0 <= size <= MAX_VDI_SIZE and 0 <= mode <= 0o777):
+        size = int(arguments.get("size", 0))
+        mode = int(arguments["mode"]) if "mode" in arguments else None
+        if not (0 <= size <= MAX_VDI_SIZE and 0 <= (mode or 0) <= 0o777):
             raise ValueError("size or mode is out of range")
         reserved, origin = int(arguments.get("reserved", 0)), int(arguments.get("origin", 0))
         return cls(reserved, attributes, size, mode, origin)

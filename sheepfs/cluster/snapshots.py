@@ -249,8 +249,8 @@ class Snapshots:
         now, size = time.time(), max(source.size, birth.size)
         return VdiRecord(
             ident, size, source.copies, layer, source.map, source.family, parent=parent,
-            mode=birth.mode, uid=source.uid, gid=source.gid, created=now, modified=now,
-            changed=now, maps=source.maps, allocated=source.allocated,
+            mode=birth.mode_after(source.mode), uid=source.uid, gid=source.gid, created=now,
+            modified=now, changed=now, maps=source.maps, allocated=source.allocated,
             attributes=attributes, generation=generation,
         )  # fmt: skip
 

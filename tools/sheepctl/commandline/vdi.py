@@ -19,7 +19,10 @@ NAMING = (EXACT, flag("--by-id", "what exists is given by its number, as in --js
 EXIST_OK = flag("--exist-ok", "succeed if it exists as requested; fail if it differs")
 MISSING_OK = flag("--missing-ok", "succeed if it does not exist")
 MODE = Argument(
-    "--mode", metavar="OCTAL", type=argument_type(parse_mode), help="of its file (default: 600)"
+    "--mode",
+    metavar="OCTAL",
+    type=argument_type(parse_mode),
+    help="of its file (default: 600; a clone keeps that of its source, unless it is 444)",
 )
 HAVING = Argument(
     "--attribute",
