@@ -52,6 +52,7 @@ def connect(
     Raises:
         SheepError: `unavailable`: etcd does not answer. `invalid`: there is no such cluster.
     """
+    vdis.check_text(etcd=etcd or "", cluster=cluster or "")
     loop = LoopThread()
     try:
         entered = Entered(loop, partial(connect_async, etcd, cluster, identity=identity))
@@ -182,6 +183,8 @@ class Connection:
         exist_ok: bool = False,
     ) -> list[Snapshot]:
         """Take snapshots of several disks as of one instant: of all, or of none."""
+        if isinstance(group, str | bytes):
+            raise UsageError("give a list of disks, not one name")
         refs = [vdi.id if isinstance(vdi, Vdi) else vdi for vdi in group]
         made = self._run(
             snapshots.create_group, refs, tag, attributes=attributes, exist_ok=exist_ok
@@ -379,7 +382,7 @@ class Snapshot(SnapshotInfo):
         attributes: Attributes | None = None,
         exist_ok: bool = False,
     ) -> Vdi:
-        """Make a disk that begins as this; by default of its size and attributes, and private."""
+        """Make a disk that begins as this; by default of its size, attributes and readers."""
         return _clone(self, name, size, mode, attributes, exist_ok)
 
     def rename(self, tag: str) -> Snapshot:
@@ -453,6 +456,8 @@ def _export(source: Vdi | Snapshot, file: File, image_format: str | None, force:
 async def _transfer(client: Client, work: Callable[..., Awaitable[_T]], *names: str) -> _T:
     from sheepfs.api.transfer.access import Access
 
+    for name in names:
+        vdis.check_text(name=name)
     async with client.connect() as cluster:
         cluster.names_changed()
         return await work(Access(cluster, exact_names=True), *names)

@@ -3,7 +3,8 @@
 Always holds:
 - A writer holds its disk from open to close, as a mount does. Once it has lost the disk, every
   call fails: it never attaches again.
-- After a flush has failed every later one fails, too, and so does closing.
+- After a flush has failed every later one fails, too, and so does closing; also if the caller
+  of that flush was cancelled.
 - A write whose caller was cancelled completes before the next call begins.
 """
 
@@ -18,7 +19,7 @@ import trio
 
 from sheepfs.api import snapshots
 from sheepfs.api.client import Client
-from sheepfs.api.vdis import Ref
+from sheepfs.api.vdis import Ref, check_whole
 from sheepfs.callbacks import Completed, OperationError, completion
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.cluster.open_volumes import AnyVolume
@@ -51,7 +52,7 @@ async def open_vdi(client: Client, item: Ref, *, writable: bool = False) -> Asyn
     Cancellation: the flush at the end is shielded, and waits while the cluster cannot store it.
 
     Raises:
-        HeldElsewhereError: `writable`, and another writer holds it.
+        HeldElsewhereError: `writable`, and another program holds it, or has it open for writing.
         ReadOnlyError: `writable`, and it is a snapshot.
         SheepError: at the end: not all that was written is durable.
     """
@@ -76,6 +77,8 @@ async def _held(cluster: Cluster, volume: Volume) -> AsyncIterator[OpenVdi]:
     _writers.add(volume)
     opened = None
     try:
+        # A VM without locks holds its disk only from its first write, which would then fail.
+        await cluster.catalog.claims.check_not_open(volume.name, vdi)
         await volume.attach()
         opened = OpenVdi(volume, writable=True)
         # The lock keeps others out; this also stops a rollback through this very connection.
@@ -111,7 +114,7 @@ class OpenVdi:
         self._held = volume.attached if writable and isinstance(volume, Volume) else None
         self._turn = trio.Lock()
         self._writes: set[trio.Event] = set()
-        self._failed_flush: SheepError | None = None
+        self._flush_errno = 0
 
     @property
     def name(self) -> str:
@@ -130,6 +133,7 @@ class OpenVdi:
 
     async def read(self, offset: int, length: int) -> bytes:
         """Read; fewer bytes only at the end of the disk. Raises SheepError."""
+        check_whole(offset=offset, length=length)
         if offset < 0 or length < 0:
             raise UsageError(f"cannot read {length} bytes at {offset}")
         parts: dict[int, bytes] = {}
@@ -147,12 +151,15 @@ class OpenVdi:
             await self._in_pieces(start, offset, min(offset + length, self._volume.size))
         return b"".join(parts[begin] for begin in sorted(parts))
 
-    async def write(self, offset: int, data: bytes) -> None:
+    async def write(self, offset: int, data: Buffer) -> None:
         """Write, which grows the disk if needed. Raises SheepError.
 
         Durability: all replicas have it, but only `flush` makes it survive a loss of power.
         Cancellation, or an error: any part may have been written.
         """
+        # A copy: the data path keeps it after a cancelled call, and the caller may change its own.
+        data = data if isinstance(data, bytes) else memoryview(data).tobytes()
+        check_whole(offset=offset)
         check_vdi_size(offset)
         check_vdi_size(offset + len(data))
 
@@ -164,6 +171,7 @@ class OpenVdi:
 
     async def truncate(self, size: int) -> None:
         """Shrink or grow the disk. Raises SheepError."""
+        check_whole(size=size)
         async with self._call("resized", changes=True):
             await self._volume.resize(size)
 
@@ -171,13 +179,17 @@ class OpenVdi:
         """Make all that was written durable on every replica. Raises SheepError."""
         if self._held is None:
             return
-        try:
-            async with self._call("flushed"):
-                await completion(self._volume.flush)
-        except SheepError as error:
-            self._failed_flush = self._failed_flush or error
-        if self._failed_flush is not None:
-            raise self._failed_flush
+
+        def start(done: Completed) -> None:
+            def flushed(code: int) -> None:
+                # Noted here: the volume reports some errors once, and the caller may be gone.
+                self._flush_errno = self._flush_errno or code
+                done(self._flush_errno)
+
+            self._volume.flush(flushed)
+
+        async with self._call("flushed"):
+            await completion(start)
 
     async def _in_pieces(
         self,

@@ -32,9 +32,13 @@ if TYPE_CHECKING:
     from sheepfs.api.guest_agent import Frozen
     from sheepfs.cluster.group_snapshots import Wanted
 
+_LATE_S = 3600
+"""A short protection may end before its request arrives. An earlier end is a mistaken duration."""
+
 
 async def get(client: Client, snapshot: Ref) -> SnapshotInfo:
     """Return a snapshot."""
+    vdis.check_ref(snapshot)
     if isinstance(snapshot, str):
         return await _described(client, await client.catalog.snapshots.get(*_parts(snapshot)))
     for found in await client.catalog.snapshots.all():
@@ -83,6 +87,7 @@ async def list_all(
     Args:
         attributes: see `vdis.list_all`.
     """
+    vdis.check_texts(attributes or {})
     catalog = client.catalog
     if vdi is None:
         found = await catalog.snapshots.all()
@@ -94,6 +99,7 @@ async def list_all(
 
 
 async def _id_of(client: Client, vdi: Ref) -> int:
+    vdis.check_ref(vdi)
     number = vdi if isinstance(vdi, int) else await client.catalog.names.id_of(vdi)
     if number is None:
         raise VdiNotFoundError(f"there is no VDI {vdi!r}, and no snapshot of one")
@@ -154,6 +160,8 @@ async def create_group(
     """
     from sheepfs.cluster.group_snapshots import Wanted
 
+    if isinstance(group, str | bytes):
+        raise UsageError("give a list of disks, not one name")
     tag = default_tag() if tag is None else tag
     wanted = Wanted(tag, vdis.born_with(AS_USUAL, None, attributes))
     return await take(client, dict.fromkeys(group, wanted), exist_ok=exist_ok, freeze=freeze)
@@ -170,6 +178,7 @@ async def take(
     if not group:
         raise UsageError("give at least one VDI")
     for one in group.values():
+        vdis.check_text(tag=one.tag)
         check_tag(one.tag)
     wanted = {(await vdis.get(client, vdi)).id: one for vdi, one in group.items()}
 
@@ -236,7 +245,7 @@ async def clone(
 
     Args:
         size: at least that of the source; None: that of the source.
-        mode: None: 0600, whatever the source has.
+        mode: None: that of the source, writable for its owner; 0600 if that is a template (0444).
         attributes: instead of those of the source.
         exist_ok: return a disk of that name that is a clone of this source, and as requested.
         birth: see `vdis.create`.
@@ -245,6 +254,7 @@ async def clone(
         VdiExistsError: the name is taken; ConflictError if despite `exist_ok`.
         UsageError: a bad argument.
     """
+    vdis.check_text(name=name)
     check_vdi_name(name)
     vdis.check_whole(size=size)
     check_vdi_size(size or 0)
@@ -275,6 +285,7 @@ async def rollback(client: Client, vdi: Ref, snapshot: Ref) -> VdiInfo:
     Raises:
         HeldElsewhereError: the disk is in use.
     """
+    vdis.check_ref(snapshot)
     found = await vdis.get(client, vdi)
     for each in await client.catalog.snapshots.of(found.id):
         if snapshot in (each.tag, each.record.id):
@@ -306,6 +317,7 @@ async def delete(
 
 async def rename(client: Client, snapshot: Ref, tag: str) -> SnapshotInfo:
     """Give a snapshot another tag. Raises SnapshotExistsError."""
+    vdis.check_text(tag=tag)
     check_tag(tag)
     found = await get(client, snapshot)
     await client.catalog.snapshots.rename(found.vdi_name, found.tag, tag)
@@ -338,8 +350,10 @@ async def protect(
     if final and until is None:
         raise UsageError("a final protection needs an end")
     found, now = await get(client, snapshot), time.time()
-    if until is not None and not 0 < until <= now + MAX_DURATION_S:
-        raise UsageError(f"until={until!r}: give seconds since 1970, not that far ahead")
+    if until is not None and not now - _LATE_S < until <= now + MAX_DURATION_S:
+        raise UsageError(
+            f"until={until!r}: give seconds since 1970, neither past nor too far ahead"
+        )
     if until is None:
         await client.catalog.snapshots.protect(found.vdi_name, found.tag, True)
     else:

@@ -9,6 +9,7 @@ from sheepfs.api.client import Client
 from sheepfs.api.names import mount_name
 from sheepfs.api.records import Deleted, TrashItem
 from sheepfs.api.text import printable
+from sheepfs.api.vdis import check_ref, check_text
 from sheepfs.core.errors import StillHeldError, UsageError, VdiNotFoundError
 
 
@@ -27,6 +28,7 @@ async def get(client: Client, item: int | str) -> TrashItem:
         VdiNotFoundError: there is none.
         UsageError: several have that name.
     """
+    check_ref(item)
     return _only([each for each in await list_all(client) if item in (each.id, each.name)], item)
 
 
@@ -53,6 +55,7 @@ async def restore(client: Client, item: int | str, name: str | None = None) -> s
     Raises:
         VdiExistsError: the name is taken.
     """
+    check_text(name="" if name is None else name)
     found = await get(client, item)
     restored = await disks.restore(client.catalog, found.record, found.in_use, name)
     client.on_change()

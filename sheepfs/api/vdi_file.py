@@ -45,7 +45,7 @@ class VdiFile(io.BufferedIOBase):
         self._opened = opened
         self._on_close = on_close
         self._position = 0
-        self._is_closed = False
+        self._is_closed = self._is_released = False
         self._lock = threading.RLock()
 
     def __repr__(self) -> str:
@@ -174,18 +174,27 @@ class VdiFile(io.BufferedIOBase):
             self._call(lambda vdi: vdi.flush())
 
     def close(self) -> None:
-        """Flush and release the disk. It is closed even if that raises."""
+        """Flush and release the disk. It is closed even if that raises.
+
+        After a Ctrl-C the flush goes on: the next call, or the connection's, waits for it again.
+        """
         if self._loop.is_inherited:
             return
         with self._lock:
-            if self._is_closed:
+            if self._is_released:
                 return
             self._is_closed = True
             try:
                 with _as_file_errors():
                     self._opened.leave()
-            finally:
-                self._on_close(self)
+            except Exception:
+                self._note_released()
+                raise
+            self._note_released()
+
+    def _note_released(self) -> None:
+        self._is_released = True
+        self._on_close(self)
 
 
 @contextmanager

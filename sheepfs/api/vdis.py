@@ -45,14 +45,26 @@ DEFAULT_COPIES = 3
 
 async def get(client: Client, vdi: Ref) -> VdiInfo:
     """Return a disk."""
+    check_ref(vdi)
     if isinstance(vdi, str):
         check_vdi_name(vdi_only(vdi))
-    else:
-        check_whole(id=vdi)
     name, record, _ = await client.catalog.vdis.find(vdi)
     if name.startswith(DELETED):
         raise VdiNotFoundError(f"VDI {record.id} is deleted, and in the trash")
     return await _with_holder(client, name, record)
+
+
+def check_ref(ref: Ref) -> None:
+    """Refuse what is neither a name nor an id: `missing_ok` would take it for gone (UsageError)."""
+    if not isinstance(ref, str) and type(ref) is not int:
+        raise UsageError(f"give a name or an id, not a {type(ref).__name__}")
+
+
+def check_text(**texts: str) -> None:
+    """Refuse a name that is no string, such as a Path (UsageError)."""
+    for name, text in texts.items():
+        if not isinstance(text, str):
+            raise UsageError(f"{name}: give a string, not a {type(text).__name__}")
 
 
 def check_whole(**numbers: int | None) -> None:
@@ -64,6 +76,8 @@ def check_whole(**numbers: int | None) -> None:
 
 def check_texts(attributes: Mapping[str, str | None]) -> None:
     """Refuse attributes that are not text (UsageError)."""
+    if not isinstance(attributes, Mapping):
+        raise UsageError(f"attributes: give a dict, not a {type(attributes).__name__}")
     for key, text in attributes.items():
         if not (isinstance(key, str) and isinstance(text, str | None)):
             raise UsageError(f"attribute {excerpt(key)}: names and values are strings")
@@ -92,6 +106,8 @@ async def list_all(
     Raises:
         VdiNotFoundError: there is no such folder.
     """
+    check_text(folder=folder)
+    check_texts(attributes or {})
     catalog, folder = client.catalog, folder.strip("/")
     prefix = f"{folder}/" if folder else ""
     holders = {vdi: lock.owner for vdi, lock in (await catalog.vdis.locks()).items()}
@@ -159,6 +175,7 @@ async def create(
         VdiExistsError: the name is taken; ConflictError if despite `exist_ok`.
         UsageError: a bad argument, or etcd was restored from older data.
     """
+    check_text(name=name)
     check_vdi_name(name)
     check_whole(size=size, copies=copies)
     check_vdi_size(size)
@@ -184,7 +201,7 @@ async def create(
 def born_with(birth: Birth, mode: int | None, attributes: Mapping[str, str] | None) -> Birth:
     """Check a user's mode and attributes, and add them to `birth` (UsageError)."""
     check_whole(mode=mode)
-    check_texts(attributes or {})
+    check_texts({} if attributes is None else attributes)
     if mode is not None:
         if not 0 <= mode <= 0o777:
             raise UsageError(f"mode {mode:#o}: use 0 to 0o777")
@@ -252,6 +269,7 @@ async def limit(
 
 async def rename(client: Client, vdi: Ref, new: str) -> VdiInfo:
     """Rename a disk, also one in use; missing folders are made. Raises VdiExistsError."""
+    check_text(name=new)
     found = await get(client, vdi)
     await disks.rename_vdi(client.catalog, found.name, new, found.id)
     client.on_change()
@@ -347,6 +365,7 @@ async def unlock(
         UsageError: it has a holder, and neither is given.
         HeldElsewhereError: it changed hands just now.
     """
+    check_text(holder="" if holder is None else holder)
     found, catalog = await get(client, vdi), client.catalog
     # Read before the holder: if the disk changes hands in between, the lock does not match.
     lock = await catalog.store.get(catalog.keys.lock(found.id))

@@ -10,7 +10,9 @@ import sys
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -18,7 +20,8 @@ import trio
 import sheepfs
 from fakes.memory_etcd import FakeEtcd, FakeServer
 from fakes.sheepctl_bench import Bench
-from sheepfs.api import session, vdis
+from sheepfs.api import open_vdi, session, vdis
+from sheepfs.core.errors import NoSpaceError
 
 REPOSITORY = Path(__file__).parents[2]
 
@@ -87,6 +90,8 @@ def test_threads_share_a_connection(cluster: sheepfs.Connection) -> None:
 def test_a_failed_connect_leaves_no_thread(cluster: sheepfs.Connection) -> None:
     with pytest.raises(sheepfs.SheepError, match="no cluster called 'other'"):
         sheepfs.connect(cluster="other")
+    with pytest.raises(sheepfs.SheepError, match="give a string"):
+        sheepfs.connect(cluster=5)
     assert loops() == 1
 
 
@@ -135,3 +140,26 @@ def test_ctrl_c_cancels_a_call_and_waits_for_its_cleanup(
         cluster.vdis()
     assert cleaned
     assert cluster.create_vdi("a", "1G").name == "a"
+
+
+@pytest.mark.parametrize("closer", ["file", "connection"])
+def test_an_interrupted_close_still_reports_its_flush(
+    cluster: sheepfs.Connection, monkeypatch: pytest.MonkeyPatch, closer: str
+) -> None:
+    interrupted = threading.Event()
+
+    @asynccontextmanager
+    async def full(*_: object, writable: bool):
+        yield SimpleNamespace(name="a")
+        signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+        await trio.to_thread.run_sync(interrupted.wait, 30)
+        raise NoSpaceError("full")
+
+    monkeypatch.setattr(open_vdi, "open_vdi", full)
+    file = cluster.create_vdi("a", "1G").open("r+b")
+    with pytest.raises(KeyboardInterrupt):
+        file.close()
+    interrupted.set()
+    with pytest.raises(sheepfs.FileError, match="full"):
+        (file if closer == "file" else cluster).close()
+    file.close()

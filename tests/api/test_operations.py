@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Awaitable, Callable
 from functools import wraps
+from pathlib import Path
 
 import pytest
 import trio
@@ -11,6 +13,7 @@ import trio
 from sheepfs.api import snapshots, trash, vdis
 from sheepfs.api.client import Client
 from sheepfs.api.open_vdi import open_vdi
+from sheepfs.cluster.birth import Birth
 from sheepfs.core.errors import SheepError
 from sheepfs.metadata import vdi_records
 from sim.test_holders import Two, tell_two
@@ -105,6 +108,22 @@ async def test_a_clone_of_a_template_is_private(client: Client, two: Two) -> Non
     for name, source in (("a", two.vdi), ("b", snapshot.name)):
         made = await snapshots.clone(client, source, name)
         assert (made.mode, made.attributes) == (0o600, {"os": "debian"})
+
+
+@simulated
+async def test_a_clone_keeps_the_users_of_an_ordinary_disk(client: Client, two: Two) -> None:
+    for mode, of_snapshot in ((0o660, 0o640), (0o600, 0o600), (0o644, 0o600)):
+        await two.one.set_attributes(two.vdi, mode=mode, uid=0, gid=36)
+        snapshot = await snapshots.create(client, two.vdi, str(mode))
+        for source, expected in ((two.vdi, mode), (snapshot.id, of_snapshot)):
+            made = await snapshots.clone(client, source, f"{source}-{mode}")
+            assert (made.mode, made.uid, made.gid) == (expected, 0, 36)
+    assert (await snapshots.clone(client, two.vdi, "closed", mode=0)).mode == 0
+
+
+def test_an_older_holder_is_never_sent_a_mode_that_it_would_ignore() -> None:
+    assert Birth(origin=7).clone_request == "clone"
+    assert Birth(mode=0o600).clone_request == "clone with size and mode"
 
 
 @simulated
@@ -258,3 +277,83 @@ async def test_a_cancelled_write_does_not_overtake_the_next(client: Client, two:
         two.world.network.repair()
         await opened.write(MIB - 1, b"22")
     assert await read(client, "a", MIB - 2, 4) == b"1221"
+
+
+@simulated
+async def test_a_buffer_is_the_callers_again_after_a_cancelled_write(
+    client: Client, two: Two
+) -> None:
+    await vdis.create(client, "a", MIB)
+    buffer = bytearray(b"1" * 4096)
+    async with open_vdi(client, "a", writable=True) as opened:
+        for node in ("n1", "n2", "n3"):
+            two.world.network.cut("other", node)
+        with trio.move_on_after(1):
+            await opened.write(0, memoryview(buffer))
+        buffer[:] = b"2" * 4096
+        two.world.network.repair()
+        with pytest.raises(TypeError):
+            await opened.write(0, "text")
+        assert await code_of(opened.truncate(1e6)) == "invalid"
+    assert await read(client, "a", 0, 4096) == b"1" * 4096
+
+
+@simulated
+async def test_the_error_of_a_cancelled_flush_is_not_dropped(client: Client, two: Two) -> None:
+    await vdis.create(client, "a", MIB)
+    codes = []
+
+    async def write() -> None:
+        async with open_vdi(client, "a", writable=True) as opened:
+            await opened.write(0, b"1")
+            waiting = []
+            opened._volume.flush = waiting.append
+            with trio.move_on_after(1):
+                await opened.flush()
+            del opened._volume.flush
+            waiting[0](errno.EIO)
+            codes.append(await code_of(opened.flush()))
+
+    assert [await code_of(write()), *codes] == ["io_error"] * 2
+
+
+@simulated
+async def test_a_wrong_type_is_invalid_and_never_missing(client: Client, two: Two) -> None:
+    snapshot = await snapshots.create(client, two.vdi, "t")
+    for call in (
+        snapshots.delete(client, snapshot, missing_ok=True),
+        vdis.delete(client, None, missing_ok=True),
+        vdis.create(client, Path("a"), MIB),
+        vdis.create(client, "a", MIB, attributes=["a=b"]),
+        vdis.list_all(client, None),
+        vdis.list_all(client, attributes={"pvc": 17}),
+        vdis.rename(client, two.vdi, 5),
+        vdis.unlock(client, two.vdi, holder=5),
+        snapshots.create(client, two.vdi, 5),
+        snapshots.create_group(client, "v1.raw"),
+        snapshots.list_all(client, 1.5),
+        snapshots.clone(client, two.vdi, None),
+        snapshots.rename(client, snapshot.id, b"t"),
+        snapshots.rollback(client, two.vdi, snapshot),
+        snapshots.protect(client, snapshot.id, until=86400),
+        trash.purge(client, [[1]]),
+        trash.restore(client, 1, 5),
+    ):
+        assert await code_of(call) == "invalid"
+    assert await snapshots.list_all(client) == [snapshot]
+
+
+@simulated
+async def test_a_writer_respects_a_vm_that_has_not_written_yet(client: Client, two: Two) -> None:
+    async def write() -> None:
+        async with open_vdi(client, "a", writable=True) as opened:
+            await opened.write(0, b"1")
+
+    made = await vdis.create(client, "a", MIB)
+    two.one.sharing.announce(made.id, writable=True, denies_writers=False)
+    await two.one.sharing.wait_announced(made.id)
+    assert await code_of(write()) == "in_use"
+    assert await read(client, "a", 0, 1) == b"\0"
+    two.one.sharing.announce(made.id, writable=False, denies_writers=False)
+    await two.one.sharing.wait_announced(made.id)
+    await write()
