@@ -16,6 +16,7 @@ from sheepfs.api.records import SnapshotInfo, VdiInfo
 from sheepfs.cluster.birth import Birth
 from sheepfs.cluster.group_snapshots import Wanted
 from sheepfs.core.errors import VdiNotFoundError
+from sheepfs.core.snapshot_lock import SnapshotLock
 
 _T = TypeVar("_T")
 
@@ -46,7 +47,17 @@ async def create_vdi(
 
     made = await create_once(client, token, _finder(client, vdis.get), make)
     # A step of its own, because an older mount that holds the source cannot clone with a size.
-    return await vdis.resize(client, made.id, size) if made.size < size else made
+    return await grow(client, made.id, size) if made.size < size else made
+
+
+async def grow(client: Client, vdi: int, size: int) -> VdiInfo:
+    """Make a disk at least `size` bytes large.
+
+    Unlike `vdis.resize`, it accepts a disk that is larger: another request may have overtaken it.
+    """
+    async with client.connect() as cluster:
+        await cluster.grow(vdi, size)
+    return await vdis.get(client, vdi)
 
 
 async def create_snapshot(
@@ -85,6 +96,18 @@ async def copy_snapshot(
             await cluster.copy_snapshot(source, *_wanted(client, item, attributes))
 
     return await create_once(client, token, _finder(client, snapshots.get), make)
+
+
+async def set_lock(client: Client, snapshot: int, lock: SnapshotLock) -> None:
+    """Replace a snapshot's lock, which unlike that of `snapshots.protect` may have a cool-off.
+
+    `UNLOCKED` removes it. A protection without an end stays.
+
+    Raises:
+        SnapshotProtectedError: its lock is final, and the new one is not, or ends sooner.
+    """
+    found = await snapshots.get(client, snapshot)
+    await client.catalog.snapshots.lock(found.vdi_name, found.tag, lock)
 
 
 def _wanted(client: Client, item: int, attributes: Mapping[str, str]) -> Wanted:

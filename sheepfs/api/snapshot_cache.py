@@ -16,6 +16,7 @@ import trio
 from sheepfs.api.records import SnapshotInfo
 from sheepfs.core.errors import UnreachableError
 from sheepfs.core.records import SnapshotRecord
+from sheepfs.metadata.snapshot_records import Snapshot
 from sheepfs.net.router import Router
 from sheepfs.replication.object_reader import ObjectReader
 from sheepfs.volume.stored_image import Image
@@ -38,7 +39,7 @@ class Images:
     """
 
     def __init__(
-        self, router: Router, find: Callable[[int], Awaitable[SnapshotInfo | None]]
+        self, router: Router, find: Callable[[int], Awaitable[Snapshot | SnapshotInfo | None]]
     ) -> None:
         self._router = router
         self._find = find

@@ -20,13 +20,13 @@ import trio
 
 from sheepfs.api.ebs_records import PENDING, PendingFacts, RegionRecord, SnapshotFacts, facts_of
 from sheepfs.api.pending_snapshots import BLOCK, LOOK_S, Pending, PendingSnapshots
-from sheepfs.api.records import SnapshotInfo
 from sheepfs.api.regions import find_region
 from sheepfs.api.snapshot_upload import take_from_dead
 from sheepfs.callbacks import OperationError, completion
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.core.ebs_ids import Ids
 from sheepfs.core.errors import HeldElsewhereError, RetryableError, SheepError
+from sheepfs.metadata.snapshot_records import Snapshot
 from sheepfs.tasks import first_error, for_each
 from sheepfs.volume.volume import Volume
 
@@ -85,18 +85,16 @@ class Remote(Protocol):
         """Return the verified data of a block."""
 
 
-def _source(copy: SnapshotInfo) -> dict[str, str]:
+def _source(copy: Snapshot) -> dict[str, str]:
     """Return a snapshot's origin; empty unless it was copied from another region."""
     facts = facts_of(copy.record.attributes, SnapshotFacts)
     return facts.source if facts else {}
 
 
-def last_copy(
-    snapshots: Iterable[SnapshotInfo], region: str, wanted: Source
-) -> SnapshotInfo | None:
+def last_copy(snapshots: Iterable[Snapshot], region: str, wanted: Source) -> Snapshot | None:
     """Return the latest copy of the same volume whose remote original still exists."""
 
-    def is_good(each: SnapshotInfo) -> bool:
+    def is_good(each: Snapshot) -> bool:
         source = _source(each)
         return (
             source.get("region") == region
@@ -137,7 +135,7 @@ class SnapshotPulls:
         snapshot: int,
         source: Source,
         attributes: Mapping[str, str],
-        parent: SnapshotInfo | None,
+        parent: Snapshot | None,
     ) -> None:
         """Create the pending snapshot of a copy; `run` fetches its blocks.
 

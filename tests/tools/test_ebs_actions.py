@@ -14,7 +14,7 @@ import pytest
 import trio
 
 from ebs.access_keys import KeyRing
-from ebs.actions import EC2
+from ebs.actions import EC2, Action
 from ebs.api import Api
 from ebs.resources import GIB, Service
 from fakes.aws_client import KEY, SECRET, AwsClient
@@ -175,6 +175,47 @@ def test_a_volume_in_use_stays_and_grows() -> None:
         assert shop.two.volume.size == 3 * GIB, "grow never cuts"
         (status,) = (await shop("DescribeVolumeStatus"))["VolumeStatuses"]
         assert status["VolumeStatus"]["Status"] == "ok"
+
+    in_shop(story)
+
+
+def test_a_growth_that_a_larger_one_overtakes_does_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def story(shop: Shop) -> None:
+        read = shop.service.volume
+
+        async def read_then_grow(ident: str) -> Any:
+            found = await read(ident)
+            await shop.two.other.grow(shop.two.vdi, 5 * GIB)
+            return found
+
+        monkeypatch.setattr(shop.service, "volume", read_then_grow)
+        changed = (await shop("ModifyVolume", VolumeId=shop.v1, Size=3))["VolumeModification"]
+        assert (changed["TargetSize"], shop.two.volume.size) == (5, 5 * GIB)
+
+    in_shop(story)
+
+
+def test_the_service_returns_the_released_types() -> None:
+    async def story(shop: Shop) -> None:
+        ident = (await shop("CreateSnapshot", VolumeId=shop.v1))["SnapshotId"]
+        (found,) = await shop.service.snapshots()
+        name, tag, record, revision = found
+        assert (name, tag, found.mod_revision) == ("v1.raw", ident, revision)
+        assert await shop.service.snapshot(ident) == found
+        assert await shop.service.find_snapshot(record.id) == found
+
+    in_shop(story)
+    assert Action._fields == ("handler", "parameters", "writes", "is_logged")
+
+
+def test_a_lock_may_end_after_a_century_but_not_never() -> None:
+    async def story(shop: Shop) -> None:
+        ident = (await shop("CreateSnapshot", VolumeId=shop.v1))["SnapshotId"]
+        lock: dict[str, Any] = {"SnapshotId": ident, "LockMode": "governance"}
+        locked = await shop("LockSnapshot", **lock, ExpirationDate="2200-01-01T00:00:00Z")
+        assert locked["LockExpiresOn"].year == 2200
+        refused = await shop.code("LockSnapshot", **lock, ExpirationDate="9999-12-31T00:00:00Z")
+        assert refused == "InvalidParameterValue"
 
     in_shop(story)
 

@@ -25,6 +25,10 @@ from ebs.resources import Call, Service
 
 Handler: TypeAlias = Callable[[Service, Call], Awaitable[dict[str, Any]]]
 
+_REPORT_MISSING = ("CreateTags", "DeleteTags")
+"""Their handlers refuse a request that lacks a required parameter, because Amazon's message does
+not call it by its name in the form."""
+
 
 class Action(NamedTuple):
     """A row of the table.
@@ -33,15 +37,12 @@ class Action(NamedTuple):
         parameters: the supported ones; Amazon's other parameters are refused.
         writes: read-only keys may not call it.
         is_logged: log each call, if it writes. False for actions called thousands of times.
-        reports_missing: the handler refuses a request that lacks a required parameter, because
-            Amazon's message does not call it by its name in the form.
     """
 
     handler: Handler
     parameters: Collection[str]
     writes: bool
     is_logged: bool = True
-    reports_missing: bool = False
 
 
 def _reads(handler: Handler, parameters: str = "") -> Action:
@@ -119,8 +120,8 @@ EC2: Mapping[str, Action] = {
         snapshot_actions.disable_fast_snapshot_restores,
         "AvailabilityZones AvailabilityZoneIds SourceSnapshotIds",
     ),
-    "CreateTags": _writes(tags.create_tags, "Resources Tags")._replace(reports_missing=True),
-    "DeleteTags": _writes(tags.delete_tags, "Resources Tags")._replace(reports_missing=True),
+    "CreateTags": _writes(tags.create_tags, "Resources Tags"),
+    "DeleteTags": _writes(tags.delete_tags, "Resources Tags"),
     "DescribeTags": _reads(tags.describe_tags, _LIST),
     "ListVolumesInRecycleBin": _reads(recycle_bin.list_volumes, f"VolumeIds {_PAGES}"),
     "RestoreVolumeFromRecycleBin": _writes(recycle_bin.restore_volume, "VolumeId"),
@@ -168,7 +169,7 @@ def prepare(table: Mapping[str, Action], model: Model, fields: Mapping[str, str]
         raise ApiError("InvalidAction", f"The action {name[:200]} is not valid for this service")
     given = {key: value for key, value in fields.items() if key not in ("Action", "Version")}
     shape = model.operations[name].input
-    parameters = parse(given, shape._replace(required=()) if table[name].reports_missing else shape)
+    parameters = parse(given, shape._replace(required=()) if name in _REPORT_MISSING else shape)
     for parameter in parameters.keys() - table[name].parameters:
         raise unsupported(f"The parameter {parameter} of {name}")
     return parameters

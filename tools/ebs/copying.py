@@ -24,7 +24,7 @@ async def copy_snapshot(service: Service, call: Call) -> dict[str, Any]:
     facts = SnapshotFacts(call.get("Description", description(source)))
     attributes = with_facts(specified(call, "snapshot"), facts)
     call.checked()
-    made = await provisioning.copy_snapshot(service.client, source.id, attributes)
+    made = await provisioning.copy_snapshot(service.client, source.record.id, attributes)
     await service.changed(made.name)
     ident = service.ids.snapshot(made.record.id)
     return {"SnapshotId": ident, "Tags": tags_of(made.record.attributes)}

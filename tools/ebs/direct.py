@@ -220,5 +220,5 @@ async def complete_snapshot(service: Service, call: Call) -> dict[str, Any]:
 
     await service.turns.complete(service.ids.parse(ident, SNAPSHOT), verify)
     # If nothing was pending, this may be a retry after a lost response.
-    await service.changed((await service.snapshot(ident)).name)
+    await service.changed((await service.snapshot(ident)).file)
     return {"Status": "completed"}

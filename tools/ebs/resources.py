@@ -14,7 +14,7 @@ from ebs.filters import Resource, page, select
 from ebs.local_machines import LocalMachines
 from ebs.pulls import Pulls
 from ebs.writer_turns import WriterTurns
-from sheepfs.api import snapshots, vdis
+from sheepfs.api import vdis
 from sheepfs.api.attachments import users, wait_released
 from sheepfs.api.client import Client
 from sheepfs.api.ebs_records import (
@@ -30,12 +30,12 @@ from sheepfs.api.pending_snapshots import PendingSnapshots
 from sheepfs.api.records import SnapshotInfo, VdiInfo
 from sheepfs.api.snapshot_cache import Images
 from sheepfs.core.ebs_ids import SNAPSHOT, VOLUME
-from sheepfs.core.errors import SnapshotNotFoundError, VdiNotFoundError
-from sheepfs.core.names import snapshot_file
+from sheepfs.core.errors import VdiNotFoundError
 from sheepfs.core.records import ClusterConfig, SnapshotRecord, VdiRecord
 
 if TYPE_CHECKING:
     from sheepfs.cluster.cluster import Cluster
+    from sheepfs.metadata.snapshot_records import Snapshot
 
 GIB = 1 << 30
 FREE_S = 5.0
@@ -190,18 +190,15 @@ class Service:
                 found[int(vdi)].append(VolumeAttachment(ident, device, float(instance.since[vdi])))
         return found
 
-    async def snapshots(self) -> list[SnapshotInfo]:
+    async def snapshots(self) -> list[Snapshot]:
         """Return all snapshots."""
-        return await snapshots.list_all(self.client)
+        return await self.catalog.snapshots.all()
 
-    async def find_snapshot(self, item: int) -> SnapshotInfo | None:
+    async def find_snapshot(self, item: int) -> Snapshot | None:
         """Return a snapshot by its number; None: there is none, or it is deleted."""
-        try:
-            return await snapshots.get(self.client, item)
-        except SnapshotNotFoundError:
-            return None
+        return next((found for found in await self.snapshots() if found.record.id == item), None)
 
-    async def snapshot(self, ident: str) -> SnapshotInfo:
+    async def snapshot(self, ident: str) -> Snapshot:
         """Return a snapshot by its id. Raises ApiError: there is none."""
         found = await self.find_snapshot(self.ids.parse(ident, SNAPSHOT))
         if found is None:
@@ -249,9 +246,9 @@ def tags_of(attributes: Mapping[str, str], default_name: str = "") -> list[dict[
     return [{"Key": key, "Value": tags[key]} for key in sorted(tags)]
 
 
-def description(snapshot: SnapshotInfo) -> str:
+def description(snapshot: Snapshot | SnapshotInfo) -> str:
     """Return a snapshot's description, or its file name if the API did not create it."""
-    return description_or(snapshot.record, snapshot_file(snapshot.vdi_name, snapshot.tag))
+    return description_or(snapshot.record, snapshot.file)
 
 
 def description_or(record: SnapshotRecord, default: str) -> str:

@@ -6,7 +6,7 @@ import time
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from ebs.api_errors import ApiError, invalid, missing, unsupported
 from ebs.filters import Resource
@@ -21,6 +21,9 @@ from sheepfs.api.pending_snapshots import BLOCK, Pending
 from sheepfs.api.records import SnapshotInfo
 from sheepfs.core.ebs_ids import SNAPSHOT
 from sheepfs.core.errors import SnapshotNotFoundError, SnapshotProtectedError
+
+if TYPE_CHECKING:
+    from sheepfs.metadata.snapshot_records import Snapshot
 
 FILTERS = {
     "description": "Description",
@@ -54,7 +57,7 @@ _OF_SEVERAL = (
 """The fields that CreateSnapshots returns for each snapshot."""
 
 
-def describe(service: Service, snapshot: SnapshotInfo) -> dict[str, Any]:
+def describe(service: Service, snapshot: Snapshot | SnapshotInfo) -> dict[str, Any]:
     """Return a snapshot in response form; it is complete from the beginning."""
     record = snapshot.record
     return {
@@ -185,7 +188,7 @@ async def delete_snapshot(service: Service, call: Call) -> dict[str, Any]:
         raise _protected(ident)
     call.checked()
     try:
-        await snapshots.delete(service.client, snapshot.id)
+        await snapshots.delete(service.client, snapshot.record.id)
     except SnapshotNotFoundError as error:
         raise ApiError("Unavailable", f"{ident} was renamed or deleted just now") from error
     except SnapshotProtectedError as error:
@@ -208,7 +211,7 @@ async def describe_snapshot_attribute(service: Service, call: Call) -> dict[str,
 # -- fast restores: volumes are complete from the beginning here, whatever is asked for ------------
 
 
-def _fast(service: Service, snapshot: SnapshotInfo) -> list[dict[str, Any]]:
+def _fast(service: Service, snapshot: Snapshot) -> list[dict[str, Any]]:
     """Return the zones for which fast restores of a snapshot are enabled."""
     facts = facts_of(snapshot.record.attributes, SnapshotFacts) or SnapshotFacts()
     return [
@@ -258,7 +261,7 @@ async def _change_fast(service: Service, call: Call, change: Any) -> dict[str, A
     chosen = [await service.snapshot(ident) for ident in idents]
     call.checked()
 
-    def edit(snapshot: SnapshotInfo, attributes: dict[str, str]) -> Mapping[str, str]:
+    def edit(snapshot: Snapshot, attributes: dict[str, str]) -> Mapping[str, str]:
         facts = facts_of(attributes, SnapshotFacts) or SnapshotFacts(description(snapshot))
         changed = replace(facts, fast_restores=change(facts.fast_restores, zones))
         return with_facts(attributes, changed)

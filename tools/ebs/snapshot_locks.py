@@ -7,7 +7,8 @@ from typing import Any
 
 from ebs.api_errors import ApiError, invalid, missing
 from ebs.resources import Call, Service, choose, no_snapshot
-from sheepfs.api.snapshot_locks import set_lock
+from sheepfs.api.provisioning import set_lock
+from sheepfs.api.units import MAX_DURATION_S
 from sheepfs.core.errors import SnapshotProtectedError
 from sheepfs.core.snapshot_lock import UNLOCKED, SnapshotLock
 
@@ -59,8 +60,8 @@ def _wanted(call: Call, now: float) -> SnapshotLock:
     until = now + days * DAY_S if end is None else float(end)
     if until <= now:
         raise invalid("ExpirationDate must be in the future")
-    if until > now + MOST_DAYS * DAY_S:
-        raise invalid(f"ExpirationDate must be within {MOST_DAYS} days")
+    if until > now + MAX_DURATION_S:
+        raise invalid("ExpirationDate must be within 1000 years")
     return SnapshotLock(now, until, now + (cool_off or 0) * HOUR_S if is_final else 0.0)
 
 
@@ -81,7 +82,7 @@ async def _change(service: Service, call: Call, lock: SnapshotLock) -> None:
     found = await service.snapshot(call.get("SnapshotId"))
     call.checked()
     try:
-        await set_lock(service.client, found.id, lock)
+        await set_lock(service.client, found.record.id, lock)
     except SnapshotProtectedError as error:
         raise ApiError("OperationNotPermitted", str(error)) from error
 
