@@ -60,6 +60,44 @@ def test_what_was_committed_is_there_and_no_program_fails(
     assert waited_s < limit_s or not soak
 
 
+def test_sigterm_unmount_from_a_hand_over_on_loses_no_acknowledged_write(
+    mounted: Mounted, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster, path = mounted.cluster, mounted.create("sigterm", "64M")
+    code = """if True:
+        import os, sys
+        file, done = os.open(sys.argv[1], os.O_WRONLY), 0
+        try:
+            while True:
+                os.pwrite(file, done.to_bytes(8) * 512, done % 16384 * 4096)
+                if (done := done + 1) == 500:
+                    print(flush=True)
+        except OSError:
+            print(done)
+    """
+    try:
+        with monkeypatch.context() as patch:
+            options = os.environ.get("SHEEPFS_MOUNT_OPTIONS", "")
+            patch.setenv("SHEEPFS_MOUNT_OPTIONS", f"{options} -o sigterm=unmount,create_mask=666")
+            cluster.replace_mount(mounted.path)
+        mounted.path.joinpath("masked.raw").touch()
+        assert mounted.path.joinpath("masked.raw").stat().st_mode & 0o040
+        mount = cluster.mounts[mounted.path]
+        pid = mount.pid
+        with subprocess.Popen([sys.executable, "-c", code, path], stdout=subprocess.PIPE) as writer:
+            writer.stdout.readline()
+            mount.signal(signal.SIGTERM)
+            done = int(writer.communicate(timeout=60)[0])
+        wait_for(lambda: process_start(pid) is None, 60, "the mount to end")
+    finally:
+        cluster.mount(mounted.path)
+    data = path.read_bytes()
+    # The write that failed may have replaced the oldest block.
+    for number in range(max(0, done - 16383), done):
+        place = number % 16384 * 4096
+        assert data[place : place + 4096] == number.to_bytes(8) * 512, number
+
+
 def test_what_was_written_and_not_flushed_is_there_after_a_kill(
     mounted: Mounted, soak: bool
 ) -> None:
