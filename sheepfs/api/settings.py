@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Generic, TypeVar
 
 from sheepfs.api.session import Session
+from sheepfs.api.units import MAX_INTEGER
 from sheepfs.core.errors import UsageError
 from sheepfs.core.records import (
     DiskPatience,
@@ -56,15 +57,14 @@ class Setting(Generic[Value]):
 
 DAY_S = 86400
 MIN_RATE = 1 << 16
-MAX_RATE = 1 << 40
 """Bytes per second."""
 SCRUB_DAYS = (0.001, 3650)
 
-RECOVERY = Setting("recovery", RecoveryRecord(), {"bandwidth": (0, MAX_RATE)})
+RECOVERY = Setting("recovery", RecoveryRecord(), {"bandwidth": (0, MAX_INTEGER)})
 SCRUB = Setting(
     "scrub",
     ScrubRecord(),
-    {"rate": (MIN_RATE, MAX_RATE), "deep_days": SCRUB_DAYS, "light_days": SCRUB_DAYS},
+    {"rate": (MIN_RATE, MAX_INTEGER), "deep_days": SCRUB_DAYS, "light_days": SCRUB_DAYS},
 )
 FLAPPING = Setting(
     "patience", Patience(), {"returns": (0, DAY_S), "longest_s": (0, DAY_S), "slow_s": (0, DAY_S)}

@@ -32,7 +32,8 @@ def etcd_addresses(text: str) -> str:
 
 
 def _etcd_address(text: str) -> str:
-    scheme, host, port = _split(text)
+    # gRPC's own prefixes say nothing that the address does not.
+    scheme, host, port = _split(re.sub(r"^(?:dns:///|ipv[46]:)(?=.+:\d)", "", text))
     if not host or (port is None and host.isdigit()):
         raise UsageError(f"etcd address {excerpt(text)}: use HOST:PORT[,HOST:PORT]")
     return f"{'https://' if scheme == 'https' else ''}{host}:{ETCD_PORT if port is None else port}"

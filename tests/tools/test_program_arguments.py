@@ -20,6 +20,7 @@ from storaged.__main__ import build_parser as daemon_parser
         ("HTTPS://etcd.example/", "https://etcd.example:2379"),
         (" a:1 , http://b c:3,\r\n", "a:1,b:2379,c:3"),
         ("a: 1", "a:1"),
+        ("dns:///a:1,ipv4:10.0.0.1:2,ipv6:[::1]:3,ipv4:4", "a:1,10.0.0.1:2,[::1]:3,ipv4:4"),
         ("[fd00::1]", "[fd00::1]:2379"),
         ("fd00::1", "[fd00::1]:2379"),
         ("::1", "[::1]:2379"),

@@ -10,6 +10,7 @@ from fakes.snapshot_taker import KEYS
 from sheepctl.commandline.parser import build_parser
 from sheepfs.api import units
 from sheepfs.api.feedback import SHOW_NOTE
+from sheepfs.api.settings import RECOVERY
 from sheepfs.api.text import moment, time_of_day
 from sheepfs.core.errors import UsageError
 from sheepfs.core.records import NameRecord, SnapshotRecord
@@ -206,3 +207,8 @@ def test_sheepctl_reads_numbers_and_times_with_this_parser(capsys):
     with pytest.raises(SystemExit):
         build_parser().parse_args(["vdi", "create", "a", "1G", "--copies", "\u0663"])
     assert "write a whole number" in capsys.readouterr().err
+
+
+def test_a_rate_above_any_hardware_is_still_a_rate(sheepctl):
+    assert sheepctl.good("scrub set --rate 2T --json").json["rate"] == 2 << 40
+    RECOVERY.check(bandwidth=units.parse_rate("1P"))
