@@ -8,6 +8,7 @@ import shutil
 import struct
 import subprocess
 import tarfile
+import zipfile
 from contextlib import asynccontextmanager
 from pathlib import Path
 from random import Random
@@ -17,6 +18,7 @@ import trio
 
 from fakes.memory_access import MemoryAccess
 from fakes.memory_backend import MemoryCluster, memory_namespace
+from sheepfs.api.feedback import SHOW_NOTE
 from sheepfs.api.transfer import archives, compression, files
 from sheepfs.api.transfer.backup import backup, restore
 from sheepfs.api.transfer.images import export_image, import_image, import_stream
@@ -38,6 +40,7 @@ to() { qemu-img convert -f raw -O "$1" "${@:3}" d "$2"; }
 vmdk() { to vmdk v.vmdk -o subformat=$1; }
 twice() { head -c 50000 d | $1; tail -c +50001 d | $1; }
 descriptor() { printf '# Disk DescriptorFile\\n%s\\n#DDB\\n' "$1"; }
+chunks() { split -d -a9 -b$2 $1 $1.; }
 halves() {
     head -c 1M d >v-f001.vmdk; tail -c +1048577 d >v-f002.vmdk
     descriptor $'RW 2048 FLAT "v-f001.vmdk" 0\\nRW 10241 FLAT "v-f002.vmdk" 0' >v.vmdk
@@ -86,6 +89,13 @@ IMAGES = {
     "flat.tgz": "vmdk monolithicFlat; tar czf $F v-flat.vmdk v.vmdk",
     "flat.zip": "vmdk monolithicFlat; mkdir a; mv v* a; zip -qr $F a",
     "halves.tgz": "halves; tar czf $F v-f002.vmdk v.vmdk v-f001.vmdk",
+    "v7.box": "echo hello >README; tar -b1 --format=v7 -c README d | gzip >$F",
+    "signature.tgz": "cp d KDMV.img; tar czf $F KDMV.img",
+    "unnamed.tgz": "echo hello >README; gzip -k d; tar czf $F README d.gz",
+    "chunks.ova": "vmdk streamOptimized; chunks v.vmdk 100000; tar -b1 -cf $F v.vmdk.0*",
+    "chunks.tgz": "cp d v.img; chunks v.img 6M; echo a >v.mf; tar czf $F v.img.0* v.mf",
+    "esxi.tgz": "vmdk monolithicFlat; head -c 64K d >v-ctk.vmdk; sed -i "
+    r"""'s/ FLAT \(.*\) 0/ VMFS \1/; s/$/\r/' v.vmdk; tar czf $F v*""",
     "halves.tar": "sparse_halves; tar -b1 -cf $F v.vmdk v-s*",
 }  # fmt: skip
 PADDING = {"stream.vmdk": 65536, "preallocated.qcow2": 65536, "qcow2.img": 512, "zstd.qcow2": 512}
@@ -196,6 +206,7 @@ REFUSED = {
     "page.qcow2": ("echo '<!DOCTYPE html><title>404</title>' >$F", "an HTML page"),
     "page.img": ("echo 404: Not Found >$F", "this is text"),
     "log.img": ("seq 100000 >$F", "this is text"),
+    "powershell.img": ("seq 1000 | iconv -t UTF-16 >$F", "UTF-16 text"),
     "a.img": (r"printf '7z\xbc\xaf\x27\x1c' | cat - d >$F", "a 7z archive"),
     "misnamed.qcow2": ("cp d $F", "not readable as qcow2"),
     "backup.gz": ("printf SHEEPBAK | cat - d | gzip >$F", "sheepctl vdi restore"),
@@ -214,6 +225,17 @@ REFUSED = {
     "link.zip": ("ln -s d disk.raw; zip -qy $F disk.raw", "no regular file"),
     "extent.tar": ("halves; ln -sf d v-f002.vmdk; tar cf $F v*", "not in the archive"),
     "documents.tgz": ("echo a >a.txt; echo b >b.txt; tar czf $F ?.txt", "among a.txt, b.txt"),
+    "beside.tgz": ("gzip <d >vm.gz; head -c 64K d >vars.bin; tar czf $F v*", "vars.bin, vm.gz"),
+    "orphan.zip": ("cp d v-flat.vmdk; cp d seed.img; zip -q $F *.*", "seed.img, v-flat.vmdk"),
+    "folders.tgz": (
+        "vmdk monolithicFlat; mkdir a b; mv v.vmdk a; mv v-* b; tar czf $F a b",
+        "without its descriptor",
+    ),
+    "gap.ova": ("chunks d 1M; rm d.*2; tar cf $F d.0*", "chunk 000000002 is missing"),
+    "line.tar": ("halves; sed -i 's/^RW 10241/R? 10241/' v.vmdk; tar cf $F v*", "cannot be read"),
+    "table.vdi": (r"to vdi $F; printf '\1' | dd of=$F bs=1 seek=513 conv=notrunc", "truncated"),
+    "d.img.gpg": ("cp d $F", "not readable as gpg"),
+    "d.vma.zst": (r"printf 'VMA\0\0\0\0\1' | cat - d | zstd >$F", "vma extract"),
     "deep.gz": ("gzip <d | gzip | gzip | gzip | gzip >$F", "more than 4"),
     "window.zst": ("cat d | zstd --long=30 >$F", "more than 256 MiB of memory"),
     "window.xz": ("head -c 512 d | xz --lzma2=dict=300M,mf=hc3 >$F", "more than 256 MiB of memory"),
@@ -242,7 +264,7 @@ async def test_one_of_several_disks_is_chosen_by_name(make, how, pack):
     assert (await refusal(how, path)).endswith("--member: a.img, vm/b.qcow2")
     assert "has no member c, only a.img" in await refusal(how, path, member="c")
     assert await imported(how, path, member="b.qcow2") == DISK
-    assert await imported(how, path, member="a.img") == DISK[:MIB]
+    assert await imported(how, path, member="./a.img") == DISK[:MIB]
     outer = make("outer.zip", "zip -q $F two.bin")
     assert "two.bin/a.img, two.bin/vm/b.qcow2" in await refusal(how, outer)
     assert await imported(how, outer, member="two.bin/vm/b.qcow2") == DISK
@@ -269,6 +291,47 @@ async def test_a_raw_disk_that_ends_before_its_partition_is_truncated(tmp_path, 
     os.truncate(path, MIB)
     assert "truncated" in await refusal(how, path)
     assert await imported(how, path, image_format="raw") == disk[:MIB]
+    notes = []
+    SHOW_NOTE.set(notes.append)
+    assert await imported(how, path.rename(tmp_path / "d.raw")) == disk[:MIB]
+    assert ["may be truncated" in text for text in notes] == [True]
+
+
+@both_ways
+async def test_what_a_guest_wrote_into_a_fixed_vhd_or_a_flat_extent_is_kept(make, how):
+    guest = make("d", "to qcow2 q; truncate -s 1M q; mv q d").read_bytes()
+    assert await imported(how, make("g.vhd", IMAGES["fixed.vhd"])) == guest
+    assert await imported(how, make("v-flat.vmdk", "cp d $F")) == guest
+
+
+@both_ways
+async def test_a_luks_volume_is_a_raw_disk(make, how):
+    path = make("luks.img", r"printf 'LUKS\xba\xbe' | cat - d >$F")
+    assert await imported(how, path) == path.read_bytes()
+
+
+async def test_a_block_device_is_raw_to_its_last_sector(make):
+    path = make("fixed.vhd", IMAGES["fixed.vhd"])
+    done = await trio.run_process(
+        ["sh", "-c", 'losetup -rf --show "$0"', path], capture_stdout=True, check=False
+    )
+    if done.returncode:
+        pytest.skip("needs a loop device")
+    device = done.stdout.decode().strip()
+    try:
+        assert await imported(from_file, device) == path.read_bytes()
+        assert await imported(from_file, device, image_format="vhd") == DISK
+    finally:
+        subprocess.run(["losetup", "-d", device], check=True)
+
+
+async def test_a_zip_from_windows_or_macos(make, tmp_path):
+    make("", "vmdk monolithicFlat")
+    with zipfile.ZipFile(path := tmp_path / "a.zip", "w") as archive:
+        for name in ("v.vmdk", "v-flat.vmdk"):
+            archive.write(tmp_path / name, f"my vm\\{name}")
+            archive.writestr(f"__MACOSX/my vm/._{name}", "attributes")
+    assert await imported(from_file, path) == DISK
 
 
 @pytest.mark.parametrize(

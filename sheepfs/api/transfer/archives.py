@@ -7,14 +7,16 @@ Always holds:
 
 from __future__ import annotations
 
+import itertools
 import os
 import posixpath
+import re
 import stat
 import struct
 import tarfile
 import zipfile
 import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -28,6 +30,8 @@ from sheepfs.api.units import format_size
 MAX_MEMBERS = 10_000
 MAX_INDEX_BYTES = 32 << 20
 """Of an archive's headers, sparse maps or central directory, which are parsed in memory."""
+_ZIP_METHODS = {9: "Deflate64", 12: "bzip2", 14: "LZMA", 93: "zstd", 95: "xz", 98: "PPMd"}
+_CHUNK_NAME = re.compile(r"(.+)\.(\d{9})", re.DOTALL | re.ASCII)
 _DAMAGE = (
     *(tarfile.TarError, zipfile.BadZipFile, zlib.error, struct.error),
     *(EOFError, ValueError, IndexError, RecursionError, NotImplementedError),
@@ -171,8 +175,9 @@ def zip_members(file: FileRange) -> Iterator[Member]:
     _check_limits(len(archive.infolist()))
     for info in archive.infolist():
         is_regular = stat.S_IFMT(info.external_attr >> 16) in (0, stat.S_IFREG, stat.S_IFIFO)
-        if is_regular and not info.filename.endswith("/"):  # `zip` marks its stdin as a FIFO.
-            name = posixpath.normpath(info.filename)
+        path = info.filename.replace("\\", "/")  # As PowerShell writes them.
+        if is_regular and not path.endswith("/"):  # `zip` marks its stdin as a FIFO.
+            name = posixpath.normpath(path)
             yield Member(name, info.file_size, partial(_open_zip, archive, name, info))
 
 
@@ -182,9 +187,42 @@ def _open_zip(archive: zipfile.ZipFile, name: str, info: zipfile.ZipInfo) -> Sou
             raise ImageError("encrypted: decrypt it first")
         # zipfile has no limit on memory for the other methods.
         if info.compress_type not in (zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED):
-            raise ImageError(f"zip method {info.compress_type} is not supported: unpack it first")
+            method = _ZIP_METHODS.get(info.compress_type, info.compress_type)
+            raise ImageError(f"zip method {method} is not supported: unpack it first")
         with _parsing("zip"), archive.open(info) as file:
             while data := file.read(CHUNK // 4):
                 yield data
 
     return Source(name, chunks())
+
+
+def join_chunks(members: Iterable[Member], is_stream: bool) -> Iterator[Member]:
+    """Yield members, with `NAME.000000000`, `NAME.000000001` and so on as one, `NAME`.
+
+    Its size is that of the first chunk.
+
+    Source: DMTF DSP0243, Open Virtualization Format, "File references" (ovf:chunkSize).
+    """
+
+    def whole_name(member: Member) -> str | int:
+        match = _CHUNK_NAME.fullmatch(member.name)
+        return match[1] if match else next(others)
+
+    others = itertools.count()
+    for name, group in itertools.groupby(members, whole_name):
+        rest = iter(group)
+        first = next(rest)
+        if isinstance(name, int):
+            yield first
+        else:
+            yield _joined(name, first, rest if is_stream else list(rest))
+
+
+def _joined(name: str, first: Member, rest: Iterable[Member]) -> Member:
+    def chunks() -> Iterator[Chunk]:
+        for number, member in enumerate(itertools.chain([first], rest)):
+            if member.name != f"{name}.{number:09}":
+                raise ImageError(f"its chunk {number:09} is missing or out of order")
+            yield from member.open().take()
+
+    return Member(name, first.size, lambda: Source(name, chunks()))

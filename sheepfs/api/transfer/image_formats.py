@@ -29,8 +29,9 @@ _SUFFIXES = {
     **{"gz": "gzip", "bz2": "bzip2", "zst": "zstd"},
 }
 _TAR_SUFFIXES = {"tgz": "gzip", "txz": "xz", "tbz": "bzip2", "tbz2": "bzip2", "tzst": "zstd"}
-_UNSUPPORTED_SUFFIXES = frozenset(
-    ("7z", "rar", "lz", "lzma", "lzo", "z", "br", "cab", "cpio", "dmg", "ovf", "xva", "vma", "wim")
+_UNSUPPORTED_SUFFIXES = (
+    *("7z", "rar", "cab", "cpio", "lz", "lzma", "lzo", "z", "zz", "br", "gpg", "pgp"),
+    *("dmg", "ovf", "xva", "vma", "wim"),
 )
 _SIGNATURES = {
     rb"QFI\xfb\0\0\0\x01": "qcow",
@@ -67,12 +68,12 @@ _NOT_DISKS = {
     rb"\x3a\xff\x26\xed": "an Android sparse image: convert it with simg2img",
     rb"Bochs Virtual HD|#!/bin/sh\n#V2.0 Format": "a Bochs or cloop image: convert it first",
     rb"COWD|\xbe\xba\xfe\xca\0{4}": "the delta of a VMware snapshot: consolidate the disk first",
-    rb"LUKS\xba\xbe": f"encrypted with LUKS: decrypt it first; {AS_RAW}",
     rb"Salted__|age-encryption\.org/|-----BEGIN PGP MESSAGE": "encrypted: decrypt it first",
     rb"MSWIM\0\0\0|EVF\x09\r\n\xff\0": "a WIM or EWF file, not a disk image",
     rb"!<arch>\n|\xed\xab\xee\xdb": "a software package, not a disk image",
     rb"\x7fELF": "a program, not a disk image",
     rb"%PDF-|\x89PNG\r\n|\xff\xd8\xff[\xe0\xe1]": "a document or picture, not a disk image",
+    rb"\xff\xfe([\t-~]\0){8}": "UTF-16 text, not a disk image",
     rb"(?i)(\xef\xbb\xbf)?\s*<(!doctype html|html|head|body)": "an HTML page, not a disk image",
     rb"(\xef\xbb\xbf)?\s*<(\?xml|Envelope|Error>)": "an XML document, not a disk image",
 }
@@ -120,7 +121,13 @@ def decompressed_name(name: str) -> str:
 
 def identify(head: bytes) -> str:
     """Return a format, compressor, archive or `DESCRIPTOR` by the first `HEAD` bytes; else raw."""
-    return _match(_SIGNATURES, head) or "raw"
+    return "tar" if _is_tar_header(head[:SECTOR]) else _match(_SIGNATURES, head) or "raw"
+
+
+def _is_tar_header(block: bytes) -> bool:
+    """Go by the checksum: a v7 tar has no signature, and a member's name may look like one."""
+    stored = re.fullmatch(rb" *([0-7]+)[\0 ]+", block[148:156])
+    return bool(stored and int(stored[1], 8) == sum(block[:148] + b" " * 8 + block[156:]))
 
 
 def why_no_disk(head: bytes) -> str:
@@ -211,7 +218,8 @@ def parse_descriptor(content: bytes) -> list[Extent]:
     kinds = {"FLAT": "flat", "VMFS": "flat", "SPARSE": "sparse", "ZERO": "zero"}
     extents = []
     for line in map(str.strip, text.split("\n")):
-        if not line.startswith(("RW", "RDONLY", "NOACCESS")):
+        # Whatever is neither a comment nor a setting must be an extent: none may be overlooked.
+        if re.match(r"\ufeff?(#|$|[\w.-]+\s*=)", line):
             continue
         match = _EXTENT.fullmatch(line)
         if not match or match[2] not in kinds or (match[2] == "ZERO") != (match[3] is None):

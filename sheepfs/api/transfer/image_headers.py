@@ -202,10 +202,15 @@ def _vmdk(file: _File) -> None:
 
 
 def _vdi(file: _File) -> None:
-    image_type, data_offset, block, extra, allocated = file.fields("<I264xI28xII4xI", 76)
+    image_type, table, data_offset, block, extra, count, allocated = file.fields(
+        "<I260xII28xIIII", 76
+    )
     if image_type not in (1, 2):  # Neither dynamic nor fixed.
         raise needs_parent()
     file.need(data_offset + allocated * (block + extra))
+    for _, entry in file.table("<I", table, count):
+        if entry < 0xFFFF_FFFE:  # Neither unallocated nor discarded.
+            file.need(data_offset + (entry + 1) * (block + extra))
 
 
 def _vhd(file: _File) -> None:

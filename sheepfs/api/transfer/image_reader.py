@@ -16,7 +16,14 @@ from sheepfs.api.text import printable
 from sheepfs.api.transfer import image_formats as formats
 from sheepfs.api.transfer.access import chunks
 from sheepfs.api.transfer.file_copy import data_ranges
-from sheepfs.api.transfer.files import STREAM, file_errors, is_seekable, open_input, read_some
+from sheepfs.api.transfer.files import (
+    STREAM,
+    file_errors,
+    is_seekable,
+    open_input,
+    read_at,
+    read_some,
+)
 from sheepfs.api.transfer.nbd import NbdClient
 from sheepfs.api.transfer.qemu import read_image
 from sheepfs.api.transfer.sources import FileRange, Piece, Source
@@ -35,11 +42,13 @@ class Input:
     Attributes:
         name: for messages; its suffix counts as `Unpacker` says.
         path: where the extents of a VMDK descriptor may be looked for.
+        is_device: it is raw unless a format is given.
     """
 
     name: str
     contents: int | Receive
     path: str | None = None
+    is_device: bool = False
 
 
 @asynccontextmanager
@@ -50,12 +59,13 @@ async def open_image_file(file: str, image_format: str | None) -> AsyncIterator[
         if not is_seekable(fd):
             yield Input(name, partial(read_some, fd))
             return
-        if stat.S_ISBLK(os.fstat(fd).st_mode) and image_format is None:
+        is_device = stat.S_ISBLK(os.fstat(fd).st_mode)
+        if is_device and image_format is None:
             # A device is usually a guest's disk, and then the guest chose its first bytes.
-            kind = formats.identify(os.pread(fd, formats.HEAD, 0))
+            kind = formats.identify(await read_at(fd, 0, formats.HEAD))
             if kind != "raw" and formats.kind_by_name(name) != "raw":
                 raise UsageError(f"{name} looks like {kind}: say its --format; {formats.AS_RAW}")
-        yield Input(name, fd, path)
+        yield Input(name, fd, path, is_device)
 
 
 class ImageReader:
@@ -68,6 +78,7 @@ class ImageReader:
         self._title = title
         self._member = member
         self._files = ExitStack()
+        image_format = image_format or ("raw" if given.is_device else None)
         self._unpacker = Unpacker(self._files, image_format)
 
     @property

@@ -23,7 +23,7 @@ from functools import partial
 from sheepfs.api.feedback import note
 from sheepfs.api.transfer import image_formats as formats
 from sheepfs.api.transfer.access import without_zeros
-from sheepfs.api.transfer.archives import Member, tar_members, zip_members
+from sheepfs.api.transfer.archives import Member, join_chunks, tar_members, zip_members
 from sheepfs.api.transfer.compression import decompress
 from sheepfs.api.transfer.file_copy import pwrite_all
 from sheepfs.api.transfer.files import check_spool_space, spool_file
@@ -38,6 +38,7 @@ MAX_DESCRIPTOR_BYTES = 1 << 20
 _NAMES_SHOWN = 6
 _NOT_DISK_SUFFIXES = ("iso", "nvram", "fd", "rom", "efi", "vmem", "vmsn", "vmss", "sav")
 """What comes with a virtual machine and may pass for a raw disk."""
+_NO_DESCRIPTOR = "the archive also has a VMDK extent without its descriptor"
 
 OpenExtent = Callable[[str], Source]
 
@@ -122,7 +123,7 @@ class Unpacker:
     ) -> Iterator[Piece]:
         if not (head := source.peek(HEAD)):
             raise ImageError("empty: there is no disk in it")
-        kind = self._kind(source.name, head)
+        kind = self._kind(source, head)
         if kind in (*formats.COMPRESSORS, *formats.ARCHIVES):
             if place.depth == MAX_DEPTH:
                 raise ImageError(f"more than {MAX_DEPTH} compressors and archives are nested")
@@ -136,27 +137,35 @@ class Unpacker:
             if open_extent is None:
                 raise UsageError("a VMDK descriptor without its extents: put all in one archive")
             yield from self._extents(_descriptor(source), open_extent, {})
+        elif not source.file:  # Its last sector may yet show that it is a fixed VHD.
+            yield from self._file(Source(source.name, self._seekable(source)), place)
         else:
             self._found(kind)
             if kind == "vmdk" and not head[SECTOR : 2 * SECTOR].strip(b"\0"):
                 raise UsageError("truncated, or one extent of a split VMDK: give its descriptor")
             self.images.append(self._checked(kind, source))
 
-    def _is_literal(self, name: str) -> bool:
-        return (self._wanted or formats.kind_by_name(name)) == "raw"
+    def _promised(self, name: str) -> str:
+        return self._wanted or formats.kind_by_name(name)
 
-    def _kind(self, name: str, head: bytes) -> str:
-        kind = formats.identify(head)
-        if self._is_literal(name):
+    def _kind(self, source: Source, head: bytes) -> str:
+        name, kind = source.name, formats.identify(head)
+        if (promised := self._promised(name)) == "raw":
             if kind != "raw" and not self._wanted:
                 note(f"{shown(name)} looks like {kind}, but its name says raw: taken as it is")
+            return "raw"
+        # A flat extent and a fixed VHD begin with whatever their guest wrote.
+        if _is_flat(name) and kind not in ("vmdk", formats.DESCRIPTOR):
+            return "raw"
+        if (file := source.file) and _is_fixed_vhd(file.size, _last_sector(file)):
             return "raw"
         if kind != "raw":
             return kind
         if why := formats.why_no_disk(head):
             raise ImageError(f"this is {why}")
-        promised = self._wanted or formats.kind_by_name(name)
-        if promised not in ("", "vhd") and not name.lower().endswith("-flat.vmdk"):
+        if head.startswith(b"LUKS\xba\xbe"):
+            note(f"{shown(name)} is encrypted with LUKS: the disk stays encrypted")
+        if promised not in ("", "vhd"):
             raise ImageError(f"not readable as {promised}: damaged or misnamed; {AS_RAW}")
         return "raw"
 
@@ -168,32 +177,38 @@ class Unpacker:
     def _raw(self, source: Source, head: bytes, is_packed: bool) -> Iterator[Piece]:
         disk_size = partial(self._raw_size, source.name, head, is_packed)
         if file := source.file:  # Refuse it before anything is imported.
-            disk_size(file.size, file.read(max(file.size - SECTOR, 0), min(file.size, SECTOR)))
+            disk_size(file.size, _last_sector(file))
         elif len(head) < HEAD:
             disk_size(len(head), head[-SECTOR:])
+        offset, last = 0, b""
         for offset, data in source.pieces():
-            if not source.peek(1) and offset + len(data) == source.position:
-                size = disk_size(source.position, data[-SECTOR:])
-                yield offset, data[: size - offset]
-                return
-            yield offset, data
-        yield disk_size(source.position, b""), b""
+            if source.peek(1) or offset + len(data) < source.position:
+                yield offset, data
+            else:
+                last = data
+        size = disk_size(source.position, last[-SECTOR:])
+        if not self._wanted and (end := formats.partitioned_size(head)) > size:
+            note(f"{shown(source.name)} may be truncated: it has {size} bytes, partitions {end}")
+        elif size % SECTOR and not self._promised(source.name):
+            note(f"{shown(source.name)} is taken as raw, but {size} bytes are no whole sectors")
+        yield (offset, last[: size - offset]) if last else (size, b"")
 
     def _raw_size(self, name: str, head: bytes, is_packed: bool, size: int, tail: bytes) -> int:
         """Return how many of a file's bytes are the disk; refuse a file that is none."""
-        if not self._is_literal(name):
-            if formats.fixed_vhd_size(tail) == size - SECTOR > 0:
-                self._found("vhd")
-                return size - SECTOR
-            if (self._wanted or formats.kind_by_name(name)) == "vhd":
-                raise ImageError(f"truncated: the footer of a VHD is missing; {AS_RAW}")
-            if size % SECTOR and formats.is_text(head):
-                raise ImageError(f"this is text, not a disk image; {AS_RAW}")
-            if size < SECTOR:
-                raise ImageError(f"truncated: {size} bytes are less than one sector")
-            self._found("raw")
+        if (promised := self._promised(name)) == "raw":
+            return size
+        if not _is_flat(name) and _is_fixed_vhd(size, tail):
+            self._found("vhd")
+            return size - SECTOR
+        if promised == "vhd":
+            raise ImageError(f"truncated: the footer of a VHD is missing; {AS_RAW}")
+        if size % SECTOR and formats.is_text(head):
+            raise ImageError(f"this is text, not a disk image; {AS_RAW}")
+        if size < SECTOR:
+            raise ImageError(f"truncated: {size} bytes are less than one sector")
+        self._found("raw")
         # A container proves itself complete, and some vendors trim the last partition.
-        if not self._wanted and not is_packed and (end := formats.partitioned_size(head)) > size:
+        if not is_packed and (end := formats.partitioned_size(head)) > size:
             raise ImageError(f"truncated: it has {size} bytes, its partitions {end}; {AS_RAW}")
         return size
 
@@ -219,16 +234,18 @@ class Unpacker:
             inner = Source(formats.decompressed_name(source.name), decompress(kind, source))
             yield from self._file(inner, place)
         elif kind == "tar" and not source.file:
-            yield from self._streamed_archive(tar_members(source), place)
+            yield from self._streamed_archive(join_chunks(tar_members(source), True), place)
         else:
             members = tar_members(source) if kind == "tar" else zip_members(self._seekable(source))
-            yield from self._indexed_archive(list(members), place)
+            yield from self._indexed_archive(list(join_chunks(members, False)), place)
 
     def _indexed_archive(self, members: list[Member], place: _Place) -> Iterator[Piece]:
         is_alone = len(members) == 1 and place.member is None
         disks = [m for m in members if is_alone or _is_chosen(m, place)]
         _check_one([m.name for m in disks], [m.name for m in members], place)
         name = disks[0].name
+        if not is_alone:
+            _check_no_other_extent([m.name for m in members], name, place)
         open_extent = partial(_open_member, {m.name: m.open for m in members}, name)
         with naming(shown(name)):
             yield from self._file(disks[0].open(), _inside(place, name), open_extent)
@@ -246,20 +263,25 @@ class Unpacker:
                     disks.append(member.name)
                     if len(disks) > 1:
                         continue
-                    if self._kind(member.name, source.peek(HEAD)) == formats.DESCRIPTOR:
+                    if self._kind(source, source.peek(HEAD)) == formats.DESCRIPTOR:
                         descriptor = _descriptor(source)
                     else:
                         yield from self._file(source, _inside(place, member.name))
                 elif (extent := formats.extent_of(member.name)) and _matches(extent[0], place):
                     yield from self._passing_extent(source, extent[1], extents)
         _check_one(disks, names, place)
+        _check_no_other_extent(names, disks[0], place)
         with naming(shown(disks[0])):
             if descriptor is not None:
                 self._found("vmdk")
                 open_extent = partial(_open_member, extents.kept, disks[0])
-                yield from self._extents(descriptor, open_extent, extents.imported)
+                folder = posixpath.join(posixpath.dirname(disks[0]), "")
+                if not all(name.startswith(folder) for name in extents.imported):
+                    raise ImageError(_NO_DESCRIPTOR)
+                imported = {k.removeprefix(folder): v for k, v in extents.imported.items()}
+                yield from self._extents(descriptor, open_extent, imported)
             elif extents.imported:
-                raise ImageError("the archive also has a VMDK extent without its descriptor")
+                raise ImageError(_NO_DESCRIPTOR)
 
     def _passing_extent(self, source: Source, number: str, extents: _Extents) -> Iterator[Piece]:
         """Import a flat extent if its name tells its offset; spool any other."""
@@ -267,7 +289,7 @@ class Unpacker:
         if number == f"f{len(done) + 1:03}" or (number == "flat" and not done):
             offset = sum(size for _, size in done.values())
             yield from source.pieces(offset)
-            done[posixpath.basename(source.name)] = offset, source.position
+            done[source.name] = offset, source.position
         else:
             extents.kept[source.name] = partial(Source, source.name, self._seekable(source))
 
@@ -298,7 +320,7 @@ class Unpacker:
                     self.images.append(replace(image, offset=offset, extent_size=extent.size))
             offset += extent.size
         if imported:
-            raise ImageError("the archive also has a VMDK extent without its descriptor")
+            raise ImageError(_NO_DESCRIPTOR)
         yield offset, b""
 
     def _open_beside(self, descriptor: str, name: str) -> Source:
@@ -318,6 +340,18 @@ class Unpacker:
         return Source(name, FileRange(fd, 0, os.fstat(fd).st_size))
 
 
+def _is_flat(name: str) -> bool:
+    return name.lower().endswith("-flat.vmdk")
+
+
+def _last_sector(file: FileRange) -> bytes:
+    return file.read(max(file.size - SECTOR, 0), min(file.size, SECTOR))
+
+
+def _is_fixed_vhd(size: int, last_sector: bytes) -> bool:
+    return formats.fixed_vhd_size(last_sector) == size - SECTOR > 0
+
+
 def _descriptor(source: Source) -> list[formats.Extent]:
     content = source.read(MAX_DESCRIPTOR_BYTES)
     if source.peek(1):
@@ -334,7 +368,7 @@ def _open_member(members: dict[str, Callable[[], Source]], descriptor: str, name
 def _matches(name: str, place: _Place) -> bool:
     """Return whether the user's choice, if there is one, is this member or lies inside it."""
     choice = place.member
-    names = (None, name, posixpath.basename(name))
+    names = (None, name, f"./{name}", posixpath.basename(name))
     return choice in names or str(choice).startswith(name + "/")
 
 
@@ -353,6 +387,8 @@ def _is_chosen(member: Member, place: _Place, opened: Source | None = None) -> b
     # macOS adds `._NAME` with the attributes of each file.
     if name.startswith("._") or formats.extent_of(name):
         return False
+    if name.lower().endswith("-ctk.vmdk"):  # ESXi's changed block tracking.
+        return False
     if formats.suffix_of(inner) in _NOT_DISK_SUFFIXES:
         return False
     by_name = formats.kind_by_name(inner)
@@ -360,10 +396,27 @@ def _is_chosen(member: Member, place: _Place, opened: Source | None = None) -> b
         return True
     if member.size < HEAD:
         return False
+    # It may hold a disk: passing over it could leave a lesser file as the only choice.
+    if by_name not in ("", "ovf") or (inner != name and not formats.suffix_of(inner)):
+        return True
     head = (opened or member.open()).peek(HEAD)
     if (kind := formats.identify(head)) != "raw":
         return kind in formats.FORMATS
     return not (member.size % SECTOR or formats.is_text(head) or formats.why_no_disk(head))
+
+
+def _check_no_other_extent(names: list[str], disk: str, place: _Place) -> None:
+    """Refuse to choose `disk` over an extent that has no descriptor."""
+    if place.member is not None:
+        return
+    for name in names:
+        extent = formats.extent_of(name)
+        if (
+            extent
+            and not posixpath.basename(name).startswith("._")
+            and formats.suffix_of(disk) != "vmdk"
+        ):
+            _check_one([disk, name], names, place)
 
 
 def _check_one(disks: list[str], names: list[str], place: _Place) -> None:
