@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from e2e.mounted_cluster import missing_for_mount
+from e2e.mounted_cluster import missing_for_mount, run
 from sheepctl.quickstart.local_cluster import LocalCluster, is_mounted, unmount_lazily
 from sheepctl.quickstart.processes import wait_for
 
@@ -136,3 +138,14 @@ def test_the_ebs_api_starts_and_stops_with_the_cluster(quickstart: Quickstart) -
     assert cluster.is_listening("ebs")
     quickstart.run("--stop")
     quickstart.assert_nothing_left()
+
+
+def test_the_script_and_sheepctl_explain_the_same_options() -> None:
+    script, command = (
+        set(re.findall(r"^  (--[a-z]+)", run(*line, "--help"), re.MULTILINE))
+        for line in (
+            [REPOSITORY / "tools/quickstart"],
+            [sys.executable, "-m", "sheepctl", "quickstart"],
+        )
+    )
+    assert script == command >= {"--dir", "--stop"}

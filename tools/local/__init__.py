@@ -1,4 +1,4 @@
-"""The former home of `sheepctl.quickstart`."""
+"""The entry of `tools/quickstart`; the cluster itself is in `sheepctl.quickstart`."""
 
 from sheepfs.aliases import redirect
 
