@@ -93,3 +93,12 @@ async def test_failures_stay_and_successes_go_by_themselves(console, autojump_cl
         await trio.sleep(1)
         await start(console, fail)
     assert [job.number for job in console.jobs.shown()] == [*range(MOST + 2, 2, -1)]
+
+
+async def test_successes_do_not_push_a_failure_out(console, autojump_clock):
+    failed = await start(console, fail)
+    for _ in range(MOST + 1):
+        await trio.sleep(1)
+        await start(console, succeed)
+    shown = console.jobs.shown()
+    assert (len(shown), str(shown[-1].number)) == (MOST + 1, failed)

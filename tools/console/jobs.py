@@ -17,7 +17,7 @@ from sheepfs.api.feedback import SHOW_NOTE
 from sheepfs.core.errors import UsageError
 
 MOST = 20
-"""Jobs running at a time, and finished ones shown."""
+"""Jobs running at a time; also the failures that are shown, and the successes."""
 SHOWN_S = 60.0
 """How long a job that did not fail is still shown. A failure stays until it is dismissed: whoever
 started a long job may be away."""
@@ -126,8 +126,10 @@ class Jobs:
         finished = sorted(
             (one for one in self._jobs.values() if one.outcome), key=lambda one: -one.ended_at
         )
-        for place, one in enumerate(finished):
-            if place >= MOST or not (one.is_failed or now - one.ended_at < SHOWN_S):
+        newer = {False: count(), True: count()}  # Successes must not push a failure out.
+        for one in finished:
+            is_old = not one.is_failed and now - one.ended_at >= SHOWN_S
+            if next(newer[one.is_failed]) >= MOST or is_old:
                 del self._jobs[one.number]
         return [*reversed(self._jobs.values())]
 
