@@ -9,19 +9,20 @@ import struct
 import subprocess
 import tarfile
 import zipfile
-from contextlib import asynccontextmanager
+from contextlib import aclosing, asynccontextmanager
 from pathlib import Path
 from random import Random
 
 import pytest
 import trio
+import trio.testing
 
 from fakes.memory_access import MemoryAccess
 from fakes.memory_backend import MemoryCluster, memory_namespace
 from sheepfs.api.feedback import SHOW_NOTE
 from sheepfs.api.transfer import archives, compression, files
 from sheepfs.api.transfer.backup import backup, restore
-from sheepfs.api.transfer.images import export_image, import_image, import_stream
+from sheepfs.api.transfer.images import export_image, import_image, import_pieces, import_stream
 from sheepfs.core.errors import SheepError, UsageError
 from sheepfs.tasks import plain_errors
 
@@ -478,3 +479,20 @@ async def test_import_and_restore_point_to_each_other(make, tmp_path):
             with pytest.raises(SheepError, match=cause):
                 await restore(access, str(path), "other")
     assert "use `sheepctl vdi restore`" in await refusal(from_file, tmp_path / "full")
+
+
+async def test_a_stalled_cluster_stops_an_import_at_16_mib(monkeypatch):
+    held = []
+
+    async def pieces():
+        for index in range(10):
+            yield index * 4 * MIB, b"x" * 4 * MIB
+
+    async with cluster() as access, aclosing(pieces()) as source, trio.open_nursery() as nursery:
+        await access.create("probe.raw", 0, 1)
+        async with access.open("probe.raw") as volume:
+            monkeypatch.setattr(type(volume), "write", lambda _, __, data, ___: held.append(data))
+        nursery.start_soon(import_pieces, access, source, "vm.raw", 0, 1, lambda _: None)
+        await trio.testing.wait_all_tasks_blocked(0.1)
+        assert sum(map(len, held)) == 16 * MIB
+        nursery.cancel_scope.cancel()

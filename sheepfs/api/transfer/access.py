@@ -7,6 +7,7 @@ import secrets
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TypeAlias
 
 import trio
@@ -264,9 +265,14 @@ def _data_runs(data: memoryview) -> Iterator[tuple[int, int]]:
 
 
 class VolumeWriter:
-    """Writes to a volume, several chunks in flight; errors are raised by a later call."""
+    """Writes to a volume, several chunks in flight; errors are raised by a later call.
 
-    def __init__(self, volume: OpenVolume, name: str) -> None:
+    Args:
+        most_bytes: in flight; at least one chunk.
+    """
+
+    def __init__(self, volume: OpenVolume, name: str, most_bytes: int = IN_FLIGHT * CHUNK) -> None:
+        self._slot_bytes = most_bytes // IN_FLIGHT
         self._volume = volume
         self._name = name
         self._slots = trio.Semaphore(IN_FLIGHT)
@@ -274,13 +280,16 @@ class VolumeWriter:
 
     async def write(self, offset: int, data: bytes) -> None:
         """Start a write of up to 4 MiB. Raises SheepError if an earlier one failed."""
-        await self._slots.acquire()
+        slots = min(-(-len(data) // self._slot_bytes) or 1, IN_FLIGHT)
+        for _ in range(slots):
+            await self._slots.acquire()
         self._check()
-        self._volume.write(offset, data, self._done)
+        self._volume.write(offset, data, partial(self._done, slots))
 
-    def _done(self, code: int) -> None:
+    def _done(self, slots: int, code: int) -> None:
         self._code = self._code or code
-        self._slots.release()
+        for _ in range(slots):
+            self._slots.release()
 
     async def settle(self) -> None:
         """Wait until all writes are accepted. Raises SheepError if one failed."""

@@ -54,6 +54,8 @@ from sheepfs.tasks import in_order
 from sheepfs.volume.stored_image import Change
 
 _ZEROS = bytes(1 << 20)
+_IMPORT_IN_FLIGHT_BYTES = 16 << 20
+"""A long import meets a stall that fills this, so it decides the peak of memory."""
 Send = Callable[[Buffer], Awaitable[None]]
 
 
@@ -234,7 +236,7 @@ async def import_pieces(
         access.open(temporary) as volume,
         access.unlinked(temporary, volume),
     ):
-        writer = VolumeWriter(volume, name)
+        writer = VolumeWriter(volume, name, _IMPORT_IN_FLIGHT_BYTES)
         stored = end = 0
         async for offset, data in pieces:
             end = max(end, offset + len(data))
