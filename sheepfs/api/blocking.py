@@ -22,8 +22,9 @@ from sheepfs.api.loop_thread import Entered, LoopThread
 from sheepfs.api.records import Deleted, SnapshotInfo, SpaceUsed, TrashItem, Unlocked, VdiInfo
 from sheepfs.api.units import parse_new_size, parse_rate, parse_size
 from sheepfs.api.vdi_file import VdiFile
-from sheepfs.api.vdis import DEFAULT_COPIES, Ref
+from sheepfs.api.vdis import Ref
 from sheepfs.core.errors import ClosedError, UsageError
+from sheepfs.core.names import DEFAULT_COPIES
 from sheepfs.metadata.trash_records import TRASH_KEEP_S
 
 if TYPE_CHECKING:

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 from sheepfs.api.ebs_records import PENDING, PendingFacts, facts_of
 from sheepfs.cluster.birth import Birth
-from sheepfs.cluster.cluster import DEFAULT_COPIES, Cluster
+from sheepfs.cluster.cluster import Cluster
 from sheepfs.cluster.holder_requests import delete_vdi
 from sheepfs.core.ebs_ids import Ids
 from sheepfs.core.errors import (
@@ -27,7 +27,7 @@ from sheepfs.core.errors import (
     VdiExistsError,
     VdiNotFoundError,
 )
-from sheepfs.core.names import DELETED
+from sheepfs.core.names import DEFAULT_COPIES, DELETED
 from sheepfs.core.records import SnapshotRecord, VdiRecord
 from sheepfs.metadata.transactions import Draft
 from sheepfs.tasks import sleep_about

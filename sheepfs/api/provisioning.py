@@ -16,6 +16,7 @@ from sheepfs.api.records import SnapshotInfo, VdiInfo
 from sheepfs.cluster.birth import Birth
 from sheepfs.cluster.group_snapshots import Wanted
 from sheepfs.core.errors import VdiNotFoundError
+from sheepfs.core.names import DEFAULT_COPIES
 from sheepfs.core.snapshot_lock import SnapshotLock
 
 _T = TypeVar("_T")
@@ -27,7 +28,7 @@ async def create_vdi(
     attributes: Mapping[str, str],
     *,
     source: int = 0,
-    copies: int = vdis.DEFAULT_COPIES,
+    copies: int = DEFAULT_COPIES,
     token: ClientToken | None = None,
 ) -> VdiInfo:
     """Create the disk `vol-….raw`, of at least `size` bytes.

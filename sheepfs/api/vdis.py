@@ -28,7 +28,7 @@ from sheepfs.core.errors import (
     VdiNotFoundError,
 )
 from sheepfs.core.geometry import OBJECT_SIZE
-from sheepfs.core.names import DELETED, check_copies, check_vdi_name, check_vdi_size
+from sheepfs.core.names import DEFAULT_COPIES, DELETED, check_copies, check_vdi_name, check_vdi_size
 from sheepfs.core.records import LockRecord, VdiRecord
 from sheepfs.metadata.catalog import with_texts
 from sheepfs.metadata.snapshot_records import check_deletable
@@ -39,8 +39,6 @@ if TYPE_CHECKING:
 
 Ref: TypeAlias = str | int
 """An exact name, or an id."""
-
-DEFAULT_COPIES = 3
 
 
 async def get(client: Client, vdi: Ref) -> VdiInfo:

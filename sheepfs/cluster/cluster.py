@@ -38,7 +38,7 @@ from sheepfs.cluster.snapshots import Snapshots
 from sheepfs.cluster.space_used import capacity_of
 from sheepfs.core.backend import Attributes, Capacity, OpenVolume
 from sheepfs.core.errors import ReadOnlyError, SheepError, UsageError, VdiNotFoundError
-from sheepfs.core.names import DELETED, snapshot_file, split_name, user_attributes
+from sheepfs.core.names import DEFAULT_COPIES, DELETED, snapshot_file, split_name, user_attributes
 from sheepfs.core.records import EntryRecord, RequestRecord, SnapshotRecord
 from sheepfs.journal import Journal
 from sheepfs.metadata.catalog import Catalog, with_texts
@@ -51,7 +51,6 @@ from sheepfs.volume.volume import Volume
 
 log = logging.getLogger(__name__)
 
-DEFAULT_COPIES = 3
 KEEP_S = TRASH_KEEP_S / 6
 LEAVE_TENDED_S = 1.0
 """How long a handover waits for background work to stop before it flushes the open VDIs."""

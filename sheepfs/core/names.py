@@ -15,6 +15,7 @@ MAX_PATH_BYTES = 1024
 DELETED = ".deleted/"
 """Prefix for the ids of VDIs that are deleted and still in use; no folder can have this name."""
 MAX_TAG_BYTES = 64
+DEFAULT_COPIES = 3
 MAX_ATTRIBUTES_BYTES = 80 << 10
 """All attributes of a VDI or snapshot together, names and values: the 50 tags that EC2 allows."""
 HANDOVER = "sheepfs.handover"
