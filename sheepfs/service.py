@@ -26,7 +26,7 @@ DEFAULT_CLUSTER = "default"
 SETTINGS_FILE = "/etc/default/sheepfs"
 """Settings for all programs of a host; systemd passes them to the services."""
 _T = TypeVar("_T")
-_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
+_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8
 _SETTINGS = ("SHEEPFS_ETCD", "SHEEPFS_CLUSTER", "SHEEPFS_IDENTITY")
 
 
@@ -107,6 +107,18 @@ def keep_freed_memory() -> None:
         mallopt = ctypes.CDLL(None).mallopt
         mallopt(_M_MMAP_THRESHOLD, 8 << 20)
         mallopt(_M_TRIM_THRESHOLD, 32 << 20)
+
+
+def share_one_heap() -> None:
+    """Have all threads allocate from one malloc arena; call this before any is started.
+
+    Otherwise each worker thread that has once read a large buffer keeps that memory for itself, and
+    a long transfer, which meets more of them, takes more. Source: mallopt(3).
+    """
+    import ctypes
+
+    with suppress(AttributeError):
+        ctypes.CDLL(None).mallopt(_M_ARENA_MAX, 1)
 
 
 def argument_type(parse: Callable[[str], _T]) -> Callable[[str], _T]:

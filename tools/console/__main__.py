@@ -26,6 +26,7 @@ from sheepfs.service import (
     add_version,
     notify,
     run_program,
+    share_one_heap,
 )
 from sheepfs.tasks import plain_errors
 
@@ -116,6 +117,7 @@ def main() -> int:
 
 def run() -> NoReturn:
     """Console-script entry point."""
+    share_one_heap()
     run_program(main)
 
 

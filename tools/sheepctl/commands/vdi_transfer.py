@@ -25,6 +25,7 @@ from sheepfs.api.transfer.images import (
     import_image,
 )
 from sheepfs.api.units import format_size
+from sheepfs.service import share_one_heap
 
 Outcome: TypeAlias = Imported | Exported | BackedUp | Restored | Differences
 
@@ -57,6 +58,7 @@ async def vdi_diff(arguments: Namespace) -> int:
 
 async def _run(arguments: Namespace, work: Callable[..., Awaitable[Outcome]], *names: str) -> int:
     """Call `work` with the cluster and the VDI and file names; print the outcome."""
+    share_one_heap()
     async with open_cluster(arguments) as cluster:
         access = Access(cluster, exact_names=getattr(arguments, "exact", False))
         outcome = await work(access, *names)
