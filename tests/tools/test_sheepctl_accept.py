@@ -66,11 +66,9 @@ def test_without_an_answer_nothing_is_accepted(sheepctl: Bench) -> None:
     assert "VDIs and snapshots made later lose their names" in done.out
     assert "Add --data DIR" in done.out
     assert "add --yes" in done.err
-    assert accept(sheepctl, "--json") == (
-        2,
-        "",
-        "sheepctl: nothing was accepted: with --json, add --yes\n",
-    )
+    done = accept(sheepctl, "--json")
+    assert (done.code, done.err) == (2, "sheepctl: nothing was accepted: with --json, add --yes\n")
+    assert json.loads(done.out)["error"]["code"] == "invalid"
     assert not is_accepted(sheepctl)
 
 
