@@ -22,6 +22,13 @@ from sheepfs.tasks import first_error
 
 _T = TypeVar("_T")
 _Held = TypeVar("_Held")
+_SIGNAL_POLL_S = 0.25
+
+
+def _wait_any(*futures: Future[Any]) -> None:
+    # In turns: a signal that arrives just before a thread blocks does not wake it.
+    while not wait(futures, _SIGNAL_POLL_S, FIRST_COMPLETED).done:
+        pass
 
 
 class LoopThread:
@@ -47,23 +54,32 @@ class LoopThread:
 
     def call(self, work: Callable[[], Awaitable[_T]]) -> _T:
         """Run `work` on the loop, and return or raise what it does. Raises ClosedError."""
-        scope = trio.CancelScope()
-        result = self.start(work, scope)
-        try:
-            wait([result])
-        except BaseException:
-            self.soon(scope.cancel)
-            wait([result])
-            raise
+        result: Future[_T] = Future()
+        self.run_until(work, result, result)
         return result.result()
 
-    def start(self, work: Callable[[], Awaitable[_T]], scope: trio.CancelScope) -> Future[_T]:
-        """Begin `work` on the loop, within `scope`. Raises ClosedError."""
+    def run_until(
+        self, work: Callable[[], Awaitable[_T]], result: Future[_T], until: Future[Any]
+    ) -> None:
+        """Begin `work`, and wait for `until` or for its `result`. Raises ClosedError."""
+        scope = trio.CancelScope()
+        try:
+            # Within the `try`: the work may be running before this thread returns from `_start`.
+            self._start(work, scope, result)
+            _wait_any(until, result)
+        except BaseException:
+            if not result.cancel():
+                self.soon(scope.cancel)
+                _wait_any(result)
+            raise
+
+    def _start(
+        self, work: Callable[[], Awaitable[_T]], scope: trio.CancelScope, result: Future[_T]
+    ) -> None:
         if self.is_inherited:
             raise ClosedError("a connection does not survive fork(): start workers with `spawn`")
         if threading.current_thread() is self._thread:
             raise UsageError("a blocking call was made from the connection's own thread")
-        result: Future[_T] = Future()
         closed = ClosedError("the connection is closed")
 
         async def task() -> None:
@@ -77,6 +93,8 @@ class LoopThread:
                     result.set_exception(closed)
 
         def begin() -> None:
+            if not result.set_running_or_notify_cancel():
+                return
             try:
                 self._nursery.start_soon(task)
             except RuntimeError:
@@ -86,7 +104,6 @@ class LoopThread:
             self._token.run_sync_soon(begin)
         except trio.RunFinishedError:
             raise closed from None
-        return result
 
     def soon(self, function: Callable[[], object]) -> None:
         """Have the loop call a function, unless it has ended."""
@@ -125,15 +142,8 @@ class Entered(Generic[_Held]):
                 finally:
                     await self._end_calls()
 
-        scope = trio.CancelScope()
-        self._ended = loop.start(hold, scope)
-        either: list[Future[Any]] = [entered, self._ended]
-        try:
-            wait(either, return_when=FIRST_COMPLETED)
-        except BaseException:
-            loop.soon(scope.cancel)
-            wait([self._ended])
-            raise
+        self._ended: Future[None] = Future()
+        loop.run_until(hold, self._ended, entered)
         if not entered.done():
             self._ended.result()
         self.value = entered.result()
@@ -165,4 +175,5 @@ class Entered(Generic[_Held]):
     def leave(self) -> None:
         """Cancel the calls in progress and leave the block; raises what that raises."""
         self._loop.soon(self._leave.set)
+        _wait_any(self._ended)
         self._ended.result()

@@ -142,6 +142,30 @@ def test_ctrl_c_cancels_a_call_and_waits_for_its_cleanup(
     assert cluster.create_vdi("a", "1G").name == "a"
 
 
+def test_ctrl_c_right_after_a_call_was_handed_over_cancels_it(
+    cluster: sheepfs.Connection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    running, cleaned, start = threading.Event(), [], cluster._loop._start
+
+    async def hang(*_: object) -> None:
+        try:
+            running.set()
+            await trio.sleep_forever()
+        finally:
+            cleaned.append(True)
+
+    def interrupted(*arguments: object) -> None:
+        start(*arguments)
+        assert running.wait(30)
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(vdis, "list_all", hang)
+    monkeypatch.setattr(cluster._loop, "_start", interrupted)
+    with pytest.raises(KeyboardInterrupt):
+        cluster.vdis()
+    assert cleaned
+
+
 @pytest.mark.parametrize("closer", ["file", "connection"])
 def test_an_interrupted_close_still_reports_its_flush(
     cluster: sheepfs.Connection, monkeypatch: pytest.MonkeyPatch, closer: str
