@@ -149,6 +149,12 @@ def test_what_is_clicked_happens_in_the_mount(visitor: Visitor, mounted: Mounted
     visitor.waits(clone.exists, "file that is back")
     visitor.open("/")
     visitor.sees("ann restored web/vm2.raw")
+    roll_back_protect_and_delete_the_snapshot(visitor, mounted, disk)
+
+
+def roll_back_protect_and_delete_the_snapshot(
+    visitor: Visitor, mounted: Mounted, disk: Path
+) -> None:
     visitor.open("/disks?q=vm1")
     visitor.chrome.find_element(By.PARTIAL_LINK_TEXT, "web/vm1.raw").click()
     disk.write_bytes(b"b" * 4096)
