@@ -17,7 +17,7 @@ import signal
 import socket
 import subprocess
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -181,11 +181,9 @@ class FailingDisk:
         """Have everything that is not dirty, `within` a folder, read from below the next time."""
         files = (path for path in (self.path / within).rglob("*") if path.is_file())
         for path in (*files, self._layer.path):
-            fd = os.open(path, os.O_RDONLY)
-            try:
-                os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
-            finally:
-                os.close(fd)
+            # A running daemon renames its temporary files.
+            with suppress(FileNotFoundError), path.open("rb") as file:
+                os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
     def destroy(self) -> None:
         """Take everything away, whatever state it is in."""

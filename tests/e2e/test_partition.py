@@ -38,6 +38,8 @@ TAKE_S = 30.0
 STALL_S = 1.0
 POWER_BACK_S = 60.0
 """Until a node asks a silent client whether it is there, and its host says that it is not."""
+REBALANCE_S = 300.0
+"""A node's share of a pool moves back four groups at a time: 22 rounds of two epochs each."""
 SIZE = "40M"
 
 
@@ -295,7 +297,7 @@ def test_a_disk_of_one_copy_keeps_no_other_from_being_opened_when_a_node_is_dead
         wait_for(lambda: not waits(), 60, "groups that nobody uses to have other nodes")
     finally:
         place.cluster.start_node(number)
-    mounted.wait_healthy()
+    mounted.wait_healthy(REBALANCE_S)
 
 
 @pytest.mark.alone
