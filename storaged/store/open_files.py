@@ -67,6 +67,11 @@ class OpenFiles:
         self.release: Callable[[StoredObject], bool] = lambda entry: False
         """Drops an entry's file unless it is unclean; set by the flush tracker."""
 
+    @property
+    def limit(self) -> int:
+        """How many files stay open, unless more than that have unflushed data."""
+        return self._limit
+
     def acquire(self, entry: StoredObject) -> OpenFile:
         """Return the entry's open file; open it and check its header if need be. May block.
 
