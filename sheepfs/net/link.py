@@ -64,6 +64,8 @@ class Link:
         """What the daemon had seen when it greeted."""
         self.directory = str(greeting.get("directory", ""))
         """Its data directory, if it is on this host."""
+        self.is_readable = greeting.get("unmarked") is True
+        """Its files may be read directly: it leaves no readahead marks (cached_file.py)."""
         self.takes_batches = greeting.get("batches") is True
         """It knows WRITES, and FLUSH with `FLAG_BEHIND`; older versions do not."""
         self.session = connection.session
