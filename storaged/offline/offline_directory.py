@@ -5,6 +5,7 @@ Always holds:
 - Damage is reported, never skipped: files without a good header, lost logs, directories that cannot
   be listed, unreadable blocks.
 - An inherited block is read from where the sources say, by the same rules as in reader.py.
+- Files are shown as the replay of the intent log would leave them.
 """
 
 from __future__ import annotations
@@ -36,6 +37,7 @@ from storaged.store.format import (
     unchecked_table,
 )
 from storaged.store.index import stopped_cleanly
+from storaged.store.replay import Replay
 from storaged.store.superblock import Superblock
 from storaged.store.token_log import TokenLog
 
@@ -88,6 +90,10 @@ class OfflineDirectory:
         self._cluster = cluster_hash(block.cluster)
         self.clean = stopped_cleanly(disk)
         self.marked, self.marks_lost = DirtyLog(disk, DiskHealth()).load()
+        replay = Replay(disk, self._cluster, block.log)
+        self.marked |= replay.objects.keys()
+        marked = None if self.marks_lost else self.marked
+        self._redone = {redo.path: redo for redo in replay.redo(marked)}
         self.tokens, self.tokens_lost = TokenLog(disk, DiskHealth()).read()
         self.quarantined = sorted(disk.listdir("quarantine"))
         self._places: dict[int, StoredObject] = {}
@@ -172,6 +178,9 @@ class OfflineDirectory:
                 for first in range(start, end, _STEP):
                     count = min(_STEP, end - first)
                     found.update(self._fetch(fd, wanted[first], count))
+                if redo := self._redone.get(_path_of(copy, source)):
+                    logged = redo.blocks.keys() & wanted[start:end]
+                    found.update((n, memoryview(redo.blocks[n])) for n in logged)
         finally:
             for fd in files.values():
                 self._disk.close_if_open(fd)
@@ -204,6 +213,8 @@ class OfflineDirectory:
                 meta, bad = read_around(self._disk, fd, META_SIZE, META_OFFSET)
             finally:
                 self._disk.close(fd)
+            if path in self._redone:
+                meta = self._redone[path].meta
             header = decode_first_sector(oid, self._cluster, meta)[0]
             version, lineage, blocks = header.version, header.lineage, header.blocks
             sources = decode_header(oid, self._cluster, meta, strict=True)[1]
@@ -231,12 +242,8 @@ class OfflineDirectory:
 
     def _open_source(self, copy: StoredCopy, source: int) -> int:
         """Open the file of a source number; -1 if it is not there or cannot be opened."""
-        path = copy.path
-        if source and copy.sources is not None:
-            base = sibling(copy.oid, copy.sources.layers[source - 1])
-            path = path[: -len(format_oid(base))] + format_oid(base)
         try:
-            return self._disk.open(path)
+            return self._disk.open(_path_of(copy, source))
         except OSError:
             return -1
 
@@ -254,6 +261,14 @@ class OfflineDirectory:
         # A file that was cut short reads as zeros there, which match no checksum.
         view = memoryview(data.ljust(count * BLOCK_SIZE, b"\0"))
         return {first + i: view[i * BLOCK_SIZE : (i + 1) * BLOCK_SIZE] for i in range(count)}
+
+
+def _path_of(copy: StoredCopy, source: int) -> str:
+    """Return the file that a source number of a copy stands for."""
+    if not source or copy.sources is None:
+        return copy.path
+    base = format_oid(sibling(copy.oid, copy.sources.layers[source - 1]))
+    return copy.path[: -len(base)] + base
 
 
 def _lock(disk: ReadOnlyDisk, path: Path) -> int:

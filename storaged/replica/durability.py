@@ -19,6 +19,7 @@ from sheepfs.core.geometry import OBJECT_SIZE
 from sheepfs.core.wire import FLAG_BEHIND, FLAG_CREATE, Buffer, Header
 from sheepfs.tasks import sleep_about
 from sheepfs.turns import Turn
+from storaged.replica.checkpoints import Checkpoints
 from storaged.replica.diskwork import Done
 from storaged.replica.gate import Refusal, check_token
 from storaged.replica.local import Local
@@ -58,6 +59,11 @@ class Durability:
         """Requests that wait for the next flush."""
         self._flushing = 0
         """Flushes under way for clients."""
+        self._log = local.store.log
+        self._logged: list[Request] = []
+        """Requests that wait for the log's next append."""
+        self._is_appending = False
+        self._checkpoints = Checkpoints(local, self.flush)
         self._filled: deque[int] = deque(maxlen=BEHIND)
         """Objects that a stream has written to their end."""
         self._has_filled = trio.Event()
@@ -71,6 +77,7 @@ class Durability:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._mark, nursery)
             nursery.start_soon(self._write_filled)
+            nursery.start_soon(self._checkpoints.run)
             nursery.start_soon(self._trim)
             nursery.start_soon(self._remove)
 
@@ -162,26 +169,52 @@ class Durability:
     def flush_for(self, client: Client, header: Header, payload: Buffer) -> None:
         """FLUSH: answer when all that was applied before is durable.
 
-        Requests that arrive while `FLUSHES` are in flight share the next flush. No task is used:
-        every commit of a program waits for this, so it must not wait for trio's scheduler.
+        Small changes go to the intent log, in one append for all requests that wait. Otherwise
+        the files are synced; requests that arrive while `FLUSHES` are in flight share the next
+        flush. No task is used: every commit of a program waits for this, so it must not wait for
+        trio's scheduler.
         """
         self._counters.client_requests += 1
         check_token(header, self._tokens)
         if header.flags & FLAG_BEHIND and client.unanswered_writes:
             raise Refusal(Status.BUSY, "a write that came before this flush has to wait")
         client.hold(TASK_BYTES)
-        self._flushes.append(Request(client, header, b"", client.received_ns))
-        self._flush_for_waiting()
+        request = Request(client, header, b"", client.received_ns)
+        if header.version and self._store.log_changes(header.version):
+            self._logged.append(request)
+            self._append_for_waiting()
+        else:
+            self._flushes.append(request)
+            self._flush_for_waiting()
+        self._checkpoints.consider()
+
+    def _append_for_waiting(self) -> None:
+        if self._logged and not (self._is_appending or self._disk.is_finishing):
+            requests, self._logged = self._logged, []
+            if self._log.durable == self._log.count:
+                self._answer(requests, self._store.health.failed)
+            else:
+                self._is_appending = True
+                self._disk.start_write(self._log.commit, partial(self._appended, requests))
+
+    def _appended(self, requests: list[Request], error: SheepError | None) -> None:
+        self._is_appending = False
+        self._answer(requests, error)
+        self._append_for_waiting()
 
     def _flush_for_waiting(self) -> None:
         if self._flushes and self._flushing < FLUSHES and not self._disk.is_finishing:
             requests, self._flushes = self._flushes, []
             layers = {request.header.version for request in requests}
             self._flushing += 1
-            self._begin(() if 0 in layers else layers, partial(self._answer, requests))
+            self._begin(() if 0 in layers else layers, partial(self._flushed, requests))
+
+    def _flushed(self, requests: list[Request], error: SheepError | None) -> None:
+        self._flushing -= 1
+        self._answer(requests, error)
+        self._flush_for_waiting()
 
     def _answer(self, requests: list[Request], error: SheepError | None) -> None:
-        self._flushing -= 1
         for client, header, _, received_ns in requests:
             client.hold(-TASK_BYTES)
             if error is None:
@@ -189,7 +222,6 @@ class Durability:
                 client.reply(header)
             else:
                 self._requests.fail(client, header, error)
-        self._flush_for_waiting()
 
     async def flush(self, *layers: int) -> None:
         """Make every change applied before this call durable (of these layers, or of all).

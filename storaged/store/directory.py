@@ -4,6 +4,7 @@ Always holds:
 - One process at a time has it open, and only one that names the right cluster.
 - The index of the last clean stop is invalidated before anything may change (index.py).
 - Objects that were in the dirty log at startup stay there until they are resolved.
+- The intent log is replayed before any header is read, and stays until its objects are marked.
 """
 
 from __future__ import annotations
@@ -12,23 +13,26 @@ import dataclasses
 import logging
 import threading
 import uuid
+from contextlib import suppress
 from pathlib import Path
-from typing import Self
+from typing import Any, Self
 
 from sheepfs import durable
 from sheepfs.core.errors import UsageError, WrongClusterError
 from sheepfs.core.geometry import serial_of
-from storaged.store import startup, superblock
+from storaged.store import intent_format, startup, superblock
 from storaged.store.dirtylog import DirtyLog
 from storaged.store.disk import Disk, DiskHealth, FileDisk, disk_error, read_if_good, replace_file
 from storaged.store.entry import SUSPECT
 from storaged.store.flush import FlushTracker
 from storaged.store.format import cluster_hash
 from storaged.store.index import Index, IndexKind
+from storaged.store.intent_log import IntentLog
 from storaged.store.object_catalog import ObjectCatalog
 from storaged.store.open_files import OpenFiles, default_limit
 from storaged.store.reader import Reader
 from storaged.store.removed import RemovedFiles
+from storaged.store.replay import Replay
 from storaged.store.reserve import SpaceGuard
 from storaged.store.superblock import Superblock
 from storaged.store.token_log import TokenLog
@@ -46,8 +50,8 @@ class DataDirectory:
 
     Attributes:
         superblock: the cluster and node that it belongs to.
-        disk, health, catalog, files, reader, tracker, marks, space, removed: its parts, which
-            know of one object at a time.
+        disk, health, catalog, files, reader, tracker, marks, log, space, removed: its parts,
+            which know of one object at a time.
         quarantined: how many objects were in quarantine when it was opened.
     """
 
@@ -81,7 +85,9 @@ class DataDirectory:
         self.removed = RemovedFiles(disk, self.health)
         self.space = SpaceGuard(disk, reserve_bytes, self.removed)
         self.reader = Reader(disk, self.health, self.catalog, self.files)
-        self.tracker = FlushTracker(disk, self.health, self.marks, self.files)
+        self.log = IntentLog(disk, self.health)
+        self.tracker = FlushTracker(disk, self.health, self.marks, self.files, self.log)
+        self._recording = threading.Lock()
         self._trimming = threading.Lock()
         self._lock_fd = -1
         self.quarantined = 0
@@ -175,13 +181,15 @@ class DataDirectory:
         superblock.repair(self.disk, self.superblock)
         self._tokens.load()
         named, damaged = self.marks.load()
-        marked = None if damaged else named
+        cluster = cluster_hash(self.superblock.cluster)
+        replay = Replay(self.disk, cluster, self.superblock.log)
+        marked = None if damaged else named | replay.objects.keys()
         found = self._index.load(None if self.marks.was_torn else marked)
         self.was_clean = found is IndexKind.CLEAN
         headers_read = 0
-        cluster = cluster_hash(self.superblock.cluster)
         if not self.was_clean:
             startup.sync_leftovers(self.disk, marked)
+            replay.apply(marked)
             headers_read = startup.complete(self.disk, cluster, self.catalog, marked)
         startup.assume_bases(self.disk, cluster, self.catalog)
         if marked is None:
@@ -194,9 +202,24 @@ class DataDirectory:
             if entry is not None:
                 self.catalog.judge(entry, SUSPECT)
         self.marks.reset(self._suspects())
+        self._remove_log()
         if found is IndexKind.NOTHING or headers_read > _MANY_HEADERS:
             self._index.begin()
         self.quarantined = len(self.disk.listdir("quarantine"))
+
+    def _record(self, **changes: Any) -> None:
+        """Change fields of the superblock durably (OSError)."""
+        with self._recording:
+            block = dataclasses.replace(self.superblock, **changes)
+            superblock.write(self.disk, block)
+            self.superblock = block
+
+    def _remove_log(self) -> None:
+        """Remove an intent log that nothing depends on any more (OSError)."""
+        if self.superblock.log:
+            self._record(log=0)
+        with suppress(FileNotFoundError):
+            self.disk.unlink(intent_format.NAME)
 
     @property
     def epoch(self) -> int:
@@ -213,12 +236,10 @@ class DataDirectory:
         self.health.check()
         if self.superblock.node not in (None, node_id):
             raise UsageError(f"the data directory is node {self.superblock.node}, not {node_id}")
-        block = dataclasses.replace(self.superblock, node=node_id)
         try:
-            superblock.write(self.disk, block)
+            self._record(node=node_id)
         except OSError as error:
             raise disk_error(error, superblock.NAME) from error
-        self.superblock = block
 
     def set_epoch(self, epoch: int) -> None:
         """Raise the recorded epoch durably; a lower one is ignored. Blocks.
@@ -230,12 +251,10 @@ class DataDirectory:
         self.health.check()
         if epoch <= self.epoch:
             return
-        block = dataclasses.replace(self.superblock, epoch=epoch)
         try:
-            superblock.write(self.disk, block)
+            self._record(epoch=epoch)
         except OSError as error:
             raise self.health.refuse(error, superblock.NAME) from error
-        self.superblock = block
 
     def note(self, name: str) -> bytes:
         """Return the last note of a name; empty if none can be read. Blocks. Raises DiskError."""
@@ -256,6 +275,10 @@ class DataDirectory:
             replace_file(self.disk, name, data)
         except OSError as error:
             raise self.health.refuse(error, name) from error
+
+    def grow_log(self) -> bool:
+        """Make or enlarge the intent log: see `IntentLog.grow`. Blocks."""
+        return self.log.grow(self.space, lambda nonce: self._record(log=nonce))
 
     def trim_marks(self) -> None:
         """Forget the marks of clean objects. Blocks; safe beside writes. Raises DiskError."""
@@ -280,6 +303,7 @@ class DataDirectory:
         finally:
             self.files.close()
             self.marks.close()
+            self.log.close()
             self._index.close()
             self._tokens.close()
             if self._lock_fd >= 0:
@@ -296,7 +320,8 @@ class DataDirectory:
         self.marks.reset(self._suspects())
         # Write this first: the final index validates the list, so it must not be a stale one.
         ended = (*self.ended, self.run)[-KEPT_RUNS:] if self.run else self.ended
-        superblock.write(self.disk, dataclasses.replace(self.superblock, ended=ended))
+        self._record(ended=ended, log=0)
+        self._remove_log()
         self._index.write_final()
 
     def _suspects(self) -> list[int]:

@@ -11,6 +11,8 @@ Always holds:
 - What an overlay inherits is made durable with it, also from objects of other layers.
 - An overlay that has new blocks of its own needs two syncs, one before its header names them
   (entry.py): `end` then returns the second job.
+- A logged object stays unclean: the log only stands in for its sync. A flush that syncs it ends
+  after its entries are durably revoked, in one more job; or a replay would bring back older data.
 """
 
 from __future__ import annotations
@@ -24,7 +26,9 @@ from sheepfs.core.geometry import format_oid, layer_of
 from storaged.store.dirtylog import DirtyLog
 from storaged.store.disk import Disk, DiskHealth, trusts_syncfs
 from storaged.store.entry import OpenFile, StoredObject
+from storaged.store.intent_log import IntentLog
 from storaged.store.open_files import OpenFiles
+from storaged.store.unlogged import LayerChanges, Unlogged
 
 _SYNC_ALL = 16
 """With more files and directories than this, one syncfs is the fastest way to write them back."""
@@ -43,6 +47,13 @@ class FlushJob:
     """Directory changes up to this logical time are covered."""
     pending: Sequence[tuple[StoredObject, dict[int, int], list[int]]]
     in_background: bool = False
+    logged: int = 0
+    """The log's entries below this number describe changes that the flush covers."""
+    gone: Collection[int] = ()
+    """Logged objects that it covers besides: deleted or clean ones."""
+    layers: Sequence[LayerChanges] = ()
+    log: IntentLog | None = None
+    """Set for the last job of a flush, which only makes revocations durable."""
 
     def run(self) -> None:
         """Make all of it durable. Blocks.
@@ -50,6 +61,8 @@ class FlushJob:
         Raises DiskError: a sync failed; the store is out of use for good (I5).
         """
         self.health.check()
+        if self.log is not None:
+            self.log.commit()
         if len(self.files) + len(self.directories) > _SYNC_ALL and not self.in_background:
             self.health.sync_all(self.disk.syncfs)
             if self.files and trusts_syncfs(self.disk):
@@ -66,7 +79,16 @@ class FlushJob:
 class FlushTracker:
     """The unclean objects by layer, and the directories with new or removed names."""
 
-    def __init__(self, disk: Disk, health: DiskHealth, marks: DirtyLog, files: OpenFiles) -> None:
+    def __init__(
+        self,
+        disk: Disk,
+        health: DiskHealth,
+        marks: DirtyLog,
+        files: OpenFiles,
+        log: IntentLog | None = None,
+    ) -> None:
+        self._log = log or IntentLog(disk, health)
+        self.unlogged = Unlogged(self._log)
         self._disk = disk
         self._health = health
         self._marks = marks
@@ -94,10 +116,10 @@ class FlushTracker:
             entry.opened += 1
             return True
 
-    def changing(self, entry: StoredObject) -> None:
+    def changing(self, entry: StoredObject, *, is_write: bool = False) -> None:
         """Record that an entry is about to change for the first time since its last flush.
 
-        Only from here on does its open file stay open.
+        Only from here on does its open file stay open. `is_write`: `unlogged` will be told of it.
 
         Raises RetryableError: it is not marked; mark it and try again. Nothing may be changed.
         """
@@ -108,7 +130,22 @@ class FlushTracker:
             self._clock += 1
             self._changes[entry.oid] = self._clock
             entry.synced = False
+            if not is_write:
+                self.unlogged.needs_sync(entry)
         entry.changed = True
+
+    def needs_sync(self, entry: StoredObject) -> None:
+        """Record a change, made after `changing`, that the intent log cannot describe."""
+        with self._marks.lock:
+            if self.is_unclean(entry):
+                self.unlogged.needs_sync(entry)
+
+    def revoke(self, entry: StoredObject) -> None:
+        """Void the log's entries of an object that was just synced. Blocks. Raises DiskError."""
+        self.needs_sync(entry)
+        self._log.revoke([entry.oid], self._log.count)
+        if self._log.is_revoking:
+            self._log.commit()
 
     def directory_changed(self, path: str) -> None:
         """Record that names were added to a directory, or moved to it. Loop only."""
@@ -129,6 +166,21 @@ class FlushTracker:
         """Return the ids of all unclean objects. The caller holds the dirty log's lock."""
         return self._deleted.keys() | {oid for objects in self._layers.values() for oid in objects}
 
+    def unclean_objects(self) -> list[StoredObject]:
+        """Return the unclean objects that exist."""
+        with self._marks.lock:
+            return [entry for objects in self._layers.values() for entry in objects.values()]
+
+    def write_header(self, entry: StoredObject) -> None:
+        """Write a changed header and table now, ahead of a flush. Loop only. Raises DiskError."""
+        file = entry.file
+        if file is not None and entry.changed:
+            try:
+                self._files.write_meta(entry, file)
+            except OSError as error:
+                raise self._health.fail(error, "flush") from error
+            self._header_written(entry)
+
     def begin(self, *layers: int) -> FlushJob | None:
         """Start a flush of these layers' objects (none given: of all); None if all is durable.
 
@@ -140,8 +192,20 @@ class FlushTracker:
             known = layers or self._layers
             found = {o: e for layer in known for o, e in self._layers.get(layer, {}).items()}
             entries = self._with_bases(found)
+            covered = self.unlogged.syncing(known)
         directories = self._above(entries) if layers else {*self._directories, *self._emptied}
-        return self._job(entries, directories) if entries or directories else None
+        gone = () if layers else [oid for oid in self._log.objects() if oid not in found]
+        if not (entries or directories or gone):
+            return self._revoking()
+        job = self._job(entries, directories)
+        job.logged, job.gone, job.layers = self._log.count, gone, covered
+        return job
+
+    def _revoking(self) -> FlushJob | None:
+        """Return the job that makes the revocations of all flushes durable, if they are not."""
+        if not self._log.is_revoking:
+            return None
+        return FlushJob(self._disk, self._health, (), (), (), self._clock, (), log=self._log)
 
     def begin_deletions(self) -> FlushJob | None:
         """Return a background job that makes deletions durable; None if they already are.
@@ -178,24 +242,19 @@ class FlushTracker:
     ) -> FlushJob:
         files = []
         pending = []
-        try:
-            for entry in entries:
-                file = entry.file
-                if file is None:
-                    continue  # Evicted, so synced already; its directory may still need it.
-                if entry.changed:
-                    self._files.write_meta(entry, file)
-                    self._header_written(entry)
-                files.append(file)
-                overlay = file.overlay
-                if overlay is None:
-                    continue
-                if overlay.pending and not is_second:
-                    pending.append((entry, overlay.pending, list(overlay.pending)))
-                elif overlay.pending is None:
-                    overlay.pending = {}
-        except OSError as error:
-            raise self._health.fail(error, "flush") from error
+        for entry in entries:
+            file = entry.file
+            if file is None:
+                continue  # Evicted, so synced already; its directory may still need it.
+            self.write_header(entry)
+            files.append(file)
+            overlay = file.overlay
+            if overlay is None:
+                continue
+            if overlay.pending and not is_second:
+                pending.append((entry, overlay.pending, list(overlay.pending)))
+            elif overlay.pending is None:
+                overlay.pending = {}
         with self._marks.lock:
             objects = [(entry, self._changes.get(entry.oid, 0)) for entry in entries]
         return FlushJob(self._disk, self._health, objects, files, directories, self._clock, pending)
@@ -213,14 +272,22 @@ class FlushTracker:
         Returns a job that must follow before all is durable. Raises DiskError: the job failed.
         """
         self._health.check()
+        if job.log is not None:
+            return None
         again = []
         for entry, pending, blocks in job.pending:
             for block in blocks:
                 pending.pop(block, None)
             file = entry.file
-            if file is not None and file.overlay is not None and file.overlay.pending is pending:
+            if file is None or file.overlay is None:
+                continue
+            # A thread that has taken over `pending` may not have synced the header yet.
+            if file.overlay.pending is pending or entry in self._files.all_pinned():
                 entry.changed = True
                 again.append(entry)
+        unfinished = set(again)
+        synced = [entry.oid for entry, _ in job.objects if entry not in unfinished]
+        self._log.revoke([*synced, *job.gone], job.logged)
         # Read the pins first: a thread that pins an object later also records a change.
         pinned = self._files.all_pinned()
         with self._marks.lock:
@@ -238,14 +305,18 @@ class FlushTracker:
                 emptied = self._emptied
                 self._deleted = {oid: at for oid, at in self._deleted.items() if at in emptied}
         if again:
-            return self._job(again, self._above(again), is_second=True)
+            second = self._job(again, self._above(again), is_second=True)
+            second.logged, second.layers = job.logged, job.layers
+            return second
+        self.unlogged.synced(job.layers)
         self._files.evict_clean()
-        return None
+        return self._revoking()
 
     def _remove(self, entry: StoredObject) -> None:
         objects = self._layers.get(layer_of(entry.oid))
         if objects is not None and objects.get(entry.oid) is entry:
             del objects[entry.oid]
             self._changes.pop(entry.oid, None)
+            self.unlogged.forget(entry, not objects)
             if not objects:
                 del self._layers[layer_of(entry.oid)]

@@ -92,8 +92,7 @@ class Sources(NamedTuple):
     layers: tuple[int, ...]
 
 
-def encode_meta(header: Header, table: Buffer, sources: Sources | None = None) -> bytes:
-    """Return header and table as stored at `META_OFFSET`."""
+def _first_sector(header: Header, bases: int, check: int) -> bytes:
     start = _HEADER.pack(
         MAGIC,
         FORMAT,
@@ -104,12 +103,24 @@ def encode_meta(header: Header, table: Buffer, sources: Sources | None = None) -
         header.pg,
         header.pool,
         header.blocks,
-        0 if sources is None else len(sources.layers),
+        bases,
         0,
         header.cluster,
-        xxh3_64_intdigest(table),
+        check,
     )
-    start += _SUM.pack(xxh3_64_intdigest(start))
+    return start + _SUM.pack(xxh3_64_intdigest(start))
+
+
+def with_first_sector(meta: bytes, header: Header, bases: int, check: int) -> bytes:
+    """Return `meta` with other values of what `decode_first_sector` returns."""
+    start = _first_sector(header, bases, check)
+    return start + meta[len(start) :]
+
+
+def encode_meta(header: Header, table: Buffer, sources: Sources | None = None) -> bytes:
+    """Return header and table as stored at `META_OFFSET`."""
+    bases = 0 if sources is None else len(sources.layers)
+    start = _first_sector(header, bases, xxh3_64_intdigest(table))
     if sources is None:
         return b"".join((start, bytes(HEADER_SIZE - len(start)), table))
     parts = [start, bytes(_SECTOR - len(start))]

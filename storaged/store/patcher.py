@@ -235,6 +235,7 @@ class Patcher:
     def leave_patch(self, job: PatchJob) -> None:
         """Release an object; it stays a suspect if its patch did not complete. Loop only."""
         job.file.sequence += 1
+        self._tracker.needs_sync(job.entry)
         self._files.unpin(job.entry)
 
     def _reopened(self, entry: StoredObject) -> OpenFile:
@@ -319,6 +320,7 @@ class Patcher:
             self._sync_names(entry)
         except OSError as error:
             raise self._health.fail(error, f"object {format_oid(oid)}") from error
+        self._tracker.revoke(entry)
         self._catalog.judge(entry, OK)
 
     def _put(self, entry: StoredObject, fd: int, overlay: Overlay | None, patch: Patch) -> None:

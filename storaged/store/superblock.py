@@ -6,6 +6,8 @@ Always holds:
 - It is replaced as a whole, and carries a checksum.
 - A second copy, which is never older, stands in for a damaged one. It is in `tmp/`, which older
   versions empty at startup: they do not update it, so it must not survive them.
+- While there is an intent log it has format 3, which older versions refuse: they would lose what
+  the log holds.
 """
 
 from __future__ import annotations
@@ -26,6 +28,8 @@ log = logging.getLogger(__name__)
 NAME = "sheepfs.json"
 SECOND = "tmp/superblock.second"
 LOCK = "lock"
+WITH_LOG = 3
+"""The format of a directory that is as `FORMAT` says, and has an intent log."""
 _DIRECTORIES = ("objects", "quarantine", "tmp")
 _SKELETON = {*_DIRECTORIES, LOCK, "dirty.log", "tokens.log", "lost+found"}
 
@@ -40,6 +44,7 @@ class Superblock:
             or written by an older version.
         ended: the last consecutive runs (incarnations) that stopped cleanly; valid only while the
             index of the last stop exists.
+        log: the nonce of the intent log; 0: there is none.
     """
 
     cluster: str
@@ -47,6 +52,7 @@ class Superblock:
     node: int | None = None
     epoch: int = 0
     ended: tuple[int, ...] = ()
+    log: int = 0
 
 
 def _checksum(fields: dict[str, object]) -> str:
@@ -54,7 +60,10 @@ def _checksum(fields: dict[str, object]) -> str:
 
 
 def _encode(superblock: Superblock) -> bytes:
-    fields: dict[str, object] = {"format": FORMAT, **asdict(superblock)}
+    fields: dict[str, object] = {"format": WITH_LOG, **asdict(superblock)}
+    if not superblock.log:
+        fields["format"] = FORMAT
+        del fields["log"]
     fields["check"] = _checksum(fields)
     return json.dumps(fields, indent=1).encode() + b"\n"
 
@@ -109,11 +118,12 @@ def _decode(data: bytes) -> Superblock:
         found = int(fields["format"])
         # Another format may have another checksum, but one flipped bit also makes a 3 of a 2.
         check = fields.pop("check", None)
-        if found != FORMAT and check == _checksum(fields | {"format": FORMAT}):
+        others = {FORMAT, WITH_LOG} - {found}
+        if any(check == _checksum(fields | {"format": other}) for other in others):
             raise CorruptError(f"{NAME}: the checksum does not match format {found}")
-        if found > FORMAT:
+        if found > WITH_LOG:
             raise WrongClusterError(
-                f"the data directory has format {found}; this version knows up to {FORMAT}"
+                f"the data directory has format {found}; this version knows up to {WITH_LOG}"
             )
         if found < FORMAT:
             raise WrongClusterError(
@@ -129,6 +139,7 @@ def _decode(data: bytes) -> Superblock:
             None if node is None else int(node),
             int(fields.get("epoch", 0)),
             tuple(int(run) for run in fields.get("ended", ())),
+            int(fields["log"]) if found == WITH_LOG else 0,
         )
     except MALFORMED as error:
         raise CorruptError(f"{NAME} is damaged: {cause(error)}") from error

@@ -41,6 +41,7 @@ class Writer:
         self._files = directory.files
         self._reader = directory.reader
         self._tracker = directory.tracker
+        self._unlogged = directory.tracker.unlogged
         self._space = directory.space
         self._sharing = sharing
         self._removed = directory.removed
@@ -166,6 +167,7 @@ class Writer:
         if overlay is not None:
             own -= _inherited(overlay, first, count)
         file = self._begin(entry, file)
+        self._tracker.needs_sync(entry)
         entry.used = True
         file.sequence += 1
         try:
@@ -391,7 +393,7 @@ class Writer:
     def _begin(self, entry: StoredObject, file: OpenFile) -> OpenFile:
         """Make an entry unclean; return its file, reopened if a thread has just closed it."""
         if not entry.changed:
-            self._tracker.changing(entry)
+            self._tracker.changing(entry, is_write=True)
             if entry.file is not file:
                 return self._files.acquire(entry)
         return file
@@ -445,6 +447,23 @@ class Writer:
             raise self._broken(entry, error) from error
         finally:
             file.sequence += 1
+        if length == count * BLOCK_SIZE:
+            self._unlogged.wrote(entry, first, data)
+        else:
+            self._keep_ragged(entry, file, first, new)
+
+    def _keep_ragged(self, entry: StoredObject, file: OpenFile, first: int, new: list[int]) -> None:
+        """Keep the whole blocks of a ragged write for the log; they are in the page cache now."""
+        blocks = bytearray(len(new) * BLOCK_SIZE)
+        try:
+            self._disk.pread_nowait(file.fd, blocks, first * BLOCK_SIZE)
+            is_whole = block_sums(memoryview(blocks)) == new
+        except OSError:
+            is_whole = False
+        if is_whole:
+            self._unlogged.wrote(entry, first, blocks)
+        else:
+            self._tracker.needs_sync(entry)
 
     def _ragged_sums(self, entry: StoredObject, offset: int, view: memoryview) -> list[int]:
         """Return the entries of the blocks that a write of `view` at `offset` touches."""
@@ -487,6 +506,7 @@ class Writer:
     def _broken(self, entry: StoredObject, error: OSError) -> SheepError:
         """Return the error for a change that failed half-way: only peers know the object now."""
         self._catalog.judge(entry, SUSPECT)
+        self._tracker.needs_sync(entry)
         return self._health.refuse(error, f"write to {format_oid(entry.oid)}")
 
 

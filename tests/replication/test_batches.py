@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 import trio
+from store.helpers import is_flushed
 from volume.test_write_back import BLOCK, held_up, written_once
 
 from fakes.static_cluster import StaticCluster
@@ -37,7 +38,7 @@ def flushes(seen: list[Header]) -> list[int]:
 
 
 def is_durable(cluster: StaticCluster) -> bool:
-    return all(node.store.begin_flush() is None for node in cluster.nodes.values())
+    return all(is_flushed(node.store) for node in cluster.nodes.values())
 
 
 @pytest.mark.parametrize("has_old_node", [False, True])

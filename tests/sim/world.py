@@ -39,10 +39,10 @@ from storaged import server, wiring
 from storaged.daemon import Daemon, Machine, Options
 from storaged.membership import membership
 from storaged.recovery import recovery
-from storaged.replica import diskwork
+from storaged.replica import checkpoints, diskwork
 from storaged.scrub import agreement, selfcheck
 from storaged.scrub.schedule import DAY_S
-from storaged.store import dirtylog, flush
+from storaged.store import dirtylog, flush, intent_log, unlogged
 from storaged.store import open_files as files
 from storaged.store.directory import DataDirectory
 from storaged.store.disk import Disk
@@ -58,6 +58,10 @@ KNOBS: dict[tuple[ModuleType, str], Sequence[float]] = {
     (dirtylog, "MAX_MARKS"): (2, 16, 4096),
     (files, "_MAX_OPEN"): (16, 8192),
     (flush, "_SYNC_ALL"): (0, 16),
+    (intent_log, "MIN_BLOCKS"): (16, 64),
+    (intent_log, "MAX_BLOCKS"): (16, 256),
+    (unlogged, "LAYER_BLOCKS"): (4, 512),
+    (checkpoints, "LONGEST_S"): (0.2, 5.0, 60.0),
     (flusher, "FLUSH_EVERY_S"): (0.5, 5.0),
     (recovery, "PARALLEL_GROUPS"): (1, 4),
     (turns, "TURN_S"): (-1.0, 0.002),

@@ -97,6 +97,22 @@ def flush(store: ObjectStore, *layers: int) -> None:
         job = store.end_flush(job)
 
 
+def commit(store: ObjectStore, layer: int) -> bool:
+    """Flush a layer as for a client; give whether the intent log took it."""
+    if not store.log_changes(layer):
+        flush(store, layer)
+        return False
+    store.log.commit()
+    return True
+
+
+def is_flushed(store: ObjectStore) -> bool:
+    """Return whether every change is durable, in its object's file or in the intent log."""
+    layers = store._tracker.unlogged._layers.values()
+    is_queued = not any(changes.needs_sync or changes.objects for changes in layers)
+    return is_queued and store.log.durable == store.log.count
+
+
 def copy(store: ObjectStore, base: int, oid: int, offset: int = 0, data: bytes = b"") -> int:
     """Mark an object, make it a copy of another and write to it; give the version."""
     return put(store, oid, offset, data, create=True, pg=base % 4, base=base)

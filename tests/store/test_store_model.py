@@ -20,9 +20,9 @@ from sheepfs.core.geometry import (
     make_layer,
     map_object,
 )
-from storaged.store import index
+from storaged.store import index, intent_log
 from storaged.store.entry import sibling
-from store.helpers import bad_blocks, flush, get, level, open_store, trust
+from store.helpers import bad_blocks, commit, flush, get, level, open_store, trust
 
 _SIZE = 40_960
 """Only the object's first bytes are written to; the rest stays zeros."""
@@ -36,6 +36,7 @@ _oids = st.sampled_from(_OIDS)
 def _few_changes(monkeypatch: pytest.MonkeyPatch) -> None:
     """Have the index written anew all the time."""
     monkeypatch.setattr(index, "MAX_CHANGES", 1)
+    monkeypatch.setattr(intent_log, "MIN_BLOCKS", 48)
 
 
 _family = st.sampled_from(_FAMILY)
@@ -62,6 +63,8 @@ class _Model:
     made: bool = False
     """Made anew since the last flush: what a power cut leaves is nobody's business."""
     overlay: bool = False
+    logged: bool = False
+    """The intent log may have blocks of it, which replace unflushed ones after any crash."""
     history: list[bytes] = field(default_factory=list)
 
 
@@ -73,6 +76,7 @@ class StoreMachine(RuleBasedStateMachine):
         self.disk = FaultyDisk()
         self.max_open = max_open
         self.store = open_store(self.disk, max_open=max_open, reserve_bytes=0)
+        self.store.grow_log()
         self.models = {oid: _Model() for oid in _OIDS}
         self.version = 0
 
@@ -233,6 +237,21 @@ class StoreMachine(RuleBasedStateMachine):
             if not layers or layer_of(oid) in layers or is_base:
                 self._durable(model)
 
+    @rule(layer=st.sampled_from(_LAYERS))
+    def commit(self, layer: int) -> None:
+        if not commit(self.store, layer):
+            self.flush([layer])
+            return
+        for oid, model in self.models.items():
+            if layer_of(oid) == layer and model.content is not None:
+                self._durable(model)
+                model.logged = True
+
+    @rule(oid=_oids, offset=_offsets, length=_lengths, seed=st.integers(0, 3))
+    def write_and_commit(self, oid: int, offset: int, length: int, seed: int) -> None:
+        self.write(oid, offset, length, seed)
+        self.commit(layer_of(oid))
+
     def _durable(self, model: _Model) -> None:
         model.durable = None
         if model.content is not None:
@@ -284,7 +303,7 @@ class StoreMachine(RuleBasedStateMachine):
                 entry = self.store.get(oid)
                 assert entry is not None
                 model.version = entry.version
-                if model.overlay and model.content is not None:
+                if (model.overlay or model.logged) and model.content is not None:
                     # What was written and not flushed, its header may not know of.
                     content = get(self.store, oid, 0, _SIZE)
                     for at in range(0, _SIZE, 4096):
@@ -345,6 +364,7 @@ class StoreMachine(RuleBasedStateMachine):
 
     def _reopen(self) -> None:
         self.store = open_store(self.disk, max_open=self.max_open, reserve_bytes=0, create=False)
+        self.store.grow_log()
 
     @invariant()
     def content_is_as_written(self) -> None:

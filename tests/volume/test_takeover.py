@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 import trio
 import trio.testing
+from store.helpers import is_flushed
 
 from fakes.static_cluster import StaticCluster, static_cluster
 from fakes.static_mount import LAYER, StaticMount, StaticRecord
@@ -241,7 +242,7 @@ async def test_the_first_flush_covers_what_the_former_holder_wrote(
         await mount.flush()
         assert await mount.read(OBJECT_SIZE, BLOCK) == b"b" * BLOCK
         await mount.flush()
-        assert [node.store.begin_flush(LAYER) for node in cluster.nodes.values()] == [None] * 3
+        assert all(is_flushed(node.store) for node in cluster.nodes.values())
 
 
 async def test_a_former_holder_can_do_nothing_any_more(tmp_path: Path) -> None:

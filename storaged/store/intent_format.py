@@ -1,0 +1,85 @@
+"""The on-disk format of the intent log: frames of numbered entries, in blocks of 4 KiB.
+
+A frame is a header block, one data block for each of its write entries, and the same header again.
+Its blocks may lie anywhere in the file: a reader finds headers by their checksums.
+
+Always holds:
+- One bad block loses no entry, and the data of at most one, whose checksum is still known.
+- A VM's data never passes for a header: the checksum is seeded with a nonce that no VM knows.
+- Golden bytes in tests/store/test_intent_log.py pin the layout; a change needs a new format number
+  in the superblock.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from xxhash import xxh3_64_intdigest
+
+from sheepfs.core.geometry import BLOCK_SIZE
+from sheepfs.core.wire import Buffer
+
+NAME = "intent.log"
+MAGIC = b"SHEEPINT"
+REVOKE = 0xFFFF
+"""In place of a block number: the object's entries numbered below `version` are void."""
+_SUM = struct.Struct("<Q")
+_HEADER = struct.Struct("<QQQQI")
+_ENTRY = struct.Struct("<QQQIHHB3x")
+_START = len(MAGIC) + _SUM.size
+ENTRIES_PER_FRAME = (BLOCK_SIZE - _START - _HEADER.size) // _ENTRY.size
+
+
+class Entry(NamedTuple):
+    """One flushed block of an object, or a revocation.
+
+    Attributes:
+        version: the object's, at that flush.
+        check: the block's entry in the object's table.
+        place: the block of the log that has the data.
+    """
+
+    oid: int
+    version: int
+    check: int
+    place: int
+    block: int
+    pg: int
+    pool: int
+
+
+class Frame(NamedTuple):
+    """What a header says.
+
+    Attributes:
+        first: the number of its first entry.
+        begin, end: the numbers of the append that it belongs to. Earlier appends were durable.
+        floor: entries below this number are void.
+    """
+
+    first: int
+    begin: int
+    end: int
+    floor: int
+    entries: Sequence[Entry]
+
+
+def encode_frame(nonce: int, frame: Frame) -> bytes:
+    """Return a frame's header block."""
+    fields = _HEADER.pack(frame.first, frame.begin, frame.end, frame.floor, len(frame.entries))
+    body = b"".join([fields, *[_ENTRY.pack(*entry) for entry in frame.entries]])
+    return (MAGIC + _SUM.pack(xxh3_64_intdigest(body, nonce)) + body).ljust(BLOCK_SIZE, b"\0")
+
+
+def decode_frame(nonce: int, block: Buffer) -> Frame | None:
+    """Return the frame whose header this block is; None if it is data, or damaged."""
+    if len(block) != BLOCK_SIZE or block[: len(MAGIC)] != MAGIC:
+        return None
+    first, begin, end, floor, count = _HEADER.unpack_from(block, _START)
+    body = block[_START : _START + _HEADER.size + count * _ENTRY.size]
+    if _SUM.unpack_from(block, len(MAGIC)) != (xxh3_64_intdigest(body, nonce),):
+        return None
+    entries = [Entry(*fields) for fields in _ENTRY.iter_unpack(body[_HEADER.size :])]
+    return Frame(first, begin, end, floor, entries)

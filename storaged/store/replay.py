@@ -1,0 +1,231 @@
+"""Replay: after a crash, put the intent log's blocks back into their objects.
+
+Always holds:
+- Only flushed data is put back, and never over data that was flushed later: that flush revoked the
+  entries before it was answered.
+- No file is created, so no deleted object comes back.
+- A replayed object looks as if its last logged flush had synced its file, and is a suspect like
+  any other. It gets that flush's version even if its header has a later one, whose data may be
+  missing.
+- A block whose logged data is damaged still gets its checksum, so that peers are asked for it.
+  If entries are lost, no marked object's table is trusted.
+- The log stays as it is until all of this is durable, so a crash during replay changes nothing.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from typing import NamedTuple
+
+from xxhash import xxh3_64_intdigest
+
+from sheepfs.core.errors import CorruptError
+from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT
+from storaged.store import startup
+from storaged.store.disk import Disk, read_around, write_all
+from storaged.store.entry import StoredObject
+from storaged.store.format import (
+    HEADER_SIZE,
+    META_OFFSET,
+    META_SIZE,
+    SUMS,
+    ZERO_BLOCK,
+    Sources,
+    SourcesLostError,
+    block_sum,
+    decode_first_sector,
+    decode_header,
+    encode_meta,
+    with_first_sector,
+)
+from storaged.store.intent_format import NAME, REVOKE, Entry, Frame, decode_frame
+
+log = logging.getLogger(__name__)
+_PIECE = 1 << 20
+
+
+class Redo(NamedTuple):
+    """What replay writes to one object's file: blocks by number, then header and table."""
+
+    path: str
+    blocks: dict[int, bytes]
+    meta: bytes
+
+
+class Replay:
+    """What the log of a stopped store says. Only `apply` changes anything.
+
+    Attributes:
+        objects: object -> its entries that count, oldest first.
+        is_damaged: entries that were durable are lost.
+    """
+
+    def __init__(self, disk: Disk, cluster: int, nonce: int) -> None:
+        """Read the log; a `nonce` of 0 means that there is none. Blocks. Raises OSError."""
+        self._disk = disk
+        self._cluster = cluster
+        self._data = b""
+        self.objects: dict[int, list[Entry]] = {}
+        self.is_damaged = False
+        if not nonce:
+            return
+        with _opened(disk, NAME) as fd:
+            self._data = b"" if fd is None else _read_all(disk, fd)
+        frames = (decode_frame(nonce, self._block(i)) for i in range(len(self._data) // BLOCK_SIZE))
+        entries, self.is_damaged = _in_order([frame for frame in frames if frame is not None])
+        self.objects = _unrevoked(entries)
+
+    def _block(self, place: int) -> bytes:
+        return self._data[place * BLOCK_SIZE : (place + 1) * BLOCK_SIZE]
+
+    def redo(self, marked: Collection[int] | None) -> Iterator[Redo]:
+        """Yield what is to be written to each file. Blocks. Raises OSError.
+
+        `marked`: the objects that may have been dirty; None: all.
+        """
+        files: Iterable[StoredObject] = (
+            StoredObject(oid, entries[-1].pool, entries[-1].pg)
+            for oid, entries in self.objects.items()
+        )
+        if self.is_damaged:
+            files = (
+                file
+                for file in startup.object_files(self._disk)
+                if marked is None or file.oid in marked or file.oid in self.objects
+            )
+        for file in files:
+            with _opened(self._disk, file.path) as fd:
+                found = None if fd is None else self._redo(file, fd)
+            if found is not None:
+                yield found
+
+    def _redo(self, file: StoredObject, fd: int) -> Redo:
+        entries = self.objects.get(file.oid, [])
+        by_block: dict[int, list[Entry]] = {}
+        for entry in entries:
+            by_block.setdefault(entry.block, []).append(entry)
+        blocks = {}
+        for number, history in by_block.items():
+            data = self._newest_good(fd, history)
+            if data is not None:
+                blocks[number] = data
+        meta = read_around(self._disk, fd, META_SIZE, META_OFFSET)[0].ljust(META_SIZE, b"\0")
+        return Redo(file.path, blocks, self._meta(file.oid, meta, entries, blocks.keys()))
+
+    def _newest_good(self, fd: int, history: list[Entry]) -> bytes | None:
+        """Return the latest logged content of a block that the log or the object still has."""
+        own = None
+        for entry in reversed(history):
+            data = self._block(entry.place)
+            if len(data) == BLOCK_SIZE and block_sum(data) == entry.check:
+                return data
+            own = own or read_around(self._disk, fd, BLOCK_SIZE, entry.block * BLOCK_SIZE)[0]
+            if len(own) == BLOCK_SIZE and block_sum(own) == entry.check:
+                return own
+        return None
+
+    def _meta(self, oid: int, meta: bytes, entries: list[Entry], own: Collection[int]) -> bytes:
+        """Return header and table with the logged blocks in them; damage stays damage."""
+        table = bytearray(meta[HEADER_SIZE:])
+        for entry in entries:
+            SUMS[1].pack_into(table, entry.block * 8, entry.check)
+        try:
+            header, bases, check = decode_first_sector(oid, self._cluster, meta)
+        except CorruptError:
+            return meta[:HEADER_SIZE] + table
+        is_good = xxh3_64_intdigest(meta[HEADER_SIZE:]) == check and not self.is_damaged
+        # No table has this checksum, whatever further replays make of it.
+        check = xxh3_64_intdigest(table) if is_good else 0
+        if entries:
+            header = header._replace(version=entries[-1].version)
+        try:
+            sources = decode_header(oid, self._cluster, meta, strict=True)[1]
+        except SourcesLostError:
+            return with_first_sector(meta[:HEADER_SIZE] + table, header, bases, check)
+        inherited = bytearray(BLOCKS_PER_OBJECT if sources is None else sources.sources)
+        for number in own:
+            inherited[number] = 0
+        if sources is not None:
+            sources = Sources(bytes(inherited), sources.layers)
+        sums = SUMS[BLOCKS_PER_OBJECT].unpack(table)
+        blocks = sum(1 for was, source in zip(sums, inherited, strict=True) if was and not source)
+        header = header._replace(blocks=blocks)
+        return with_first_sector(encode_meta(header, table, sources), header, bases, check)
+
+    def apply(self, marked: Collection[int] | None) -> None:
+        """Replay durably, once what a killed process left is synced. Blocks. Raises OSError."""
+        if self.is_damaged:
+            log.error("%s is damaged: all that was being written is compared with peers", NAME)
+        elif not self.objects:
+            return
+        changed = None if marked is None else {*marked, *self.objects}
+        # Data first: an overlay's header must not claim a block that is not durable.
+        for redo in self.redo(marked):
+            with _opened(self._disk, redo.path) as fd:
+                if fd is not None:
+                    self._put_blocks(fd, redo.blocks)
+        startup.sync_leftovers(self._disk, changed)
+        for redo in self.redo(marked):
+            with _opened(self._disk, redo.path) as fd:
+                if fd is not None:
+                    write_all(self._disk, fd, redo.meta, META_OFFSET)
+        startup.sync_leftovers(self._disk, changed)
+        log.info("%d objects were replayed from %s", len(self.objects), NAME)
+
+    def _put_blocks(self, fd: int, blocks: dict[int, bytes]) -> None:
+        for number, data in blocks.items():
+            if data == ZERO_BLOCK:
+                self._disk.punch(fd, number * BLOCK_SIZE, BLOCK_SIZE)
+            else:
+                write_all(self._disk, fd, data, number * BLOCK_SIZE)
+
+
+@contextmanager
+def _opened(disk: Disk, path: str) -> Iterator[int | None]:
+    """Open a file to read what the disk has; None if it is not there (OSError)."""
+    fd = None
+    with suppress(FileNotFoundError):
+        fd = disk.open(path)
+    try:
+        if fd is not None:
+            # After a failed sync the kernel calls pages clean that it never wrote (I5).
+            disk.drop_cache(fd)
+        yield fd
+    finally:
+        if fd is not None:
+            disk.close(fd)
+
+
+def _read_all(disk: Disk, fd: int) -> bytes:
+    """Read a whole file; unreadable blocks are zeros (OSError)."""
+    pieces: list[bytes] = []
+    while not pieces or len(pieces[-1]) == _PIECE:
+        pieces.append(read_around(disk, fd, _PIECE, len(pieces) * _PIECE)[0])
+    return b"".join(pieces)
+
+
+def _in_order(frames: Collection[Frame]) -> tuple[list[tuple[int, Entry]], bool]:
+    """Return the numbered entries from the floor on, and whether durable ones are missing."""
+    if not frames:
+        return [], True
+    last = max(frames, key=lambda frame: frame.end)
+    found = {n: entry for frame in frames for n, entry in enumerate(frame.entries, frame.first)}
+    is_whole = all(n in found for n in range(max(last.begin, last.floor), last.end))
+    # Half an append would give an object a version without naming all of its blocks.
+    numbers = range(last.floor, last.end if is_whole else last.begin)
+    entries = [(n, found[n]) for n in numbers if n in found]
+    return entries, len(entries) < len(numbers)
+
+
+def _unrevoked(entries: Collection[tuple[int, Entry]]) -> dict[int, list[Entry]]:
+    void: dict[int, int] = {}
+    for _, entry in entries:
+        if entry.block == REVOKE:
+            void[entry.oid] = max(entry.version, void.get(entry.oid, 0))
+    objects: dict[int, list[Entry]] = {}
+    for number, entry in entries:
+        if entry.block != REVOKE and number >= void.get(entry.oid, 0):
+            objects.setdefault(entry.oid, []).append(entry)
+    return objects
