@@ -108,6 +108,9 @@ class Client:
         self._acked_bytes = 0
         self._reads = 0
         self._read_bytes = 0
+        self.cold_reads: list[Header] = []
+        """Reads of the current batch that need the disk; they are started together."""
+        self.start_cold_reads: Callable[[Client], None] = lambda client: None
         connection.on_handled = self._handled
 
     @property
@@ -182,6 +185,8 @@ class Client:
 
     def _handled(self) -> None:
         """Finish a batch of requests: each of them is now done or waiting."""
+        if self.cold_reads:
+            self.start_cold_reads(self)
         self.send_acks()
         if self._reads:
             self._traffic.read.add_many(self._reads, self._took(), self._read_bytes)
@@ -418,7 +423,7 @@ class Server:
         session = secrets.randbits(62) | 1
         answer = {**self._greet(), "session": session, "batches": True}
         if client.is_local and self._directory:
-            answer["directory"] = self._directory
+            answer |= {"directory": self._directory, "unmarked": True}
         keys = None
         if client.certificate is not None:
             from sheepfs.net.key_exchange import answer_keys, host_id, seal

@@ -11,7 +11,7 @@ Always holds:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass
 
 import trio
@@ -28,6 +28,8 @@ from sheepfs.core.errors import (
 from sheepfs.core.geometry import OBJECT_SIZE, describe_oid, is_map_object, layer_of, serial_of
 from sheepfs.core.wire import BASE, FLAG_COPY, FLAG_CREATE, FLAG_EARLY, Buffer, Header, Op
 from storaged.membership.hearsay import Hearsay
+from storaged.replica.cold_reads import ColdReads
+from storaged.replica.cold_reads import as_buffer as as_buffer
 from storaged.replica.comparing import Comparing
 from storaged.replica.durability import STREAM_BYTES, Durability
 from storaged.replica.fences import Fences
@@ -35,7 +37,7 @@ from storaged.replica.gate import Refusal, Role, check_token, check_write_token
 from storaged.replica.joining import Join
 from storaged.replica.local import Local
 from storaged.replica.pacing import Pacer
-from storaged.replica.requests import TASK_BYTES, Requests
+from storaged.replica.requests import Requests
 from storaged.replica.resync_from_peer import Children, Resyncer
 from storaged.replica.trust import Copies, Trust, copy_map
 from storaged.server import Client
@@ -98,6 +100,7 @@ class Replica:
         self.trust = Trust(local, requests, self.resyncer)
         self.comparing = Comparing(local, requests, self.trust, self.pacer, self.fences)
         self._copies = Copies(local, requests, self.trust, self.durability)
+        self._cold = ColdReads(local, self.trust.refuse_or_repair)
         self._hearsay = hearsay
         # Used for each request, so save an attribute lookup.
         self._waiting = requests.waiting
@@ -177,30 +180,9 @@ class Replica:
             self.trust.resolve_first(client, header, payload)
             return
         if data is None:
-            self._read_cold(client, header)
+            self._cold.add(client, header)
         else:
             client.reply(header, as_buffer(data))
-
-    def _read_cold(self, client: Client, header: Header) -> None:
-        """Read from the disk, as most reads of a large node do: in a thread, without a task."""
-        received_ns = client.received_ns
-        data: Buffer = b""
-
-        def read() -> None:
-            nonlocal data
-            pieces = self.store.read(header.oid, header.offset, header.span, wait=True)
-            data = as_buffer(pieces or ())
-
-        def answer(error: SheepError | None) -> None:
-            client.hold(-header.span - TASK_BYTES)
-            if error is None:
-                client.received_ns = received_ns
-                client.reply(header, data)
-            else:
-                self.trust.refuse_or_repair(client, header, b"", error)
-
-        client.hold(header.span + TASK_BYTES)
-        self.local.disk.start_read(read, answer)
 
     # -- changes ----------------------------------------------------------------------------
 
@@ -360,10 +342,3 @@ def check_range(header: Header) -> None:
         raise Refusal(
             Status.BAD_REQUEST, f"range {header.offset}+{header.span} is beyond the object's end"
         )
-
-
-def as_buffer(data: Buffer | Sequence[Buffer]) -> Buffer:
-    """Join the pieces that the store returned."""
-    if isinstance(data, list | tuple):
-        return data[0] if len(data) == 1 else b"".join(data)
-    return data  # type: ignore[return-value]

@@ -5,6 +5,8 @@ Always holds:
 - What was written is on stable storage only after `fdatasync`, a new or removed name only after
   `fsync_dir`. `rename` is atomic.
 - `syncfs` alone makes nothing durable: see `Disk.has_reliable_syncfs`.
+- The kernel never reads ahead by itself: that would mark pages, at which a mount's read could wait
+  for the disk (sheepfs.replication.cached_file). Streams use `prefetch`.
 - Implementations may be called from several threads at once.
 
 `FileDisk` is the real one. The tests' FaultyDisk loses power, tears, rots, fills and fails, and
@@ -20,7 +22,7 @@ import logging
 import os
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple, Protocol, TypeVar
 
@@ -40,6 +42,8 @@ _SYNC_LOCKS = 251
 WRITE_SIZE = 64 << 10
 """The most that one call writes. The page cache makes folios as large as the write, and every later
 small write walks a whole folio: three times the work after a write of 4 MiB."""
+_PREFETCH_SIZE = 128 << 10
+"""The kernel cuts a hint to the device's readahead or largest request, which may be this small."""
 _WRITES = (4, 11, 15)
 """Columns of writes, discards and flushes in a block device's statistics."""
 _Target = TypeVar("_Target", int, str)
@@ -95,6 +99,9 @@ class Disk(Protocol):
 
     def pread_nowait(self, fd: int, buffer: bytearray, offset: int, /) -> int:
         """Fill `buffer` from the page cache; return the byte count. BlockingIOError if cold."""
+
+    def prefetch(self, fd: int, length: int, offset: int, /) -> None:
+        """Start reading a range into the page cache. Blocks only while the disk is congested."""
 
     def pwrite(self, fd: int, data: Buffer, offset: int, /) -> int:
         """Write; return the bytes written, which may be fewer."""
@@ -182,7 +189,10 @@ class FileDisk:
             flags |= os.O_CREAT
         if truncate:
             flags |= os.O_TRUNC
-        return os.open(path, flags, 0o600, dir_fd=self._root_fd)
+        fd = os.open(path, flags, 0o600, dir_fd=self._root_fd)
+        with suppress(OSError):  # It is no regular file, which its first use reports.
+            os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_RANDOM)
+        return fd
 
     def pread_nowait(self, fd: int, buffer: bytearray, offset: int, /) -> int:
         """See Disk; a file system without RWF_NOWAIT always looks cold."""
@@ -192,6 +202,11 @@ class FileDisk:
             if error.errno == errno.EOPNOTSUPP:
                 raise BlockingIOError(errno.EAGAIN, "no RWF_NOWAIT here") from error
             raise
+
+    def prefetch(self, fd: int, length: int, offset: int, /) -> None:
+        for done in range(0, length, _PREFETCH_SIZE):
+            size = min(_PREFETCH_SIZE, length - done)
+            os.posix_fadvise(fd, offset + done, size, os.POSIX_FADV_WILLNEED)
 
     def punch(self, fd: int, offset: int, length: int, /) -> None:
         """See Disk; where holes cannot be punched, zeros are written."""
@@ -301,6 +316,11 @@ def trusts_syncfs(disk: Disk) -> bool:
 def inodes_of(disk: Disk) -> Inodes:
     """Return `Disk.inodes`; an implementation that does not say has no limit (OSError)."""
     return disk.inodes() if hasattr(disk, "inodes") else Inodes(0, 0)
+
+
+def prefetcher(disk: Disk) -> Callable[[int, int, int], None]:
+    """Return `Disk.prefetch`; for an implementation without it, a function that does nothing."""
+    return getattr(disk, "prefetch", lambda *_: None)
 
 
 def write_all(disk: Disk, fd: int, data: Buffer, offset: int) -> None:

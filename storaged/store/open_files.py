@@ -13,12 +13,13 @@ from __future__ import annotations
 import logging
 import resource
 import threading
+from collections import OrderedDict
 from collections.abc import Callable
 from contextlib import suppress
 
 from sheepfs.core.errors import CorruptError, ObjectNotFoundError, RecoveringError, RetryableError
 from sheepfs.core.geometry import BLOCKS_PER_OBJECT, format_oid
-from storaged.store.disk import Disk, DiskHealth, read_around, read_error, write_all
+from storaged.store.disk import Disk, DiskHealth, prefetcher, read_around, read_error, write_all
 from storaged.store.entry import CORRUPT, OK, SUSPECT, OpenFile, Overlay, StoredObject, open_overlay
 from storaged.store.format import (
     META_OFFSET,
@@ -36,11 +37,12 @@ from storaged.store.object_catalog import ObjectCatalog
 log = logging.getLogger(__name__)
 _SCAN = 64
 """Entries scanned to find one that can be closed without a sync."""
-_MAX_OPEN = 8192
+_MAX_OPEN = 16_384
+"""10 KiB each: 160 MiB, or twice that with unflushed data."""
 
 
 def default_limit() -> int:
-    """Return how many object files to keep open: 8,192, or less if the descriptor limit is low."""
+    """Return how many object files to keep open: 16,384, or less if the descriptor limit is low."""
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == resource.RLIM_INFINITY:
         return _MAX_OPEN
@@ -60,7 +62,8 @@ class OpenFiles:
         self._catalog = catalog
         self._lock = threading.Lock()
         self._meta_lock = threading.Lock()
-        self._open: dict[int, StoredObject] = {}
+        # A plain dict scans all its deleted items to find the first one.
+        self._open: OrderedDict[int, StoredObject] = OrderedDict()
         self._pinned: set[StoredObject] = set()
         self.indexed: dict[int, int] = {}
         """Objects whose files turned out to have another version -> the one that was expected."""
@@ -72,8 +75,12 @@ class OpenFiles:
         """How many files stay open, unless more than that have unflushed data."""
         return self._limit
 
-    def acquire(self, entry: StoredObject) -> OpenFile:
+    def acquire(self, entry: StoredObject, *, wait: bool = True) -> OpenFile:
         """Return the entry's open file; open it and check its header if need be. May block.
+
+        Args:
+            wait: False: raise BlockingIOError if the table is not cached, and start reading it.
+                The lookup of the file may block either way.
 
         Raises:
             ObjectNotFoundError: the file is gone.
@@ -87,7 +94,7 @@ class OpenFiles:
                 return file
             opened = entry.opened
             try:
-                file, header = self._load(entry)
+                file, header = self._load(entry, wait)
             except CorruptError as error:
                 with self._lock:
                     if entry.opened != opened or entry.file is not None:
@@ -199,11 +206,13 @@ class OpenFiles:
     def evict_clean(self) -> None:
         """Close files that were not used lately and need no sync, to the limit. Any thread."""
         # At most one pass: a caller that has just opened a file must find it open.
+        if len(self._open) <= self._limit:
+            return
         for _ in range(min(_SCAN, len(self._open))):
             with self._lock:
                 if len(self._open) <= self._limit:
                     return
-                entry = self._open.pop(next(iter(self._open)))
+                _, entry = self._open.popitem(last=False)
                 if entry.used or entry in self._pinned or not self.release(entry):
                     entry.used = False
                     self._open[entry.oid] = entry
@@ -281,7 +290,7 @@ class OpenFiles:
         entry.used = True
         self._open[entry.oid] = entry
 
-    def _load(self, entry: StoredObject) -> tuple[OpenFile, Header]:
+    def _load(self, entry: StoredObject, wait: bool = True) -> tuple[OpenFile, Header]:
         try:
             fd = self._disk.open(entry.path)
         except FileNotFoundError:
@@ -290,13 +299,25 @@ class OpenFiles:
         except OSError as error:
             raise read_error(error, f"object {format_oid(entry.oid)}") from error
         file = OpenFile(fd, bytearray(), self._disk.close)
+        cached = None if wait else self._cached_meta(fd)
         try:
-            meta = self._read_meta(fd)
+            meta = cached or self._read_meta(fd)
             header, file.table, sources = decode_meta(entry.oid, self._cluster, meta)
             file.overlay = open_overlay(entry.oid, sources)
         except OSError as error:
             raise read_error(error, f"object {format_oid(entry.oid)}") from error
         return file, header
+
+    def _cached_meta(self, fd: int) -> bytearray:
+        """Return header and table from the page cache, or start reading them (BlockingIOError)."""
+        meta = bytearray(META_SIZE)
+        # The read that waits diagnoses any error.
+        with suppress(OSError):
+            if self._disk.pread_nowait(fd, meta, META_OFFSET) == META_SIZE:
+                return meta
+        with suppress(OSError):
+            prefetcher(self._disk)(fd, META_SIZE, META_OFFSET)
+        raise BlockingIOError
 
     def _read_meta(self, fd: int) -> bytes:
         """Read header and table; unreadable blocks show up as damage (OSError)."""

@@ -135,6 +135,10 @@ class FaultyDisk:
         return len(data)
 
     @_locked
+    def prefetch(self, fd: int, length: int, offset: int, /) -> None:
+        self._file(fd)
+
+    @_locked
     def pwrite(self, fd: int, data: Buffer, offset: int, /) -> int:
         file = self._file(fd)
         view = memoryview(data)

@@ -48,6 +48,13 @@ def test_what_was_just_written_is_in_memory(disk: Disk) -> None:
     disk.close(fd)
 
 
+def test_a_hint_changes_nothing_and_may_pass_the_end(disk: Disk) -> None:
+    fd = _make(disk, "a", b"x" * 8192)
+    disk.prefetch(fd, 1 << 20, 4096)
+    assert disk.pread(fd, 9000, 0) == b"x" * 8192
+    disk.close(fd)
+
+
 def test_a_punched_range_reads_as_zeros_and_keeps_the_size(disk: Disk) -> None:
     fd = _make(disk, "a", b"x" * 20_000)
     disk.punch(fd, 1_000, 10_000)
