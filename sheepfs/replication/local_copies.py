@@ -5,11 +5,14 @@ member, and has updated it with each write since. So it reads a block straight f
 
 Always holds:
 - A block is accepted only if it has the expected checksum; otherwise a member is asked as usual. So
-  it does not matter what that daemon is doing, or whether it is still a member.
+  it does not matter what that daemon is doing, or whether it is still a member, or which file the
+  block came from: an inherited one is read from the file of its base.
 - The event loop never waits for that disk, which may hang: what is not in memory is asked for as
   usual (cached_file.py), and files are opened, examined and closed in threads.
 - Files are open only as long as their node can be reached, so a disk can be removed from this host
   without regard to mounts.
+- Every change passes `LocalCopy.change`. No file would reveal one that did not: a base keeps its
+  old blocks, and a hole is not read at all.
 - An object's table is forgotten whenever its replicas may differ, and at detach.
 """
 
@@ -17,11 +20,12 @@ from __future__ import annotations
 
 import logging
 import resource
+import struct
 import threading
 from array import array
-from collections import Counter
 from collections.abc import Sequence
 from concurrent.futures import Future
+from contextlib import suppress
 from typing import TYPE_CHECKING
 from weakref import WeakSet
 
@@ -29,9 +33,18 @@ import trio
 from xxhash import xxh3_64_intdigest
 
 from sheepfs.core.checksums import block_digests
-from sheepfs.core.errors import SheepError
-from sheepfs.core.geometry import BLOCK_SIZE, describe_oid, object_path
-from sheepfs.core.wire import Buffer, Op
+from sheepfs.core.errors import ProtocolError, SheepError
+from sheepfs.core.geometry import (
+    BLOCK_SIZE,
+    BLOCKS_PER_OBJECT,
+    OBJECT_SIZE,
+    data_object,
+    describe_oid,
+    index_of,
+    object_path,
+)
+from sheepfs.core.runs import runs
+from sheepfs.core.wire import FLAG_COPY, FLAG_CREATE, Buffer, Op
 from sheepfs.replication.cached_file import CachedFile
 from sheepfs.tasks import sleep_about
 
@@ -42,51 +55,74 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-READS_BEFORE = 4
-"""An object's file is opened after this many reads; opening costs about two reads."""
+READS_BEFORE = 16
+"""An object's files are opened after this many reads, which cost about as much as opening."""
+READS_TO_DISPLACE = 128
+"""The same, if another object must be closed for it."""
 READS_BETWEEN = 1000
 """A failed open is retried after this many reads."""
 MOST_COUNTED = 1 << 16
+"""Counting begins anew after this many reads: an object that is rarely read is never opened."""
 MOST_OPEN = 4096
-"""Open objects of all VDIs, 10 KiB each; also capped at a quarter of the descriptor limit."""
+"""Open files of all VDIs, 10 KiB each; also capped at a quarter of the descriptor limit."""
+MOST_BASES = 7
+"""Of an object with more bases, those with the most blocks are opened."""
 MISSES = 64
 """The table is fetched again after this many checksum mismatches."""
 LOOK_EVERY_S = 5.0
 """Interval for closing deleted files, which take up space while they are open."""
-_WRITE = int(Op.WRITE)
+_WRITE, _DELETE = int(Op.WRITE), int(Op.DELETE)
+_MAKES = FLAG_CREATE | FLAG_COPY
 _UNKNOWN = 0
-_ZEROS = xxh3_64_intdigest(bytes(BLOCK_SIZE))
+_ZERO_BLOCK = bytes(BLOCK_SIZE)
+_ZEROS = xxh3_64_intdigest(_ZERO_BLOCK)
+_NO_BASES = bytes(BLOCKS_PER_OBJECT)
+_HOLE = -1
 
 
 class LocalCopy:
-    """One object: a member's file, and the checksums that its blocks must have."""
+    """One object: a member's files, and the checksums that its blocks must have.
 
-    __slots__ = ("_changed", "_sums", "file", "misses")
+    Attributes:
+        file: the object's own.
+        bases: number of a base, from 1 -> its file, if that is open.
+    """
+
+    __slots__ = ("_changed", "_sources", "_sums", "bases", "file", "misses")
 
     def __init__(self) -> None:
         self.misses = 0
         self.file: CachedFile | None = None
+        self.bases: dict[int, CachedFile] = {}
         self._sums: array[int] | None = None
+        self._sources: bytearray | None = None
+        """For each block, the number of its base, or 0; None if no block is inherited."""
         self._changed: dict[int, int] = {}
         """Checksums of blocks that changed before there was a table."""
 
-    def begin(self, file: CachedFile, sums: bytes) -> None:
-        """Start using an open file, with a table fetched after this copy was created."""
+    def begin(self, file: CachedFile, sums: bytes, sources: bytes = _NO_BASES) -> None:
+        """Start using an open file, with a table and a layout fetched after this copy was made."""
         # In a table 0 is a block of zeros, and 1 a checksum of 0 or 1.
         table = array(
             "Q", [_ZEROS if s == 0 else _UNKNOWN if s == 1 else s for s in array("Q", sums)]
         )
+        places = bytearray(sources)
         for block, expected in self._changed.items():
-            table[block] = expected
+            table[block], places[block] = expected, 0
         self.file, self._sums = file, table
+        self._sources = None if places == _NO_BASES else places
 
     def change(self, write: ObjectWrite) -> None:
         """Note what is about to be written."""
-        offset, span = write.offset, write.span
+        is_replaced = write.op == _DELETE or write.flags & _MAKES
+        offset, span = (0, OBJECT_SIZE) if is_replaced else (write.offset, write.span)
         first = offset // BLOCK_SIZE
         known = self._changed if self._sums is None else self._sums
-        if write.op != _WRITE or (offset | span) % BLOCK_SIZE or write.base is not None:
-            for block in range(first, -(-(offset + span) // BLOCK_SIZE)):
+        end = -(-(offset + span) // BLOCK_SIZE)
+        if self._sources is not None:
+            self._sources[first:end] = bytes(end - first)
+        if is_replaced or write.op != _WRITE or (offset | span) % BLOCK_SIZE:
+            for block in range(first, end):
                 known[block] = _UNKNOWN
         elif span == BLOCK_SIZE:
             known[first] = write.checksum
@@ -96,29 +132,68 @@ class LocalCopy:
 
     def read(self, offset: int, length: int) -> Buffer | None:
         """Return the bytes; None if they are not in memory or fail the checksum."""
-        sums, file = self._sums, self.file
-        if sums is None or file is None:
+        sums = self._sums
+        if sums is None or self.file is None:
             return None
-        first, skip = offset // BLOCK_SIZE, offset % BLOCK_SIZE
-        end = -(-(offset + length) // BLOCK_SIZE)
-        size = (end - first) * BLOCK_SIZE
+        first, skip = divmod(offset, BLOCK_SIZE)
         try:
-            data = file.read(offset - skip, size)
+            if skip + length <= BLOCK_SIZE:
+                data = self._block(first, sums[first])
+            else:
+                data = self._blocks(first, sums[first : -(-(offset + length) // BLOCK_SIZE)])
         except OSError as error:
             log.debug("a file on this host is not used: %s", error)
             self._sums = None
             return None
-        if data is None:
-            return None
-        if size == BLOCK_SIZE:
-            is_good = xxh3_64_intdigest(data) == sums[first] != _UNKNOWN
-        else:
-            expected = sums[first:end].tolist()
-            is_good = all(expected) and block_digests(memoryview(data)) == expected
-        if not is_good:
-            self.misses += 1
-            return None
-        return data if size == length else memoryview(data)[skip : skip + length]
+        if data is None or len(data) == length:
+            return data
+        return memoryview(data)[skip : skip + length]
+
+    def _block(self, number: int, expected: int) -> Buffer | None:
+        """Like `_blocks`, for the most common read."""
+        if expected == _ZEROS:
+            return _ZERO_BLOCK
+        if expected != _UNKNOWN:
+            source = self._sources and self._sources[number]
+            file = self.bases.get(source) if source else self.file
+            data = file.read(number * BLOCK_SIZE, BLOCK_SIZE) if file else None
+            if data is None or xxh3_64_intdigest(data) == expected:
+                return data
+        self.misses += 1
+        return None
+
+    def _blocks(self, first: int, sums: array[int]) -> Buffer | None:
+        """Return whole blocks if they are in memory and have these checksums (OSError)."""
+        expected = sums.tolist()
+        if all(expected):
+            data = self._gather(first, expected)
+            if data is None or block_digests(memoryview(data)) == expected:
+                return data
+        self.misses += 1
+        return None
+
+    def _gather(self, first: int, expected: list[int]) -> Buffer | None:
+        """Return unchecked blocks from the files that have them. Holes are never cached."""
+        count = len(expected)
+        places: Sequence[int] = (self._sources or _NO_BASES)[first : first + count]
+        if _ZEROS in expected:
+            places = [_HOLE if s == _ZEROS else p for p, s in zip(places, expected, strict=True)]
+        is_one_run = places.count(places[0]) == count
+        pieces: list[Buffer] = []
+        for start, end, place in [(0, count, places[0])] if is_one_run else runs(places):
+            size = (end - start) * BLOCK_SIZE
+            file = self.bases.get(place) if place else self.file
+            if place == _HOLE:
+                pieces.append(bytes(size))
+            elif file and (data := file.read((first + start) * BLOCK_SIZE, size)):
+                pieces.append(data)
+            else:
+                return None
+        return pieces[0] if is_one_run else b"".join(pieces)
+
+    def files(self) -> list[CachedFile]:
+        """Return its open files."""
+        return [self.file, *self.bases.values()] if self.file else []
 
 
 class LocalCopies:
@@ -135,7 +210,10 @@ class LocalCopies:
         self._holder = objects.holder
         self._router = objects.holder.router
         self._nursery = nursery
-        self._reads: Counter[int] = Counter()
+        self._reads: dict[int, int] = {}
+        self._counted = 0
+        self._files = 0
+        """Open files, and one for each object that is being opened."""
         self._open: dict[int, tuple[ObjectState, LocalCopy, Link]] = {}
         self._is_over = False
         self._opening = trio.CapacityLimiter(1)
@@ -151,54 +229,65 @@ class LocalCopies:
             if copy.misses > MISSES and oid in self._open:
                 self._drop(oid)
             return
-        self._reads[oid] += 1
-        if self._reads[oid] == READS_BEFORE:
-            self._nursery.start_soon(self._begin, oid)
-        if len(self._reads) > MOST_COUNTED:
+        self._counted += 1
+        if self._counted > MOST_COUNTED:
+            self._counted = 0
             self._reads.clear()
+        reads = self._reads[oid] = self._reads.get(oid, 0) + 1
+        if reads == READS_TO_DISPLACE or (reads == READS_BEFORE and _open_files() < self._most):
+            self._reads[oid] = -READS_BETWEEN
+            self._files += 1
+            self._nursery.start_soon(self._begin, oid)
 
     def _drop(self, oid: int) -> None:
-        _close((self._forget(oid),))
+        _close(self._forget([oid]))
 
-    def _forget(self, oid: int) -> CachedFile:
-        """Stop using an object's file, and return it for the caller to close."""
-        state, copy, _ = self._open.pop(oid)
-        if state.local is copy:
-            state.local = None
-        file, copy.file = copy.file, None
-        assert file is not None
-        return file
+    def _forget(self, oids: list[int]) -> list[CachedFile]:
+        """Stop using the files of objects, and return them for the caller to close."""
+        files: list[CachedFile] = []
+        for oid in oids:
+            state, copy, _ = self._open.pop(oid)
+            if state.local is copy:
+                state.local = None
+            files += copy.files()
+            copy.file, copy.bases = None, {}
+        self._files -= len(files)
+        return files
 
     def _close_all_of(self, lost: Link | None) -> None:
         """Close the files of a node, or of all."""
         oids = [oid for oid, (_, _, link) in self._open.items() if lost in (None, link)]
-        _close([self._forget(oid) for oid in oids])
-
-    def _member(self, oid: int) -> tuple[Link, str] | None:
-        """Return a member on this host, and the path of its file, if there is one."""
-        pool, pg = self._router.map.place(oid)
-        link = self._objects.source(oid, pool, pg)
-        if link is None or not link.directory:
-            return None
-        return link, f"{link.directory}/{object_path(oid, pool, pg)}"
+        _close(self._forget(oids))
 
     async def _begin(self, oid: int) -> None:
-        member = self._member(oid)
-        if member is None or self._holder.is_over:
-            self._reads[oid] = -READS_BETWEEN
-            return
-        link, path = member
-        state = self._holder.state(oid)
+        try:
+            link = self._objects.source(oid, *self._router.map.place(oid))
+            if link and link.directory and link.is_readable and not self._holder.is_over:
+                await self._begin_at(link, self._holder.state(oid))
+        finally:
+            self._files -= 1
+        while _open_files() > self._most:
+            largest = max(_in_use, key=lambda copies: len(copies._open))
+            if not largest._open:
+                break
+            largest._drop(next(iter(largest._open)))
+
+    async def _begin_at(self, link: Link, state: ObjectState) -> None:
+        oid = state.oid
         copy = state.local = LocalCopy()
         # The fetched table may or may not include the writes in flight.
         for write in (*state.writes, *state.queue):
             copy.change(write)
         try:
             sums = await self._objects.sums(oid)
-            file = await _open(path, self._opening)
+            sources, bases = _decode_layout(oid, await self._objects.layout(oid, link))
+            paths = {
+                number: f"{link.directory}/{object_path(each, *state.group)}"
+                for number, each in {0: oid, **bases}.items()
+            }
+            files = await _open(paths, self._opening)
         except (SheepError, OSError) as error:
-            log.debug("%s is not read from %s: %s", describe_oid(oid), path, error)
-            self._reads[oid] = -READS_BETWEEN
+            log.debug("%s is not read from %s: %s", describe_oid(oid), link.directory, error)
             if state.local is copy:
                 state.local = None
             return
@@ -206,15 +295,14 @@ class LocalCopies:
         if state.local is copy and (self._is_over or link.lost):
             state.local = None
         if state.local is not copy:
-            _close((file,))
+            _close(list(files.values()))
             return
-        copy.begin(file, sums)
+        self._files += len(files)
+        copy.begin(files.pop(0), sums, sources)
+        copy.bases = files
         if oid in self._open:
             self._drop(oid)
         self._open[oid] = state, copy, link
-        if sum(len(copies._open) for copies in _in_use) > self._most:
-            largest = max(_in_use, key=lambda copies: len(copies._open))
-            largest._drop(next(iter(largest._open)))
 
     async def run(self) -> None:
         """Close files that are of no use any more or were removed, until cancelled."""
@@ -223,19 +311,18 @@ class LocalCopies:
             unused = [
                 oid for oid, (state, copy, _) in self._open.items() if state.local is not copy
             ]
-            _close([self._forget(oid) for oid in unused])
+            _close(self._forget(unused))
             if self._open:
                 await self._close_removed()
 
     async def _close_removed(self) -> None:
-        files = {oid: copy.file for oid, (_, copy, _) in self._open.items() if copy.file}
+        copies = [(oid, copy, copy.files()) for oid, (_, copy, _) in self._open.items()]
         removed = await trio.to_thread.run_sync(
-            lambda: [oid for oid, file in files.items() if file.is_removed()],
+            lambda: [(oid, copy) for oid, copy, files in copies if _is_any_removed(files)],
             abandon_on_cancel=True,
             limiter=self._opening,
         )
-        still_open = [oid for oid in removed if oid in self._open]
-        _close([self._forget(oid) for oid in still_open if self._open[oid][1].file is files[oid]])
+        _close(self._forget([oid for oid, copy in removed if copy.file]))
 
     def end(self) -> None:
         """Close all."""
@@ -249,15 +336,46 @@ _in_use: WeakSet[LocalCopies] = WeakSet()
 """The instances of all VDIs that this process holds: they share `MOST_OPEN`."""
 
 
-async def _open(path: str, limiter: trio.CapacityLimiter) -> CachedFile:
-    """Open a file in a thread; if this is cancelled, close it whenever it opens. Raises OSError."""
-    opened: Future[CachedFile] = Future()
+def _open_files() -> int:
+    return sum(copies._files for copies in _in_use)
+
+
+def _is_any_removed(files: list[CachedFile]) -> bool:
+    return any(file.is_removed() for file in files)
+
+
+def _decode_layout(oid: int, body: bytes) -> tuple[bytes, dict[int, int]]:
+    """Return the source of each block, and number -> id of the bases worth opening.
+
+    Raises ProtocolError. Source: LAYOUT in docs/internals/wire.md.
+    """
+    count = int.from_bytes(body[:2], "little")
+    sources = body[2 + 8 * count :]
+    if len(sources) != BLOCKS_PER_OBJECT or (count and max(sources) > count):
+        raise ProtocolError("not a layout")
+    layers = struct.unpack_from(f"<{count}Q", body, 2)
+    used = sorted(set(sources) - {0}, key=sources.count, reverse=True) if count else []
+    return sources, {n: data_object(layers[n - 1], index_of(oid)) for n in used[:MOST_BASES]}
+
+
+async def _open(paths: dict[int, str], limiter: trio.CapacityLimiter) -> dict[int, CachedFile]:
+    """Open files in a thread; if this is cancelled, close them whenever they open.
+
+    Raises OSError for file 0. Others that cannot be opened are left out.
+    """
+    opened: Future[dict[int, CachedFile]] = Future()
+
+    def open_all() -> None:
+        files = {0: CachedFile(paths[0])}
+        for number in paths.keys() - {0}:
+            with suppress(OSError):
+                files[number] = CachedFile(paths[number])
+        opened.set_result(files)
+
     try:
-        await trio.to_thread.run_sync(
-            lambda: opened.set_result(CachedFile(path)), abandon_on_cancel=True, limiter=limiter
-        )
+        await trio.to_thread.run_sync(open_all, abandon_on_cancel=True, limiter=limiter)
     except trio.Cancelled:
-        opened.add_done_callback(lambda _: _close((opened.result(),)))
+        opened.add_done_callback(lambda _: _close(list(opened.result().values())))
         raise
     return opened.result()
 

@@ -187,6 +187,11 @@ class ObjectReader:
         """Return the 8 KiB table of the object's block checksums; 0 for a block of zeros."""
         return await self._ask(oid, Op.SUMS, 0, 0)
 
+    async def layout(self, oid: int, link: Link) -> bytes:
+        """Return in which files one member keeps the object's blocks. Raises as `Link.call`."""
+        _, body = await link.call(Op.LAYOUT, b"", timeout_s=CALL_TIMEOUT_S, **self._fields(oid))
+        return body
+
     @property
     def oldest(self) -> object:
         """Return the key of the oldest pending read; None if there is none."""

@@ -11,6 +11,7 @@ import pytest
 
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
 from sheepfs.replication.cached_file import CachedFile
+from storaged.store.disk import FileDisk
 
 DATA = b"a" * BLOCK_SIZE
 OFFSETS = range(0, OBJECT_SIZE, BLOCK_SIZE)
@@ -30,8 +31,7 @@ def evict(path: Path) -> None:
         os.fsync(file.fileno())
         os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
     with closing(CachedFile(str(path))) as probe:
-        probe._scan()
-        if any(probe._cached):
+        if probe.is_cached(0, BLOCK_SIZE):
             pytest.skip("this file system keeps its files in memory")
 
 
@@ -54,29 +54,34 @@ def test_all_of_a_cached_file_is_read_and_nothing_beyond(file: CachedFile) -> No
 
 
 @pytest.mark.parametrize("size", [BLOCK_SIZE, 64 * BLOCK_SIZE])
+@pytest.mark.parametrize("ahead", [0, 80 * BLOCK_SIZE])
 def test_a_stream_leaves_all_readahead_to_the_daemon(
-    path: Path, file: CachedFile, size: int
+    path: Path, file: CachedFile, size: int, ahead: int
 ) -> None:
-    """Readahead marks a cached page, and whoever reads that one starts the next readahead."""
-    for _ in range(2):  # The second time, every page has been read before.
-        evict(path)
-        with path.open("rb", 0) as daemon:
-            for offset in range(0, OBJECT_SIZE, size):
-                before = bytes_from_disk()
-                data = file.read(offset, size)
-                assert bytes_from_disk() == before
-                assert (data or os.pread(daemon.fileno(), size, offset)) == b"a" * size
-
-
-def test_a_block_among_missing_ones_is_read_once_the_daemon_has_read_it(
-    path: Path, file: CachedFile
-) -> None:
+    """The kernel's readahead would mark a page, and whoever reads that starts the next one."""
     evict(path)
-    with path.open("rb", 0) as daemon:
-        os.posix_fadvise(daemon.fileno(), 0, 0, os.POSIX_FADV_RANDOM)
-        assert daemon.read(BLOCK_SIZE) == DATA
-    assert file.read(0, BLOCK_SIZE) is None
+    disk = FileDisk(path.parent)
+    fd = disk.open(path.name)
+    for offset in range(0, OBJECT_SIZE, size):
+        before = bytes_from_disk()
+        data = file.read(offset, size)
+        assert bytes_from_disk() == before
+        if data is None:
+            disk.prefetch(fd, ahead, offset)
+            data = disk.pread(fd, size, offset)
+        assert data == b"a" * size
+    disk.close(fd)
+
+
+def test_a_block_among_missing_ones_is_read_at_the_first_try(path: Path, file: CachedFile) -> None:
+    evict(path)
+    disk = FileDisk(path.parent)
+    fd = disk.open(path.name)
+    assert disk.pread(fd, BLOCK_SIZE, 0) == DATA
+    disk.close(fd)
     assert file.read(0, BLOCK_SIZE) == DATA
+    assert file.read(BLOCK_SIZE, BLOCK_SIZE) is None
+    assert file.read(0, 2 * BLOCK_SIZE) is None
 
 
 def test_an_empty_file_is_refused_and_closed(path: Path) -> None:

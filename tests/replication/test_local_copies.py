@@ -33,13 +33,13 @@ def _note(
     handle(client, header, payload)
 
 
-def counted(cluster: StaticCluster) -> list[int]:
+def counted(cluster: StaticCluster, op: Op = Op.READ) -> list[int]:
     """Return a list that gets the number of each node that is asked to read."""
     asked: list[int] = []
     for number, node in cluster.nodes.items():
-        usual = node.server.handlers[Op.READ]
+        usual = node.server.handlers[op]
 
-        node.server.handlers[Op.READ] = partial(_note, asked, number, usual)
+        node.server.handlers[op] = partial(_note, asked, number, usual)
     return asked
 
 
@@ -51,8 +51,6 @@ async def read_here(path: Path) -> AsyncIterator[tuple[StaticCluster, StaticMoun
         await mount.start()
         await mount.write(0, b"a" * 8 * BLOCK_SIZE)
         await mount.flush()
-        for file in files(cluster):
-            file.read_bytes()  # Its holes, too, are cached now.
         for _ in range(local_copies.READS_BEFORE):
             assert await mount.read(0, BLOCK_SIZE) == b"a" * BLOCK_SIZE
         state = mount.held.replicator.state(OID)
@@ -207,11 +205,12 @@ async def test_all_disks_share_the_files_that_may_be_open(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(local_copies, "MOST_OPEN", 2)
+    monkeypatch.setattr(local_copies, "READS_TO_DISPLACE", 20)
     async with read_here(tmp_path) as (_, mount, _):
         states = [mount.held.replicator.state(data_object(LAYER, index)) for index in range(4)]
         for index in range(1, 4):
             await mount.write(index * OBJECT_SIZE, b"a" * BLOCK_SIZE)
-            for _ in range(local_copies.READS_BEFORE):
+            for _ in range(local_copies.READS_TO_DISPLACE):
                 await mount.read(index * OBJECT_SIZE, BLOCK_SIZE)
             state = states[index]
             await wait_until(lambda state=state: state.local is not None and state.local.file)  # type: ignore[misc]
@@ -264,3 +263,119 @@ async def test_the_member_on_this_host_is_asked(tmp_path: Path, near: int) -> No
         for _read in range(3):
             assert await mount.read(0, 2) == b"ba"
         assert asked == [near] * 3
+
+
+async def opened(mount, index=0):
+    """Read an object until its files are open, and return its local copy."""
+    for _ in range(local_copies.READS_BEFORE):
+        await mount.read(index * OBJECT_SIZE, BLOCK_SIZE)
+    state = mount.held.replicator.state(data_object(mount.held.map.get(index), index))
+    await wait_until(lambda: state.local is not None and state.local.file)
+    return state.local
+
+
+async def overlay(mount, *fills):
+    """Write the next block after each of several snapshots; return the first ten blocks."""
+    await mount.write(20 * BLOCK_SIZE, b"z")  # So that the disk has holes.
+    for number, fill in enumerate(fills, 1):
+        await mount.snapshot()
+        await mount.write(number * BLOCK_SIZE, fill * BLOCK_SIZE)
+    await mount.flush()
+    written = b"".join(fill * BLOCK_SIZE for fill in (b"a", *fills))
+    return written.ljust(8 * BLOCK_SIZE, b"a") + bytes(2 * BLOCK_SIZE)
+
+
+async def test_inherited_blocks_and_holes_are_read_here(tmp_path):
+    async with read_here(tmp_path) as (_, mount, asked):
+        expected = await overlay(mount, b"b", b"c")
+        await opened(mount)
+        asked.clear()
+        assert await mount.read(HALF, len(expected) - HALF) == expected[HALF:]
+        for at in range(0, len(expected), BLOCK_SIZE):
+            assert await mount.read(at, BLOCK_SIZE) == expected[at : at + BLOCK_SIZE]
+        assert not asked
+
+
+async def test_a_changed_block_is_not_taken_from_its_base_or_for_a_hole(tmp_path):
+    async with read_here(tmp_path) as (_, mount, asked):
+        await overlay(mount, b"b")
+        await opened(mount)
+        asked.clear()
+        for number in (3, 9):
+            await mount.write(number * BLOCK_SIZE, b"d" * BLOCK_SIZE)
+            assert await mount.read(number * BLOCK_SIZE, BLOCK_SIZE) == b"d" * BLOCK_SIZE
+        assert not asked
+        await mount.write(4 * BLOCK_SIZE, b"e")
+        await mount.write(8 * BLOCK_SIZE, b"e")
+        await mount.volume.punch(5 * BLOCK_SIZE, BLOCK_SIZE)
+        assert await mount.read(4 * BLOCK_SIZE, 2) == b"ea"
+        assert await mount.read(8 * BLOCK_SIZE, 2) == b"e\0"
+        assert await mount.read(5 * BLOCK_SIZE, 2) == bytes(2)
+
+
+async def test_a_discarded_object_that_is_made_again_inherits_nothing(tmp_path):
+    async with read_here(tmp_path) as (_, mount, _):
+        await overlay(mount, b"b")
+        await opened(mount)
+        await mount.volume.punch(0, OBJECT_SIZE)
+        await mount.flush()
+        await mount.write(7 * BLOCK_SIZE, b"d" * BLOCK_SIZE)
+        assert await mount.read(0, BLOCK_SIZE) == bytes(BLOCK_SIZE)
+
+
+async def test_a_damaged_base_is_not_believed(tmp_path):
+    async with read_here(tmp_path) as (cluster, mount, _):
+        await overlay(mount, b"b")
+        copy = await opened(mount)
+        for path in files(cluster):
+            with path.open("r+b") as file:
+                file.write(b"x")
+        assert copy.read(0, BLOCK_SIZE) is None
+        assert copy.read(0, 2 * BLOCK_SIZE) is None
+
+
+async def test_of_many_bases_only_the_largest_are_opened(tmp_path, monkeypatch):
+    monkeypatch.setattr(local_copies, "MOST_BASES", 1)
+    async with read_here(tmp_path) as (_, mount, asked):
+        expected = await overlay(mount, b"b", b"c")
+        assert len((await opened(mount)).files()) == 2
+        asked.clear()
+        assert await mount.read(0, BLOCK_SIZE) == b"a" * BLOCK_SIZE
+        assert not asked
+        assert await mount.read(0, len(expected)) == expected
+        assert len(asked) == 1
+
+
+async def test_a_removed_base_takes_no_space_for_long(tmp_path, monkeypatch):
+    monkeypatch.setattr(local_copies, "LOOK_EVERY_S", 0.01)
+    async with read_here(tmp_path) as (cluster, mount, _):
+        await overlay(mount, b"b")
+        copy = await opened(mount)
+        for path in files(cluster):
+            path.unlink()
+        await wait_until(lambda: not copy.files())
+        assert mount.held.local_copies._files == 0
+
+
+async def test_reads_spread_over_more_than_may_be_open_fetch_no_tables(tmp_path, monkeypatch):
+    monkeypatch.setattr(local_copies, "MOST_OPEN", 1)
+    monkeypatch.setattr(local_copies, "MOST_COUNTED", 2 * local_copies.READS_TO_DISPLACE)
+    async with read_here(tmp_path) as (cluster, mount, asked):
+        tables = counted(cluster, Op.SUMS)
+        for index in range(1, 4):
+            await mount.write(index * OBJECT_SIZE, b"a" * BLOCK_SIZE)
+        for number in range(800):
+            await mount.read(number % 4 * OBJECT_SIZE, BLOCK_SIZE)
+        assert (len(asked), tables) == (600, [])
+
+
+async def test_the_files_of_an_older_daemon_are_left_alone(tmp_path):
+    """Its readahead marks pages, at which the mount could wait for a hung disk."""
+    async with read_here(tmp_path) as (cluster, mount, asked):
+        tables = counted(cluster, Op.SUMS)
+        for link in mount.router.links.values():
+            link.is_readable = False
+        await mount.write(OBJECT_SIZE, b"a" * BLOCK_SIZE)
+        for _ in range(50):
+            await mount.read(OBJECT_SIZE, BLOCK_SIZE)
+        assert (len(asked), tables) == (50, [])
