@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
 from functools import partial
+from itertools import filterfalse
 
 import trio
 
@@ -119,6 +119,7 @@ class Durability:
         """Mark objects dirty on disk before their first change; one sync for all that wait."""
         while True:
             await self._mark_wanted.wait()
+            await self._checkpoints.make_room()
             self._mark_wanted = trio.Event()
             oids, self._to_mark = self._to_mark, []
             ahead, self._to_mark_ahead = self._to_mark_ahead, []
@@ -128,19 +129,21 @@ class Durability:
                 for oid in oids:
                     self._requests.release_failed(oid, error)
                 continue
-            turn = Turn()
-            for oid in oids:
-                if self._store.is_closed(oid):
-                    nursery.start_soon(self._load, oid)
-                else:
-                    self._requests.release(oid)
-                await turn.give_way()
+            closed = list(filter(self._store.is_closed, oids))
+            if closed:
+                nursery.start_soon(self._load, closed)
+            await self._release(filterfalse(set(closed).__contains__, oids))
 
-    async def _load(self, oid: int) -> None:
-        """Read the table of a marked object, which the change needs, and carry out the change."""
-        with suppress(SheepError):  # The change hits the same error, and replies with it.
-            await self._local.load(oid)
-        self._requests.release(oid)
+    async def _load(self, oids: list[int]) -> None:
+        """Read the tables of marked objects, which their changes need, and carry those out."""
+        await self._disk.read(self._store.open_all, oids)
+        await self._release(oids)
+
+    async def _release(self, oids: Iterable[int]) -> None:
+        turn = Turn()
+        for oid in oids:
+            self._requests.release(oid)
+            await turn.give_way()
 
     async def _remove(self) -> None:
         """Free the space of what was deleted, and make the deletions durable, in threads.

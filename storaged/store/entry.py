@@ -125,7 +125,8 @@ class StoredObject:
         bases: ids of the objects it inherits blocks from, perhaps more; set by the catalog.
         linked: it has bases, or is one.
         changed: the header and table in memory are newer than the file's.
-        synced: it is unclean, but its file was synced since the last change and may be closed.
+        synced: it is unclean, but its file may be closed: it was synced since the last change, or
+            let go (held_files.py).
         file: set while the object is open.
         opened: grows when `file` is set or dropped, so that a thread that read the table from
             disk can tell whether it is still the current one.

@@ -26,6 +26,7 @@ from sheepfs.core.geometry import format_oid, layer_of
 from storaged.store.dirtylog import DirtyLog
 from storaged.store.disk import Disk, DiskHealth, trusts_syncfs
 from storaged.store.entry import OpenFile, StoredObject
+from storaged.store.held_files import HeldFiles
 from storaged.store.intent_log import IntentLog
 from storaged.store.open_files import OpenFiles
 from storaged.store.unlogged import LayerChanges, Unlogged
@@ -47,6 +48,8 @@ class FlushJob:
     """Directory changes up to this logical time are covered."""
     pending: Sequence[tuple[StoredObject, dict[int, int], list[int]]]
     in_background: bool = False
+    needs_syncfs: bool = False
+    """Some files were closed without a sync (held_files.py)."""
     logged: int = 0
     """The log's entries below this number describe changes that the flush covers."""
     gone: Collection[int] = ()
@@ -63,7 +66,8 @@ class FlushJob:
         self.health.check()
         if self.log is not None:
             self.log.commit()
-        if len(self.files) + len(self.directories) > _SYNC_ALL and not self.in_background:
+        is_large = len(self.files) + len(self.directories) > _SYNC_ALL and not self.in_background
+        if is_large or self.needs_syncfs:
             self.health.sync_all(self.disk.syncfs)
             if self.files and trusts_syncfs(self.disk):
                 # XFS's syncfs flushes the disk's cache only if it has a log record to write.
@@ -89,6 +93,7 @@ class FlushTracker:
     ) -> None:
         self._log = log or IntentLog(disk, health)
         self.unlogged = Unlogged(self._log)
+        self.held = HeldFiles(files, trusts_syncfs(disk))
         self._disk = disk
         self._health = health
         self._marks = marks
@@ -130,6 +135,7 @@ class FlushTracker:
             self._clock += 1
             self._changes[entry.oid] = self._clock
             entry.synced = False
+            self.held.hold(entry)
             if not is_write:
                 self.unlogged.needs_sync(entry)
         entry.changed = True
@@ -165,6 +171,20 @@ class FlushTracker:
     def unclean(self) -> set[int]:
         """Return the ids of all unclean objects. The caller holds the dirty log's lock."""
         return self._deleted.keys() | {oid for objects in self._layers.values() for oid in objects}
+
+    def let_go(self) -> None:
+        """Allow one file to be closed without a sync, if too many are held. Loop only.
+
+        Raises DiskError.
+        """
+        if not self.held.is_over:
+            return
+        pinned = self._files.all_pinned()
+        with self._marks.lock:
+            entry = self.held.next_to_let_go(pinned)
+        if entry is not None:
+            self.write_header(entry)
+            entry.synced = True
 
     def unclean_objects(self) -> list[StoredObject]:
         """Return the unclean objects that exist."""
@@ -245,7 +265,7 @@ class FlushTracker:
         for entry in entries:
             file = entry.file
             if file is None:
-                continue  # Evicted, so synced already; its directory may still need it.
+                continue  # Synced already, or let go; its directory may still need it.
             self.write_header(entry)
             files.append(file)
             overlay = file.overlay
@@ -257,7 +277,12 @@ class FlushTracker:
                 overlay.pending = {}
         with self._marks.lock:
             objects = [(entry, self._changes.get(entry.oid, 0)) for entry in entries]
-        return FlushJob(self._disk, self._health, objects, files, directories, self._clock, pending)
+            any_file = self.held.for_syncfs(entries)
+        job = FlushJob(self._disk, self._health, objects, files, directories, self._clock, pending)
+        if any_file is not None:
+            job.needs_syncfs = True
+            files.append(any_file)
+        return job
 
     def _header_written(self, entry: StoredObject) -> None:
         """Count a new header as a change: no job that began before it makes the object clean."""
@@ -317,6 +342,7 @@ class FlushTracker:
         if objects is not None and objects.get(entry.oid) is entry:
             del objects[entry.oid]
             self._changes.pop(entry.oid, None)
+            self.held.forget(entry)
             self.unlogged.forget(entry, not objects)
             if not objects:
                 del self._layers[layer_of(entry.oid)]

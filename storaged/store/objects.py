@@ -19,7 +19,13 @@ from collections.abc import Collection, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
-from sheepfs.core.errors import NoSpaceError, SheepError
+from sheepfs.core.errors import (
+    CorruptError,
+    NoSpaceError,
+    ObjectNotFoundError,
+    RecoveringError,
+    SheepError,
+)
 from sheepfs.core.geometry import BLOCK_SIZE, format_oid, layer_of, pg_of
 from sheepfs.core.room import Room
 from storaged.store import startup
@@ -141,6 +147,14 @@ class ObjectStore:
         entry = self._catalog.get(oid)
         return entry is not None and entry.file is None
 
+    def open_all(self, oids: Sequence[int]) -> None:
+        """Read the tables of objects, all at once. Blocks. An error shows at the next access."""
+        entries = [entry for entry in map(self._catalog.get, oids) if entry and not entry.state]
+        for wait in (False, True):
+            for entry in entries:
+                with suppress(BlockingIOError, SheepError):
+                    self._files.acquire(entry, wait=wait)
+
     def can_be_copied(self, oid: int) -> bool:
         """Return whether a copy of a good object can be made without waiting for the disk.
 
@@ -188,6 +202,8 @@ class ObjectStore:
                 log.error("object %s is quarantined incomplete: %s", format_oid(oid), error)
         if self._tracker.is_unclean(entry):
             # No later flush knows of this file.
+            with suppress(CorruptError, ObjectNotFoundError, RecoveringError):
+                self._files.acquire(entry)  # It may have been closed without a sync.
             self._files.sync(entry)
         try:
             self._disk.rename(entry.path, startup.quarantine_path(self._disk, entry))
@@ -269,6 +285,11 @@ class ObjectStore:
     def needs_trim(self) -> bool:
         """Whether the dirty log is due for `trim_marks`."""
         return self._marks.needs_trim
+
+    @property
+    def stuck_share(self) -> float:
+        """The share of the open files that only a sync can close."""
+        return self._tracker.held.stuck_share
 
     def room(self) -> Room:
         """Return how full the disk is. Raises DiskError."""

@@ -269,6 +269,7 @@ class Writer:
 
         Its heirs must already have their own blocks.
         """
+        self._tracker.let_go()
         self._tracker.changing(entry)
         # A thread may have closed the file of a new object until now.
         file = (entry.file if is_new else None) or self._with_new_file(entry)
@@ -393,6 +394,7 @@ class Writer:
     def _begin(self, entry: StoredObject, file: OpenFile) -> OpenFile:
         """Make an entry unclean; return its file, reopened if a thread has just closed it."""
         if not entry.changed:
+            self._tracker.let_go()
             self._tracker.changing(entry, is_write=True)
             if entry.file is not file:
                 return self._files.acquire(entry)

@@ -521,7 +521,10 @@ def test_more_objects_than_may_be_open_are_written_and_kept(disk: FaultyDisk) ->
         assert get(store, oid, i, 1) == b"2"
 
 
-def test_evicting_unflushed_files_syncs_them_first(disk: FaultyDisk) -> None:
+def test_evicting_unflushed_files_syncs_them_first_unless_syncfs_is_reliable(
+    disk: FaultyDisk,
+) -> None:
+    disk.has_reliable_syncfs = False
     store = open_store(disk, max_open=2)
     for oid in _MANY[:4]:
         put(store, oid, 0, b"x", create=True)
