@@ -1,7 +1,8 @@
 """The on-disk format of the intent log: frames of numbered entries, in blocks of 4 KiB.
 
 A frame is a header block, one data block for each of its write entries, and the same header again.
-Its blocks may lie anywhere in the file: a reader finds headers by their checksums.
+Its blocks may lie anywhere in the file: a reader finds headers by their checksums. Each of the
+file's first two blocks is a label with the size that it has at least.
 
 Always holds:
 - One bad block loses no entry, and the data of at most one, whose checksum is still known.
@@ -23,6 +24,8 @@ from sheepfs.core.wire import Buffer
 
 NAME = "intent.log"
 MAGIC = b"SHEEPINT"
+_LABEL_MAGIC = b"SHEEPLEN"
+LABELS = 2
 REVOKE = 0xFFFF
 """In place of a block number: the object's entries numbered below `version` are void."""
 _SUM = struct.Struct("<Q")
@@ -64,6 +67,19 @@ class Frame(NamedTuple):
     end: int
     floor: int
     entries: Sequence[Entry]
+
+
+def encode_label(nonce: int, blocks: int) -> bytes:
+    """Return a label. Only its first sector says anything, so it is replaced atomically."""
+    body = _SUM.pack(blocks)
+    check = _SUM.pack(xxh3_64_intdigest(body, nonce))
+    return (_LABEL_MAGIC + check + body).ljust(BLOCK_SIZE, b"\0")
+
+
+def decode_label(nonce: int, block: bytes) -> int | None:
+    """Return the number of blocks that a label names; None if it is damaged."""
+    blocks = int.from_bytes(block[_START : _START + _SUM.size], "little")
+    return blocks if block == encode_label(nonce, blocks) else None
 
 
 def encode_frame(nonce: int, frame: Frame) -> bytes:

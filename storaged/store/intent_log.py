@@ -10,6 +10,7 @@ Always holds:
 - A block is reused only after a durable append has declared its frame void.
 - Every record has room reserved for its revocation, so a full log or disk fails no flush (I14).
 - The file is filled with zeros before use: an append changes no metadata of the file system.
+- A block is used only once the labels count it, so a replay notices a file that was cut short.
 """
 
 from __future__ import annotations
@@ -26,11 +27,13 @@ from storaged.store.entry import StoredObject
 from storaged.store.format import block_sum
 from storaged.store.intent_format import (
     ENTRIES_PER_FRAME,
+    LABELS,
     NAME,
     REVOKE,
     Entry,
     Frame,
     encode_frame,
+    encode_label,
 )
 from storaged.store.reserve import SpaceGuard
 
@@ -227,17 +230,22 @@ class IntentLog:
         """Fill the file durably up to `size` blocks; return the first new free one (OSError)."""
         disk, old = self._disk, self._size
         # An empty log has a frame, too, so that a file that lost its content is noticed.
-        start = b"" if old else _HEADERS * encode_frame(self._nonce, Frame(0, 0, 0, 0, ()))
+        empty = _HEADERS * encode_frame(self._nonce, Frame(0, 0, 0, 0, ()))
+        labels = LABELS * encode_label(self._nonce, size)
+        start = b"" if old else labels + empty
         write_all(disk, self._fd, start.ljust((size - old) * BLOCK_SIZE, b"\0"), old * BLOCK_SIZE)
         self._health.sync(disk.fdatasync, self._fd)
+        if old:
+            write_all(disk, self._fd, labels, 0)
+            self._health.sync(disk.fdatasync, self._fd)
         # Linux 6.1 writes a large folio back whole when one block of it changes.
         disk.drop_cache(self._fd)
         if old:
             return old
         must_succeed(disk.fsync_dir, "")
         announce(self._nonce)
-        self._frames.append((0, list(range(_HEADERS))))
-        return _HEADERS
+        self._frames.append((0, list(range(LABELS, LABELS + _HEADERS))))
+        return LABELS + _HEADERS
 
     def close(self) -> None:
         """Close the file."""

@@ -8,7 +8,8 @@ Always holds:
   any other. It gets that flush's version even if its header has a later one, whose data may be
   missing.
 - A block whose logged data is damaged still gets its checksum, so that peers are asked for it.
-  If entries are lost, no marked object's table is trusted.
+  If entries may be lost, no marked object's table is trusted. A revocation may be among them, so
+  a block that is intact under a later header then stays.
 - The log stays as it is until all of this is durable, so a crash during replay changes nothing.
 """
 
@@ -27,6 +28,7 @@ from storaged.store import startup
 from storaged.store.disk import Disk, read_around, write_all
 from storaged.store.entry import StoredObject
 from storaged.store.format import (
+    EMPTY_TABLE,
     HEADER_SIZE,
     META_OFFSET,
     META_SIZE,
@@ -38,9 +40,18 @@ from storaged.store.format import (
     decode_first_sector,
     decode_header,
     encode_meta,
+    unchecked_table,
     with_first_sector,
 )
-from storaged.store.intent_format import NAME, REVOKE, Entry, Frame, decode_frame
+from storaged.store.intent_format import (
+    LABELS,
+    NAME,
+    REVOKE,
+    Entry,
+    Frame,
+    decode_frame,
+    decode_label,
+)
 
 log = logging.getLogger(__name__)
 _PIECE = 1 << 20
@@ -59,11 +70,17 @@ class Replay:
 
     Attributes:
         objects: object -> its entries that count, oldest first.
-        is_damaged: entries that were durable are lost.
+        is_damaged: entries that were durable may be lost.
     """
 
-    def __init__(self, disk: Disk, cluster: int, nonce: int) -> None:
-        """Read the log; a `nonce` of 0 means that there is none. Blocks. Raises OSError."""
+    def __init__(self, disk: Disk, cluster: int, nonce: int, *, is_rescue: bool = False) -> None:
+        """Read the log; a `nonce` of 0 means that there is none. Blocks. Raises OSError.
+
+        `is_rescue`: get what there is. A file that cannot be read is no error, and tables stay
+        good although the log is damaged.
+        """
+        self._is_rescue = is_rescue
+        self._ignored = (OSError,) if is_rescue else ()
         self._disk = disk
         self._cluster = cluster
         self._data = b""
@@ -71,10 +88,16 @@ class Replay:
         self.is_damaged = False
         if not nonce:
             return
-        with _opened(disk, NAME) as fd:
-            self._data = b"" if fd is None else _read_all(disk, fd)
-        frames = (decode_frame(nonce, self._block(i)) for i in range(len(self._data) // BLOCK_SIZE))
-        entries, self.is_damaged = _in_order([frame for frame in frames if frame is not None])
+        unreadable = 0
+        with suppress(*self._ignored), _opened(disk, NAME) as fd:
+            if fd is not None:
+                self._data, unreadable = _read_all(disk, fd)
+        size = len(self._data) // BLOCK_SIZE
+        frames = (decode_frame(nonce, self._block(i)) for i in range(size))
+        entries, has_gaps = _in_order([frame for frame in frames if frame is not None])
+        labels = [decode_label(nonce, self._block(i)) or 0 for i in range(LABELS)]
+        # The loss of the newest frame leaves no gap, and two blocks may be both of its headers.
+        self.is_damaged = has_gaps or not 0 < max(labels) <= size or unreadable > 1
         self.objects = _unrevoked(entries)
 
     def _block(self, place: int) -> bytes:
@@ -96,13 +119,17 @@ class Replay:
                 if marked is None or file.oid in marked or file.oid in self.objects
             )
         for file in files:
-            with _opened(self._disk, file.path) as fd:
+            found = None
+            with suppress(*self._ignored), _opened(self._disk, file.path) as fd:
                 found = None if fd is None else self._redo(file, fd)
             if found is not None:
                 yield found
 
     def _redo(self, file: StoredObject, fd: int) -> Redo:
+        meta = read_around(self._disk, fd, META_SIZE, META_OFFSET)[0].ljust(META_SIZE, b"\0")
         entries = self.objects.get(file.oid, [])
+        if self.is_damaged:
+            entries = self._not_overtaken(file.oid, fd, meta, entries)
         by_block: dict[int, list[Entry]] = {}
         for entry in entries:
             by_block.setdefault(entry.block, []).append(entry)
@@ -111,17 +138,35 @@ class Replay:
             data = self._newest_good(fd, history)
             if data is not None:
                 blocks[number] = data
-        meta = read_around(self._disk, fd, META_SIZE, META_OFFSET)[0].ljust(META_SIZE, b"\0")
         return Redo(file.path, blocks, self._meta(file.oid, meta, entries, blocks.keys()))
+
+    def _not_overtaken(self, oid: int, fd: int, meta: bytes, entries: list[Entry]) -> list[Entry]:
+        """Leave out the entries whose blocks the file has, as its own, in a later version."""
+        try:
+            header, sources, _ = decode_header(oid, self._cluster, meta, strict=True)
+        except CorruptError:
+            return entries
+        table = unchecked_table(meta)
+        return [
+            entry
+            for entry in entries
+            if entry.version >= header.version
+            or (sources is not None and sources.sources[entry.block])
+            or block_sum(self._own(fd, entry.block)) != table[entry.block]
+        ]
+
+    def _own(self, fd: int, number: int) -> bytes:
+        return read_around(self._disk, fd, BLOCK_SIZE, number * BLOCK_SIZE)[0]
 
     def _newest_good(self, fd: int, history: list[Entry]) -> bytes | None:
         """Return the latest logged content of a block that the log or the object still has."""
         own = None
         for entry in reversed(history):
-            data = self._block(entry.place)
+            # Zeros cannot be in doubt: their table entry is that of a hole.
+            data = self._block(entry.place) if entry.check else ZERO_BLOCK
             if len(data) == BLOCK_SIZE and block_sum(data) == entry.check:
                 return data
-            own = own or read_around(self._disk, fd, BLOCK_SIZE, entry.block * BLOCK_SIZE)[0]
+            own = own or self._own(fd, entry.block)
             if len(own) == BLOCK_SIZE and block_sum(own) == entry.check:
                 return own
         return None
@@ -134,12 +179,16 @@ class Replay:
         try:
             header, bases, check = decode_first_sector(oid, self._cluster, meta)
         except CorruptError:
-            return meta[:HEADER_SIZE] + table
-        is_good = xxh3_64_intdigest(meta[HEADER_SIZE:]) == check and not self.is_damaged
+            # A table of the logged blocks alone would pass all others off as holes (I3).
+            return meta if meta[HEADER_SIZE:] == EMPTY_TABLE else meta[:HEADER_SIZE] + table
+        is_good = xxh3_64_intdigest(meta[HEADER_SIZE:]) == check
+        is_good = is_good and (self._is_rescue or not self.is_damaged)
         # No table has this checksum, whatever further replays make of it.
         check = xxh3_64_intdigest(table) if is_good else 0
-        if entries:
-            header = header._replace(version=entries[-1].version)
+        # Version 0 is a later file that was still being fetched: it lacks the rest of that flush.
+        if entries and header.version:
+            least = header.version if self.is_damaged else 0
+            header = header._replace(version=max(least, entries[-1].version))
         try:
             sources = decode_header(oid, self._cluster, meta, strict=True)[1]
         except SourcesLostError:
@@ -198,12 +247,15 @@ def _opened(disk: Disk, path: str) -> Iterator[int | None]:
             disk.close(fd)
 
 
-def _read_all(disk: Disk, fd: int) -> bytes:
-    """Read a whole file; unreadable blocks are zeros (OSError)."""
+def _read_all(disk: Disk, fd: int) -> tuple[bytes, int]:
+    """Read a whole file, and count its unreadable blocks, which are zeros (OSError)."""
     pieces: list[bytes] = []
+    unreadable = 0
     while not pieces or len(pieces[-1]) == _PIECE:
-        pieces.append(read_around(disk, fd, _PIECE, len(pieces) * _PIECE)[0])
-    return b"".join(pieces)
+        piece, bad = read_around(disk, fd, _PIECE, len(pieces) * _PIECE)
+        pieces.append(piece)
+        unreadable += len(bad)
+    return b"".join(pieces), unreadable
 
 
 def _in_order(frames: Collection[Frame]) -> tuple[list[tuple[int, Entry]], bool]:

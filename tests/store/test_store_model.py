@@ -79,6 +79,7 @@ class StoreMachine(RuleBasedStateMachine):
         self.store.grow_log()
         self.models = {oid: _Model() for oid in _OIDS}
         self.version = 0
+        self.jobs = []
 
     def _data(self, length: int, seed: int) -> bytes:
         return bytes(length) if seed == 0 else random.Random(seed).randbytes(length)
@@ -275,6 +276,38 @@ class StoreMachine(RuleBasedStateMachine):
             job.run()
             job = self.store.end_flush(job)
 
+    @rule(oid=_oids, offsets=st.lists(_offsets, min_size=2, max_size=4), seed=st.integers(0, 999))
+    def commit_and_crash(self, oid: int, offsets: list[int], seed: int) -> None:
+        """Few runs of the other rules end with entries in the log."""
+        if self.models[oid].content is None:
+            self.create(oid, 0, _SIZE, seed)
+        for turn, offset in enumerate(offsets):
+            self.write_and_commit(oid, offset, 4096, (seed + turn) % 4)
+        assert self.models[oid].logged or self.store.log.is_crowded
+        if seed % 3 == 0:
+            self.cut_power_and_start(seed)
+        elif seed % 3 == 1:
+            self.kill_and_start()
+
+    @rule(layers=st.lists(st.sampled_from(_LAYERS), max_size=1))
+    def begin_a_slow_flush(self, layers: list[int]) -> None:
+        """Anything may happen between its steps; nobody relies on it."""
+        self.jobs.append((self.store.begin_flush(*layers), False))
+
+    @precondition(lambda self: getattr(self, "jobs", None))
+    @rule(number=st.integers(0, 5), steps=st.integers(1, 3))
+    def go_on_with_a_slow_flush(self, number: int, steps: int) -> None:
+        job, has_run = self.jobs.pop(number % len(self.jobs))
+        for _ in range(steps):
+            if job is None:
+                return
+            if has_run:
+                job = self.store.end_flush(job)
+            else:
+                job.run()
+            has_run = not has_run
+        self.jobs.append((job, has_run))
+
     @rule()
     def trim(self) -> None:
         self.store.trim_marks()
@@ -363,6 +396,7 @@ class StoreMachine(RuleBasedStateMachine):
             )
 
     def _reopen(self) -> None:
+        self.jobs = []
         self.store = open_store(self.disk, max_open=self.max_open, reserve_bytes=0, create=False)
         self.store.grow_log()
 
