@@ -20,7 +20,7 @@ from sheepfs.core.errors import CorruptError, UsageError, WrongClusterError
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, format_oid
 from sheepfs.core.runs import runs
 from storaged.offline.readonly import ReadOnlyDisk
-from storaged.store import startup, superblock
+from storaged.store import intent_format, startup, superblock
 from storaged.store.dirtylog import DirtyLog
 from storaged.store.disk import DiskHealth, disk_error, read_around
 from storaged.store.entry import StoredObject, sibling
@@ -57,6 +57,7 @@ class StoredCopy:
         problem: what is damaged; empty: header and table are good.
         changed: when the file was changed last, in seconds since 1970.
         unchecked: the table of a copy whose version is lost; empty for all others.
+        may_be_behind: the intent log is damaged, and may have had later flushes of it.
     """
 
     oid: int
@@ -70,6 +71,7 @@ class StoredCopy:
     problem: str = ""
     changed: float = 0.0
     unchecked: tuple[int, ...] = ()
+    may_be_behind: bool = False
 
 
 class OfflineDirectory:
@@ -90,7 +92,8 @@ class OfflineDirectory:
         self._cluster = cluster_hash(block.cluster)
         self.clean = stopped_cleanly(disk)
         self.marked, self.marks_lost = DirtyLog(disk, DiskHealth()).load()
-        replay = Replay(disk, self._cluster, block.log)
+        replay = Replay(disk, self._cluster, block.log, is_rescue=True)
+        self._is_log_damaged = replay.is_damaged
         self.marked |= replay.objects.keys()
         marked = None if self.marks_lost else self.marked
         self._redone = {redo.path: redo for redo in replay.redo(marked)}
@@ -226,6 +229,9 @@ class OfflineDirectory:
         except OSError as error:
             problem = f"cannot be read: {error.strerror or error}"
         unchecked = () if version else unchecked_table(meta)
+        may_be_behind = suspect and self._is_log_damaged
+        if may_be_behind and not problem:
+            problem = f"may lack its last flushes: {intent_format.NAME} is damaged"
         return StoredCopy(
             oid,
             path,
@@ -238,6 +244,7 @@ class OfflineDirectory:
             problem,
             changed,
             unchecked,
+            may_be_behind,
         )
 
     def _open_source(self, copy: StoredCopy, source: int) -> int:

@@ -34,7 +34,7 @@ class Salvaged:
         unverified: blocks in `blocks` that match no table: written after the last flush, or
             damaged, in a copy that is marked dirty.
         outdated: a newer copy is there, and its table is unreadable; or one that differs has
-            lost its version.
+            lost its version; or all of the newest may have lost flushes with their intent logs.
         version: of the copy that won; 0: there is no readable copy.
         changed: when that copy's file was changed last, in seconds since 1970.
         problems: what is wrong with copies that are damaged, one line for each.
@@ -92,6 +92,8 @@ class Salvage:
         best = order[0]
         undated = (p.copy.unchecked for p in places if any(p.copy.unchecked))
         result.outdated |= any(table != best.copy.table for table in undated)
+        newest = (p.copy for p in places if p.copy.version == best.copy.version)
+        result.outdated |= all(copy.may_be_behind for copy in newest)
         result.version, result.changed = best.copy.version, best.copy.changed
         self._assemble(order, best.copy.table or (), result)
         return result

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
+import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
+from store import test_intent_log as intents
 from store.helpers import CLUSTER, copy, flush, get, put
 
 from sheepfs.core.errors import CorruptError, SheepError, UsageError, WrongClusterError
@@ -321,3 +324,46 @@ def test_directories_of_different_clusters_are_refused(place: Path, tmp_path: Pa
     ObjectStore(DataDirectory.open(other, cluster="d00f", create=True)).close()
     with pytest.raises(UsageError, match="different clusters"):
         salvage(place, other)
+
+
+@pytest.fixture
+def logged(tmp_path: Path) -> Path:
+    """A directory whose power failed while the last flushes were only in its intent log."""
+    archive = Path(intents.__file__).with_name("logged_directory.tar.xz")
+    subprocess.run(["tar", "-xJf", archive, "-C", tmp_path], check=True)
+    return tmp_path / "logged"
+
+
+def test_what_only_the_intent_log_has_is_rescued(logged: Path) -> None:
+    assert file_of(logged, intents.B).read_bytes().startswith(intents.blocks("aaaa"))
+    for oid, letters in (intents.A, "baaa"), (intents.B, "aef0"), (intents.HEIR, "bg0a"):
+        found = salvage(logged, oid=oid)
+        assert found.content()[: 4 * BLOCK_SIZE] == intents.blocks(letters)
+        assert not any((found.lost, found.unverified, found.outdated, found.problems))
+
+
+@pytest.mark.parametrize("how", ["lost", "cut short", "unreadable"])
+def test_without_its_intent_log_a_copy_is_rescued_as_outdated(logged: Path, how: str) -> None:
+    whole = shutil.copytree(logged, logged.with_name("whole"))
+    log = logged / "intent.log"
+    if how == "cut short":
+        os.truncate(log, 4 * BLOCK_SIZE)
+    else:
+        log.unlink()
+    if how == "unreadable":
+        log.mkdir()
+    found = salvage(logged, oid=intents.B)
+    assert found.content()[: 4 * BLOCK_SIZE] == intents.blocks("aaaa")
+    assert found.outdated
+    assert "intent.log is damaged" in found.problems[0]
+    found = salvage(logged, whole, oid=intents.B)
+    assert found.content()[: 4 * BLOCK_SIZE] == intents.blocks("aef0")
+    assert not found.outdated
+
+
+def test_a_logged_object_that_cannot_be_opened_stops_no_rescue(logged: Path) -> None:
+    path = file_of(logged, intents.B)
+    path.unlink()
+    path.mkdir()
+    assert "cannot be read" in salvage(logged, oid=intents.B).problems[0]
+    assert salvage(logged, oid=intents.HEIR).blocks[1] == intents.blocks("g")
