@@ -23,10 +23,10 @@ from storaged.leader import liveness
 from storaged.leader.decision import Groups
 from storaged.peering import peering
 from storaged.recovery import recovery
-from storaged.replica import diskwork, gate
+from storaged.replica import checkpoints, diskwork, durability, gate
 from storaged.replica import joining as catchup
 from storaged.replica import resync_from_peer as resync
-from storaged.store import dirtylog, flush, removed
+from storaged.store import dirtylog, disk, flush, intent_log, removed
 
 Put = Callable[[Any, str, Any], None]
 
@@ -100,16 +100,41 @@ def ask_nobody_about_doubts(put: Put) -> None:
 def retry_failed_sync(put: Put) -> None:
     """A sync that failed is tried again, and believed."""
 
-    def run(self: flush.FlushJob) -> None:
-        for file in self.files:
-            try:
-                self.disk.fdatasync(file.fd)
-            except OSError:
-                self.disk.fdatasync(file.fd)
-        for directory in self.directories:
-            self.disk.fsync_dir(directory)
+    def sync(self: disk.DiskHealth, call: Callable[[Any], None], target: Any) -> None:
+        try:
+            call(target)
+        except OSError:
+            call(target)
 
-    put(flush.FlushJob, "run", run)
+    put(disk.DiskHealth, "sync", sync)
+
+
+def answer_before_the_append(put: Put) -> None:
+    """A flush is answered while its record is on the way to the intent log."""
+
+    def append(self: durability.Durability) -> None:
+        requests, self._logged = self._logged, []
+        self._disk.start_write(self._log.commit, lambda error: None)
+        self._answer(requests, None)
+
+    put(durability.Durability, "_append_for_waiting", append)
+
+
+def replay_over_newer_data(put: Put) -> None:
+    """A flush that syncs an object's file leaves its older entries in the intent log."""
+    put(intent_log.IntentLog, "revoke", lambda self, oids, before: None)
+
+
+def free_the_log_too_early(put: Put) -> None:
+    """A checkpoint empties the intent log first, and syncs the object files then."""
+
+    async def checkpoint(self: checkpoints.Checkpoints) -> None:
+        self._log.revoke(self._log.objects(), self._log.count)
+        await self._disk.write(self._log.commit)
+        await original(self)
+
+    original = checkpoints.Checkpoints._checkpoint
+    put(checkpoints.Checkpoints, "_checkpoint", checkpoint)
 
 
 def trust_syncfs_alone(put: Put) -> None:
@@ -257,7 +282,8 @@ IN_STORIES: dict[str, Callable[[Put], None]] = {
         free_deleted_objects_in_the_loop, skip_epoch_check, delete_strays_unconfirmed,
         level_from_the_stale_side, keep_links_to_the_voted_out, acknowledge_early,
         ask_nobody_about_doubts, flush_before_early_writes,
-        trust_the_map_for_a_second,
+        trust_the_map_for_a_second, answer_before_the_append, replay_over_newer_data,
+        free_the_log_too_early,
     )
 }  # fmt: skip
 """What a story finds in a second; most need what few seeds bring, like the loss of all copies."""

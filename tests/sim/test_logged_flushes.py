@@ -1,0 +1,110 @@
+"""Stories about flushes that the nodes answer from their intent logs."""
+
+import errno
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+
+import pytest
+import trio
+
+from sheepfs.callbacks import completion, read_bytes
+from sheepfs.core.errors import SheepError
+from sim.test_lost_writes import SIZE, cut_power, is_flushed
+from sim.test_stories import MIB, assert_found, change, tell, write
+from storaged.store import superblock
+from storaged.store.replay import Replay
+
+
+def has_entries(node):
+    """Return whether a start would replay anything."""
+    nonce = superblock.read(node.disk).log
+    return bool(Replay(node.disk, 0, nonce).objects)
+
+
+@asynccontextmanager
+async def logged(world, cluster):
+    """Have a disk whose "a" is in the object files, and a "b" in its place only in the logs."""
+    await cluster.catalog.vdis.create("v1.raw", 16 * MIB, len(world.nodes))
+    await change(cluster, "v1.raw", 0, b"a" * SIZE)
+    volume = await cluster.open((await cluster.lookup("v1.raw")).id)
+    try:
+        await volume.attach()
+        while not all(map(has_entries, world.nodes)):
+            await commit(volume, b"b")
+        # Slow disks: what is done in the wrong order is not done yet when the power goes.
+        world.threads.delay_s = {node.name: 0.05 for node in world.nodes}
+        yield volume
+    finally:
+        with suppress(SheepError):
+            await volume.close()
+
+
+async def commit(volume, letter):
+    await write(volume, 0, letter * SIZE)
+    await completion(volume.flush)
+
+
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_a_commit_survives_a_power_cut_of_all_nodes_at_its_answer(nodes):
+    async def story(world, cluster):
+        async with logged(world, cluster) as volume:
+            await commit(volume, b"c")
+            await cut_power(world)
+            assert await read_bytes(volume, 0, SIZE) == b"c" * SIZE
+
+    tell(story, nodes=nodes, as_it_is=True)
+
+
+def test_a_replay_does_not_undo_a_later_flush_that_was_too_large_for_the_log():
+    async def story(world, cluster):
+        async with logged(world, cluster) as volume:
+            for offset in range(0, 4 * MIB, MIB):
+                await write(volume, offset, b"c" * MIB)
+            await completion(volume.flush)
+            await cut_power(world)
+            assert await read_bytes(volume, 0, SIZE) == b"c" * SIZE
+
+    tell(story, as_it_is=True)
+
+
+def test_a_commit_survives_a_power_cut_as_soon_as_a_checkpoint_has_freed_the_log():
+    async def story(world, cluster):
+        async with logged(world, cluster) as volume:
+            (node,) = world.nodes
+            while has_entries(node):
+                await trio.sleep(0.02)
+            await cut_power(world)
+            assert await read_bytes(volume, 0, SIZE) == b"b" * SIZE
+
+    tell(story, nodes=1, as_it_is=True)
+
+
+def test_a_flush_fails_when_no_log_can_be_synced():
+    async def story(world, cluster):
+        async with logged(world, cluster) as volume:
+            await write(volume, 0, b"c" * 4096)
+            for node in world.nodes:
+                node.process.fail_next["fdatasync"] = errno.EIO
+            assert not await is_flushed(volume)
+
+    tell(story, as_it_is=True)
+
+
+TOLD = {
+    "answer_before_the_append": partial(
+        test_a_commit_survives_a_power_cut_of_all_nodes_at_its_answer, 1
+    ),
+    "replay_over_newer_data": (
+        test_a_replay_does_not_undo_a_later_flush_that_was_too_large_for_the_log
+    ),
+    "free_the_log_too_early": (
+        test_a_commit_survives_a_power_cut_as_soon_as_a_checkpoint_has_freed_the_log
+    ),
+    "retry_failed_sync": test_a_flush_fails_when_no_log_can_be_synced,
+}
+"""Planted bugs that these stories find."""
+
+
+@pytest.mark.parametrize("bug", TOLD)
+def test_a_planted_bug_is_found_by_its_story(bug):
+    assert_found(bug, TOLD[bug])
