@@ -21,6 +21,8 @@ import threading
 from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from heapq import heappop, heappush
+from itertools import count
 from time import monotonic
 from typing import TypeAlias, TypeVar, TypeVarTuple
 
@@ -49,6 +51,9 @@ class Poller(trio.abc.Clock, trio.abc.Instrument):
         self._handlers: dict[int, Handler] = {}
         self._tasks: dict[int, trio.lowlevel.Task] = {}
         self._soon: deque[Callable[[], None]] = deque()
+        self._later: list[tuple[float, int, Callable[[], None]]] = []
+        """A heap of (when it is due, a number that breaks ties, the function)."""
+        self._numbers = count()
         self._from_threads: deque[Callable[[], None]] = deque()
         self._is_trios_turn = False
         self._has_polled = False
@@ -83,6 +88,10 @@ class Poller(trio.abc.Clock, trio.abc.Instrument):
         """Call a function after this round of handlers or tasks. If it raises, the program ends."""
         self._soon.append(function)
 
+    def call_later(self, delay_s: float, function: Callable[[], None]) -> None:
+        """Like `call_soon`, but after a delay. Unlike a task that sleeps, it costs trio no turn."""
+        heappush(self._later, (monotonic() + delay_s, next(self._numbers), function))
+
     def call_from_thread(self, function: Callable[[], None]) -> None:
         """Like `call_soon`, but from any thread; does nothing once trio has ended."""
         self._from_threads.append(function)
@@ -113,8 +122,11 @@ class Poller(trio.abc.Clock, trio.abc.Instrument):
         until = min(deadline - _START_S, monotonic() + _LONGEST_WAIT_S)
         self._is_trios_turn = False
         self._call_due()
-        while not self._is_trios_turn and (left_s := until - monotonic()) > 0:
+        later = self._later
+        while not self._is_trios_turn and (left_s := until - (now := monotonic())) > 0:
             self._has_polled = True
+            if later and later[0][0] < until:
+                left_s = later[0][0] - now if later[0][0] > now else 0.0
             self.serve(self._epoll.poll(left_s, _ROUND))
         return 0.0
 
@@ -141,6 +153,8 @@ class Poller(trio.abc.Clock, trio.abc.Instrument):
             except BaseException as error:
                 if not self._end(fd, outcome.Error(error)):
                     log.exception("a handler failed after its task had stopped waiting")
+        while self._later and self._later[0][0] <= monotonic():
+            self._soon.append(heappop(self._later)[2])
         if self._soon:
             self._call_due()
 

@@ -16,6 +16,7 @@ from operator import attrgetter
 
 import trio
 
+from sheepfs import poller
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.wire import FLAG_EARLY, HEADER, Buffer, prepare, prepare_writes
 from sheepfs.net.link import Link, next_request
@@ -50,7 +51,10 @@ class Sender:
         self._retry = trio.Event()
         self._gathered: dict[ObjectWrite, None] = {}
         self._gathered_bytes = 0
-        self._has_gathered = trio.Event()
+        self._is_timed = False
+        """What is gathered will be sent within `GATHER_S`."""
+        self._timer_wanted = trio.Event()
+        self._poller = poller.current()
         self.forget_routes()
 
     def send(self, write: ObjectWrite) -> None:
@@ -64,12 +68,23 @@ class Sender:
                 self.send_gathered()
             self._send_one(write)
             return
-        if not gathered:
-            self._has_gathered.set()
+        if not self._is_timed:
+            self._start_timer()
         gathered[write] = None
         self._gathered_bytes += write.span
         if len(gathered) >= BATCH_WRITES or self._gathered_bytes >= BATCH_BYTES:
             self.send_gathered()
+
+    def _start_timer(self) -> None:
+        self._is_timed = True
+        if self._poller is None:
+            self._timer_wanted.set()
+        else:
+            self._poller.call_later(GATHER_S, self._time_is_up)
+
+    def _time_is_up(self) -> None:
+        self._is_timed = False
+        self.send_gathered()
 
     def send_gathered(self) -> None:
         """Send the gathered writes now, in one frame for each node."""
@@ -206,11 +221,10 @@ class Sender:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._retry_parked)
             while True:
-                if not self._gathered:
-                    self._has_gathered = trio.Event()
-                    await self._has_gathered.wait()
+                await self._timer_wanted.wait()
+                self._timer_wanted = trio.Event()
                 await trio.sleep(GATHER_S)
-                self.send_gathered()
+                self._time_is_up()
 
     async def _retry_parked(self) -> None:
         while True:

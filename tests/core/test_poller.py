@@ -124,3 +124,20 @@ def test_an_error_that_no_task_waits_for_ends_the_program() -> None:
 
     with pytest.raises(trio.TrioInternalError):
         poller.run(main)
+
+
+@pytest.mark.parametrize("is_busy", [False, True])
+def test_what_is_called_later_comes_by_its_time_whatever_trio_does(is_busy: bool) -> None:
+    async def main() -> None:
+        running, called, ended = poller.current(), [], trio.Event()
+        running.call_later(3600, lambda: called.append("never"))
+        running.call_later(0.2, ended.set)
+        running.call_later(0.001, lambda: called.append("first"))
+        running.call_soon(lambda: called.append("soon"))
+        with trio.fail_after(10):
+            while is_busy and not ended.is_set():
+                await trio.lowlevel.checkpoint()
+            await ended.wait()
+        assert called == ["soon", "first"]
+
+    poller.run(main)
