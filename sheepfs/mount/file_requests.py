@@ -147,37 +147,36 @@ class Requests:
         if offset + size > MAX_VDI_SIZE:
             self._replies.fail(unique, errno.EFBIG)
             return
-        began = _clock()
-        data = bytes(request[protocol.WRITE_DATA :])
         node = handle.node
-        meter = node.traffic.write
-        replies = self._replies
-        holder = node.holder
+        done = partial(self._written, unique, node, size, flags, _clock())
+        data = request[protocol.WRITE_DATA :].tobytes()
         self.data_bytes += size
-
-        def replied(code: int) -> None:
-            if code:
-                meter.errors += 1
-                self._replies.fail(unique, code)
-                return
-            replies.send_soon(protocol.encode_written(unique, size))
-            meter.add(_clock() - began, size)
-
-        def written(code: int) -> None:
-            self.data_bytes -= size
-            holder.in_flight -= 1
-            holder.changes += 1
-            if flags & _O_DSYNC and not code:
-                holder.flush(replied)
-            else:
-                replied(code)
-
-        appends = bool(flags & _O_APPEND and not replies.is_repeated(unique))
+        appends = bool(flags & _O_APPEND and not self._replies.is_repeated(unique))
         if handle.may_change and size <= LARGE and node.volume.throttle is None and not appends:
-            holder.in_flight += 1
-            node.volume.write(offset, data, written)
+            node.holder.in_flight += 1
+            node.volume.write(offset, data, done)
         else:
-            self._queue_write(unique, handle, offset, data, written, appends=appends)
+            self._queue_write(unique, handle, offset, data, done, appends=appends)
+
+    def _written(
+        self, unique: int, node: Node, size: int, flags: int, began_ns: int, code: int
+    ) -> None:
+        self.data_bytes -= size
+        holder = node.holder
+        holder.in_flight -= 1
+        holder.changes += 1
+        if flags & _O_DSYNC and not code:
+            holder.flush(partial(self._reply_written, unique, node, size, began_ns))
+        else:
+            self._reply_written(unique, node, size, began_ns, code)
+
+    def _reply_written(self, unique: int, node: Node, size: int, began_ns: int, code: int) -> None:
+        if code:
+            node.traffic.write.errors += 1
+            self._replies.fail(unique, code)
+        else:
+            self._replies.send_soon(protocol.encode_written(unique, size))
+            node.traffic.write.add(_clock() - began_ns, size)
 
     def _queue_write(
         self, unique: int, handle: Handle, offset: int, data: bytes, done: Done, *, appends: bool
@@ -217,19 +216,16 @@ class Requests:
         if handle is None:
             self._replies.fail(unique, self._handles.refusal(fh, flushes=True))
         elif handle.node.attached and fh not in handle.node.holder.unreported:
-            began = _clock()
-            meter = handle.node.traffic.flush
-
-            def flushed(code: int) -> None:
-                self._replies.fail(unique, code)
-                if code:
-                    meter.errors += 1
-                else:
-                    meter.add(_clock() - began, 0)
-
-            handle.node.holder.flush(flushed)
+            handle.node.holder.flush(partial(self._synced, unique, handle.node, _clock()))
         else:
             self._replies.start(unique, partial(self._unattached_flush, handle), b"")
+
+    def _synced(self, unique: int, node: Node, began_ns: int, code: int) -> None:
+        self._replies.fail(unique, code)
+        if code:
+            node.traffic.flush.errors += 1
+        else:
+            node.traffic.flush.add(_clock() - began_ns, 0)
 
     async def _unattached_flush(self, handle: Handle, _: bytes) -> bytes:
         """An unattached VDI has nothing to flush, but its last detach may still fail."""

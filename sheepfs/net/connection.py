@@ -12,7 +12,6 @@ Source: docs/internals/wire.md.
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
 from time import perf_counter_ns
 from typing import TYPE_CHECKING
 
@@ -83,6 +82,8 @@ class Connection:
         """What is queued will be sent after this round of handlers or tasks."""
         self._wake = trio.Event()
         self._drained = trio.lowlevel.ParkingLot()
+        self._is_draining = False
+        """The reader waits in `_drained`."""
 
     def go_over(self, transport: Transport) -> None:
         """Read and write on another transport from now on."""
@@ -136,19 +137,24 @@ class Connection:
     def hold(self, size_bytes: int) -> None:
         """Count memory held for the peer besides queued frames; negative when it is freed."""
         self.queued_bytes += size_bytes
-        if size_bytes < 0 and self._drained:
+        if size_bytes < 0 and self._is_draining:
             self._drained.unpark_all()
 
     async def _drain(self, limit_bytes: int) -> None:
-        while self.queued_bytes > limit_bytes and not self.closed:
-            await self._drained.park()
+        self._is_draining = True
+        try:
+            while self.queued_bytes > limit_bytes and not self.closed:
+                await self._drained.park()
+        finally:
+            self._is_draining = False
 
     def _send_queued(self) -> None:
         """Send what is queued now; the writer task sends what the kernel does not take at once."""
-        # The reader sees the same error.
-        with suppress(OSError):
+        try:
             if not self.transmit():
                 self._wake.set()
+        except OSError:
+            pass  # The reader sees the same error.
 
     async def flush(self) -> None:
         """Send what is queued, where no writer task runs."""
@@ -190,7 +196,7 @@ class Connection:
             self.is_over = True
             raise
         finally:
-            if self._drained and self.queued_bytes <= self.pause_above_bytes:
+            if self._is_draining and self.queued_bytes <= self.pause_above_bytes:
                 self._drained.unpark_all()
         return True
 

@@ -96,31 +96,30 @@ class WriteBack:
         return True
 
     def _send(self, state: ObjectState, within: int, data: Buffer, place: int) -> None:
-        replicator, cache, length = self._replicator, self._cache, len(data)
+        length = len(data)
         self._number = number = self._number + 1
-        under_way = self._under_way
-        under_way[number] = None
+        self._under_way[number] = None
         state.early[number] = within, within + length, data
+        completed = partial(self._completed, state, number, place)
+        self._replicator.change(state, _WRITE, within, length, data, completed, FLAG_EARLY)
 
-        def completed(code: int) -> None:
-            del under_way[number]
-            if untold := self._untold.pop(number, None):
-                cache.remove(place)
-                untold(code)
-            elif not code:
-                cache.remove(place)
-            elif replicator.is_over:
-                cache.leave(replicator.vdi, place)
-            else:
-                self.lose(place)
-            state.end_early(number)
-            if self._untold and not code and len(under_way) - len(self._untold) < MOST_AHEAD:
-                # One for each that is complete: all wait alike, and none for all the others.
-                self._untold.pop(next(iter(self._untold)))(0)
-            if self._waiting:
-                self._begin_waiting()
-
-        replicator.change(state, _WRITE, within, length, data, completed, FLAG_EARLY)
+    def _completed(self, state: ObjectState, number: int, place: int, code: int) -> None:
+        del self._under_way[number]
+        if self._untold and (untold := self._untold.pop(number, None)):
+            self._cache.remove(place)
+            untold(code)
+        elif not code:
+            self._cache.remove(place)
+        elif self._replicator.is_over:
+            self._cache.leave(self._replicator.vdi, place)
+        else:
+            self.lose(place)
+        state.end_early(number)
+        if self._untold and not code and len(self._under_way) - len(self._untold) < MOST_AHEAD:
+            # One for each that is complete: all wait alike, and none for all the others.
+            self._untold.pop(next(iter(self._untold)))(0)
+        if self._waiting:
+            self._begin_waiting()
 
     def lose(self, place: int) -> None:
         """Give up an acknowledged write. The loss is journaled first: a kill must not hide it."""
