@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from enum import Enum
 from itertools import count
-from typing import TYPE_CHECKING, TypeAlias
+from typing import Protocol, TypeAlias
 
 import trio
 from xxhash import xxh3_64_intdigest
@@ -16,9 +16,6 @@ from sheepfs.core.geometry import layer_of
 from sheepfs.core.wire import Buffer, Header
 from sheepfs.net.link import Link
 from sheepfs.replication.local_copies import LocalCopy
-
-if TYPE_CHECKING:
-    from sheepfs.replication.replicator import Replicator
 
 Group: TypeAlias = tuple[int, int]
 """(pool, placement group)."""
@@ -134,6 +131,21 @@ class ObjectState:
             self.replicas = Replicas.DIFFERENT
 
 
+class Owner(Protocol):
+    """Learns what the members made of a write: the replicator."""
+
+    def completed(self, write: ObjectWrite) -> None:
+        """Every member accepted the write."""
+
+    def refused(
+        self, write: ObjectWrite, link: Link, header: Header, payload: memoryview | None
+    ) -> None:
+        """A member refused the write."""
+
+    def interrupted(self, write: ObjectWrite) -> None:
+        """The link to a member was lost before it answered."""
+
+
 class ObjectWrite:
     """One write, punch or delete of one object, in flight.
 
@@ -150,7 +162,7 @@ class ObjectWrite:
 
     def __init__(
         self,
-        owner: Replicator,
+        owner: Owner,
         state: ObjectState,
         op: int,
         flags: int,
@@ -189,7 +201,7 @@ class ObjectWrite:
     def answer(self, link: Link, header: Header | None, payload: memoryview | None) -> None:
         """Handle one member's reply; replies to an earlier attempt are ignored."""
         if header is None:
-            self.owner.sender.park(self)
+            self.owner.interrupted(self)
         elif header.status:
             if header.request == self.request:
                 self.owner.refused(self, link, header, payload)

@@ -11,18 +11,22 @@ Always holds:
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import trio
 
 from sheepfs.core.wire import FLAG_EARLY, Op
-from sheepfs.replication.object_writes import ObjectWrite
-
-if TYPE_CHECKING:
-    from sheepfs.replication.replicator import Replicator
+from sheepfs.replication.object_writes import ObjectState, ObjectWrite
 
 RETRY_S = 0.5
 PATIENCE_S = 30.0
+
+
+class Retrier(Protocol):
+    """What postponed writes need of the replicator."""
+
+    def retry(self, state: ObjectState, overdue: list[ObjectWrite]) -> None:
+        """Send the postponed changes of an object again; those that are `overdue` get ENOSPC."""
 
 
 class Postponed:
@@ -33,7 +37,7 @@ class Postponed:
         on_timeout: called then.
     """
 
-    def __init__(self, replicator: Replicator, nursery: trio.Nursery) -> None:
+    def __init__(self, replicator: Retrier, nursery: trio.Nursery) -> None:
         self.timeouts = 0
         self.on_timeout: Callable[[], None] = lambda: None
         self._replicator = replicator

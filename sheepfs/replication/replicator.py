@@ -282,6 +282,10 @@ class Replicator:
             each.done(0)
         write.done(0)
 
+    def interrupted(self, write: ObjectWrite) -> None:
+        """The link to a member was lost before it answered: send the write again later."""
+        self.sender.park(write)
+
     def refused(
         self, write: ObjectWrite, link: Link, header: Header, payload: memoryview | None
     ) -> None:
@@ -332,13 +336,11 @@ class Replicator:
             # some members made. There is no older copy to go back to.
             if made == state.writes:  # Else changes of a former object of that name are in flight.
                 self.objects.pop(state.oid, None)
-            failed = [*made, *state.queue]
-            state.queue = []
+            self._fail(made, errno.ENOSPC)
         else:
-            failed = [write]
             state.distrust(overfull=True)
-            self._reopen(state, failed)
-        self._fail(failed, errno.ENOSPC)
+            self._reopen(state, [write])
+            self._fail([write], errno.ENOSPC)
 
     def _postpone(self, write: ObjectWrite, node: int) -> None:
         """A member has no room for a cached write: undo it on the others, and try again later."""

@@ -13,7 +13,7 @@ Always holds:
 from __future__ import annotations
 
 import logging
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import trio
 
@@ -27,17 +27,33 @@ from sheepfs.core.errors import (
 from sheepfs.core.geometry import describe_oid
 from sheepfs.core.wire import Op
 from sheepfs.net.link import Link
+from sheepfs.net.router import Router
 from sheepfs.replication.object_writes import EQUAL, ObjectState, Replicas
 from sheepfs.replication.stalls import why_silent
-
-if TYPE_CHECKING:
-    from sheepfs.replication.replicator import Replicator
+from sheepfs.replication.unflushed import Unflushed
 
 log = logging.getLogger(__name__)
 
 RETRY_S = 0.02
 STAT_TIMEOUT_S = 5.0
 REPAIR_TIMEOUT_S = 10.0
+
+
+class Opener(Protocol):
+    """What a resync needs of the replicator."""
+
+    router: Router
+    unflushed: Unflushed
+    is_over: bool
+
+    def fields(self, oid: int) -> dict[str, int]:
+        """Return the header fields that address an object in the current epoch."""
+
+    def fence(self, reason: str) -> None:
+        """Another holder took over: fail all pending and future writes."""
+
+    def opened(self, state: ObjectState, failure: SheepError | None) -> None:
+        """An object is open, or cannot be: carry out or fail what waits for it."""
 
 
 class Resyncer:
@@ -47,7 +63,7 @@ class Resyncer:
         failed: an object could not be resynced on all members.
     """
 
-    def __init__(self, replicator: Replicator, nursery: trio.Nursery) -> None:
+    def __init__(self, replicator: Opener, nursery: trio.Nursery) -> None:
         self.failed = False
         self._opening: dict[ObjectState, None] = {}
         self._replicator = replicator

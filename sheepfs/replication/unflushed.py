@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Collection, Iterable
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import trio
 
@@ -22,16 +22,29 @@ from sheepfs.core.errors import FencedError, LostWritesError, Status
 from sheepfs.core.wire import FLAG_BEHIND, Header, Op, prepare
 from sheepfs.monitoring.logs import fields
 from sheepfs.net.link import Link, describe, next_request
+from sheepfs.net.router import Router
 from sheepfs.replication.object_writes import Group, ObjectState, ObjectWrite
-
-if TYPE_CHECKING:
-    from sheepfs.replication.replicator import Replicator
 
 log = logging.getLogger(__name__)
 
 RETRY_S = 0.02
 ALL_LAYERS = 0
 """In place of a layer: everything that the nodes have not flushed."""
+
+
+class Writer(Protocol):
+    """What a flush needs of the replicator."""
+
+    router: Router
+    vdi: int
+    token: int
+    fenced: bool
+
+    def fence(self, reason: str) -> None:
+        """Another holder took over: fail all pending and future writes."""
+
+    def fail_groups(self, groups: set[Group]) -> None:
+        """Fail the writes in flight in these groups."""
 
 
 class Unflushed:
@@ -47,7 +60,7 @@ class Unflushed:
         on_turn: called then, too.
     """
 
-    def __init__(self, replicator: Replicator) -> None:
+    def __init__(self, replicator: Writer) -> None:
         self.groups: set[Group] = set()
         self.layers: set[int] = set()
         self._begun = 0
