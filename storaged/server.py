@@ -39,7 +39,17 @@ from sheepfs.core.errors import (
 )
 from sheepfs.core.records import SecurityRecord
 from sheepfs.core.traffic import Traffic
-from sheepfs.core.wire import FLAG_ROOM, MAX_FRAME, REPLY, Buffer, Header, Op, decode_writes
+from sheepfs.core.wire import (
+    FLAG_BEHIND,
+    FLAG_EARLY,
+    FLAG_ROOM,
+    MAX_FRAME,
+    REPLY,
+    Buffer,
+    Header,
+    Op,
+    decode_writes,
+)
 from sheepfs.identity.roles import MAY, REPLACED, REVOKED
 from sheepfs.net.connection import Connection
 from sheepfs.net.greeting import Greeting, check_greeting
@@ -65,6 +75,8 @@ OLD_S = 86400.0
 """The program behind a connection this old may have renewed its certificate since."""
 COMPANY_S = 2.0
 """A client that sent a ping within this time counts as reachable."""
+MOST_HELD_ACKS = 16
+"""So many acknowledgements may wait for a flush; more would fill the VDI's share of the cache."""
 
 _READ, _WRITE, _FLUSH = int(Op.READ), int(Op.WRITE), int(Op.FLUSH)
 _WRITES, _ACKS = int(Op.WRITES), int(Op.ACKS)
@@ -105,7 +117,13 @@ class Client:
         self._traffic = traffic
         self._has_room = has_room
         self._acks: list[int] = []
+        self._acked = 0
         self._acked_bytes = 0
+        self._is_awaited = False
+        """A program waits for one of `_acks`: it is not of a cached write."""
+        self.flush_follows = False
+        """A flush came behind `_acks`. They go out with its reply, which saves the mount a wakeup,
+        or at the end of the next batch."""
         self._reads = 0
         self._read_bytes = 0
         self.cold_reads: list[Header] = []
@@ -153,6 +171,10 @@ class Client:
                 self._traffic.read.add(self._took(), len(payload))
         elif op == _FLUSH:
             self._traffic.flush.add(self._took(), 0)
+            if self._acks:
+                self._acks.append(header.request)
+                self.send_acks()
+                return
         self.connection.reply(op, header.request, payload)
 
     def refuse(self, header: Header, error: SheepError, **fields: int) -> None:
@@ -168,26 +190,34 @@ class Client:
             self.unanswered_writes -= 1
         if self.connection.handling:
             self._acks.append(header.request)
+            self._acked += 1
             self._acked_bytes += size
+            self.flush_follows = False
+            if header.flags != FLAG_EARLY:
+                self._is_awaited = True
         else:
+            self.send_acks()
             self.connection.reply(header.op, header.request)
             self._traffic.write.add(self._took(), size)
 
     def send_acks(self) -> None:
         """Send the acknowledgements collected so far."""
         if self._acks:
-            count = len(self._acks)
-            payload = struct.pack(f"<{count}I", *self._acks)
+            payload = struct.pack(f"<{len(self._acks)}I", *self._acks)
             self._acks.clear()
+            self._is_awaited = False
             self.connection.reply(_ACKS, 0, payload, FLAG_ROOM if self._has_room() else 0)
-            self._traffic.write.add_many(count, self._took(), self._acked_bytes)
-            self._acked_bytes = 0
 
     def _handled(self) -> None:
         """Finish a batch of requests: each of them is now done or waiting."""
         if self.cold_reads:
             self.start_cold_reads(self)
-        self.send_acks()
+        if not self.flush_follows or self._is_awaited or len(self._acks) > MOST_HELD_ACKS:
+            self.send_acks()
+        self.flush_follows = False
+        if self._acked:
+            self._traffic.write.add_many(self._acked, self._took(), self._acked_bytes)
+            self._acked = self._acked_bytes = 0
         if self._reads:
             self._traffic.read.add_many(self._reads, self._took(), self._read_bytes)
             self._reads = self._read_bytes = 0
@@ -460,6 +490,8 @@ class Server:
             for write, data in decode_writes(header.span, payload):
                 self._dispatch(client, write, data)
             return
+        elif op == _FLUSH:
+            client.flush_follows = bool(header.flags & FLAG_BEHIND)
         handler = client.handlers.get(op)
         if handler is None:
             self._refuse(client, header)

@@ -12,10 +12,11 @@ from volume.test_write_back import BLOCK, held_up, written_once
 
 from fakes.static_cluster import StaticCluster
 from fakes.waiting import wait_until
-from sheepfs.core.wire import FLAG_BEHIND, Header, Op
+from sheepfs import poller
+from sheepfs.core.wire import FLAG_BEHIND, REPLY, Header, Op
 from sheepfs.net import link
 from sheepfs.replication import sending
-from storaged.server import Client, Server
+from storaged.server import MOST_HELD_ACKS, Client, Server
 
 
 @pytest.fixture
@@ -58,6 +59,44 @@ async def test_a_commit_takes_one_round_trip_if_all_nodes_know_how(
         assert is_durable(cluster)
         assert not mount.held.replicator.unflushed.groups, "a power cut would count as a loss"
         assert await mount.read(0, BLOCK) == b"d" * BLOCK
+
+
+async def test_each_node_answers_a_commit_with_one_frame(tmp_path, seen, monkeypatch):
+    frames = []
+    handle = link.Link._handle
+
+    def note(self, header, payload):
+        if header.op in (Op.ACKS | REPLY, Op.FLUSH | REPLY):
+            frames.append(len(payload) // 4)
+        handle(self, header, payload)
+
+    monkeypatch.setattr(link.Link, "_handle", note)
+    async with written_once(tmp_path) as (cluster, mount):
+        frames.clear()
+        await mount.write_back(0, b"b" * BLOCK)
+        await mount.flush()
+        assert frames == [2] * 3
+        assert is_durable(cluster)
+
+
+@pytest.mark.parametrize("what", ["uncached", "many", "later"])
+async def test_a_slow_flush_holds_up_no_writer(tmp_path, seen, what):
+    async with written_once(tmp_path) as (cluster, mount):
+        seen.clear()
+        under_way, done = mount.held.replicator.sender.under_way, []
+        with held_up(cluster, Op.FLUSH), trio.fail_after(10):
+            if what == "uncached":
+                mount.volume.write(BLOCK, b"c", done.append)
+            for _ in range(MOST_HELD_ACKS + 1 if what == "many" else 1):
+                mount.volume.write(0, b"b" * BLOCK, done.append)
+            mount.volume.flush(done.append)
+            if what == "later":
+                await wait_until(lambda: len(flushes(seen)) == 3)
+                mount.volume.write(BLOCK, b"c", done.append)
+            await wait_until(lambda: not under_way)
+        await mount.flush()
+        assert not any(done)
+        assert is_durable(cluster)
 
 
 async def test_a_flush_that_overtakes_a_write_does_not_count(
@@ -105,6 +144,17 @@ async def test_a_single_write_is_sent_long_before_the_next_flush(tmp_path: Path)
         await mount.write_back(0, b"b" * BLOCK)
         with trio.fail_after(3):
             await wait_until(lambda: not mount.held.replicator.busy)
+
+
+def test_a_poller_sends_single_writes_too(tmp_path):
+    async def main():
+        async with written_once(tmp_path) as (_, mount):
+            for letter in b"bc":
+                await mount.write_back(0, bytes([letter]) * BLOCK)
+                with trio.fail_after(3):
+                    await wait_until(lambda: not mount.held.replicator.busy)
+
+    poller.run(main)
 
 
 @pytest.mark.parametrize("left", range(4))
