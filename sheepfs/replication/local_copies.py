@@ -4,15 +4,12 @@ The holder of a VDI knows what each block must be: it got the object's table of 
 member, and has updated it with each write since. So it reads a block straight from a member's file.
 
 Always holds:
-- A block is accepted only if it has the expected checksum; otherwise a member is asked as usual. So
-  it does not matter what that daemon is doing, or whether it is still a member, or which file the
-  block came from: an inherited one is read from the file of its base.
+- A block is accepted only if it has the expected checksum (local_copy.py); otherwise a member is
+  asked as usual. So it does not matter whether that daemon is still a member.
 - The event loop never waits for that disk, which may hang: what is not in memory is asked for as
   usual (cached_file.py), and files are opened, examined and closed in threads.
 - Files are open only as long as their node can be reached, so a disk can be removed from this host
   without regard to mounts.
-- Every change passes `LocalCopy.change`. No file would reveal one that did not: a base keeps its
-  old blocks, and a hole is not read at all.
 - An object's table is forgotten whenever its replicas may differ, and at detach.
 """
 
@@ -22,36 +19,30 @@ import logging
 import resource
 import struct
 import threading
-from array import array
 from collections.abc import Sequence
 from concurrent.futures import Future
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 from weakref import WeakSet
 
 import trio
-from xxhash import xxh3_64_intdigest
 
-from sheepfs.core.checksums import block_digests
 from sheepfs.core.errors import ProtocolError, SheepError
 from sheepfs.core.geometry import (
-    BLOCK_SIZE,
     BLOCKS_PER_OBJECT,
-    OBJECT_SIZE,
     data_object,
     describe_oid,
     index_of,
     object_path,
 )
-from sheepfs.core.runs import runs
-from sheepfs.core.wire import FLAG_COPY, FLAG_CREATE, Buffer, Op
 from sheepfs.replication.cached_file import CachedFile
+from sheepfs.replication.local_copy import LocalCopy
 from sheepfs.tasks import sleep_about
 
 if TYPE_CHECKING:
     from sheepfs.net.link import Link
-    from sheepfs.replication.object_reader import ObjectReader
-    from sheepfs.replication.object_writes import ObjectState, ObjectWrite
+    from sheepfs.replication.object_writes import ObjectState
+    from sheepfs.replication.replicator import Replicator
 
 log = logging.getLogger(__name__)
 
@@ -71,129 +62,21 @@ MISSES = 64
 """The table is fetched again after this many checksum mismatches."""
 LOOK_EVERY_S = 5.0
 """Interval for closing deleted files, which take up space while they are open."""
-_WRITE, _DELETE = int(Op.WRITE), int(Op.DELETE)
-_MAKES = FLAG_CREATE | FLAG_COPY
-_UNKNOWN = 0
-_ZERO_BLOCK = bytes(BLOCK_SIZE)
-_ZEROS = xxh3_64_intdigest(_ZERO_BLOCK)
-_NO_BASES = bytes(BLOCKS_PER_OBJECT)
-_HOLE = -1
 
 
-class LocalCopy:
-    """One object: a member's files, and the checksums that its blocks must have.
+class Members(Protocol):
+    """Asks the members of an object's group: see `ObjectReader`."""
 
-    Attributes:
-        file: the object's own.
-        bases: number of a base, from 1 -> its file, if that is open.
-    """
+    holder: Replicator | None
 
-    __slots__ = ("_changed", "_sources", "_sums", "bases", "file", "misses")
+    def source(self, oid: int, pool: int, pg: int) -> Link | None:
+        """Return the link to the member that an object is read from first."""
 
-    def __init__(self) -> None:
-        self.misses = 0
-        self.file: CachedFile | None = None
-        self.bases: dict[int, CachedFile] = {}
-        self._sums: array[int] | None = None
-        self._sources: bytearray | None = None
-        """For each block, the number of its base, or 0; None if no block is inherited."""
-        self._changed: dict[int, int] = {}
-        """Checksums of blocks that changed before there was a table."""
+    async def sums(self, oid: int) -> bytes:
+        """Return the object's table of checksums."""
 
-    def begin(self, file: CachedFile, sums: bytes, sources: bytes = _NO_BASES) -> None:
-        """Start using an open file, with a table and a layout fetched after this copy was made."""
-        # In a table 0 is a block of zeros, and 1 a checksum of 0 or 1.
-        table = array(
-            "Q", [_ZEROS if s == 0 else _UNKNOWN if s == 1 else s for s in array("Q", sums)]
-        )
-        places = bytearray(sources)
-        for block, expected in self._changed.items():
-            table[block], places[block] = expected, 0
-        self.file, self._sums = file, table
-        self._sources = None if places == _NO_BASES else places
-
-    def change(self, write: ObjectWrite) -> None:
-        """Note what is about to be written."""
-        is_replaced = write.op == _DELETE or write.flags & _MAKES
-        offset, span = (0, OBJECT_SIZE) if is_replaced else (write.offset, write.span)
-        first = offset // BLOCK_SIZE
-        known = self._changed if self._sums is None else self._sums
-        end = -(-(offset + span) // BLOCK_SIZE)
-        if self._sources is not None:
-            self._sources[first:end] = bytes(end - first)
-        if is_replaced or write.op != _WRITE or (offset | span) % BLOCK_SIZE:
-            for block in range(first, end):
-                known[block] = _UNKNOWN
-        elif span == BLOCK_SIZE:
-            known[first] = write.checksum
-        else:
-            for block, expected in enumerate(block_digests(memoryview(write.payload)), first):
-                known[block] = expected
-
-    def read(self, offset: int, length: int) -> Buffer | None:
-        """Return the bytes; None if they are not in memory or fail the checksum."""
-        sums = self._sums
-        if sums is None or self.file is None:
-            return None
-        first, skip = divmod(offset, BLOCK_SIZE)
-        try:
-            if skip + length <= BLOCK_SIZE:
-                data = self._block(first, sums[first])
-            else:
-                data = self._blocks(first, sums[first : -(-(offset + length) // BLOCK_SIZE)])
-        except OSError as error:
-            log.debug("a file on this host is not used: %s", error)
-            self._sums = None
-            return None
-        if data is None or len(data) == length:
-            return data
-        return memoryview(data)[skip : skip + length]
-
-    def _block(self, number: int, expected: int) -> Buffer | None:
-        """Like `_blocks`, for the most common read."""
-        if expected == _ZEROS:
-            return _ZERO_BLOCK
-        if expected != _UNKNOWN:
-            source = self._sources and self._sources[number]
-            file = self.bases.get(source) if source else self.file
-            data = file.read(number * BLOCK_SIZE, BLOCK_SIZE) if file else None
-            if data is None or xxh3_64_intdigest(data) == expected:
-                return data
-        self.misses += 1
-        return None
-
-    def _blocks(self, first: int, sums: array[int]) -> Buffer | None:
-        """Return whole blocks if they are in memory and have these checksums (OSError)."""
-        expected = sums.tolist()
-        if all(expected):
-            data = self._gather(first, expected)
-            if data is None or block_digests(memoryview(data)) == expected:
-                return data
-        self.misses += 1
-        return None
-
-    def _gather(self, first: int, expected: list[int]) -> Buffer | None:
-        """Return unchecked blocks from the files that have them. Holes are never cached."""
-        count = len(expected)
-        places: Sequence[int] = (self._sources or _NO_BASES)[first : first + count]
-        if _ZEROS in expected:
-            places = [_HOLE if s == _ZEROS else p for p, s in zip(places, expected, strict=True)]
-        is_one_run = places.count(places[0]) == count
-        pieces: list[Buffer] = []
-        for start, end, place in [(0, count, places[0])] if is_one_run else runs(places):
-            size = (end - start) * BLOCK_SIZE
-            file = self.bases.get(place) if place else self.file
-            if place == _HOLE:
-                pieces.append(bytes(size))
-            elif file and (data := file.read((first + start) * BLOCK_SIZE, size)):
-                pieces.append(data)
-            else:
-                return None
-        return pieces[0] if is_one_run else b"".join(pieces)
-
-    def files(self) -> list[CachedFile]:
-        """Return its open files."""
-        return [self.file, *self.bases.values()] if self.file else []
+    async def layout(self, oid: int, link: Link) -> bytes:
+        """Return in which files one member keeps the object's blocks."""
 
 
 class LocalCopies:
@@ -204,7 +87,7 @@ class LocalCopies:
         nursery: for opening them.
     """
 
-    def __init__(self, objects: ObjectReader, nursery: trio.Nursery) -> None:
+    def __init__(self, objects: Members, nursery: trio.Nursery) -> None:
         assert objects.holder is not None
         self._objects = objects
         self._holder = objects.holder

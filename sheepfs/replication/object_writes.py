@@ -15,7 +15,7 @@ from sheepfs.core.errors import SheepError
 from sheepfs.core.geometry import layer_of
 from sheepfs.core.wire import Buffer, Header
 from sheepfs.net.link import Link
-from sheepfs.replication.local_copies import LocalCopy
+from sheepfs.replication.local_copy import LocalCopy
 
 Group: TypeAlias = tuple[int, int]
 """(pool, placement group)."""

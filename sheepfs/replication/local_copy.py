@@ -1,0 +1,160 @@
+"""One object in the files of a storage daemon on this host, and what its blocks must be.
+
+Always holds:
+- A block is accepted only if it has the expected checksum. So it does not matter what that daemon
+  is doing, or which file the block came from: an inherited one is read from the file of its base.
+- Every change passes `LocalCopy.change`. No file would reveal one that did not: a base keeps its
+  old blocks, and a hole is not read at all.
+"""
+
+from __future__ import annotations
+
+import logging
+from array import array
+from collections.abc import Sequence
+from typing import Protocol
+
+from xxhash import xxh3_64_intdigest
+
+from sheepfs.core.checksums import block_digests
+from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, OBJECT_SIZE
+from sheepfs.core.runs import runs
+from sheepfs.core.wire import FLAG_COPY, FLAG_CREATE, Buffer, Op
+from sheepfs.replication.cached_file import CachedFile
+
+log = logging.getLogger(__name__)
+
+_WRITE, _DELETE = int(Op.WRITE), int(Op.DELETE)
+_MAKES = FLAG_CREATE | FLAG_COPY
+_UNKNOWN = 0
+_ZERO_BLOCK = bytes(BLOCK_SIZE)
+_ZEROS = xxh3_64_intdigest(_ZERO_BLOCK)
+_NO_BASES = bytes(BLOCKS_PER_OBJECT)
+_HOLE = -1
+
+
+class Change(Protocol):
+    """A write, punch or delete; `checksum` is that of the payload."""
+
+    op: int
+    flags: int
+    offset: int
+    span: int
+    payload: Buffer
+    checksum: int
+
+
+class LocalCopy:
+    """One object: a member's files, and the checksums that its blocks must have.
+
+    Attributes:
+        file: the object's own.
+        bases: number of a base, from 1 -> its file, if that is open.
+    """
+
+    __slots__ = ("_changed", "_sources", "_sums", "bases", "file", "misses")
+
+    def __init__(self) -> None:
+        self.misses = 0
+        self.file: CachedFile | None = None
+        self.bases: dict[int, CachedFile] = {}
+        self._sums: array[int] | None = None
+        self._sources: bytearray | None = None
+        """For each block, the number of its base, or 0; None if no block is inherited."""
+        self._changed: dict[int, int] = {}
+        """Checksums of blocks that changed before there was a table."""
+
+    def begin(self, file: CachedFile, sums: bytes, sources: bytes = _NO_BASES) -> None:
+        """Start using an open file, with a table and a layout fetched after this copy was made."""
+        # In a table 0 is a block of zeros, and 1 a checksum of 0 or 1.
+        table = array(
+            "Q", [_ZEROS if s == 0 else _UNKNOWN if s == 1 else s for s in array("Q", sums)]
+        )
+        places = bytearray(sources)
+        for block, expected in self._changed.items():
+            table[block], places[block] = expected, 0
+        self.file, self._sums = file, table
+        self._sources = None if places == _NO_BASES else places
+
+    def change(self, write: Change) -> None:
+        """Note what is about to be written."""
+        is_replaced = write.op == _DELETE or write.flags & _MAKES
+        offset, span = (0, OBJECT_SIZE) if is_replaced else (write.offset, write.span)
+        first = offset // BLOCK_SIZE
+        known = self._changed if self._sums is None else self._sums
+        end = -(-(offset + span) // BLOCK_SIZE)
+        if self._sources is not None:
+            self._sources[first:end] = bytes(end - first)
+        if is_replaced or write.op != _WRITE or (offset | span) % BLOCK_SIZE:
+            for block in range(first, end):
+                known[block] = _UNKNOWN
+        elif span == BLOCK_SIZE:
+            known[first] = write.checksum
+        else:
+            for block, expected in enumerate(block_digests(memoryview(write.payload)), first):
+                known[block] = expected
+
+    def read(self, offset: int, length: int) -> Buffer | None:
+        """Return the bytes; None if they are not in memory or fail the checksum."""
+        sums = self._sums
+        if sums is None or self.file is None:
+            return None
+        first, skip = divmod(offset, BLOCK_SIZE)
+        try:
+            if skip + length <= BLOCK_SIZE:
+                data = self._block(first, sums[first])
+            else:
+                data = self._blocks(first, sums[first : -(-(offset + length) // BLOCK_SIZE)])
+        except OSError as error:
+            log.debug("a file on this host is not used: %s", error)
+            self._sums = None
+            return None
+        if data is None or len(data) == length:
+            return data
+        return memoryview(data)[skip : skip + length]
+
+    def _block(self, number: int, expected: int) -> Buffer | None:
+        """Like `_blocks`, for the most common read."""
+        if expected == _ZEROS:
+            return _ZERO_BLOCK
+        if expected != _UNKNOWN:
+            source = self._sources and self._sources[number]
+            file = self.bases.get(source) if source else self.file
+            data = file.read(number * BLOCK_SIZE, BLOCK_SIZE) if file else None
+            if data is None or xxh3_64_intdigest(data) == expected:
+                return data
+        self.misses += 1
+        return None
+
+    def _blocks(self, first: int, sums: array[int]) -> Buffer | None:
+        """Return whole blocks if they are in memory and have these checksums (OSError)."""
+        expected = sums.tolist()
+        if all(expected):
+            data = self._gather(first, expected)
+            if data is None or block_digests(memoryview(data)) == expected:
+                return data
+        self.misses += 1
+        return None
+
+    def _gather(self, first: int, expected: list[int]) -> Buffer | None:
+        """Return unchecked blocks from the files that have them. Holes are never cached."""
+        count = len(expected)
+        places: Sequence[int] = (self._sources or _NO_BASES)[first : first + count]
+        if _ZEROS in expected:
+            places = [_HOLE if s == _ZEROS else p for p, s in zip(places, expected, strict=True)]
+        is_one_run = places.count(places[0]) == count
+        pieces: list[Buffer] = []
+        for start, end, place in [(0, count, places[0])] if is_one_run else runs(places):
+            size = (end - start) * BLOCK_SIZE
+            file = self.bases.get(place) if place else self.file
+            if place == _HOLE:
+                pieces.append(bytes(size))
+            elif file and (data := file.read((first + start) * BLOCK_SIZE, size)):
+                pieces.append(data)
+            else:
+                return None
+        return pieces[0] if is_one_run else b"".join(pieces)
+
+    def files(self) -> list[CachedFile]:
+        """Return its open files."""
+        return [self.file, *self.bases.values()] if self.file else []
