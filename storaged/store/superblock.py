@@ -54,15 +54,19 @@ class Superblock:
     ended: tuple[int, ...] = ()
     log: int = 0
 
+    @property
+    def format(self) -> int:
+        """The directory's format number."""
+        return WITH_LOG if self.log else FORMAT
+
 
 def _checksum(fields: dict[str, object]) -> str:
     return xxh3_64_hexdigest(json.dumps(fields, sort_keys=True).encode())
 
 
 def _encode(superblock: Superblock) -> bytes:
-    fields: dict[str, object] = {"format": WITH_LOG, **asdict(superblock)}
+    fields: dict[str, object] = {"format": superblock.format, **asdict(superblock)}
     if not superblock.log:
-        fields["format"] = FORMAT
         del fields["log"]
     fields["check"] = _checksum(fields)
     return json.dumps(fields, indent=1).encode() + b"\n"

@@ -28,7 +28,6 @@ from sheepfs.core.geometry import (
 from sheepfs.core.runs import ranges
 from storaged.offline.offline_directory import OfflineDirectory, StoredCopy
 from storaged.offline.salvage import Salvage, Salvaged
-from storaged.store.format import FORMAT
 
 
 @dataclass
@@ -90,7 +89,7 @@ def _summary(directory: OfflineDirectory, verify: bool, as_json: bool) -> int:
         "cluster": block.cluster,
         "node": block.node,
         "uuid": block.uuid,
-        "format": FORMAT,
+        "format": block.format,
         "clean": directory.clean,
         "marked": len(directory.marked),
         "marks_lost": directory.marks_lost,
