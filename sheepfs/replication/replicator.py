@@ -137,6 +137,7 @@ class Replicator:
 
     def _end(self) -> None:
         self.is_over = True
+        self._resyncer.stop_asking()
         self._fail_all(self._unanswered())
         self.unflushed.end()
 
@@ -215,7 +216,7 @@ class Replicator:
             self._submit(write)
         else:
             state.queue.append(write)
-            self._resyncer.open_soon(state)
+            self._resyncer.open_for_write(state)
 
     def make_copy(
         self,
@@ -392,6 +393,7 @@ class Replicator:
 
     def _map_changed(self, old: ClusterMap, new: ClusterMap) -> None:
         self.sender.forget_routes()
+        self._resyncer.stop_asking()
         self.unflushed.map_changed(old.epoch, new)
         under_way = {write.state.group for write in self.sender.under_way}
         self._renew(lost_groups(under_way, old.epoch, new))

@@ -8,6 +8,8 @@ Always holds:
   one that was kept.
 - A copy that cannot be read completely is never chosen (I11). Any other copy of a `sync` member
   will do, because they differ only in writes that were not acknowledged.
+- A write to an object that is merely unknown asks without a task. That can only find the replicas
+  equal: at any other answer, or a new map, a task begins anew.
 """
 
 from __future__ import annotations
@@ -25,8 +27,8 @@ from sheepfs.core.errors import (
     SheepError,
 )
 from sheepfs.core.geometry import describe_oid
-from sheepfs.core.wire import Op
-from sheepfs.net.link import Link
+from sheepfs.core.wire import Header, Op, prepare
+from sheepfs.net.link import Link, next_request
 from sheepfs.net.router import Router
 from sheepfs.replication.object_writes import EQUAL, ObjectState, Replicas
 from sheepfs.replication.stalls import why_silent
@@ -44,6 +46,8 @@ class Opener(Protocol):
 
     router: Router
     unflushed: Unflushed
+    vdi: int
+    token: int
     is_over: bool
 
     def fields(self, oid: int) -> dict[str, int]:
@@ -66,6 +70,8 @@ class Resyncer:
     def __init__(self, replicator: Opener, nursery: trio.Nursery) -> None:
         self.failed = False
         self._opening: dict[ObjectState, None] = {}
+        self._asking: dict[ObjectState, int] = {}
+        """Those that are opened without a task -> the number of their STAT."""
         self._replicator = replicator
         self._nursery = nursery
 
@@ -102,6 +108,59 @@ class Resyncer:
             state.opening = True
             self._opening[state] = None
             self._nursery.start_soon(self._open, state)
+
+    def open_for_write(self, state: ObjectState) -> None:
+        """Like `open_soon`, but cheap if the replicas are equal.
+
+        Each object's first write after an attach comes here, and on a large disk most writes do.
+        """
+        if state.opening or state.replicas is not Replicas.UNKNOWN or not self._ask(state):
+            self.open_soon(state)
+
+    def _ask(self, state: ObjectState) -> bool:
+        """Ask all sync members for an object's version; False if not all of them can be asked."""
+        replicator, (pool, pg) = self._replicator, state.group
+        router, cluster_map = replicator.router, replicator.router.map
+        sync = cluster_map.pools[pool][pg].sync
+        links = [link for node in sync if (link := router.link(node))]
+        if len(links) < len(sync) or not cluster_map.writable(pool, pg):
+            return False
+        state.opening = True
+        self._opening[state] = None
+        self._asking[state] = request = next_request()
+        found: list[tuple[int, int]] = []
+
+        def answer(link: Link, header: Header | None, payload: memoryview | None) -> None:
+            if self._asking.get(state) != request:
+                return
+            if header is None or header.status or state.replicas is not Replicas.UNKNOWN:
+                self._leave_to_task(state)
+                return
+            found.append((header.version, header.span))
+            if found[-1] != found[0]:
+                self._leave_to_task(state)
+            elif len(found) == len(links):
+                del self._asking[state], self._opening[state]
+                state.trust(header.version)
+                replicator.opened(state, None)
+
+        unsealed = prepare(
+            Op.STAT, 0, request, cluster_map.epoch, replicator.vdi, pool, pg, replicator.token,
+            state.oid, 0, 0, 0, 0, 0, 0,
+        )  # fmt: skip
+        for link in links:
+            link.pending[request] = answer
+            link.connection.send_prepared(unsealed)
+        return True
+
+    def _leave_to_task(self, state: ObjectState) -> None:
+        del self._asking[state]
+        self._nursery.start_soon(self._open, state)
+
+    def stop_asking(self) -> None:
+        """The map has changed, or the attach has ended: answers that are under way do not count."""
+        for state in list(self._asking):
+            self._leave_to_task(state)
 
     @property
     def oldest(self) -> ObjectState | None:
