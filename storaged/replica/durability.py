@@ -16,7 +16,7 @@ import trio
 
 from sheepfs.core.errors import SheepError, Status
 from sheepfs.core.geometry import OBJECT_SIZE
-from sheepfs.core.wire import FLAG_BEHIND, FLAG_CREATE, Buffer, Header
+from sheepfs.core.wire import FLAG_BEHIND, FLAG_COPY, FLAG_CREATE, Buffer, Header
 from sheepfs.tasks import sleep_about
 from sheepfs.turns import Turn
 from storaged.replica.checkpoints import Checkpoints
@@ -32,7 +32,7 @@ FLUSHES = 8
 STREAM_BYTES = 256 << 10
 """A write of at least this size counts as part of a stream."""
 AHEAD = 32
-"""Objects that are marked together when a stream creates the first of them."""
+"""Objects that are marked together when one of them is created."""
 BEHIND = 256
 """The most objects that wait for `write_behind`; the next flush handles the others."""
 REMOVE_EVERY_S = 1.0
@@ -53,7 +53,7 @@ class Durability:
         self._requests = requests
         self._tokens = tokens
         self._to_mark: list[int] = []
-        self._to_mark_ahead: list[int] = []
+        self._to_mark_ahead: set[int] = set()
         self._mark_wanted = trio.Event()
         self._flushes: list[Request] = []
         """Requests that wait for the next flush."""
@@ -85,14 +85,17 @@ class Durability:
         """Hold a request's object until it is marked dirty, then carry out the request."""
         self._requests.wait(client, header, payload)
         self._to_mark.append(header.oid)
-        if header.flags & FLAG_CREATE and header.span >= STREAM_BYTES:
-            self._to_mark_ahead += filter(self._may_come, range(header.oid, header.oid + AHEAD))
+        if header.flags & (FLAG_CREATE | FLAG_COPY):
+            first = header.oid - header.oid % AHEAD
+            self._to_mark_ahead.update(filter(self._may_come, range(first, first + AHEAD)))
         self._mark_wanted.set()
 
     def _may_come(self, oid: int) -> bool:
         """Return whether an object belongs here and is absent: marking it creates no suspect."""
         gate = self._local.gate
-        return gate.node in gate.map.group(oid).members and self._store.get(oid) is None
+        if self._store.is_marked(oid) or self._store.get(oid) is not None:
+            return False
+        return gate.node in gate.map.group(oid).members
 
     def write_behind(self, header: Header) -> None:
         """Start writing an object to disk if this large write has reached its end.
@@ -122,13 +125,14 @@ class Durability:
             await self._checkpoints.make_room()
             self._mark_wanted = trio.Event()
             oids, self._to_mark = self._to_mark, []
-            ahead, self._to_mark_ahead = self._to_mark_ahead, []
+            ahead, self._to_mark_ahead = sorted(self._to_mark_ahead.difference(oids)), set()
             try:
                 await self._disk.write(self._store.mark, oids + ahead)
             except SheepError as error:
                 for oid in oids:
                     self._requests.release_failed(oid, error)
                 continue
+            self._store.spare_marks(ahead)
             closed = list(filter(self._store.is_closed, oids))
             if closed:
                 nursery.start_soon(self._load, closed)

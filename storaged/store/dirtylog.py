@@ -33,6 +33,8 @@ class DirtyLog:
         self._fresh: set[int] = set()
         """Marked, but not written to yet. The next trim keeps these, so that a writer finds the
         mark that it has just set."""
+        self._spare: set[int] = set()
+        """Marked ahead, and not created yet: they cost no resync, so they do not count."""
         self._floor = 0
 
     def load(self) -> tuple[set[int], bool]:
@@ -53,6 +55,7 @@ class DirtyLog:
         with self._io_lock, self.lock:
             self.marked = set(oids)
             self._fresh.clear()
+            self._spare.clear()
             self._log.rewrite((oid,) for oid in sorted(self.marked))
             self._floor = self._log.count
 
@@ -76,16 +79,25 @@ class DirtyLog:
                 self.marked.update(new)
                 self._fresh.update(oids)
 
+    def spare(self, oids: Iterable[int]) -> None:
+        """Record that nobody waits for these new marks of absent objects."""
+        with self.lock:
+            unused = self._fresh.intersection(oids)
+            self._fresh -= unused
+            self._spare |= unused
+
     def use(self, oid: int) -> bool:
         """Return whether `oid` is marked as it becomes dirty. The caller holds `lock`."""
         self._fresh.discard(oid)
+        self._spare.discard(oid)
         return oid in self.marked
 
     @property
     def needs_trim(self) -> bool:
         """Whether the log has grown beyond its bound since the last trim."""
-        size = self._log.count
-        return size > 2 * self._floor and (size > MAX_MARKS or self._log.size_bytes > MAX_BYTES)
+        size = self._log.count - len(self._spare)
+        is_large = self._log.count > 2 * self._floor and self._log.size_bytes > MAX_BYTES
+        return is_large or size > max(2 * self._floor, MAX_MARKS)
 
     def trim(
         self, unclean: Callable[[], set[int]], remember: Callable[[Collection[int]], None]
@@ -110,6 +122,7 @@ class DirtyLog:
                     # new file. The old file, a superset, is valid until the rename.
                     self.marked -= going - unclean()
                     self._fresh.clear()
+                    self._spare &= self.marked
                     keep = sorted(self.marked)
                 self._log.rewrite((oid,) for oid in keep)
             except NoSpaceError:

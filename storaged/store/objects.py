@@ -83,6 +83,7 @@ class ObjectStore:
         """All objects to be resolved with peers, those with a corrupt header included."""
 
         self.mark = self._marks.mark
+        self.spare_marks = self._marks.spare
         self.read = self._reader.read
         self.sums = self._reader.sums
         self.extents = self._reader.extents

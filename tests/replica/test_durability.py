@@ -20,6 +20,7 @@ from sheepfs.core.errors import DiskError
 from sheepfs.core.geometry import OBJECT_SIZE, data_object, layer_of, make_layer
 from sheepfs.core.wire import Op
 from storaged.replica.requests import TASK_BYTES
+from storaged.store import dirtylog
 from storaged.store.disk import DiskHealth
 
 MIB = 1 << 20
@@ -88,6 +89,20 @@ async def test_a_stream_is_marked_ahead_and_written_behind(tmp_path: Path) -> No
                 await mount.write(offset, b"b" * MIB)
             await wait_until(lambda: bool(node.disk_errors))
         node.clean = False
+
+
+async def test_small_first_writes_share_marks_that_do_not_crowd_out_others(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(dirtylog, "MAX_MARKS", 4)
+    async with static_cluster(tmp_path) as (cluster, _):
+        mount, store = StaticMount(cluster, StaticRecord()), cluster.nodes[1].store
+        await mount.start()
+        with patch.object(store, "mark", wraps=store.mark) as mark:
+            for index in (3, 0, 2, 1):
+                await mount.write(index * OBJECT_SIZE, b"a")
+        assert mark.call_count == 1
+        assert not store.needs_trim
 
 
 async def test_who_waits_for_a_sync_of_everything_shares_the_next_one() -> None:
