@@ -54,6 +54,7 @@ _CHUNK = 256
 """Blocks of a whole object that are read at once."""
 _CHUNK_TRIES = 4
 """Attempts at a chunk that races with writes, before the object is looked up again."""
+_ONE_SUM = SUMS[1].unpack_from
 HOLE = -1
 MISSING = -1
 """Placeholder checksum of an unreadable block; never a real checksum."""
@@ -117,17 +118,22 @@ class Reader:
         first = offset // BLOCK_SIZE
         count = -(-end // BLOCK_SIZE) - first
         entry.used = True
+        file = entry.file
+        if file is not None and length == BLOCK_SIZE and count == 1:
+            try:
+                if block := self._block(file, first, wait):
+                    return [block]
+            except BlockingIOError:
+                if not wait:
+                    return None
         pieces: list[Buffer]
         if wait:
             pieces = self.read_blocks(entry, first, count)
         else:
-            file = entry.file
             if file is None:
                 self._files.evict()
                 return None
             sums = SUMS[count].unpack_from(file.table, first * 8)
-            if length == BLOCK_SIZE and count == 1 and (block := self._cached(file, first, sums)):
-                return [block]
             try:
                 found = self._pieces(file, first, sums, False)
             except OSError as error:
@@ -145,18 +151,28 @@ class Reader:
             pieces[-1] = pieces[-1][:-surplus]
         return pieces
 
-    def _cached(self, file: OpenFile, number: int, sums: tuple[int, ...]) -> bytearray | None:
-        """Return one good block from the page cache: the fast path of the most common read.
+    def _block(self, file: OpenFile, number: int, wait: bool) -> Buffer | None:
+        """Return one good block of the object's own file: the fast path of the most common read.
 
-        None: the slow path is needed (a hole, a cold or bad block, an error).
+        None: the slow path is needed (a hole, an inherited or bad block, an error).
+        Raises BlockingIOError: it is cold, and `wait` is False.
         """
-        block = bytearray(BLOCK_SIZE)
+        (expected,) = _ONE_SUM(file.table, number * 8)
+        if not expected or (file.overlay is not None and file.overlay.sources[number]):
+            return None
+        block: Buffer
         try:
-            self._disk.pread_nowait(file.fd, block, number * BLOCK_SIZE)
+            if wait:
+                block = self._disk.pread(file.fd, BLOCK_SIZE, number * BLOCK_SIZE)
+            else:
+                block = bytearray(BLOCK_SIZE)
+                self._disk.pread_nowait(file.fd, block, number * BLOCK_SIZE)
+        except BlockingIOError:
+            raise
         except OSError:
             return None
-        # A hole's sum is 0, which is no block's digest; a short read does not match either.
-        return block if xxh3_64_intdigest(block) == sums[0] != 0 else None
+        # A short read does not match either.
+        return block if xxh3_64_intdigest(block) == expected else None
 
     def read_blocks(self, entry: StoredObject, first: int, count: int) -> list[Buffer]:
         """Read whole blocks. Blocks. Raises as `read`."""
