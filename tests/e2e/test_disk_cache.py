@@ -4,7 +4,8 @@ import gc
 import os
 
 import pytest
-from store.helpers import flush, get, open_store, put, trust
+from store.helpers import copy, flush, get, open_store, put, trust
+from store.test_intent_log import HEIR, LAYER, A, B, blocks, logged
 
 from e2e.power import LosableDisk, missing
 from sheepctl.setup import steps
@@ -73,3 +74,38 @@ def test_a_flush_of_many_overwritten_objects_gets_past_the_cache(losable):
     del store
     gc.collect()
     assert found == {b"b"}
+
+
+def test_commits_that_only_the_intent_log_has_survive_power_cuts(losable):
+    def opened():
+        store = open_store(FileDisk(losable.path))
+        assert store.grow_log()
+        return store
+
+    store = opened()
+    for oid in A, B:
+        put(store, oid, 0, blocks("aaaa"), create=True)
+    copy(store, A, HEIR)
+    flush(store)
+    logged(store, HEIR, 1, "b0")
+    logged(store, B, 0, "cc")
+    # A sync of the file, which the entries before it must not undo.
+    put(store, B, 0, blocks("d"))
+    flush(store, LAYER)
+    logged(store, B, 3, "ef")
+    paths = [losable.path / store.get(oid).path for oid in (HEIR, B)]
+    for turn in range(2):
+        store.close(clean=False)
+        del store
+        power_cycle(losable)
+        stored = [path.read_bytes()[: 5 * 4096] for path in paths]
+        # The second time, the replay must have got past the cache: its log is gone.
+        assert stored == [blocks(x) for x in (("00000", "dcaa0"), ("0b000", "dcaef"))[turn]]
+        store = opened()
+    for oid in HEIR, B:
+        trust(store, oid)
+    found = [get(store, oid, 0, 4 * 4096) for oid in (HEIR, B)]
+    store.close()
+    del store
+    gc.collect()
+    assert found == [blocks("ab0a"), blocks("dcae")]

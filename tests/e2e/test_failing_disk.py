@@ -211,11 +211,16 @@ def test_a_daemon_that_hangs_in_a_write_or_at_its_start_says_so_and_stops_nobody
     mounted.wait_healthy()
     writer = Writer(path, log, 1, 0)
     until_fsyncs(writer, 20)
-    with site.disk.frozen():
-        until_fsyncs(writer, 100)
-        assert mounted.state_of(VICTIM) == "down"
-        wait_for(said(1), LEAVES_S, "the daemon to say why")
-        assert any("is down, and silent" in reason for reason in mounted.status()["reasons"])
+    with mounted.create("overwritten", "4M").open("r+b", buffering=0) as other:
+        other.write(b"a" * 4096)
+        os.fsync(other.fileno())
+        with site.disk.frozen():
+            # The writer may wait for the intent log, which blocks only a thread.
+            other.write(b"b" * 4096)
+            until_fsyncs(writer, 100)
+            assert mounted.state_of(VICTIM) == "down"
+            wait_for(said(1), LEAVES_S, "the daemon to say why")
+            assert any("is down, and silent" in reason for reason in mounted.status()["reasons"])
     mounted.wait_healthy()
     daemon.stop()
     with site.disk.frozen():
@@ -302,12 +307,13 @@ def test_what_a_failed_sync_left_in_memory_only_comes_from_others_when_the_daemo
         os.fsync(fd)
         # Nothing else is to be written: what fails is the data.
         run("sync", "--file-system", site.disk.path)
-        os.pwrite(fd, new[:MIB], MIB)
+        # Too much for the intent log: the sync that fails is that of the object's file.
+        os.pwrite(fd, new[MIB:], MIB)
         site.disk.fail("write", once=True)
         os.fsync(fd)
     finally:
         os.close(fd)
-    expected = old[:MIB] + new[:MIB] + old[2 * MIB :]
+    expected = old[:MIB] + new[MIB:]
     site.wait_left()
     site.disk.fail()
     (files,) = (

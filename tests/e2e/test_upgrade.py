@@ -20,6 +20,9 @@ from e2e.mounted_cluster import Mounted, QuickCluster, missing_for_mount, runnin
 from e2e.soak import slow
 from e2e.stamped_writer import Writer, check
 from e2e.test_failing_disk import until_fsyncs
+from sheepctl.quickstart.processes import wait_for
+from storaged.store import superblock
+from storaged.store.disk import FileDisk
 
 OURS: dict[str, str] = {}
 """Environment of programs of this version."""
@@ -92,6 +95,37 @@ def test_versions_work_side_by_side_and_no_commit_is_lost(
     go_there_and_back(mounted, former, soak, partial(until_fsyncs, writer, 20))
     written, _ = writer.end()
     assert not writer.errors()
+    check(path, written)
+    mounted.assert_replicas_agree("vm")
+
+
+def test_the_former_version_refuses_an_intent_log_and_starts_after_a_clean_stop(
+    mounted: Mounted, former: dict[str, str], tmp_path: Path
+) -> None:
+    cluster = mounted.cluster
+    node, directory = cluster.nodes[1], cluster.node_directory(1)
+    path = mounted.create("vm", "32M")
+    replace_node(mounted, 1, OURS)
+    writer = Writer(path, tmp_path / "writer", 1, 0)
+    wait_for(lambda: superblock.read(FileDisk(directory)).log, 30, "an intent log")
+    until_fsyncs(writer, 20)
+    node.kill()
+    written, _ = writer.end()
+
+    def files() -> dict[Path, tuple[int, int]]:
+        return {p: (p.stat().st_ino, p.stat().st_ctime_ns) for p in directory.rglob("*")}
+
+    before = files()
+    node.env = former
+    cluster.start_node(1, wait=False)
+    wait_for(lambda: node.exit_code is not None, 30, "the former daemon to end")
+    assert node.exit_code
+    assert "format 3" in node.last_words()
+    assert files() == before
+    node.env = OURS
+    cluster.start_node(1)
+    mounted.wait_healthy()
+    replace_node(mounted, 1, former)
     check(path, written)
     mounted.assert_replicas_agree("vm")
 

@@ -14,6 +14,7 @@ import pytest
 from store import test_intent_log as intents
 from store.helpers import CLUSTER, copy, flush, get, put
 
+from sheepctl.__main__ import main
 from sheepfs.core.errors import CorruptError, SheepError, UsageError, WrongClusterError
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, data_object, format_oid, make_layer
 from storaged.offline.offline_directory import OfflineDirectory
@@ -340,6 +341,15 @@ def test_what_only_the_intent_log_has_is_rescued(logged: Path) -> None:
         found = salvage(logged, oid=oid)
         assert found.content()[: 4 * BLOCK_SIZE] == intents.blocks(letters)
         assert not any((found.lost, found.unverified, found.outdated, found.problems))
+
+
+def test_inspect_shows_what_only_the_intent_log_has(logged: Path, tmp_path: Path) -> None:
+    assert main(["inspect", str(logged), "--verify"]) == 0
+    out = tmp_path / "object"
+    assert main(["inspect", str(logged), "--dump", format_oid(intents.B), "--out", str(out)]) == 0
+    assert out.read_bytes().startswith(intents.blocks("aef0"))
+    (logged / "intent.log").unlink()
+    assert main(["inspect", str(logged)]) == 1
 
 
 @pytest.mark.parametrize("how", ["lost", "cut short", "unreadable"])

@@ -21,7 +21,7 @@ from sheepfs.core.geometry import (
     map_object,
 )
 from storaged.store import index, intent_log
-from storaged.store.entry import sibling
+from storaged.store.entry import CORRUPT, sibling
 from store.helpers import bad_blocks, commit, flush, get, level, open_store, trust
 
 _SIZE = 40_960
@@ -339,8 +339,10 @@ class StoreMachine(RuleBasedStateMachine):
                 if (model.overlay or model.logged) and model.content is not None:
                     # What was written and not flushed, its header may not know of.
                     content = get(self.store, oid, 0, _SIZE)
+                    # An object that was made anew, and not flushed, gets its logged blocks back.
+                    flushed = model.durable[:1] if model.logged and model.durable else ()
                     for at in range(0, _SIZE, 4096):
-                        allowed = {old[at : at + 4096] for old in model.history}
+                        allowed = {old[at : at + 4096] for old in (*model.history, *flushed)}
                         assert content[at : at + 4096] in allowed
                     model.content = bytearray(content)
                 self._durable(model)
@@ -371,8 +373,7 @@ class StoreMachine(RuleBasedStateMachine):
                 )
                 continue
             if not model.changed and not model.deleted and model.durable is not None:
-                trust(self.store, oid)  # Marked, but flushed: all of it must be there.
-                assert get(self.store, oid, 0, _SIZE) == model.durable[0]
+                self._check_flushed(oid, model)
             lenient = model.made or model.deleted or model.durable is None
             try:
                 self.store.accept_unverified(oid, 1)
@@ -394,6 +395,19 @@ class StoreMachine(RuleBasedStateMachine):
                 overlay=overlay,
                 history=[content],
             )
+
+    def _check_flushed(self, oid: int, model: _Model) -> None:
+        """Marked, but flushed: all of it must be there."""
+        trust(self.store, oid)
+        try:
+            content = get(self.store, oid, 0, _SIZE)
+        except CorruptError:
+            # A flush to the log does not sync a table that was written before: it may be torn.
+            assert model.logged
+            assert self.store.get(oid).state == CORRUPT
+            self.store.accept_unverified(oid, 1)
+            content = get(self.store, oid, 0, _SIZE)
+        assert content == model.durable[0]
 
     def _reopen(self) -> None:
         self.jobs = []
