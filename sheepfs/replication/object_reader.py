@@ -28,7 +28,7 @@ from sheepfs.core.errors import (
     SheepError,
     StaleEpochError,
 )
-from sheepfs.core.geometry import BLOCK_SIZE, describe_oid
+from sheepfs.core.geometry import BLOCK_SIZE, describe_oid, index_of
 from sheepfs.core.wire import FLAG_READER, Buffer, Header, Op, prepare
 from sheepfs.net.link import Link, ignore_answer, next_request
 from sheepfs.net.router import Router
@@ -85,12 +85,13 @@ class ObjectReader:
 
         One on this host, if possible. Always the same one, so that one disk reads ahead and one
         page cache keeps the data, not those of all members. Clones of an image take different ones.
+        An overlay takes that of its base, whose blocks that member has cached.
         """
         links = self._router.links
         sync = sorted(self._router.map.pools[pool][pg].sync)
         linked = [links[node] for node in sync if node in links]
         nearest = [link for link in linked if link.directory] or linked
-        return nearest[(oid + self.vdi) % len(nearest)] if nearest else None
+        return nearest[(index_of(oid) + self.vdi) % len(nearest)] if nearest else None
 
     def read_here(self, oid: int, offset: int, length: int) -> Buffer | None:
         """Return bytes that a member on this host has in memory; None: `read` is needed."""

@@ -379,3 +379,12 @@ async def test_the_files_of_an_older_daemon_are_left_alone(tmp_path):
         for _ in range(50):
             await mount.read(OBJECT_SIZE, BLOCK_SIZE)
         assert (len(asked), tables) == (50, [])
+
+
+async def test_after_a_snapshot_the_member_with_the_cached_blocks_is_still_asked(tmp_path):
+    async with read_here(tmp_path) as (_, mount, asked):
+        for _ in range(4):
+            await overlay(mount, b"b")
+            await mount.read(0, BLOCK_SIZE)
+        assert len(asked) == 4
+        assert len(set(asked)) == 1
