@@ -310,6 +310,9 @@ class FlushTracker:
             if file.overlay.pending is pending or entry in self._files.all_pinned():
                 entry.changed = True
                 again.append(entry)
+        if late := {entry.oid for entry in again}:
+            # Until a base's entries are revoked, a replay could change what its heirs inherit.
+            again += [e for e, _ in job.objects if e.oid not in late and late.intersection(e.bases)]
         unfinished = set(again)
         synced = [entry.oid for entry, _ in job.objects if entry not in unfinished]
         self._log.revoke([*synced, *job.gone], job.logged)
@@ -318,7 +321,7 @@ class FlushTracker:
         with self._marks.lock:
             for entry, change in job.objects:
                 unchanged = not entry.changed and self._changes.get(entry.oid) == change
-                if unchanged and entry not in pinned:
+                if unchanged and entry not in pinned and entry not in unfinished:
                     file = entry.file
                     if file is None or file.overlay is None or not file.overlay.pending:
                         self._remove(entry)

@@ -446,6 +446,23 @@ def test_an_overlay_gets_its_logged_blocks_and_inherits_the_others():
     assert (store.get(HEIR).blocks, store.dependents(A)) == (1, [HEIR])
 
 
+def test_an_heir_is_not_flushed_before_the_entries_of_its_base_are_revoked():
+    disk = FaultyDisk()
+    store = prepared(disk)
+    youngest = data_object(OTHER, 0)
+    copy(store, A, HEIR)
+    flush(store)
+    logged(store, HEIR, 0, "b")
+    put(store, HEIR, 0, blocks("c"))
+    copy(store, HEIR, youngest)
+    put(store, HEIR, BLOCK_SIZE, blocks("d"))  # The base now needs two syncs.
+    job = store.begin_flush(OTHER)
+    job.run()
+    assert store.end_flush(job) is not None
+    commit(store, OTHER)
+    assert content(after_power_cut(disk), youngest) == blocks("caaa")
+
+
 # -- shortages and failures ---------------------------------------------------------------------
 
 
