@@ -237,11 +237,20 @@ class Durability:
         Raises DiskError, for good: the node must leave (I5).
         """
         await trio.lowlevel.checkpoint_if_cancelled()
-        tell, told = trio.open_memory_channel[SheepError | None](1)
-        self._begin(layers, tell.send_nowait)
-        with trio.CancelScope(shield=True):
-            if error := await told.receive():
-                raise error
+        try:
+            with trio.CancelScope(shield=True):
+                job = self._store.begin_flush(*layers)
+                while job is not None:
+                    await self._disk.write(job.run)
+                    job = self._store.end_flush(job)
+        except SheepError as error:
+            self._disk.failed(error)
+            raise
+        self._consider_trim()
+
+    def _consider_trim(self) -> None:
+        if self._store.needs_trim:
+            self._trim_wanted.set()
 
     def _begin(self, layers: Iterable[int], done: Done) -> None:
         self._step(partial(self._store.begin_flush, *layers), done, None)
@@ -260,8 +269,8 @@ class Durability:
             return
         if error is not None:
             self._disk.failed(error)
-        elif self._store.needs_trim:
-            self._trim_wanted.set()
+        else:
+            self._consider_trim()
         done(error)
 
     async def _trim(self) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 from threading import Event, get_ident
+from unittest.mock import Mock
 
 import trio
 import trio.testing
@@ -44,6 +45,7 @@ async def test_nobody_waits_for_what_is_read_before_the_first_write_to_an_object
         await wait_until(lambda: router.map.epoch == cluster.map.epoch and router.link(1))
         disk = node.store.directory.disk
         pread, readers = disk.pread, set()
+        disk.pread_nowait = Mock(side_effect=BlockingIOError)  # The table is not cached.
 
         def noted(fd: int, length: int, offset: int, /) -> bytes:
             readers.add(get_ident())

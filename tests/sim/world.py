@@ -58,10 +58,6 @@ KNOBS: dict[tuple[ModuleType, str], Sequence[float]] = {
     (dirtylog, "MAX_MARKS"): (2, 16, 4096),
     (files, "_MAX_OPEN"): (16, 8192),
     (flush, "_SYNC_ALL"): (0, 16),
-    (intent_log, "MIN_BLOCKS"): (16, 64),
-    (intent_log, "MAX_BLOCKS"): (16, 256),
-    (unlogged, "LAYER_BLOCKS"): (4, 512),
-    (checkpoints, "LONGEST_S"): (0.2, 5.0, 60.0),
     (flusher, "FLUSH_EVERY_S"): (0.5, 5.0),
     (recovery, "PARALLEL_GROUPS"): (1, 4),
     (turns, "TURN_S"): (-1.0, 0.002),
@@ -72,6 +68,12 @@ KNOBS: dict[tuple[ModuleType, str], Sequence[float]] = {
     (attachments, "LEASE_TTL_S"): (5, 10, 30),
 }
 """What each seed draws, besides latencies and the number of placement groups."""
+LOG_KNOBS: dict[tuple[ModuleType, str], Sequence[float]] = {
+    (intent_log, "MIN_BLOCKS"): (16, 64),
+    (intent_log, "MAX_BLOCKS"): (16, 256),
+    (unlogged, "LAYER_BLOCKS"): (4, 512),
+    (checkpoints, "LONGEST_S"): (0.2, 5.0, 60.0),
+}
 _DIGESTS = struct.Struct(f"<{BLOCKS_PER_OBJECT}Q")
 
 
@@ -272,6 +274,8 @@ class World:
         self.out_after_s = rng.choice((5.0, 60.0, 600.0))
         self.parallel = rng.choice((1, 4))
         self.knobs = {knob: rng.choice(values) for knob, values in KNOBS.items()}
+        log_rng = random.Random(f"log {seed}")
+        self.knobs |= {knob: log_rng.choice(values) for knob, values in LOG_KNOBS.items()}
         scrub_rng = random.Random(f"scrub {seed}")
         self.scrub_every_s = scrub_rng.choice((0.0, 5.0, 15.0))
         """How often scrubbing looks at everything; 0: by its default, so never."""
