@@ -31,8 +31,6 @@ async def logged(world, cluster):
         await volume.attach()
         while not all(map(has_entries, world.nodes)):
             await commit(volume, b"b")
-        # Slow disks: what is done in the wrong order is not done yet when the power goes.
-        world.threads.delay_s = {node.name: 0.05 for node in world.nodes}
         yield volume
     finally:
         with suppress(SheepError):
@@ -48,7 +46,12 @@ async def commit(volume, letter):
 def test_a_commit_survives_a_power_cut_of_all_nodes_at_its_answer(nodes):
     async def story(world, cluster):
         async with logged(world, cluster) as volume:
-            await commit(volume, b"c")
+            await write(volume, 0, b"c" * SIZE)
+            async with trio.open_nursery() as nursery:
+                with world.threads.hanging(*(node.name for node in world.nodes)):
+                    nursery.start_soon(completion, volume.flush)
+                    await trio.sleep(2)
+                    assert nursery.child_tasks, "answered before any disk has done anything"
             await cut_power(world)
             assert await read_bytes(volume, 0, SIZE) == b"c" * SIZE
 
@@ -71,8 +74,16 @@ def test_a_commit_survives_a_power_cut_as_soon_as_a_checkpoint_has_freed_the_log
     async def story(world, cluster):
         async with logged(world, cluster) as volume:
             (node,) = world.nodes
-            while has_entries(node):
-                await trio.sleep(0.02)
+            is_free, sync = trio.Event(), node.disk.fdatasync
+
+            def watched(fd):
+                sync(fd)
+                if not has_entries(node):
+                    is_free.set()
+
+            node.disk.fdatasync = watched
+            await is_free.wait()
+            del node.disk.fdatasync
             await cut_power(world)
             assert await read_bytes(volume, 0, SIZE) == b"b" * SIZE
 
@@ -92,7 +103,7 @@ def test_a_flush_fails_when_no_log_can_be_synced():
 
 TOLD = {
     "answer_before_the_append": partial(
-        test_a_commit_survives_a_power_cut_of_all_nodes_at_its_answer, 1
+        test_a_commit_survives_a_power_cut_of_all_nodes_at_its_answer, 3
     ),
     "replay_over_newer_data": (
         test_a_replay_does_not_undo_a_later_flush_that_was_too_large_for_the_log
