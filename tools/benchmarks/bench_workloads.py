@@ -59,6 +59,7 @@ def run_once(workload: Workload, testbed: Testbed, runtime_s: float) -> Run:
     with ExitStack() as held:
         for path in paths:
             held.enter_context(in_use(path))
+            workload.warm_up(path)
         os.sync()
         if workload.is_cold:
             testbed.evict()

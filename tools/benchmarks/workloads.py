@@ -109,17 +109,27 @@ def _evict(path: Path) -> None:
 
 
 def _write_each_object(path: Path) -> Path:
-    objects = path.stat().st_size // OBJECT_SIZE
-    subprocess.run(
-        [
-            *("fio", "--name=layout", f"--filename={path}", "--ioengine=libaio", "--direct=1"),
-            *(f"--rw=write:{OBJECT_SIZE - BLOCK_SIZE}", f"--bs={BLOCK_SIZE}", "--iodepth=32"),
-            *(f"--io_size={objects * BLOCK_SIZE}", "--end_fsync=1"),
-        ],
-        check=True,
-        stdout=subprocess.DEVNULL,
-    )
+    _at_each_object(path, "write", "--end_fsync=1")
     return path
+
+
+def _read_each_object(path: Path) -> None:
+    _at_each_object(path, "read")
+
+
+def _at_each_object(path: Path, how: str, *options: str) -> None:
+    size = path.stat().st_size // OBJECT_SIZE * BLOCK_SIZE
+    step = f"--rw={how}:{OBJECT_SIZE - BLOCK_SIZE}"
+    _fio(path, step, f"--bs={BLOCK_SIZE}", "--iodepth=32", f"--io_size={size}", *options)
+
+
+def _read_whole(path: Path) -> None:
+    _fio(path, "--rw=read", "--bs=1M", "--iodepth=4")
+
+
+def _fio(path: Path, *options: str) -> None:
+    line = ["fio", "--name=prepare", f"--filename={path}", "--ioengine=libaio", "--direct=1"]
+    subprocess.run([*line, *options], check=True, stdout=subprocess.DEVNULL)
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,6 +141,7 @@ class Workload:
         disks: returns its disks, ready for a run; fio runs one job on each.
         options: fio's, separated by blanks.
         is_cold: the nodes' files are not cached when it begins.
+        warm_up: reads what is meant to be cached: some machines drop idle pages within seconds.
     """
 
     name: str
@@ -138,6 +149,7 @@ class Workload:
     disks: Callable[[Testbed], Path | list[Path]]
     options: str
     is_cold: bool = False
+    warm_up: Callable[[Path], None] = lambda path: None
 
 
 _AGAIN = "--time_based --norandommap"
@@ -149,8 +161,20 @@ _EACH_ONCE = "--rw=randread --iodepth=32"
 
 WORKLOADS = (
     Workload("spread-writes", "spread writes, depth 32", Testbed.spread, f"{_WRITES} {_ONE_BLOCK}"),
-    Workload("spread-reads", "spread reads, depth 32", Testbed.spread, f"{_READS} {_ONE_BLOCK}"),
-    Workload("snapshot-reads", "reads after a snapshot, depth 32", Testbed.overlaid, _READS),
+    Workload(
+        "spread-reads",
+        "spread reads, depth 32",
+        Testbed.spread,
+        f"{_READS} {_ONE_BLOCK}",
+        warm_up=_read_each_object,
+    ),
+    Workload(
+        "snapshot-reads",
+        "reads after a snapshot, depth 32",
+        Testbed.overlaid,
+        _READS,
+        warm_up=_read_whole,
+    ),
     Workload("snapshot-commits", "commits after a snapshot", Testbed.snapshotted, _COMMITS),
     Workload(
         "first-writes",
@@ -177,5 +201,6 @@ WORKLOADS = (
         "70/30, depth 16",
         lambda testbed: testbed.full("warm"),
         f"--rw=randrw --rwmixread=70 --iodepth=16 {_AGAIN}",
+        warm_up=_read_whole,
     ),
 )
