@@ -10,7 +10,8 @@ Always holds:
   usual (cached_file.py), and files are opened, examined and closed in threads.
 - Files are open only as long as their node can be reached, so a disk can be removed from this host
   without regard to mounts.
-- An object's table is forgotten whenever its replicas may differ, and at detach.
+- An object's table is forgotten whenever its replicas may differ, and at detach. Also when its
+  group changes: a node that returns after a total outage may bring newer data.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ import logging
 import resource
 import struct
 import threading
+from collections import defaultdict
 from collections.abc import Sequence
 from concurrent.futures import Future
 from contextlib import suppress
@@ -40,6 +42,7 @@ from sheepfs.replication.local_copy import LocalCopy
 from sheepfs.tasks import sleep_about
 
 if TYPE_CHECKING:
+    from sheepfs.core.clustermap import ClusterMap, PlacementGroup
     from sheepfs.net.link import Link
     from sheepfs.replication.object_writes import ObjectState
     from sheepfs.replication.replicator import Replicator
@@ -72,8 +75,8 @@ class Members(Protocol):
     def source(self, oid: int, pool: int, pg: int) -> Link | None:
         """Return the link to the member that an object is read from first."""
 
-    async def sums(self, oid: int) -> bytes:
-        """Return the object's table of checksums."""
+    async def sums(self, oid: int, first: int = 0) -> bytes:
+        """Return the object's table of checksums, from node `first` if that can give it."""
 
     async def layout(self, oid: int, link: Link) -> bytes:
         """Return in which files one member keeps the object's blocks."""
@@ -99,8 +102,12 @@ class LocalCopies:
         """Open files, and one for each object that is being opened."""
         self._open: dict[int, tuple[ObjectState, LocalCopy, Link]] = {}
         self._is_over = False
-        self._opening = trio.CapacityLimiter(1)
-        """A separate limiter: a disk that hangs must not take the threads that others need."""
+        self._opening: dict[int, trio.CapacityLimiter] = defaultdict(
+            lambda: trio.CapacityLimiter(1)
+        )
+        """A limiter for each node: a disk that hangs must not take the threads that others need."""
+        self._looking = trio.CapacityLimiter(1)
+        self._router.on_map.append(self._map_changed)
         self._router.on_lost.append(self._close_all_of)
         _in_use.add(self)
         soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -142,6 +149,10 @@ class LocalCopies:
         oids = [oid for oid, (_, _, link) in self._open.items() if lost in (None, link)]
         _close(self._forget(oids))
 
+    def _map_changed(self, old: ClusterMap, new: ClusterMap) -> None:
+        states = (state for state, _, _ in self._open.values())
+        _close(self._forget([s.oid for s in states if _group(old, s) != _group(new, s)]))
+
     async def _begin(self, oid: int) -> None:
         try:
             link = self._objects.source(oid, *self._router.map.place(oid))
@@ -156,26 +167,29 @@ class LocalCopies:
             largest._drop(next(iter(largest._open)))
 
     async def _begin_at(self, link: Link, state: ObjectState) -> None:
-        oid = state.oid
+        oid, group = state.oid, _group(self._router.map, state)
         copy = state.local = LocalCopy()
         # The fetched table may or may not include the writes in flight.
         for write in (*state.writes, *state.queue):
             copy.change(write)
         try:
-            sums = await self._objects.sums(oid)
+            sums = await self._objects.sums(oid, link.node)
+            if len(sums) != 8 * BLOCKS_PER_OBJECT:
+                raise ProtocolError("not a table")
             sources, bases = _decode_layout(oid, await self._objects.layout(oid, link))
             paths = {
                 number: f"{link.directory}/{object_path(each, *state.group)}"
                 for number, each in {0: oid, **bases}.items()
             }
-            files = await _open(paths, self._opening)
+            files = await _open(paths, self._opening[link.node])
         except (SheepError, OSError) as error:
             log.debug("%s is not read from %s: %s", describe_oid(oid), link.directory, error)
             if state.local is copy:
                 state.local = None
             return
         self._reads.pop(oid, None)
-        if state.local is copy and (self._is_over or link.lost):
+        has_changed = _group(self._router.map, state) != group
+        if state.local is copy and (self._is_over or link.lost or has_changed):
             state.local = None
         if state.local is not copy:
             _close(list(files.values()))
@@ -191,8 +205,11 @@ class LocalCopies:
         """Close files that are of no use any more or were removed, until cancelled."""
         while True:
             await sleep_about(LOOK_EVERY_S)
+            known = self._holder.objects
             unused = [
-                oid for oid, (state, copy, _) in self._open.items() if state.local is not copy
+                oid
+                for oid, (state, copy, _) in self._open.items()
+                if state.local is not copy or known.get(oid) is not state
             ]
             _close(self._forget(unused))
             if self._open:
@@ -203,7 +220,7 @@ class LocalCopies:
         removed = await trio.to_thread.run_sync(
             lambda: [(oid, copy) for oid, copy, files in copies if _is_any_removed(files)],
             abandon_on_cancel=True,
-            limiter=self._opening,
+            limiter=self._looking,
         )
         _close(self._forget([oid for oid, copy in removed if copy.file]))
 
@@ -211,6 +228,7 @@ class LocalCopies:
         """Close all."""
         self._is_over = True
         _in_use.discard(self)
+        self._router.on_map.remove(self._map_changed)
         self._router.on_lost.remove(self._close_all_of)
         self._close_all_of(None)
 
@@ -221,6 +239,11 @@ _in_use: WeakSet[LocalCopies] = WeakSet()
 
 def _open_files() -> int:
     return sum(copies._files for copies in _in_use)
+
+
+def _group(cluster_map: ClusterMap, state: ObjectState) -> PlacementGroup:
+    pool, pg = state.group
+    return cluster_map.pools[pool][pg]
 
 
 def _is_any_removed(files: list[CachedFile]) -> bool:

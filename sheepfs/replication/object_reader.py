@@ -184,9 +184,13 @@ class ObjectReader:
         stored = await self._ask(oid, Op.EXTENTS, 0, 0)
         return (int.from_bytes(stored, "little") | cached).to_bytes(len(stored), "little")
 
-    async def sums(self, oid: int) -> bytes:
-        """Return the 8 KiB table of the object's block checksums; 0 for a block of zeros."""
-        return await self._ask(oid, Op.SUMS, 0, 0)
+    async def sums(self, oid: int, first: int = 0) -> bytes:
+        """Return the 8 KiB table of the object's block checksums; 0 for a block of zeros.
+
+        Args:
+            first: the member to ask before the others.
+        """
+        return await self._ask(oid, Op.SUMS, 0, 0, first)
 
     async def layout(self, oid: int, link: Link) -> bytes:
         """Return in which files one member keeps the object's blocks. Raises as `Link.call`."""

@@ -143,7 +143,8 @@ async def test_a_disk_that_hangs_takes_no_thread_that_others_need(
             for index in range(5):
                 await mount.write(index * OBJECT_SIZE, b"a" * BLOCK_SIZE)
                 await mount.read(index * OBJECT_SIZE, BLOCK_SIZE)
-            await wait_until(lambda: mount.held.local_copies._opening.borrowed_tokens == 1)
+            opening = mount.held.local_copies._opening.values()
+            await wait_until(lambda: [each.borrowed_tokens for each in opening] == [1, 1, 1])
             await wait_until(lambda: limit.borrowed_tokens == 0)
         finally:
             gets_on.set()
@@ -388,3 +389,105 @@ async def test_after_a_snapshot_the_member_with_the_cached_blocks_is_still_asked
             await mount.read(0, BLOCK_SIZE)
         assert len(asked) == 4
         assert len(set(asked)) == 1
+
+
+def write_behind_the_holder(cluster, nodes, block):
+    """Fill a block of object 0 on some members, as peering does with a newer copy."""
+    for number in nodes:
+        store = cluster.nodes[number].replica.store
+        store.write(OID, block * BLOCK_SIZE, b"n" * BLOCK_SIZE, store.get(OID).version + 1)
+
+
+async def test_a_table_does_not_outlive_the_members_that_it_came_from(tmp_path):
+    """A node that returns after a total outage may bring data where the table has a hole."""
+    async with read_here(tmp_path) as (cluster, mount, _):
+        await mount.write(20 * BLOCK_SIZE, b"z")  # So that the disk has holes.
+        write_behind_the_holder(cluster, cluster.nodes, 9)
+        cluster.publish([1, 2, 3])
+        mount.router.take_map(cluster.map)
+        assert await mount.read(9 * BLOCK_SIZE, 2) == b"nn"
+
+
+async def test_a_table_that_arrives_after_its_group_has_changed_is_not_used(tmp_path, monkeypatch):
+    gets_on = threading.Event()
+    opening = []
+
+    def open_late(path):
+        opening.append(path)
+        gets_on.wait(60)
+        return CachedFile(path)
+
+    async with read_here(tmp_path) as (cluster, mount, _):
+        monkeypatch.setattr(local_copies, "CachedFile", open_late)
+        await mount.write(20 * BLOCK_SIZE, b"z")  # So that the disk has holes.
+        copies = mount.held.local_copies
+        copies._drop(OID)
+        for _ in range(local_copies.READS_BEFORE):
+            await mount.read(0, BLOCK_SIZE)
+        await wait_until(lambda: opening)
+        write_behind_the_holder(cluster, cluster.nodes, 9)
+        cluster.publish([1, 2, 3])
+        mount.router.take_map(cluster.map)
+        gets_on.set()
+        await wait_until(lambda: OID not in copies._reads)
+        assert await mount.read(9 * BLOCK_SIZE, 2) == b"nn"
+
+
+@pytest.mark.parametrize("near", [1, 2, 3])
+async def test_the_table_is_that_of_the_member_that_is_read(tmp_path, near):
+    """Else a block would turn into zeros if another member had lost it unnoticed."""
+    async with read_here(tmp_path) as (cluster, mount, _):
+        await mount.write(20 * BLOCK_SIZE, b"z")  # So that the disk has holes.
+        write_behind_the_holder(cluster, [near], 9)
+        for node in {1, 2, 3} - {near}:
+            mount.router.links[node].directory = ""
+        mount.held.local_copies._drop(OID)
+        await opened(mount)
+        assert await mount.read(9 * BLOCK_SIZE, 2) == b"nn"
+
+
+async def test_a_table_of_the_wrong_size_is_not_used(tmp_path):
+    async with read_here(tmp_path) as (cluster, mount, _):
+        for node in cluster.nodes.values():
+            node.server.handlers[Op.SUMS] = lambda client, header, _: client.reply(header, b"odd")
+        tables, copies = counted(cluster, Op.SUMS), mount.held.local_copies
+        copies._drop(OID)
+        for _ in range(local_copies.READS_BEFORE):
+            await mount.read(0, BLOCK_SIZE)
+        await wait_until(lambda: tables and not copies._files)
+        assert await mount.read(0, 2) == b"aa"
+
+
+async def test_the_files_of_an_object_that_the_holder_forgot_are_closed(tmp_path, monkeypatch):
+    monkeypatch.setattr(local_copies, "LOOK_EVERY_S", 0.01)
+    async with read_here(tmp_path) as (_, mount, _):
+        copy = mount.held.replicator.objects.pop(OID).local
+        await wait_until(lambda: not copy.files())
+
+
+async def test_a_disk_that_hangs_does_not_hold_up_the_other_disks(tmp_path, monkeypatch):
+    monkeypatch.setattr(local_copies, "LOOK_EVERY_S", 0.01)
+    gets_on = threading.Event()
+    hung = []
+
+    def hang_once(path):
+        if not hung:
+            hung.append(path)
+            gets_on.wait(60)
+        return CachedFile(path)
+
+    async with read_here(tmp_path) as (cluster, mount, _):
+        monkeypatch.setattr(local_copies, "CachedFile", hang_once)
+        try:
+            for index in (1, 2):  # Each is read from another member.
+                await mount.write(index * OBJECT_SIZE, b"a" * BLOCK_SIZE)
+            await mount.flush()
+            for _ in range(local_copies.READS_BEFORE):
+                await mount.read(OBJECT_SIZE, BLOCK_SIZE)
+            await wait_until(lambda: hung)
+            await opened(mount, 2)
+            for path in files(cluster):
+                path.unlink()
+            await wait_until(lambda: mount.held.replicator.state(OID).local is None)
+        finally:
+            gets_on.set()
