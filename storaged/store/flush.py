@@ -282,6 +282,9 @@ class FlushTracker:
         if any_file is not None:
             job.needs_syncfs = True
             files.append(any_file)
+        elif "quarantine" in directories:
+            # What was moved there may have been let go, and is not tracked any more.
+            job.needs_syncfs = trusts_syncfs(self._disk)
         return job
 
     def _header_written(self, entry: StoredObject) -> None:

@@ -33,6 +33,7 @@ from storaged.store.directory import DataDirectory
 from storaged.store.disk import disk_error
 from storaged.store.doubts import Doubter
 from storaged.store.entry import OK, ObjectInfo, StoredObject
+from storaged.store.patch import Patch
 from storaged.store.patcher import Patcher
 from storaged.store.sharing import Sharing
 from storaged.store.startup import quarantined
@@ -104,7 +105,7 @@ class ObjectStore:
         self.begin_patch = patcher.begin_patch
         self.end_patch = patcher.end_patch
         self.leave_patch = patcher.leave_patch
-        self.accept_unverified = patcher.accept_unverified
+        self._accept_unverified = patcher.accept_unverified
         doubter = Doubter(directory)
         self.doubts = doubter.doubts
         self.vouch = doubter.vouch
@@ -182,6 +183,18 @@ class ObjectStore:
         entry = self._catalog.get(oid)
         if entry is not None and entry.state == OK and entry.file is not None:
             self._tracker.changing(entry)
+
+    def accept_unverified(self, oid: int, lineage: int, better: Patch | None = None) -> None:
+        """See `Patcher.accept_unverified`. Blocks."""
+        entry = self.get(oid)
+        if entry is None:
+            raise self._catalog.refusal(oid)
+        # If another thread closed its file, the sync would be skipped, and the log revoked.
+        self._files.pin(entry)
+        try:
+            self._accept_unverified(oid, lineage, better)
+        finally:
+            self._files.unpin(entry)
 
     def quarantine(self, oid: int) -> None:
         """Move an object to quarantine, if it exists; durable after a full flush.

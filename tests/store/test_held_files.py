@@ -71,6 +71,36 @@ def test_one_that_goes_to_quarantine_is_synced():
     assert 0 in disk.stored_blocks(f"quarantine/{name}")
 
 
+def test_the_failed_write_back_of_one_in_quarantine_is_noticed():
+    disk = FaultyDisk()
+    store = written(disk, OIDS[:1])
+    flush(store, OTHER)
+    store.quarantine(OIDS[0])
+    disk.faults["syncfs"] = errno.EIO
+    with pytest.raises(DiskError):
+        flush(store)
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_one_that_is_accepted_is_synced_before_its_entries_are_revoked(monkeypatch, seed):
+    disk = FaultyDisk()
+    store = written(disk, OIDS[:1])
+    assert commit(store, LAYER)
+    usual = store._reader.disk_table
+
+    def beside_readers(*arguments):
+        for oid in FLOOD:
+            get(store, oid, 0, 1)
+        return usual(*arguments)
+
+    monkeypatch.setattr(store._reader, "disk_table", beside_readers)
+    store.accept_unverified(OIDS[0], 1)
+    disk.power_cut(random.Random(seed))
+    store = open_store(disk)
+    store.accept_unverified(OIDS[0], 2)
+    assert get(store, OIDS[0], 0, 4096) == b"n" * 4096
+
+
 def test_overlays_stay_open_and_call_for_a_checkpoint():
     store = open_store(FaultyDisk(), max_open=8)
     for oid in OIDS:
