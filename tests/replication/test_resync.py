@@ -90,3 +90,16 @@ async def test_a_fence_ends_a_write_that_waits_for_versions(tmp_path):
         with trio.fail_after(10):
             await replicator.settle_all()
         assert (done, copies(cluster, oid)) == ([errno.EIO], before)
+
+
+async def test_a_write_asks_again_when_the_link_to_a_silent_node_is_replaced(tmp_path, tasks):
+    async with forgotten(tmp_path) as (cluster, mount, oid):
+        done = []
+        with held_up(cluster, Op.STAT):
+            mount.volume.write(0, B, done.append)
+            assert mount.held.replicator._resyncer.oldest.oid == oid
+            mount.router.link(1).give_up()
+            await wait_until(lambda: tasks)
+        await wait_until(lambda: done)
+        assert (done, tasks) == ([0], [oid])
+        assert copies(cluster, oid) == {mount.held.replicator.last_version}
