@@ -50,6 +50,8 @@ class FlushJob:
     in_background: bool = False
     needs_syncfs: bool = False
     """Some files were closed without a sync (held_files.py)."""
+    let_go: int = 0
+    """`HeldFiles.count` when it began."""
     logged: int = 0
     """The log's entries below this number describe changes that the flush covers."""
     gone: Collection[int] = ()
@@ -280,7 +282,7 @@ class FlushTracker:
             any_file = self.held.for_syncfs(entries)
         job = FlushJob(self._disk, self._health, objects, files, directories, self._clock, pending)
         if any_file is not None:
-            job.needs_syncfs = True
+            job.needs_syncfs, job.let_go = True, self.held.count
             files.append(any_file)
         elif "quarantine" in directories:
             # What was moved there may have been let go, and is not tracked any more.
@@ -323,6 +325,8 @@ class FlushTracker:
         pinned = self._files.all_pinned()
         with self._marks.lock:
             for entry, change in job.objects:
+                if job.let_go:
+                    self.held.synced(entry, job.let_go)
                 unchanged = not entry.changed and self._changes.get(entry.oid) == change
                 if unchanged and entry not in pinned and entry not in unfinished:
                     file = entry.file

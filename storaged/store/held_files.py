@@ -29,7 +29,9 @@ class HeldFiles:
         self._held: OrderedDict[StoredObject, None] = OrderedDict()
         self._stuck: set[StoredObject] = set()
         """Those that cannot be let go."""
-        self._let_go: set[StoredObject] = set()
+        self._let_go: dict[StoredObject, int] = {}
+        """Those that need `syncfs` -> `count` when they were let go."""
+        self.count = 0
         self._any_file: OpenFile | None = None
 
     @property
@@ -46,7 +48,12 @@ class HeldFiles:
         """Record that an object is clean, or deleted."""
         self._held.pop(entry, None)
         self._stuck.discard(entry)
-        self._let_go.discard(entry)
+        self.synced(entry, self.count)
+
+    def synced(self, entry: StoredObject, count: int) -> None:
+        """Record the success of an object's flush that began when `count` had this value."""
+        if self._let_go.get(entry, count + 1) <= count:
+            del self._let_go[entry]
         if not self._let_go:
             self._any_file = None
 
@@ -58,7 +65,7 @@ class HeldFiles:
             if file is None:
                 continue
             if self._trusts_syncfs and not (file.overlay or entry.state or entry in pinned):
-                self._let_go.add(entry)
+                self._let_go[entry] = self.count = self.count + 1
                 self._any_file = file
                 return entry
             self._stuck.add(entry)
@@ -72,4 +79,4 @@ class HeldFiles:
 
     def for_syncfs(self, entries: Iterable[StoredObject]) -> OpenFile | None:
         """Return a file whose sync flushes the disk's cache, if these objects need `syncfs`."""
-        return None if self._let_go.isdisjoint(entries) else self._any_file
+        return None if self._let_go.keys().isdisjoint(entries) else self._any_file

@@ -1,10 +1,10 @@
 """The cache of open object files: opened on first use, with second-chance eviction.
 
 Always holds:
-- Any thread may open a file and close clean ones; only the event loop closes one with unflushed
-  data. A writer makes an object unclean before it reads `entry.file`.
-- A file with unflushed data is closed only after fdatasync: a descriptor opened later could
-  miss a write-back error that happened in between (I5).
+- Any thread may open a file and close clean ones; only the event loop decides that one with
+  unflushed data may close. A writer makes an object unclean before it reads `entry.file`.
+- A file with unflushed data is closed only after fdatasync, or if it was let go (held_files.py):
+  a descriptor opened later could miss a write-back error that happened in between (I5).
 - Headers are encoded and written under one lock, so a later write never has an older header.
 """
 

@@ -63,6 +63,18 @@ def test_their_failed_write_back_is_noticed_though_they_were_opened_again():
         flush(store, LAYER)
 
 
+def test_an_object_that_is_always_written_needs_syncfs_only_once():
+    disk = FaultyDisk()
+    store = written(disk, OIDS[:1])
+    flush(store, OTHER)
+    for needs_syncfs in (True, False):
+        job = store.begin_flush(LAYER)
+        assert job.needs_syncfs == needs_syncfs
+        put(store, OIDS[0], 0, b"again")
+        job.run()
+        assert store.end_flush(job) is None
+
+
 def test_one_that_goes_to_quarantine_is_synced():
     disk = FaultyDisk()
     store = written(disk, OIDS[:1])
