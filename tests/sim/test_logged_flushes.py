@@ -37,6 +37,11 @@ async def logged(world, cluster):
             await volume.close()
 
 
+async def letters(volume):
+    """Return the bytes that occur: pytest takes minutes to explain how long ones differ."""
+    return {bytes([byte]) for byte in set(await read_bytes(volume, 0, SIZE))}
+
+
 async def commit(volume, letter):
     await write(volume, 0, letter * SIZE)
     await completion(volume.flush)
@@ -53,7 +58,7 @@ def test_a_commit_survives_a_power_cut_of_all_nodes_at_its_answer(nodes):
                     await trio.sleep(2)
                     assert nursery.child_tasks, "answered before any disk has done anything"
             await cut_power(world)
-            assert await read_bytes(volume, 0, SIZE) == b"c" * SIZE
+            assert await letters(volume) == {b"c"}
 
     tell(story, nodes=nodes, as_it_is=True)
 
@@ -65,7 +70,7 @@ def test_a_replay_does_not_undo_a_later_flush_that_was_too_large_for_the_log():
                 await write(volume, offset, b"c" * MIB)
             await completion(volume.flush)
             await cut_power(world)
-            assert await read_bytes(volume, 0, SIZE) == b"c" * SIZE
+            assert await letters(volume) == {b"c"}
 
     tell(story, as_it_is=True)
 
@@ -85,7 +90,7 @@ def test_a_commit_survives_a_power_cut_as_soon_as_a_checkpoint_has_freed_the_log
             await is_free.wait()
             del node.disk.fdatasync
             await cut_power(world)
-            assert await read_bytes(volume, 0, SIZE) == b"b" * SIZE
+            assert await letters(volume) == {b"b"}
 
     tell(story, nodes=1, as_it_is=True)
 
