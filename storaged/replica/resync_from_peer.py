@@ -449,7 +449,8 @@ class Transfer:
             return  # PULL will get the same error, and it is handled there.
         layout = decode_layout(body)
         parents = [sibling(oid, layer) for layer in layout.layers]
-        equal = {parent for parent in parents if self._local.is_in_sync(parent)}
+        # A layout may name a layer that does not exist, and so has no group (lost_sources.py).
+        equal = {each for each in parents if store.get(each) and self._local.is_in_sync(each)}
         if not equal or store.get(oid) is not None:
             return
         copy = await disk.read(store.compose, oid, layout, equal)
