@@ -5,8 +5,6 @@ Always holds:
 - The memory held for a client (waiting requests, unread replies) is bounded: past `MAX_HELD_BYTES`,
   or less under memory pressure, its socket is not read until it takes its replies. Total memory and
   the number of clients are bounded too (`storaged.admission`).
-- A request is counted when it succeeds. Its latency runs from the arrival of its frame to its
-  reply; requests that arrived together all get the latency of the batch.
 - A client that sends anything but this protocol is disconnected, with one log line.
 """
 
@@ -14,15 +12,12 @@ from __future__ import annotations
 
 import json
 import logging
-import math
 import secrets
 import ssl
-import struct
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
-from time import perf_counter_ns
 from typing import TYPE_CHECKING, Any
 
 import trio
@@ -32,7 +27,6 @@ from sheepfs.core.errors import (
     MALFORMED,
     NoCertificateError,
     ProtocolError,
-    SheepError,
     Status,
     UsageError,
     WrongClusterError,
@@ -40,22 +34,20 @@ from sheepfs.core.errors import (
 from sheepfs.core.records import SecurityRecord
 from sheepfs.core.traffic import Traffic
 from sheepfs.core.wire import (
-    FLAG_BEHIND,
-    FLAG_EARLY,
-    FLAG_ROOM,
     MAX_FRAME,
     REPLY,
     Buffer,
     Header,
     Op,
-    decode_writes,
 )
 from sheepfs.identity.roles import MAY, REPLACED, REVOKED
-from sheepfs.net.connection import Connection
 from sheepfs.net.greeting import Greeting, check_greeting
 from sheepfs.net.transport import RECOGNIZED_BY, Listener, Transport, is_tls, read_first
 from sheepfs.tasks import plain_errors, sleep_about
 from storaged.admission import MAX_MEMORY_BYTES, Turns, connection_limits, surplus, too_large
+from storaged.client import Client as Client
+from storaged.client import Handler as Handler
+from storaged.client import dispatch
 from storaged.presence import Presence
 from storaged.refusals import Refusals, Refused
 
@@ -75,156 +67,6 @@ OLD_S = 86400.0
 """The program behind a connection this old may have renewed its certificate since."""
 COMPANY_S = 2.0
 """A client that sent a ping within this time counts as reachable."""
-MOST_HELD_ACKS = 16
-"""So many acknowledgements may wait for a flush; more would fill the VDI's share of the cache."""
-
-_READ, _WRITE, _FLUSH = int(Op.READ), int(Op.WRITE), int(Op.FLUSH)
-_WRITES, _ACKS = int(Op.WRITES), int(Op.ACKS)
-_KINDS = {_READ: "read", _WRITE: "write", _FLUSH: "flush"}
-_FAILURES = frozenset({Status.CORRUPT, Status.NO_SPACE, Status.IO_ERROR})
-
-Handler = Callable[["Client", Header, Buffer], None]
-
-
-class Client:
-    """One client's connection, as the handlers see it."""
-
-    def __init__(
-        self, transport: Transport, traffic: Traffic, has_room: Callable[[], bool]
-    ) -> None:
-        self.connection = connection = Connection(transport)
-        self.peer = transport.peer
-        """Its address (host:port)."""
-        self.host = self.peer.rpartition(":")[0]
-        self.since = trio.current_time()
-        self.greeting = trio.CancelScope()
-        """Lasts until it has greeted."""
-        self.is_local = transport.is_local
-        self.name = ""
-        """The same on all connections of one program."""
-        self.certificate: Peer | None = None
-        """Who it is; None: it has shown no certificate."""
-        self.handlers: dict[int, Handler] = {}
-        """Handlers of the operations that it may request."""
-        self.wants_maps = False
-        self.pinged = -math.inf
-        """When it last sent a ping, as mounts and daemons do each second."""
-        self.goes_on = False
-        """It said that it is closing this connection but keeps running."""
-        self.last_request = 0
-        self.unanswered_writes = 0
-        self.hold = connection.hold
-        self._traffic = traffic
-        self._has_room = has_room
-        self._acks: list[int] = []
-        self._acked = 0
-        self._acked_bytes = 0
-        self._is_awaited = False
-        """A program waits for one of `_acks`: it is not of a cached write."""
-        self.flush_follows = False
-        """A flush came behind `_acks`. They go out with its reply, which saves the mount a wakeup,
-        or at the end of the next batch."""
-        self._reads = 0
-        self._read_bytes = 0
-        self.cold_reads: list[Header] = []
-        """Reads of the current batch that need the disk; they are started together."""
-        self.start_cold_reads: Callable[[Client], None] = lambda client: None
-        connection.on_handled = self._handled
-
-    @property
-    def memory_bytes(self) -> int:
-        """Memory held for it, in buffers, replies and waiting requests."""
-        return self.connection.memory_bytes
-
-    @property
-    def received_ns(self) -> int:
-        """When the current request arrived (`perf_counter_ns`)."""
-        return self.connection.received_ns
-
-    @received_ns.setter
-    def received_ns(self, value: int) -> None:
-        self.connection.received_ns = value
-
-    def _took(self) -> int:
-        return perf_counter_ns() - self.connection.received_ns
-
-    def reply(
-        self, header: Header, payload: Buffer = b"", status: Status = Status.OK, **fields: int
-    ) -> None:
-        """Queue the reply to a request."""
-        op = header.op
-        if op == _WRITE:
-            self.unanswered_writes -= 1
-        if status:
-            # Replies to changes of one object must come in order.
-            self.send_acks()
-            if status in _FAILURES and op in _KINDS:
-                getattr(self._traffic, _KINDS[op]).errors += 1
-        if status or fields:
-            self.connection.send(op | REPLY, header.request, payload, status=status, **fields)
-            return
-        if op == _READ:
-            if self.connection.handling:
-                self._reads += 1
-                self._read_bytes += len(payload)
-            else:
-                self._traffic.read.add(self._took(), len(payload))
-        elif op == _FLUSH:
-            self._traffic.flush.add(self._took(), 0)
-            if self._acks:
-                self._acks.append(header.request)
-                self.send_acks()
-                return
-        self.connection.reply(op, header.request, payload)
-
-    def refuse(self, header: Header, error: SheepError, **fields: int) -> None:
-        """Queue an error as the reply."""
-        # The error may quote text from the request that cannot be encoded.
-        self.reply(header, str(error).encode(errors="replace"), error.status, **fields)
-
-    def acknowledge(self, header: Header) -> None:
-        """Reply OK to a change; changes that came together share one frame."""
-        size = 0
-        if header.op == _WRITE:
-            size = header.span
-            self.unanswered_writes -= 1
-        if self.connection.handling:
-            self._acks.append(header.request)
-            self._acked += 1
-            self._acked_bytes += size
-            self.flush_follows = False
-            if header.flags != FLAG_EARLY:
-                self._is_awaited = True
-        else:
-            self.send_acks()
-            self.connection.reply(header.op, header.request)
-            self._traffic.write.add(self._took(), size)
-
-    def send_acks(self) -> None:
-        """Send the acknowledgements collected so far."""
-        if self._acks:
-            payload = struct.pack(f"<{len(self._acks)}I", *self._acks)
-            self._acks.clear()
-            self._is_awaited = False
-            self.connection.reply(_ACKS, 0, payload, FLAG_ROOM if self._has_room() else 0)
-
-    def _handled(self) -> None:
-        """Finish a batch of requests: each of them is now done or waiting."""
-        if self.cold_reads:
-            self.start_cold_reads(self)
-        if not self.flush_follows or self._is_awaited or len(self._acks) > MOST_HELD_ACKS:
-            self.send_acks()
-        self.flush_follows = False
-        if self._acked:
-            self._traffic.write.add_many(self._acked, self._took(), self._acked_bytes)
-            self._acked = self._acked_bytes = 0
-        if self._reads:
-            self._traffic.read.add_many(self._reads, self._took(), self._read_bytes)
-            self._reads = self._read_bytes = 0
-
-    def reply_json(self, header: Header, content: Any) -> None:
-        """Queue a reply whose payload is JSON."""
-        self.reply(header, json.dumps(content, separators=(",", ":")).encode())
 
 
 class Server:
@@ -400,7 +242,7 @@ class Server:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._write, client)
             try:
-                await client.connection.receive(partial(self._dispatch, client))
+                await client.connection.receive(partial(dispatch, self._refuse, client))
             finally:
                 async with self._farewells:
                     await trio.lowlevel.checkpoint()
@@ -478,28 +320,6 @@ class Server:
         if security.authorities and certificate.authority not in security.authorities:
             return REPLACED
         return REVOKED if certificate.id in security.revoked else ""
-
-    def _dispatch(self, client: Client, header: Header, payload: memoryview) -> None:
-        if header.request <= client.last_request:
-            raise ProtocolError(f"request {header.request} after {client.last_request}: a replay?")
-        client.last_request = header.request
-        op = header.op
-        if op == _WRITE:
-            client.unanswered_writes += 1
-        elif op == _WRITES:
-            for write, data in decode_writes(header.span, payload):
-                self._dispatch(client, write, data)
-            return
-        elif op == _FLUSH:
-            client.flush_follows = bool(header.flags & FLAG_BEHIND)
-        handler = client.handlers.get(op)
-        if handler is None:
-            self._refuse(client, header)
-            return
-        try:
-            handler(client, header, payload)
-        except SheepError as error:
-            client.refuse(header, error)
 
     def _refuse(self, client: Client, header: Header) -> None:
         reason = f"operation {header.op} is unknown here"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from itertools import count
 from pathlib import Path
+from typing import Any
 
 import pytest
 import trio
@@ -16,20 +17,23 @@ from sheepfs import poller
 from sheepfs.core.wire import FLAG_BEHIND, REPLY, Header, Op
 from sheepfs.net import link
 from sheepfs.replication import sending
-from storaged.server import MOST_HELD_ACKS, Client, Server
+from storaged import client as clients
+from storaged import server
+from storaged.client import MOST_HELD_ACKS, Client
 
 
 @pytest.fixture
 def seen(monkeypatch: pytest.MonkeyPatch) -> list[Header]:
     """Return the list of all requests that nodes get. Nothing is sent because time has passed."""
     headers: list[Header] = []
-    dispatch = Server._dispatch
+    dispatch = clients.dispatch
 
-    def note(server: Server, client: Client, header: Header, payload: memoryview) -> None:
+    def note(refuse: Any, client: Client, header: Header, payload: memoryview) -> None:
         headers.append(header)
-        dispatch(server, client, header, payload)
+        dispatch(refuse, client, header, payload)
 
-    monkeypatch.setattr(Server, "_dispatch", note)
+    monkeypatch.setattr(server, "dispatch", note)
+    monkeypatch.setattr(clients, "dispatch", note)
     monkeypatch.setattr(sending, "GATHER_S", 3600)
     return headers
 
