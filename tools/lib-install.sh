@@ -78,10 +78,15 @@ want_runtime() {
     want fuse3 has_command fusermount3
 }
 
-want_build() {
+want_compiler() {
     want python3-dev has_python_headers
     want gcc has_command gcc
     want libc6-dev test -f /usr/include/stdio.h
+    want libxxhash-dev test -f /usr/include/xxhash.h
+}
+
+want_build() {
+    want_compiler
     want pkg-config has_command pkg-config
     want libfuse3-dev has_fuse_headers
     want ca-certificates test -s /etc/ssl/certs/ca-certificates.crt
@@ -137,8 +142,21 @@ venv_is_current() {
 }
 
 # install_venv WHAT: '' for what runs, 'ebs' for that and the API, 'dev' for all and the test tools.
-# A venv that has more serves, too.
 install_venv() {
+    install_python_packages "$1"
+    build_kernels
+}
+
+# Compile the kernels whose source has changed.
+build_kernels() {
+    want_compiler
+    install_missing
+    (cd "$repo_dir" && "$venv_dir/bin/python" -m sheepfs.kernels.build) ||
+        die "could not build the kernels: see the message above"
+}
+
+# A venv that has more serves, too.
+install_python_packages() {
     local extra=$1 target=$repo_dir
     venv_is_current "${extra:-run}" && return 0
     venv_is_current dev && return 0

@@ -1,0 +1,55 @@
+"""Commands of setuptools that put the compiled kernels into a wheel. pyproject.toml names them."""
+
+import sys
+from pathlib import Path
+
+from setuptools import Extension
+from setuptools.command.bdist_wheel import bdist_wheel
+from setuptools.command.build_ext import build_ext
+from setuptools.command.sdist import sdist
+
+# setuptools loads this file by its path, without the source tree on sys.path.
+sys.path.insert(0, str(Path(__file__).parents[2]))
+
+from sheepfs import kernels
+from sheepfs.kernels.build import BuildError, compile_kernel
+
+
+def extensions() -> list[Extension]:
+    """Return an extension for each C file: pyproject.toml could only list them one by one."""
+    return [
+        Extension(
+            f"sheepfs.kernels._{name}",
+            sources=[f"sheepfs/kernels/{name}.c"],
+            optional=True,
+            py_limited_api=True,
+        )
+        for name in kernels.names()
+    ]
+
+
+class Wheel(bdist_wheel):  # type: ignore[misc]
+    """Declare the extensions before the wheel's platform is chosen."""
+
+    def finalize_options(self) -> None:
+        self.distribution.ext_modules = extensions()
+        super().finalize_options()
+
+
+class SourceArchive(sdist):  # type: ignore[misc]
+    """Take this file along, since a wheel cannot be built without it."""
+
+    def make_release_tree(self, base_dir: str, files: list[str]) -> None:
+        super().make_release_tree(base_dir, [*files, "tools/packaging/kernel_commands.py"])
+
+
+class CompileKernels(build_ext):  # type: ignore[misc]
+    """Compile as a checkout does. Where that fails, the installation works with the twins."""
+
+    def build_extension(self, extension: Extension) -> None:
+        target = Path(self.get_ext_fullpath(extension.name))
+        target.unlink(missing_ok=True)
+        try:
+            compile_kernel(Path(extension.sources[0]).stem, target)
+        except BuildError as error:
+            self.warn(f"{error}. Its slower Python twin will run instead.")
