@@ -68,6 +68,8 @@ class Link:
         """Its files may be read directly: it leaves no readahead marks (cached_file.py)."""
         self.takes_batches = greeting.get("batches") is True
         """It knows WRITES, and FLUSH with `FLAG_BEHIND`; older versions do not."""
+        self.takes_reads = greeting.get("reads") is True
+        """It knows READS."""
         self.session = connection.session
         self.pending: dict[int, Answer] = {}
         self.changes: dict[int, PendingChange] = {}
