@@ -8,7 +8,7 @@ Always holds:
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import partial
 from itertools import filterfalse
 
@@ -252,8 +252,9 @@ class Durability:
         if self._store.needs_trim:
             self._trim_wanted.set()
 
-    def _begin(self, layers: Iterable[int], done: Done) -> None:
-        self._step(partial(self._store.begin_flush, *layers), done, None)
+    def _begin(self, layers: Collection[int], done: Done) -> None:
+        begin = self._store.begin_commit if layers else self._store.begin_flush
+        self._step(partial(begin, *layers), done, None)
 
     def _step(
         self, next_job: Callable[[], FlushJob | None], done: Done, error: SheepError | None

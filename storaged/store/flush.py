@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from sheepfs.core.errors import RetryableError
 from sheepfs.core.geometry import format_oid, layer_of
@@ -29,7 +29,7 @@ from storaged.store.entry import OpenFile, StoredObject
 from storaged.store.held_files import HeldFiles
 from storaged.store.intent_log import IntentLog
 from storaged.store.open_files import OpenFiles
-from storaged.store.unlogged import LayerChanges, Unlogged
+from storaged.store.unlogged import Covered, Unlogged
 
 _SYNC_ALL = 16
 """With more files and directories than this, one syncfs is the fastest way to write them back."""
@@ -56,9 +56,11 @@ class FlushJob:
     """The log's entries below this number describe changes that the flush covers."""
     gone: Collection[int] = ()
     """Logged objects that it covers besides: deleted or clean ones."""
-    layers: Sequence[LayerChanges] = ()
+    layers: Covered = field(default_factory=list)
+    appended: int = 0
+    """The flush also needs the log's entries below this number to be durable."""
     log: IntentLog | None = None
-    """Set for the last job of a flush, which only makes revocations durable."""
+    """Set for the last job of a flush, which only makes the log's entries durable."""
 
     def run(self) -> None:
         """Make all of it durable. Blocks.
@@ -123,10 +125,13 @@ class FlushTracker:
             entry.opened += 1
             return True
 
-    def changing(self, entry: StoredObject, *, is_write: bool = False) -> None:
+    def changing(
+        self, entry: StoredObject, *, is_write: bool = False, is_new: bool = False
+    ) -> None:
         """Record that an entry is about to change for the first time since its last flush.
 
         Only from here on does its open file stay open. `is_write`: `unlogged` will be told of it.
+        `is_new`: it did not exist until now.
 
         Raises RetryableError: it is not marked; mark it and try again. Nothing may be changed.
         """
@@ -138,7 +143,9 @@ class FlushTracker:
             self._changes[entry.oid] = self._clock
             entry.synced = False
             self.held.hold(entry)
-            if not is_write:
+            if is_new:
+                self.unlogged.made(entry)
+            elif not is_write:
                 self.unlogged.needs_sync(entry)
         entry.changed = True
 
@@ -223,9 +230,27 @@ class FlushTracker:
         job.logged, job.gone, job.layers = self._log.count, gone, covered
         return job
 
-    def _revoking(self) -> FlushJob | None:
-        """Return the job that makes the revocations of all flushes durable, if they are not."""
-        if not self._log.is_revoking:
+    def begin_commit(self, *layers: int) -> FlushJob | None:
+        """Like `begin`, but log what can be logged: a new object costs only its own sync."""
+        self._health.check()
+        found: dict[int, StoredObject] = {}
+        with self._marks.lock:
+            for layer in layers:
+                new = self.unlogged.all_but_new_to_log(layer)
+                found |= self._layers.get(layer, {}) if new is None else {e.oid: e for e in new}
+            entries = self._with_bases(found)
+            covered = self.unlogged.syncing(layers)
+        # Entries that other flushes have queued may be of these layers, too.
+        appended = self._log.count
+        if not entries:
+            return self._revoking(appended)
+        job = self._job(entries, self._above(entries))
+        job.logged, job.layers, job.appended = appended, covered, appended
+        return job
+
+    def _revoking(self, appended: int = 0) -> FlushJob | None:
+        """Return the job that makes all revocations and `appended` entries durable, if needed."""
+        if not self._log.is_revoking and self._log.durable >= appended:
             return None
         return FlushJob(self._disk, self._health, (), (), (), self._clock, (), log=self._log)
 
@@ -341,11 +366,11 @@ class FlushTracker:
                 self._deleted = {oid: at for oid, at in self._deleted.items() if at in emptied}
         if again:
             second = self._job(again, self._above(again), is_second=True)
-            second.logged, second.layers = job.logged, job.layers
+            second.logged, second.layers, second.appended = job.logged, job.layers, job.appended
             return second
         self.unlogged.synced(job.layers)
         self._files.evict_clean()
-        return self._revoking()
+        return self._revoking(job.appended)
 
     def _remove(self, entry: StoredObject) -> None:
         objects = self._layers.get(layer_of(entry.oid))

@@ -112,6 +112,7 @@ class ObjectStore:
         self.check = self._reader.check
 
         self.begin_flush = self._tracker.begin
+        self.begin_commit = self._tracker.begin_commit
         self.begin_deletions = self._tracker.begin_deletions
         self.end_flush = self._tracker.end
         self.log = directory.log

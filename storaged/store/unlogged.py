@@ -1,8 +1,9 @@
 """The blocks that were written since each layer's last flush, kept for the intent log.
 
 Always holds:
-- A layer is logged only if these blocks are all that it lacks to be durable. Any other change (a
-  new object, a discard, a patch, too much data) makes it need a sync of its files.
+- An object is logged only if these blocks are all that it lacks to be durable. A new object needs a
+  sync of its own file; after any other change (a discard, a patch, too much data) all of the
+  layer's files need one.
 - That need ends only with a sync that began after the last such change.
 - A kept block has the object's current content, so logging it late, or twice, does no harm.
 """
@@ -31,12 +32,18 @@ class LayerChanges:
         needs_sync: `objects` is not all.
         is_kept: writes are kept; pointless until the sync that is needed has begun.
         size: blocks in `objects`.
+        new: objects whose files were never synced -> whether their writes are kept.
     """
 
     needs_sync: bool = False
     is_kept: bool = True
     objects: dict[StoredObject, dict[int, bytes]] = field(default_factory=dict)
     size: int = 0
+    new: dict[StoredObject, bool] = field(default_factory=dict)
+
+
+Covered = list[tuple[LayerChanges, list[StoredObject]]]
+"""What a sync covers: layers, and those of their new objects that existed when it began."""
 
 
 class Unlogged:
@@ -55,7 +62,7 @@ class Unlogged:
             changes = self._layers.get(layer)
             if changes is None:
                 changes = self._layers[layer] = LayerChanges()
-            elif not changes.is_kept:
+            elif not (changes.is_kept and changes.new.get(entry, True)):
                 return
             count = len(data) // BLOCK_SIZE
             if changes.size + count > LAYER_BLOCKS:
@@ -69,6 +76,11 @@ class Unlogged:
             self._size += len(blocks) - before
             if self._size > ALL_BLOCKS:
                 self._give_up(max(self._layers, key=lambda other: self._layers[other].size))
+
+    def made(self, entry: StoredObject) -> None:
+        """Record that an unclean object has just been given its first file."""
+        with self._lock:
+            self._layers.setdefault(layer_of(entry.oid), LayerChanges()).new[entry] = False
 
     def needs_sync(self, entry: StoredObject) -> None:
         """Record a change of an unclean object that the log cannot describe."""
@@ -91,26 +103,56 @@ class Unlogged:
             changes = self._layers.get(layer)
             if changes is None:
                 return True
-            if changes.needs_sync or any(entry.state for entry in changes.objects):
-                return False
-            if not self._log.add(list(changes.objects.items())):
+            if changes.new or not self._queue(changes, list(changes.objects.items())):
                 return False
             self._size -= changes.size
             del self._layers[layer]
             return True
 
-    def syncing(self, layers: Iterable[int]) -> list[LayerChanges]:
-        """Record that a sync of all of these layers' objects begins; `synced` takes the result."""
+    def all_but_new_to_log(self, layer: int) -> list[StoredObject] | None:
+        """Like `to_log`, but return the layer's new objects, which are left to be synced.
+
+        None: nothing was queued, and all of its objects need a sync.
+        """
+        with self._lock:
+            changes = self._layers.get(layer)
+            if changes is None:
+                return []
+            records = [item for item in changes.objects.items() if item[0] not in changes.new]
+            if not self._queue(changes, records):
+                return None
+            for entry, _ in records:
+                self._drop(changes, entry)
+            return list(changes.new)
+
+    def _queue(
+        self, changes: LayerChanges, records: list[tuple[StoredObject, dict[int, bytes]]]
+    ) -> bool:
+        if changes.needs_sync or any(entry.state for entry, _ in records):
+            return False
+        return self._log.add(records)
+
+    def _drop(self, changes: LayerChanges, entry: StoredObject) -> None:
+        count = len(changes.objects.pop(entry, ()))
+        changes.size -= count
+        self._size -= count
+
+    def syncing(self, layers: Iterable[int]) -> Covered:
+        """Record that a sync of all that these layers need begins; `synced` takes the result."""
         with self._lock:
             found = [self._layers[layer] for layer in layers if layer in self._layers]
             for changes in found:
                 changes.is_kept = True
-            return found
+                changes.new = dict.fromkeys(changes.new, True)
+            return [(changes, list(changes.new)) for changes in found]
 
-    def synced(self, covered: Iterable[LayerChanges]) -> None:
+    def synced(self, covered: Covered) -> None:
         """Record that such a sync has succeeded."""
-        for changes in covered:
-            changes.needs_sync = False
+        with self._lock:
+            for changes, new in covered:
+                changes.needs_sync = False
+                for entry in new:
+                    changes.new.pop(entry, None)
 
     def forget(self, entry: StoredObject, is_last: bool) -> None:
         """Drop what is kept of an object that is clean or deleted.
@@ -121,8 +163,7 @@ class Unlogged:
         with self._lock:
             changes = self._layers.get(layer)
             if changes is not None:
-                count = len(changes.objects.pop(entry, ()))
-                changes.size -= count
-                self._size -= count
+                self._drop(changes, entry)
+                changes.new.pop(entry, None)
                 if is_last:
                     del self._layers[layer]

@@ -11,6 +11,7 @@ from sheepfs.core.wire import Buffer
 from storaged.store.directory import DataDirectory
 from storaged.store.disk import Disk
 from storaged.store.entry import OK, SUSPECT
+from storaged.store.flush import FlushJob
 from storaged.store.objects import ObjectStore
 from storaged.store.patch import Patch, PatchBuilder
 
@@ -91,16 +92,19 @@ def bad_blocks(store: ObjectStore, oid: int) -> list[int]:
 
 
 def flush(store: ObjectStore, *layers: int) -> None:
-    job = store.begin_flush(*layers)
+    finish(store, store.begin_flush(*layers))
+
+
+def finish(store: ObjectStore, job: FlushJob | None) -> None:
     while job is not None:
         job.run()
         job = store.end_flush(job)
 
 
 def commit(store: ObjectStore, layer: int) -> bool:
-    """Flush a layer as for a client; give whether the intent log took it."""
+    """Flush a layer as for a client; give whether the intent log took all of it."""
     if not store.log_changes(layer):
-        flush(store, layer)
+        finish(store, store.begin_commit(layer))
         return False
     store.log.commit()
     return True
@@ -109,7 +113,7 @@ def commit(store: ObjectStore, layer: int) -> bool:
 def is_flushed(store: ObjectStore) -> bool:
     """Return whether every change is durable, in its object's file or in the intent log."""
     layers = store._tracker.unlogged._layers.values()
-    is_queued = not any(changes.needs_sync or changes.objects for changes in layers)
+    is_queued = not any(each.needs_sync or each.objects or each.new for each in layers)
     return is_queued and store.log.durable == store.log.count
 
 
