@@ -270,7 +270,7 @@ class Writer:
         Its heirs must already have their own blocks.
         """
         self._tracker.let_go()
-        self._tracker.changing(entry)
+        self._tracker.changing(entry, is_new=is_new)
         # A thread may have closed the file of a new object until now.
         file = (entry.file if is_new else None) or self._with_new_file(entry)
         file.sequence += 1
