@@ -15,7 +15,6 @@ from collections.abc import Awaitable, Callable
 import trio
 
 from sheepfs.core.errors import NoSpaceError, SheepError
-from sheepfs.turns import Turn
 from storaged.replica.local import Local
 
 LONGEST_S = 5.0
@@ -89,11 +88,6 @@ class Checkpoints:
         return True
 
     async def _checkpoint(self) -> None:
-        # The flush would write all these headers without a pause.
-        turn = Turn()
-        for entry in self._store.unclean_objects():
-            self._store.write_header(entry)
-            await turn.give_way()
         await self._flush_all()
         self._ended.set()
         self._ended = trio.Event()

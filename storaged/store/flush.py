@@ -18,8 +18,10 @@ Always holds:
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Sequence
+from collections import deque
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field
+from itertools import chain
 
 from sheepfs.core.errors import RetryableError
 from sheepfs.core.geometry import format_oid, layer_of
@@ -33,6 +35,8 @@ from storaged.store.unlogged import Covered, Unlogged
 
 _SYNC_ALL = 16
 """With more files and directories than this, one syncfs is the fastest way to write them back."""
+SLICE = 128
+"""Objects that a flush handles in one turn of the event loop."""
 
 
 @dataclass(slots=True, eq=False)
@@ -61,6 +65,8 @@ class FlushJob:
     """The flush also needs the log's entries below this number to be durable."""
     log: IntentLog | None = None
     """Set for the last job of a flush, which only makes the log's entries durable."""
+    following: Iterator[FlushJob] | None = None
+    """The further jobs of a large flush."""
 
     def run(self) -> None:
         """Make all of it durable. Blocks.
@@ -192,16 +198,11 @@ class FlushTracker:
         with self._marks.lock:
             entry = self.held.next_to_let_go(pinned)
         if entry is not None:
-            self.write_header(entry)
+            self._write_header(entry)
             entry.synced = True
 
-    def unclean_objects(self) -> list[StoredObject]:
-        """Return the unclean objects that exist."""
-        with self._marks.lock:
-            return [entry for objects in self._layers.values() for entry in objects.values()]
-
-    def write_header(self, entry: StoredObject) -> None:
-        """Write a changed header and table now, ahead of a flush. Loop only. Raises DiskError."""
+    def _write_header(self, entry: StoredObject) -> None:
+        """Write a changed header and table. Loop only. Raises DiskError."""
         file = entry.file
         if file is not None and entry.changed:
             try:
@@ -217,18 +218,13 @@ class FlushTracker:
         too. Raises DiskError.
         """
         self._health.check()
+        found: dict[int, StoredObject] = {}
         with self._marks.lock:
             known = layers or self._layers
-            found = {o: e for layer in known for o, e in self._layers.get(layer, {}).items()}
-            entries = self._with_bases(found)
+            for layer in known:
+                found |= self._layers.get(layer, {})
             covered = self.unlogged.syncing(known)
-        directories = self._above(entries) if layers else {*self._directories, *self._emptied}
-        gone = () if layers else [oid for oid in self._log.objects() if oid not in found]
-        if not (entries or directories or gone):
-            return self._revoking()
-        job = self._job(entries, directories)
-        job.logged, job.gone, job.layers = self._log.count, gone, covered
-        return job
+        return self._begin(found, covered, is_all=not layers)
 
     def begin_commit(self, *layers: int) -> FlushJob | None:
         """Like `begin`, but log what can be logged: a new object costs only its own sync."""
@@ -238,14 +234,68 @@ class FlushTracker:
             for layer in layers:
                 new = self.unlogged.all_but_new_to_log(layer)
                 found |= self._layers.get(layer, {}) if new is None else {e.oid: e for e in new}
-            entries = self._with_bases(found)
             covered = self.unlogged.syncing(layers)
         # Entries that other flushes have queued may be of these layers, too.
-        appended = self._log.count
-        if not entries:
+        return self._begin(found, covered, appended=self._log.count)
+
+    def _begin(
+        self,
+        found: dict[int, StoredObject],
+        covered: Covered,
+        *,
+        appended: int = 0,
+        is_all: bool = False,
+    ) -> FlushJob | None:
+        if len(found) > SLICE:
+            return _next(self._in_slices(list(found.values()), covered, appended, is_all))
+        job = self._part(found, is_all)
+        if not (job.objects or job.directories or job.gone):
             return self._revoking(appended)
-        job = self._job(entries, self._above(entries))
-        job.logged, job.layers, job.appended = appended, covered, appended
+        job.layers, job.appended = covered, appended
+        return job
+
+    def _part(self, found: dict[int, StoredObject], is_all: bool = False) -> FlushJob:
+        """Return the job for these objects; `is_all`: also for all that is no unclean object."""
+        with self._marks.lock:
+            entries = self._with_bases(found)
+            logged = self._log.objects() if is_all else ()
+            gone = [oid for oid in logged if oid not in self._layers.get(layer_of(oid), ())]
+        directories = {*self._directories, *self._emptied} if is_all else self._above(entries)
+        job = self._job(entries, directories)
+        job.logged, job.gone = self._log.count, gone
+        return job
+
+    def _in_slices(
+        self, entries: list[StoredObject], covered: Covered, appended: int, is_all: bool
+    ) -> Iterator[FlushJob]:
+        """Yield the jobs of a large flush. Empty ones let the loop serve requests (I16).
+
+        Each slice begins and ends like a flush of its own; they only share the sync.
+        """
+        parts: deque[FlushJob] = deque()
+        for start in range(0, len(entries), SLICE):
+            some = filter(self.is_unclean, entries[start : start + SLICE])
+            parts.append(self._part({entry.oid: entry for entry in some}))
+            yield self._sync_of(())
+        if is_all:
+            parts.append(self._part({}, is_all))
+        while parts:
+            yield self._sync_of(parts)
+            for _ in range(len(parts)):
+                if second := self._end(parts.popleft()):
+                    parts.append(second)
+                yield self._sync_of(())
+        self.unlogged.synced(covered)
+        self._files.evict_clean()
+        if last := self._revoking(appended):
+            yield last
+
+    def _sync_of(self, parts: Collection[FlushJob]) -> FlushJob:
+        """Return a job that syncs what these would."""
+        files = list(chain.from_iterable(part.files for part in parts))
+        directories = set(chain.from_iterable(part.directories for part in parts))
+        job = FlushJob(self._disk, self._health, (), files, directories, self._clock, ())
+        job.needs_syncfs = any(part.needs_syncfs for part in parts)
         return job
 
     def _revoking(self, appended: int = 0) -> FlushJob | None:
@@ -293,7 +343,7 @@ class FlushTracker:
             file = entry.file
             if file is None:
                 continue  # Synced already, or let go; its directory may still need it.
-            self.write_header(entry)
+            self._write_header(entry)
             files.append(file)
             overlay = file.overlay
             if overlay is None:
@@ -327,8 +377,18 @@ class FlushTracker:
         Returns a job that must follow before all is durable. Raises DiskError: the job failed.
         """
         self._health.check()
+        if job.following is not None:
+            return _next(job.following)
         if job.log is not None:
             return None
+        if second := self._end(job):
+            return second
+        self.unlogged.synced(job.layers)
+        self._files.evict_clean()
+        return self._revoking(job.appended)
+
+    def _end(self, job: FlushJob) -> FlushJob | None:
+        """Record what a job has synced; return the second one, if overlays need it."""
         again = []
         for entry, pending, blocks in job.pending:
             for block in blocks:
@@ -364,13 +424,11 @@ class FlushTracker:
             if self._deleted:
                 emptied = self._emptied
                 self._deleted = {oid: at for oid, at in self._deleted.items() if at in emptied}
-        if again:
-            second = self._job(again, self._above(again), is_second=True)
-            second.logged, second.layers, second.appended = job.logged, job.layers, job.appended
-            return second
-        self.unlogged.synced(job.layers)
-        self._files.evict_clean()
-        return self._revoking(job.appended)
+        if not again:
+            return None
+        second = self._job(again, self._above(again), is_second=True)
+        second.logged, second.layers, second.appended = job.logged, job.layers, job.appended
+        return second
 
     def _remove(self, entry: StoredObject) -> None:
         objects = self._layers.get(layer_of(entry.oid))
@@ -381,3 +439,10 @@ class FlushTracker:
             self.unlogged.forget(entry, not objects)
             if not objects:
                 del self._layers[layer_of(entry.oid)]
+
+
+def _next(jobs: Iterator[FlushJob]) -> FlushJob | None:
+    job = next(jobs, None)
+    if job is not None:
+        job.following = jobs
+    return job

@@ -118,8 +118,6 @@ class ObjectStore:
         self.log = directory.log
         self.log_changes = self._tracker.unlogged.to_log
         self.grow_log = directory.grow_log
-        self.unclean_objects = self._tracker.unclean_objects
-        self.write_header = self._tracker.write_header
         self.trim_marks = directory.trim_marks
 
         self.has_group = self._catalog.has_group

@@ -55,6 +55,12 @@ class Unlogged:
         self._layers: dict[int, LayerChanges] = {}
         self._size = 0
 
+    def keeps(self, entry: StoredObject) -> bool:
+        """Return whether `wrote` would keep blocks of this object. Loop only."""
+        # Without the lock: other threads only give up, and `wrote` looks again.
+        changes = self._layers.get(layer_of(entry.oid))
+        return changes is None or (changes.is_kept and changes.new.get(entry, True))
+
     def wrote(self, entry: StoredObject, first: int, data: Buffer) -> None:
         """Keep whole blocks that were just written to an unclean object."""
         layer = layer_of(entry.oid)
@@ -70,8 +76,11 @@ class Unlogged:
                 return
             blocks = changes.objects.setdefault(entry, {})
             before = len(blocks)
-            for i in range(count):
-                blocks[first + i] = bytes(data[i * BLOCK_SIZE : (i + 1) * BLOCK_SIZE])
+            if count == 1:
+                blocks[first] = bytes(data)
+            else:
+                for i in range(count):
+                    blocks[first + i] = bytes(data[i * BLOCK_SIZE : (i + 1) * BLOCK_SIZE])
             changes.size += len(blocks) - before
             self._size += len(blocks) - before
             if self._size > ALL_BLOCKS:

@@ -20,6 +20,7 @@ from sheepfs.core.geometry import (
     make_layer,
     map_object,
 )
+from storaged.store import flush as flushing
 from storaged.store import index, intent_log
 from storaged.store.entry import CORRUPT, sibling
 from store.helpers import bad_blocks, commit, flush, get, level, open_store, trust
@@ -37,6 +38,7 @@ def _few_changes(monkeypatch: pytest.MonkeyPatch) -> None:
     """Have the index written anew all the time."""
     monkeypatch.setattr(index, "MAX_CHANGES", 1)
     monkeypatch.setattr(intent_log, "MIN_BLOCKS", 48)
+    monkeypatch.setattr(flushing, "SLICE", 2)
 
 
 _family = st.sampled_from(_FAMILY)
