@@ -11,7 +11,7 @@ from typing import NoReturn
 
 import trio
 
-from sheepfs import __version__, poller
+from sheepfs import __version__, kernels, poller
 from sheepfs.api.units import parse_count, parse_number, parse_size
 from sheepfs.core.addresses import socket_address
 from sheepfs.core.errors import DiskError, SheepError, UsageError
@@ -148,6 +148,7 @@ async def _main(daemon: Daemon, standstill: Standstill) -> None:
 
 
 def _ready(line: str) -> None:
+    log.info("%s", kernels.describe())
     log.info("%s", line, extra=fields(event="started", version=__version__))
     calm_garbage_collector()
     keep_freed_memory()

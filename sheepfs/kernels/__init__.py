@@ -36,7 +36,7 @@ def source_stamp(name: str) -> str:
     digest = hashlib.sha256()
     for path in (FOLDER / f"{name}.c", *sorted(FOLDER.glob("*.h")), FOLDER / "build.py"):
         digest.update(path.read_bytes())
-    return f"sheepfs kernel source {digest.hexdigest()}"
+    return f"sheepfs kernel source {digest.hexdigest()} for {os.uname().machine}"
 
 
 def is_current(name: str) -> bool:

@@ -19,7 +19,7 @@ from typing import NoReturn
 
 import trio
 
-from sheepfs import __version__, poller
+from sheepfs import __version__, kernels, poller
 from sheepfs.api.units import parse_duration
 from sheepfs.core.addresses import socket_address
 from sheepfs.core.backend import Namespace
@@ -352,6 +352,7 @@ async def _mounted(
     wishes, connected, handover = Wishes(), trio.Event(), Handover(probe)
 
     def is_ready() -> None:
+        log.info("%s", kernels.describe())
         log.info(
             "cluster %s of etcd %s is mounted at %s", settings.cluster, settings.etcd, place.path,
             extra=fields(event="mounted", version=__version__),

@@ -18,6 +18,7 @@ from e2e.power_cycles import Writer
 from e2e.soak import always_or_at_full_length, slow
 from sheepctl.quickstart.processes import wait_for
 from sheepctl.setup.enrollment import read_key
+from sheepfs import kernels
 from sheepfs.identity.authority import Authority
 from sheepfs.identity.credentials import describe
 from sheepfs.identity.files import CERTIFICATE
@@ -51,13 +52,21 @@ print(browser.open(f"{home}/disks").read().decode())
 """
 
 
+def assert_kernels_are_compiled(host: System, unit: str) -> None:
+    wait_for(lambda: "kernels: " in host.journal(unit), WAIT_S, f"{unit} to name its kernels")
+    for name in kernels.names():
+        assert f"{name} compiled" in host.journal(unit)
+
+
 def store_an_image(host: System) -> None:
+    assert_kernels_are_compiled(host, "sheepfs-storaged@*")
     host.type("qemu-img create -f qcow2 /root/image.qcow2 4M")
     host.type("qemu-io -c 'write -P 120 0 4k' /root/image.qcow2")
     host.type("sheepctl vdi import /root/image.qcow2 imported")
 
 
 def read_it(host: System) -> None:
+    assert_kernels_are_compiled(host, "sheepfs-mount@*")
     assert host.type("head -c 4 /mnt/vdis/imported.raw") == "xxxx"
 
 

@@ -5,6 +5,8 @@ import shutil
 import subprocess
 import sys
 import sysconfig
+import tomllib
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -12,6 +14,7 @@ import pytest
 from e2e.mounted_cluster import missing_for_mount
 from e2e.soak import slow
 from sheepctl.quickstart.local_cluster import LocalCluster
+from sheepfs import kernels
 
 pytestmark = slow
 
@@ -31,22 +34,49 @@ def run(*argv, cwd, **variables):
     return done.stdout
 
 
-@pytest.fixture(scope="module")
-def programs(tmp_path_factory):
-    """The `bin` of a new environment, which borrows only the libraries from this one."""
-    source, venv = tmp_path_factory.mktemp("source"), tmp_path_factory.mktemp("installed")
+def copy_source(source):
+    built = shutil.ignore_patterns("*.so", "__pycache__")
     for name in ("sheepfs", "storaged", "systemd", "tools"):
-        shutil.copytree(REPOSITORY / name, source / name, symlinks=True)
+        shutil.copytree(REPOSITORY / name, source / name, symlinks=True, ignore=built)
     for name in ("LICENSE", "README.md", "pyproject.toml"):
         shutil.copy(REPOSITORY / name, source)
+    return source
+
+
+def install(source, venv, **variables):
+    """Return the `bin` of a new environment, which borrows only the libraries from this one."""
     run(sys.executable, "-m", "venv", "--without-pip", venv, cwd=venv)
     pip = (sys.executable, "-m", "pip", "--python", venv / "bin/python")
-    run(*pip, "install", "--no-deps", source, cwd=venv)
-    shutil.rmtree(source)
+    run(*pip, "install", "--no-deps", "--no-cache-dir", source, cwd=venv, **variables)
     (site,) = venv.glob("lib/*/site-packages")
     (site / "libraries.pth").write_text(sysconfig.get_path("purelib"))
     assert (site / "sheepfs/py.typed").exists()
     return venv / "bin"
+
+
+@pytest.fixture(scope="module")
+def programs(tmp_path_factory):
+    """Installed by way of an sdist and a wheel, so that what either leaves out is missed."""
+    source, tools = copy_source(tmp_path_factory.mktemp("source")), tmp_path_factory.mktemp("tools")
+    build_system = tomllib.loads((source / "pyproject.toml").read_text())["build-system"]
+    pip = (sys.executable, "-m", "pip")
+    run(*pip, "install", "--target", tools, *build_system["requires"], cwd=tools)
+    make_sdist = f"import {build_system['build-backend']} as backend; backend.build_sdist('dist')"
+    run(sys.executable, "-S", "-P", "-c", make_sdist, cwd=source, PYTHONPATH=str(tools))
+    run(*pip, "wheel", "--no-deps", "--no-cache-dir", *source.glob("dist/*.tar.gz"), cwd=tools)
+    shutil.rmtree(source)
+    (wheel,) = tools.glob("sheepfs-*-cp311-abi3-linux_*.whl")
+    return install(wheel, tmp_path_factory.mktemp("installed"))
+
+
+def test_without_a_compiler_the_twins_are_installed(tmp_path_factory):
+    source, venv = copy_source(tmp_path_factory.mktemp("source")), tmp_path_factory.mktemp("twins")
+    programs = install(source, venv, CC="false")
+    run(programs / "sheepfs-storaged", "--version", cwd=venv)
+    describe = "from sheepfs import kernels; print(kernels.describe())"
+    said = run(programs / "python", "-c", describe, cwd=venv)
+    for name in kernels.names():
+        assert f"{name} in Python" in said
 
 
 def test_quickstart_gives_a_mount_a_console_and_the_api(programs, tmp_path):
@@ -60,6 +90,8 @@ def test_quickstart_gives_a_mount_a_console_and_the_api(programs, tmp_path):
         etcd = LocalCluster(tmp_path / ".sheepfs").etcd_address
         read = run(programs / "python", "-c", PROGRAM, cwd=tmp_path, SHEEPFS_ETCD=etcd)
         assert read == "b'xxxx'\n"
+        for program, name in product(("node1", "mount"), kernels.names()):
+            assert f"{name} compiled" in (tmp_path / f".sheepfs/run/{program}.log").read_text()
         run(programs / "sheepctl", "quickstart", "--stop", cwd=tmp_path)
         assert not LocalCluster(tmp_path / ".sheepfs").running()
     finally:
