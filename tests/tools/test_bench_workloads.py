@@ -1,7 +1,5 @@
 """`tools/bench workloads`: its arithmetic, and every job on small disks."""
 
-from argparse import Namespace
-
 import pytest
 
 from benchmarks import bench_workloads, workloads
@@ -33,15 +31,32 @@ def test_a_disturbed_run_is_repeated_a_few_times(steals, taken):
 
 def test_the_ratio_is_the_median_of_the_turns_and_a_disturbed_job_is_marked():
     turns = [[run(1), run(10)], [run(4), run(8, steal=0.5)], [run(9), run(30)]]
-    printed = table({"beside": "old", "jobs": [summary(workloads.WORKLOADS[0], turns)]})
+    peaks = [{"daemon": 90, "mount": 70}, {"daemon": 80, "mount": 60}]
+    jobs = [summary(workloads.WORKLOADS[0], turns)]
+    printed = table({"beside": "old", "jobs": jobs, "peak_mib": peaks})
+    assert "90 / 80 MiB in a daemon, 70 / 60 MiB in a mount" in printed
     assert " ~ | 4 / 10 | 1.0 / 1.0 | - / - | 4 / 4 | 0.30 (0.10, 0.50) |" in printed
+
+
+def measure(directory, options=""):
+    if reason := missing_for_mount():
+        pytest.skip(reason)
+    small = f"--size 8M --spread 64M --turns 1 --runtime 0.1 {options}"
+    results = bench_workloads.measure(
+        bench_workloads.build_parser().parse_args(small.split()), directory
+    )
+    assert list(directory.iterdir()) == []
+    return results
 
 
 @slow
 def test_every_job_runs(tmp_path):
-    if reason := missing_for_mount():
-        pytest.skip(reason)
-    small = Namespace(size=8 << 20, spread=64 << 20, beside=None, only=None, turns=1, runtime=0.1)
-    jobs = bench_workloads.measure(small, tmp_path)["jobs"]
+    jobs = measure(tmp_path)["jobs"]
     assert [job["name"] for job in jobs if job["rate"] > 0] == [w.name for w in workloads.WORKLOADS]
-    assert list(tmp_path.iterdir()) == []
+
+
+@slow
+def test_an_encrypted_cluster_takes_turns_with_a_plain_one(tmp_path):
+    results = measure(tmp_path, "--encrypted --beside-plain --only remote-reads")
+    assert [len(job["ratios"]) for job in results["jobs"]] == [1]
+    assert [peaks["daemon"] > 0 for peaks in results["peak_mib"]] == [True, True]

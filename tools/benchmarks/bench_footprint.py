@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.fio_jobs import JOBS, MIB, command, in_use, lay_out
+from benchmarks.machine_counters import peak_mib
 from benchmarks.own_directory import place_for, run_in, say
 from sheepctl.quickstart.local_cluster import LocalCluster
 
@@ -38,8 +39,7 @@ def _idle_percent(pids: dict[str, int]) -> Figures:
 
 
 def _peak_mib(pids: dict[str, int]) -> Figures:
-    status = {name: Path(f"/proc/{pid}/status").read_text() for name, pid in pids.items()}
-    return {name: int(text.split("VmHWM:")[1].split()[0]) / 1024 for name, text in status.items()}
+    return {name: peak_mib(pid) for name, pid in pids.items()}
 
 
 def measure(directory: Path) -> dict[str, Any]:

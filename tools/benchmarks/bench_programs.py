@@ -21,6 +21,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
+from benchmarks import postgres
 from benchmarks.fio_jobs import JOBS, MIB, command, in_use, lay_out
 from benchmarks.own_directory import place_for, run_in, say
 
@@ -65,22 +66,8 @@ def convert(image: Path, directory: Path) -> float:
 
 def pgbench(programs: Path, directory: Path) -> float:
     """Return the transactions a second of 4 clients, in ext4 on a loop device."""
-    with ExitStack() as stack:
-        disk = stack.enter_context(_disk(directory, 2 * GIB))
-        inside = stack.enter_context(tempfile.TemporaryDirectory())
-        _run("mkfs.ext4", "-q", disk)
-        device = _run("losetup", "--find", "--show", "--direct-io=on", disk).strip()
-        stack.callback(_run, "losetup", "--detach", device)
-        _run("mount", device, inside)
-        stack.callback(_run, "umount", inside)
-        shutil.chown(inside, "postgres")
-        environment = {"PATH": f"{programs}:{os.defpath}", "PGHOST": inside, "PGDATA": "data"}
-        run = partial(_run, user="postgres", cwd=inside, env=environment, stderr=subprocess.STDOUT)
-        run("initdb", "--auth=peer")
-        run("pg_ctl", "start", "-l", "log", "-o", f"-h '' -k {inside}")
-        stack.callback(run, "pg_ctl", "stop", "-m", "immediate")
-        run("pgbench", "--initialize", "--scale=10")
-        return float(run("pgbench", "-c4", f"-T{RUNTIME_S}").rpartition("tps = ")[2].split()[0])
+    with _disk(directory, postgres.DISK_BYTES) as disk, postgres.serve(programs, disk) as server:
+        return server.pgbench(RUNTIME_S)[0]
 
 
 def commits(count: int, directory: Path) -> float:
@@ -116,11 +103,10 @@ def _jobs(scratch: Path) -> Iterator[tuple[str, Job]]:
     for count in (1, 4, 16):
         yield f"write and fsync, {count} at once, per second", partial(commits, count)
     yield "write and fsync beside a stream, per second", beside_stream
-    initdb = max(Path("/usr/lib/postgresql").glob("*/bin/initdb"), default=None)
-    if initdb and os.geteuid() == 0:
-        yield "pgbench, transactions per second", partial(pgbench, initdb.parent)
+    if programs := postgres.find_programs():
+        yield "pgbench, transactions per second", partial(pgbench, programs)
     else:
-        say("pgbench is left out: it needs root, and apt-get install postgresql")
+        say(f"pgbench is left out: {postgres.NEEDS}")
     yield "first fill, MB/s", fill
     if shutil.which("qemu-img"):
         yield "qemu-img convert, MB/s", partial(convert, scratch / "image.raw")

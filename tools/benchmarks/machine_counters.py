@@ -57,3 +57,8 @@ def read_counters(directory: Path) -> Counters:
         device = device.parent  # Only the whole disk counts flushes.
     disk_stat = (device / "stat").read_text() if device.exists() else ""
     return parse(disk_stat, Path("/proc/stat").read_text())
+
+
+def peak_mib(pid: int) -> float:
+    """Return the most memory that a process has had resident."""
+    return int(Path(f"/proc/{pid}/status").read_text().split("VmHWM:")[1].split()[0]) / 1024

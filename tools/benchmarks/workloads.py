@@ -10,21 +10,32 @@ from dataclasses import dataclass
 from itertools import count
 from pathlib import Path
 
+from benchmarks import postgres
 from benchmarks.fio_jobs import MIB, lay_out
+from benchmarks.machine_counters import peak_mib
 from sheepctl.quickstart.local_cluster import LocalCluster
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
 
 DISKS = 8
 FIRST_WRITES = 4000
 _WITHOUT_LOCAL_READS = """
-import runpy, sys
 from sheepfs.replication.local_copies import LocalCopies
 assert LocalCopies.asked
 LocalCopies.asked = lambda *_: None
+"""
+"""Has a mount read as if the nodes were on other hosts."""
+_ENCRYPTING = """
+from sheepfs.net import key_exchange
+assert key_exchange.host_id
+key_exchange.host_id = lambda: ""
+"""
+"""Has a program encrypt as if all others were on other hosts."""
+_THEN_RUN = """
+import runpy, sys
 del sys.argv[:3]
 runpy.run_module(sys.argv[0], run_name="__main__")
 """
-"""Runs `python -m MODULE …` as if the nodes were on other hosts."""
+"""Runs the `python -m MODULE …` that follows on the command line."""
 
 
 class Testbed(LocalCluster):
@@ -32,12 +43,18 @@ class Testbed(LocalCluster):
 
     Args:
         source: a tree of another version, whose daemons and mounts run instead of ours.
+        encrypted: it has certificates, and encrypts all traffic.
     """
 
     def __init__(
-        self, directory: Path, size_bytes: int, spread_bytes: int, source: Path | None = None
+        self,
+        directory: Path,
+        size_bytes: int,
+        spread_bytes: int,
+        source: Path | None = None,
+        encrypted: bool = False,
     ) -> None:
-        super().__init__(directory)
+        super().__init__(directory, secure=encrypted)
         self.size_bytes, self.spread_bytes = size_bytes, spread_bytes
         if source is not None:
             self.env["PYTHONPATH"] = str(source)
@@ -45,7 +62,10 @@ class Testbed(LocalCluster):
         self._numbers = count()
 
     def enter(self, name: str) -> list[str]:
-        return [sys.executable, "-c", _WITHOUT_LOCAL_READS] if name == "mount2" else []
+        patches = _WITHOUT_LOCAL_READS if name == "mount2" else ""
+        if self.secure and name.startswith(("node", "mount")):
+            patches += _ENCRYPTING
+        return [sys.executable, "-c", patches + _THEN_RUN] if patches else []
 
     def start(self) -> None:
         super().start()
@@ -85,6 +105,18 @@ class Testbed(LocalCluster):
     def several(self) -> list[Path]:
         """Return small, full disks."""
         return [self.full(f"vm{n}", max(self.size_bytes // DISKS, MIB)) for n in range(DISKS)]
+
+    def database(self) -> Path:
+        """Return a new disk for PostgreSQL."""
+        return _make(self.near / f"database{next(self._numbers)}.raw", postgres.DISK_BYTES)
+
+    def peak_mib(self) -> dict[str, float]:
+        """Return the highest resident memory so far of any daemon, and of any mount."""
+        kinds = {"daemon": self.nodes.values(), "mount": self.mounts.values()}
+        return {
+            kind: max(peak_mib(process.pid) for process in processes if process.pid)
+            for kind, processes in kinds.items()
+        }
 
     def evict(self) -> None:
         """Drop the nodes' files from the page cache; other files stay."""
