@@ -35,6 +35,7 @@ from sheepfs.volume import crash_resync, flusher, stored_reads, vdimap
 from sim.directories import copy_of
 from sim.machine import HOST, KilledError, ProcessDisk, SimEtcd, SimEtcdServer, Threads
 from sim.network import SimHost, SimNetwork
+from storaged import client as daemon_client
 from storaged import server, wiring
 from storaged.daemon import Daemon, Machine, Options
 from storaged.membership import membership
@@ -542,7 +543,7 @@ def determined(world: World, seed: int) -> Iterator[None]:
         return start + trio.current_time() + (host.clock_s if host else 0.0)
 
     put(time, "time", wall_clock)
-    for module in (connection, server):
+    for module in (connection, daemon_client):
         put(module, "perf_counter_ns", lambda: int(world.network.now * 1e9))
     put(file_requests, "_clock", connection.perf_counter_ns)
     # A mount's process numbers its file handles from there on.
