@@ -294,6 +294,7 @@ class Server:
         client.wants_maps = bool(greeting.get("maps"))
         session = secrets.randbits(62) | 1
         answer = {**self._greet(), "session": session, "batches": True}
+        answer["reads"] = Op.READS in self.handlers
         if client.is_local and self._directory:
             answer |= {"directory": self._directory, "unmarked": True}
         keys = None

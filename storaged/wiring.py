@@ -54,6 +54,7 @@ from storaged.peering.peering_notes import Notes
 from storaged.peering.restoring import Restoring
 from storaged.recovery.recovery import Recovery, encode_joined, parse_joined
 from storaged.refusals import Refusals, Refused
+from storaged.replica.batched_reads import BatchedReads
 from storaged.replica.joining import JoinedGroup
 from storaged.replica.local import Local
 from storaged.replica.probing import Probing
@@ -102,6 +103,7 @@ class Services:
         self.refusals = refusals = Refusals()
         self.hearsay = Hearsay(store, keys, self.follower.refresh, self.router, refusals)
         self.replica = replica = Replica(local, nursery, self.hearsay)
+        self._reads = BatchedReads(replica, lambda: self.server.traffic.read, nursery)
         self.epochs = EpochMemory(objects.directory, on_disk_error)
         self.router.on_map.append(lambda old, new: self.follower.take(new))
         self.recovery_setting = Setting(store, keys.setting("recovery"), RecoveryRecord())
@@ -200,6 +202,7 @@ class Services:
         return {
             **dict.fromkeys(self.replica.handlers, self.replica.handle),
             **self.control.handlers,
+            Op.READS: self._reads.handle,
             **dict.fromkeys((Op.RECLAIM, Op.RECLAIM_PART), self.removal.handle),
             Op.USAGE: self.removal.usage,
             Op.PEER: self.queries.handle,

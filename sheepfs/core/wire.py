@@ -58,6 +58,10 @@ FLAG_BEHIND = 1
 """FLUSH: also covers writes that are still unanswered; BUSY if one of them has to wait."""
 MAX_WRITES = 64
 """The most that one WRITES frame holds."""
+READS_ROW = struct.Struct("<QBxHI")
+"""A block that READS asks for: object id, pool, pg, offset."""
+MAX_READS = 64
+"""The most rows of one READS frame: replies name them by the bits of a u64."""
 FLAG_YIELD = 1
 """PULL: low priority; BUSY while the source is serving client requests."""
 FLAG_SALVAGE = 2
@@ -111,6 +115,7 @@ class Op(IntEnum):
     ADOPT = 31
     QUARANTINE = 32
     PROBE = 33
+    READS = 34
 
 
 class Header(NamedTuple):
@@ -265,6 +270,13 @@ def decode(session: int, frame: memoryview) -> tuple[Header, memoryview]:
     if xxh3_64_intdigest(frame[_CHECKSUM_END:HEADER_SIZE], seed) != checksum:
         raise ProtocolError("frame checksum does not match")
     return _new_header(Header, HEADER.unpack_from(frame)), payload
+
+
+def decode_reads(payload: Buffer) -> list[tuple[int, int, int, int]]:
+    """Return the rows of a READS frame. Raises ProtocolError."""
+    if len(payload) % READS_ROW.size or not 0 < len(payload) <= MAX_READS * READS_ROW.size:
+        raise ProtocolError(f"reads in a payload of {len(payload)} bytes")
+    return list(READS_ROW.iter_unpack(payload))
 
 
 def decode_writes(count: int, payload: memoryview) -> list[tuple[Header, memoryview]]:

@@ -12,9 +12,11 @@ from __future__ import annotations
 
 import errno
 import logging
-from collections.abc import Callable, Coroutine
+from collections import deque
+from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from functools import partial
+from typing import TYPE_CHECKING
 
 import trio
 
@@ -34,6 +36,8 @@ from sheepfs.net.link import Link, ignore_answer, next_request
 from sheepfs.net.router import Router
 from sheepfs.replication.local_copies import LocalCopies
 from sheepfs.replication.object_writes import EQUAL
+from sheepfs.replication.read_batches import Later as Later
+from sheepfs.replication.read_batches import ReadBatches
 from sheepfs.replication.stalls import why_silent
 
 if TYPE_CHECKING:
@@ -43,8 +47,8 @@ log = logging.getLogger(__name__)
 
 RETRY_S = 0.02
 CALL_TIMEOUT_S = 5.0
-
-Later = Callable[[Callable[[], Coroutine[Any, Any, None]], Callable[[int], None]], None]
+STREAMS = 8
+"""So many interleaved sequential readers are recognized."""
 
 
 class ObjectReader:
@@ -69,6 +73,12 @@ class ObjectReader:
         self.vdi = vdi
         self._waiting: dict[object, int] = {}
         """A key for each pending read -> its object, oldest first."""
+        self._batches = ReadBatches(vdi, self._retry)
+        self._routed = router.map
+        self._nearest: dict[tuple[int, int], list[Link]] = {}
+        """Group -> its nearest members by the map `_routed`; empty while a member has no link."""
+        self._streams: deque[tuple[int, int]] = deque(maxlen=STREAMS)
+        """Object and offset at which the latest reads ended."""
 
     def _fields(self, oid: int) -> dict[str, int]:
         return {
@@ -87,11 +97,19 @@ class ObjectReader:
         page cache keeps the data, not those of all members. Clones of an image take different ones.
         An overlay takes that of its base, whose blocks that member has cached.
         """
+        cluster_map = self._router.map
+        if cluster_map is not self._routed:
+            self._routed, self._nearest = cluster_map, {}
+        turn = index_of(oid) + self.vdi
+        nearest = self._nearest.get((pool, pg))
+        if nearest and not (link := nearest[turn % len(nearest)]).lost:
+            return link
         links = self._router.links
-        sync = sorted(self._router.map.pools[pool][pg].sync)
+        sync = sorted(cluster_map.pools[pool][pg].sync)
         linked = [links[node] for node in sync if node in links]
         nearest = [link for link in linked if link.directory] or linked
-        return nearest[(index_of(oid) + self.vdi) % len(nearest)] if nearest else None
+        self._nearest[pool, pg] = nearest if len(linked) == len(sync) else []
+        return nearest[turn % len(nearest)] if nearest else None
 
     def read_here(self, oid: int, offset: int, length: int) -> Buffer | None:
         """Return bytes that a member on this host has in memory; None: `read` is needed."""
@@ -116,7 +134,7 @@ class ObjectReader:
             state = holder.objects.get(oid)
             if state and state.early and state.is_early_in(offset, offset + length):
                 # It must not wait for the cached writes: a busy range always has some.
-                later(lambda: self._read_slowly(oid, offset, length, done), _failed(done))
+                self._retry(oid, offset, length, done, later)
                 return
         cluster_map = self._router.map
         pool, pg = cluster_map.place(oid)
@@ -126,24 +144,37 @@ class ObjectReader:
         else:
             flags, token, is_good = 0, holder.token, not holder.must_open(oid)
         if link is None or link.lost or not is_good:
-            later(lambda: self._read_slowly(oid, offset, length, done), _failed(done))
+            self._retry(oid, offset, length, done, later)
             return
-
-        def answer(link: Link, header: Header | None, payload: memoryview | None) -> None:
-            if header is None or header.status or payload is None or len(payload) != length:
-                # Retry this member first, so that it is told to repair a bad copy.
-                first = 0 if header is None else link.node
-                later(lambda: self._read_slowly(oid, offset, length, done, first), _failed(done))
-            else:
-                done(0, (payload,))
-
+        # A node reads ahead only for READ.
+        is_stream = (oid, offset) in self._streams
+        self._streams.append((oid, offset + length))
+        if length == BLOCK_SIZE and link.takes_reads and not (is_stream or offset % BLOCK_SIZE):
+            route = link, cluster_map.epoch, token, flags
+            self._batches.add(route, oid, pool, pg, offset, done, later)
+            return
         request = next_request()
-        link.pending[request] = answer
+        link.pending[request] = partial(self._answer, oid, offset, length, done, later)
         unsealed = prepare(
             Op.READ, flags, request, cluster_map.epoch, self.vdi, pool, pg, token, oid,
             offset, length, 0, 0, 0, 0,
         )  # fmt: skip
         link.connection.send_prepared(unsealed)
+
+    def _answer(
+        self, oid: int, offset: int, length: int, done: ReadDone, later: Later,
+        link: Link, header: Header | None, payload: memoryview | None,
+    ) -> None:  # fmt: skip
+        if header is None or header.status or payload is None or len(payload) != length:
+            # Retry this member first, so that it is told to repair a bad copy.
+            self._retry(oid, offset, length, done, later, 0 if header is None else link.node)
+        else:
+            done(0, (payload,))
+
+    def _retry(
+        self, oid: int, offset: int, length: int, done: ReadDone, later: Later, first: int = 0
+    ) -> None:
+        later(lambda: self._read_slowly(oid, offset, length, done, first), _failed(done))
 
     async def _read_slowly(
         self, oid: int, offset: int, length: int, done: ReadDone, first: int = 0

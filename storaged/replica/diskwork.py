@@ -93,6 +93,14 @@ class DiskWork:
         self._reads.append((work, done))
         self._start_reads()
 
+    def begin_read(self) -> None:
+        """Watch a read that needs no thread, until `end_read`."""
+        self._reading.begin()
+
+    def end_read(self) -> None:
+        """See `begin_read`."""
+        self._reading.end()
+
     def _start_reads(self) -> None:
         while self._reads and self._readers < READERS and not self.is_finishing:
             work, done = self._reads.popleft()

@@ -151,6 +151,24 @@ class Reader:
             pieces[-1] = pieces[-1][:-surplus]
         return pieces
 
+    def locate(self, oid: int, number: int) -> tuple[OpenFile, int] | None:
+        """Return the open file that has a block, and its table entry: 0 for a hole. Loop only.
+
+        None: only `read` can tell. A caller that finds another checksum must call `read` too.
+        """
+        entry = self._catalog.get(oid)
+        if entry is None or entry.state or self._health.failed is not None:
+            return None
+        entry.used = True
+        file = entry.file
+        if file is None or file.sequence & 1:
+            return None
+        (expected,) = _ONE_SUM(file.table, number * 8)
+        overlay = file.overlay
+        if expected and overlay is not None and (source := overlay.sources[number]):
+            file = self.base_file(overlay.bases[source - 1], False)
+        return None if file is None else (file, expected)
+
     def _block(self, file: OpenFile, number: int, wait: bool) -> Buffer | None:
         """Return one good block of the object's own file: the fast path of the most common read.
 

@@ -1,0 +1,229 @@
+/* Reads batches of 4 KiB blocks through io_uring, and compares their checksums.
+ *
+ * The twin, block_reads.py, describes rows and results. Always holds:
+ * - No call waits for a read. Starting one can block only where RWF_NOWAIT can.
+ * - A buffer is not released while the kernel may write to it.
+ * - A read that cannot be started, fails or is short is reported as not good, nothing more.
+ * Source: io_uring(7), io_uring_setup(2). Needs Linux 5.7.
+ */
+#include <Python.h>
+#include <xxhash.h>
+
+#include <errno.h>
+#include <linux/io_uring.h>
+#include <stdint.h>
+#include <string.h>
+#include <sys/mman.h>
+#include <sys/syscall.h>
+#include <unistd.h>
+
+#ifndef IORING_SETUP_COOP_TASKRUN
+#define IORING_SETUP_COOP_TASKRUN (1U << 8)
+#endif
+
+#define BLOCK 4096
+#define MOST_ROWS 64
+/* Reads in flight, and so also batches. More could fill the device's queue, and starting a read
+ * would then wait. */
+#define DEPTH 128
+
+typedef struct {
+    int32_t fd;
+    uint32_t offset;
+    uint64_t checksum;
+} Row;
+
+typedef struct {
+    PyObject *key; /* NULL: the slot is free. */
+    Py_buffer out;
+    uint64_t good;
+    unsigned left;
+    uint64_t checksums[MOST_ROWS];
+} Batch;
+
+typedef struct {
+    PyObject_HEAD
+    int fd;
+    char *rings;
+    size_t rings_size;
+    struct io_uring_sqe *sqes;
+    unsigned *sq_head, *sq_tail, *cq_head, *cq_tail;
+    struct io_uring_cqe *cqes;
+    unsigned cq_mask;
+    unsigned in_flight;
+    unsigned slots; /* No batch lies at or beyond this one. */
+    Batch batches[DEPTH];
+} Ring;
+
+static int set_up(Ring *self) {
+    struct io_uring_params p = {.flags = IORING_SETUP_COOP_TASKRUN};
+    self->fd = (int)syscall(__NR_io_uring_setup, DEPTH, &p);
+    if (self->fd < 0 && errno == EINVAL) { /* Before Linux 5.19. */
+        memset(&p, 0, sizeof p);
+        self->fd = (int)syscall(__NR_io_uring_setup, DEPTH, &p);
+    }
+    if (self->fd < 0) return -1;
+    if (!(p.features & IORING_FEAT_FAST_POLL) || p.sq_entries != DEPTH) {
+        errno = ENOSYS;
+        return -1;
+    }
+    size_t sq = p.sq_off.array + DEPTH * sizeof(unsigned);
+    size_t cq = p.cq_off.cqes + p.cq_entries * sizeof(struct io_uring_cqe);
+    self->rings_size = sq > cq ? sq : cq;
+    int prot = PROT_READ | PROT_WRITE, flags = MAP_SHARED | MAP_POPULATE;
+    char *rings = mmap(NULL, self->rings_size, prot, flags, self->fd, IORING_OFF_SQ_RING);
+    if (rings == MAP_FAILED) return -1;
+    self->rings = rings;
+    void *sqes = mmap(NULL, DEPTH * sizeof *self->sqes, prot, flags, self->fd, IORING_OFF_SQES);
+    if (sqes == MAP_FAILED) return -1;
+    self->sqes = sqes;
+    self->sq_head = (unsigned *)(rings + p.sq_off.head);
+    self->sq_tail = (unsigned *)(rings + p.sq_off.tail);
+    self->cq_head = (unsigned *)(rings + p.cq_off.head);
+    self->cq_tail = (unsigned *)(rings + p.cq_off.tail);
+    self->cqes = (struct io_uring_cqe *)(rings + p.cq_off.cqes);
+    self->cq_mask = p.cq_entries - 1;
+    for (unsigned i = 0; i < DEPTH; i++) ((unsigned *)(rings + p.sq_off.array))[i] = i;
+    return 0;
+}
+
+static PyObject *ring_new(PyTypeObject *type, PyObject *args, PyObject *Py_UNUSED(keywords)) {
+    if (!PyArg_ParseTuple(args, ":Ring")) return NULL;
+    Ring *self = (Ring *)PyType_GenericAlloc(type, 0);
+    if (self && set_up(self) < 0) {
+        PyErr_SetFromErrno(PyExc_OSError);
+        Py_CLEAR(self);
+    }
+    return (PyObject *)self;
+}
+
+static void release(Batch *batch) {
+    PyBuffer_Release(&batch->out);
+    Py_CLEAR(batch->key);
+}
+
+static void reap(Ring *self) {
+    unsigned head = *self->cq_head, tail = __atomic_load_n(self->cq_tail, __ATOMIC_ACQUIRE);
+    for (; head != tail; head++) {
+        const struct io_uring_cqe *cqe = &self->cqes[head & self->cq_mask];
+        Batch *batch = &self->batches[cqe->user_data / MOST_ROWS];
+        size_t row = cqe->user_data % MOST_ROWS;
+        const char *block = (char *)batch->out.buf + row * BLOCK;
+        if (cqe->res == BLOCK && XXH3_64bits(block, BLOCK) == batch->checksums[row])
+            batch->good |= UINT64_C(1) << row;
+        batch->left--;
+        self->in_flight--;
+    }
+    __atomic_store_n(self->cq_head, head, __ATOMIC_RELEASE);
+}
+
+static void ring_dealloc(Ring *self) {
+    PyTypeObject *type = Py_TYPE((PyObject *)self);
+    if (self->sqes) reap(self);
+    /* Closing a ring does not wait for its reads, so their buffers are kept for good. */
+    for (unsigned i = 0; i < self->slots; i++)
+        if (self->batches[i].key && !self->batches[i].left) release(&self->batches[i]);
+    if (self->sqes) munmap(self->sqes, DEPTH * sizeof *self->sqes);
+    if (self->rings) munmap(self->rings, self->rings_size);
+    if (self->fd >= 0) close(self->fd);
+    PyObject_Free(self);
+    Py_DECREF(type);
+}
+
+/* Returns how many reads the kernel has taken. */
+static unsigned submit(Ring *self, unsigned slot, const char *rows, size_t count) {
+    Batch *batch = &self->batches[slot];
+    unsigned first = *self->sq_tail, tail = first;
+    for (size_t i = 0; i < count; i++) {
+        Row row;
+        memcpy(&row, rows + i * sizeof row, sizeof row);
+        if (row.fd < 0) continue;
+        batch->checksums[i] = row.checksum;
+        self->sqes[tail++ % DEPTH] = (struct io_uring_sqe){
+            .opcode = IORING_OP_READ,
+            .fd = row.fd,
+            .off = row.offset,
+            .addr = (uintptr_t)batch->out.buf + i * BLOCK,
+            .len = BLOCK,
+            .user_data = slot * MOST_ROWS + i,
+        };
+    }
+    if (tail == first) return 0;
+    __atomic_store_n(self->sq_tail, tail, __ATOMIC_RELEASE);
+    /* If it blocks after all, the watchdog's thread must be able to say so. */
+    Py_BEGIN_ALLOW_THREADS
+    syscall(__NR_io_uring_enter, self->fd, tail - first, 0, 0, NULL, 0);
+    Py_END_ALLOW_THREADS
+    /* Withdraw what it has not taken: it looks at the queue only during that call. */
+    unsigned head = __atomic_load_n(self->sq_head, __ATOMIC_ACQUIRE);
+    __atomic_store_n(self->sq_tail, head, __ATOMIC_RELEASE);
+    return head - first;
+}
+
+static PyObject *ring_start(Ring *self, PyObject *args) {
+    PyObject *packed, *out, *key;
+    if (!PyArg_ParseTuple(args, "SOO:start", &packed, &out, &key)) return NULL;
+    size_t size = (size_t)PyBytes_Size(packed), count = size / sizeof(Row);
+    unsigned slot = 0;
+    while (slot < DEPTH && self->batches[slot].key) slot++;
+    Py_buffer view;
+    if (PyObject_GetBuffer(out, &view, PyBUF_WRITABLE) < 0) return NULL;
+    if (size % sizeof(Row) || count > MOST_ROWS || (size_t)view.len != count * BLOCK) {
+        PyBuffer_Release(&view);
+        PyErr_SetString(PyExc_ValueError, "rows and buffer do not fit");
+        return NULL;
+    }
+    if (slot == DEPTH || self->in_flight + count > DEPTH) {
+        PyBuffer_Release(&view);
+        Py_RETURN_NONE;
+    }
+    Batch *batch = &self->batches[slot];
+    if (slot >= self->slots) self->slots = slot + 1;
+    batch->key = Py_NewRef(key);
+    batch->out = view;
+    batch->good = 0;
+    batch->left = submit(self, slot, PyBytes_AsString(packed), count);
+    self->in_flight += batch->left;
+    reap(self);
+    return PyLong_FromUnsignedLongLong(batch->good);
+}
+
+static PyObject *ring_collect(Ring *self, PyObject *Py_UNUSED(none)) {
+    reap(self);
+    PyObject *ended = PyList_New(0);
+    for (unsigned i = 0; ended && i < self->slots; i++) {
+        Batch *batch = &self->batches[i];
+        if (!batch->key || batch->left) continue;
+        PyObject *pair = Py_BuildValue("OK", batch->key, (unsigned long long)batch->good);
+        if (pair && PyList_Append(ended, pair) == 0) release(batch);
+        else Py_CLEAR(ended);
+        Py_XDECREF(pair);
+    }
+    while (self->slots && !self->batches[self->slots - 1].key) self->slots--;
+    return ended;
+}
+
+static PyObject *ring_fileno(Ring *self, PyObject *Py_UNUSED(none)) {
+    return PyLong_FromLong(self->fd);
+}
+
+static PyMethodDef ring_methods[] = {
+    {"start", (PyCFunction)ring_start, METH_VARARGS, NULL},
+    {"collect", (PyCFunction)ring_collect, METH_NOARGS, NULL},
+    {"fileno", (PyCFunction)ring_fileno, METH_NOARGS, NULL},
+    {NULL, NULL, 0, NULL},
+};
+static PyType_Slot ring_slots[] = {
+    {Py_tp_new, ring_new}, {Py_tp_dealloc, ring_dealloc}, {Py_tp_methods, ring_methods}, {0, NULL},
+};
+static PyType_Spec ring_spec = {
+    "sheepfs.kernels._block_reads.Ring", sizeof(Ring), 0, Py_TPFLAGS_DEFAULT, ring_slots,
+};
+static struct PyModuleDef module = {PyModuleDef_HEAD_INIT, .m_name = "_block_reads", .m_size = -1};
+
+PyMODINIT_FUNC PyInit__block_reads(void) {
+    PyObject *made = PyModule_Create(&module), *type = PyType_FromSpec(&ring_spec);
+    if (made && (!type || PyModule_AddObjectRef(made, "Ring", type) < 0)) Py_CLEAR(made);
+    Py_XDECREF(type);
+    return made;
+}
