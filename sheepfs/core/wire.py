@@ -52,6 +52,8 @@ FLAG_EARLY = 4
 """A write already acknowledged to its program: it may use up a part of the reserve."""
 FLAG_READER = 8
 """READ, EXTENTS, STAT of object 0: the token is only checked; no holder relies on the data."""
+FLAG_AHEAD = 1
+"""READ: a stream is coming; if the range is cold, the rest of the object is fetched too."""
 FLAG_ROOM = 1
 """In ACKS: a mount may acknowledge writes before this node has them; its disk is far from full."""
 FLAG_BEHIND = 1

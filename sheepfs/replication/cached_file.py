@@ -19,13 +19,18 @@ import ctypes
 import logging
 import mmap
 import os
+from array import array
 from functools import cache
+
+from sheepfs import kernels
+from sheepfs.core.geometry import BLOCK_SIZE
+from sheepfs.core.wire import Buffer
+from sheepfs.kernels import cached_blocks
 
 log = logging.getLogger(__name__)
 
 FRESH_S = 1.0
 """Has no effect; kept for programs that import it."""
-_PAGE = mmap.PAGESIZE
 _PROT_NONE = 0
 _MAP_FAILED = ctypes.c_void_p(-1).value
 
@@ -33,13 +38,11 @@ _libc = ctypes.CDLL(None, use_errno=True)
 _libc.mmap.restype = ctypes.c_void_p
 _libc.mmap.argtypes = (ctypes.c_void_p, ctypes.c_size_t, *[ctypes.c_int] * 3, ctypes.c_long)
 _libc.munmap.argtypes = (ctypes.c_void_p, ctypes.c_size_t)
-# PyDLL keeps the interpreter's lock: the call never waits, and is made for every read.
-_mincore = ctypes.PyDLL(None).mincore
-_mincore.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_void_p)
+_read_checked = kernels.pick(cached_blocks.read_checked)
 
 
 class CachedFile:
-    """A file of constant size. Only `is_cached` and `read` may be called in an event loop.
+    """A file of constant size. Only `is_cached` and the reads may be called in an event loop.
 
     Raises:
         OSError: it cannot be opened, or this user is neither its owner nor root.
@@ -57,29 +60,25 @@ class CachedFile:
         except OSError:
             os.close(self.fd)
             raise
-        self._cached = bytearray(-(-self._size // _PAGE))
-        """What mincore found: a byte for each page that it was asked about."""
-        self._cached_at = ctypes.addressof(ctypes.c_char.from_buffer(self._cached))
+        if cached_blocks.is_cached(self._address, 1) is None:
+            _warn_of_filter()
 
     def is_cached(self, offset: int, size: int) -> bool:
         """Return whether all of a range is in the file, and in memory."""
-        if offset + size > self._size:
-            return False
-        skip = offset % _PAGE
-        if _mincore(self._address + offset - skip, skip + size, self._cached_at):
-            _warn_of_filter()
-            return False
-        return self._cached.find(0, 0, -(-(skip + size) // _PAGE)) < 0
+        is_inside = offset + size <= self._size
+        return is_inside and bool(cached_blocks.is_cached(self._address + offset, size))
 
     def read(self, offset: int, size: int) -> bytearray | None:
         """Return the bytes; None if that could start the disk. Raises OSError."""
-        if not self.is_cached(offset, size):
+        if offset + size > self._size:
             return None
-        data = bytearray(size)
-        try:
-            return data if os.preadv(self.fd, (data,), offset, os.RWF_NOWAIT) == size else None
-        except BlockingIOError:
+        return cached_blocks.read_cached(self.fd, self._address, offset, size)
+
+    def read_checked(self, sums: array[int], first: int, count: int) -> Buffer | None:
+        """Like `read`, for blocks; empty if one does not have its checksum in the table `sums`."""
+        if (first + count) * BLOCK_SIZE > self._size:
             return None
+        return _read_checked(self.fd, self._address, sums, first, count)
 
     def is_removed(self) -> bool:
         """Return whether the file has no name any more. It may be closed meanwhile."""

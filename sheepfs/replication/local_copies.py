@@ -125,9 +125,18 @@ class LocalCopies:
             self._reads.clear()
         reads = self._reads[oid] = self._reads.get(oid, 0) + 1
         if reads == READS_TO_DISPLACE or (reads == READS_BEFORE and _open_files() < self._most):
-            self._reads[oid] = -READS_BETWEEN
-            self._files += 1
-            self._nursery.start_soon(self._begin, oid)
+            self._begin_soon(oid)
+
+    def expect(self, oid: int, reads: int) -> None:
+        """Open an object now if so many reads, which are about to come, would open it anyway."""
+        is_new = oid not in self._open and self._reads.get(oid, 0) >= 0
+        if is_new and reads > READS_BEFORE and _open_files() < self._most:
+            self._begin_soon(oid)
+
+    def _begin_soon(self, oid: int) -> None:
+        self._reads[oid] = -READS_BETWEEN
+        self._files += 1
+        self._nursery.start_soon(self._begin, oid)
 
     def _drop(self, oid: int) -> None:
         _close(self._forget([oid]))

@@ -27,8 +27,7 @@ log = logging.getLogger(__name__)
 _WRITE, _DELETE = int(Op.WRITE), int(Op.DELETE)
 _MAKES = FLAG_CREATE | FLAG_COPY
 _UNKNOWN = 0
-_ZERO_BLOCK = bytes(BLOCK_SIZE)
-_ZEROS = xxh3_64_intdigest(_ZERO_BLOCK)
+_ZEROS = xxh3_64_intdigest(bytes(BLOCK_SIZE))
 _NO_BASES = bytes(BLOCKS_PER_OBJECT)
 _HOLE = -1
 
@@ -102,9 +101,10 @@ class LocalCopy:
         first, skip = divmod(offset, BLOCK_SIZE)
         try:
             if skip + length <= BLOCK_SIZE:
-                data = self._block(first, sums[first])
+                source = self._sources[first] if self._sources else 0
+                data = self._run(sums, first, 1, _HOLE if sums[first] == _ZEROS else source)
             else:
-                data = self._blocks(first, sums[first : -(-(offset + length) // BLOCK_SIZE)])
+                data = self._blocks(sums, first, -(-(offset + length) // BLOCK_SIZE))
         except OSError as error:
             log.debug("a file on this host is not used: %s", error)
             self._sums = None
@@ -113,47 +113,36 @@ class LocalCopy:
             return data
         return memoryview(data)[skip : skip + length]
 
-    def _block(self, number: int, expected: int) -> Buffer | None:
-        """Like `_blocks`, for the most common read."""
-        if expected == _ZEROS:
-            return _ZERO_BLOCK
-        if expected != _UNKNOWN:
-            source = self._sources and self._sources[number]
-            file = self.bases.get(source) if source else self.file
-            data = file.read(number * BLOCK_SIZE, BLOCK_SIZE) if file else None
-            if data is None or xxh3_64_intdigest(data) == expected:
+    def _run(self, sums: array[int], first: int, count: int, place: int) -> Buffer | None:
+        """Return blocks of one file if they are in memory and have their checksums (OSError)."""
+        if place == _HOLE:
+            return bytes(count * BLOCK_SIZE)  # Holes are never cached.
+        if sums[first] != _UNKNOWN:
+            file = self.bases.get(place) if place else self.file
+            data = file.read_checked(sums, first, count) if file else None
+            if data is None or data:
                 return data
         self.misses += 1
         return None
 
-    def _blocks(self, first: int, sums: array[int]) -> Buffer | None:
-        """Return whole blocks if they are in memory and have these checksums (OSError)."""
-        expected = sums.tolist()
-        if all(expected):
-            data = self._gather(first, expected)
-            if data is None or block_digests(memoryview(data)) == expected:
-                return data
-        self.misses += 1
-        return None
-
-    def _gather(self, first: int, expected: list[int]) -> Buffer | None:
-        """Return unchecked blocks from the files that have them. Holes are never cached."""
-        count = len(expected)
-        places: Sequence[int] = (self._sources or _NO_BASES)[first : first + count]
+    def _blocks(self, sums: array[int], first: int, end: int) -> Buffer | None:
+        """Like `_run`, from whichever files have the blocks."""
+        expected = sums[first:end].tolist()
+        if not all(expected):
+            self.misses += 1
+            return None
+        places: Sequence[int] = (self._sources or _NO_BASES)[first:end]
         if _ZEROS in expected:
             places = [_HOLE if s == _ZEROS else p for p, s in zip(places, expected, strict=True)]
-        is_one_run = places.count(places[0]) == count
+        if places.count(places[0]) == len(places):
+            return self._run(sums, first, len(places), places[0])
         pieces: list[Buffer] = []
-        for start, end, place in [(0, count, places[0])] if is_one_run else runs(places):
-            size = (end - start) * BLOCK_SIZE
-            file = self.bases.get(place) if place else self.file
-            if place == _HOLE:
-                pieces.append(bytes(size))
-            elif file and (data := file.read((first + start) * BLOCK_SIZE, size)):
-                pieces.append(data)
-            else:
+        for start, stop, place in runs(places):
+            data = self._run(sums, first + start, stop - start, place)
+            if data is None:
                 return None
-        return pieces[0] if is_one_run else b"".join(pieces)
+            pieces.append(data)
+        return b"".join(pieces)
 
     def files(self) -> list[CachedFile]:
         """Return its open files."""

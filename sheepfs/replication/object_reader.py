@@ -30,8 +30,8 @@ from sheepfs.core.errors import (
     SheepError,
     StaleEpochError,
 )
-from sheepfs.core.geometry import BLOCK_SIZE, describe_oid, index_of
-from sheepfs.core.wire import FLAG_READER, Buffer, Header, Op, prepare
+from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, describe_oid, index_of
+from sheepfs.core.wire import FLAG_AHEAD, FLAG_READER, Buffer, Header, Op, prepare
 from sheepfs.net.link import Link, ignore_answer, next_request
 from sheepfs.net.router import Router
 from sheepfs.replication.local_copies import LocalCopies
@@ -160,6 +160,17 @@ class ObjectReader:
             offset, length, 0, 0, 0, 0,
         )  # fmt: skip
         link.connection.send_prepared(unsealed)
+
+    def read_ahead(self, oid: int, read_bytes: int) -> None:
+        """Prepare for a stream that is about to reach an object in reads of `read_bytes`."""
+        if self.read_here(oid, 0, BLOCK_SIZE):
+            return
+        address = self._router.map.address(oid)
+        if link := self.source(oid, address["pool"], address["pg"]):
+            fields = {**address, "flags": FLAG_AHEAD, "span": BLOCK_SIZE}
+            link.request(Op.READ, next_request(), ignore_answer, b"", **fields)
+            if self.local is not None:
+                self.local.expect(oid, OBJECT_SIZE // read_bytes)
 
     def _answer(
         self, oid: int, offset: int, length: int, done: ReadDone, later: Later,

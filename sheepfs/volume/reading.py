@@ -30,6 +30,8 @@ from sheepfs.volume.vdimap import VdiMap
 
 log = logging.getLogger(__name__)
 
+STREAM_BYTES = OBJECT_SIZE
+"""After so many bytes in sequence, each next object is read ahead."""
 _ZEROS = memoryview(bytes(OBJECT_SIZE))
 
 
@@ -46,6 +48,10 @@ class MapReader:
     ) -> None:
         self._name = name
         self._nursery = nursery
+        self._stream_end = -1
+        """Where the last read ended."""
+        self._ahead_at = 0
+        """When sequential reads reach this offset, the next object is read ahead."""
         self.use(vdi_map, objects)
 
     def use(self, vdi_map: VdiMap, objects: ObjectReader) -> None:
@@ -66,6 +72,12 @@ class MapReader:
     def read(self, offset: int, length: int, done: ReadDone) -> None:
         """Read a range that does not pass the end; buffers are valid during `done` only."""
         index, within = divmod(offset, OBJECT_SIZE)
+        if offset != self._stream_end:
+            self._ahead_at = offset + STREAM_BYTES
+        elif offset >= self._ahead_at:
+            self._ahead_at = (index + 1) * OBJECT_SIZE
+            self._read_ahead(index + 1, length)
+        self._stream_end = offset + length
         if within + length <= OBJECT_SIZE:
             self._read_piece(index, within, length, done)
             return
@@ -84,6 +96,12 @@ class MapReader:
 
         for i, (index, within, size) in enumerate(pieces):
             self._read_piece(index, within, size, partial(part_done, i))
+
+    def _read_ahead(self, index: int, read_bytes: int) -> None:
+        """A node reads ahead only within an object: the next one may be on another node."""
+        layer = self.map.get(index)
+        if layer and read_bytes and index not in self.map.creating:
+            self.objects.read_ahead(data_object(layer, index), read_bytes)
 
     def _read_piece(self, index: int, within: int, length: int, done: ReadDone) -> None:
         vdi_map, objects = self.map, self.objects

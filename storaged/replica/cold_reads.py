@@ -11,7 +11,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from sheepfs.core.errors import SheepError
-from sheepfs.core.wire import Buffer, Header
+from sheepfs.core.geometry import OBJECT_SIZE
+from sheepfs.core.wire import FLAG_AHEAD, Buffer, Header
 from storaged.replica.local import Local
 from storaged.replica.requests import TASK_BYTES
 from storaged.server import Client
@@ -44,7 +45,8 @@ class ColdReads:
         client.hold(header.span + TASK_BYTES)
         batch = client.cold_reads
         batch.append(header)
-        if len(batch) >= BATCH or header.span > SMALL_BYTES or not client.connection.handling:
+        is_large = header.span > SMALL_BYTES or header.flags & FLAG_AHEAD
+        if len(batch) >= BATCH or is_large or not client.connection.handling:
             self._start(client)
         else:
             client.start_cold_reads = self._start
@@ -55,9 +57,9 @@ class ColdReads:
         results: list[Buffer | SheepError] = []
 
         def read() -> None:
-            ranges = [(header.oid, header.offset, header.span) for header in batch]
-            self._prefetcher.start(ranges)
-            for oid, offset, span in ranges:
+            self._prefetcher.start([_to_fetch(header) for header in batch])
+            for header in batch:
+                oid, offset, span = header.oid, header.offset, header.span
                 try:
                     results.append(as_buffer(self._store.read(oid, offset, span, wait=True) or ()))
                 except SheepError as error:
@@ -73,6 +75,11 @@ class ColdReads:
                     client.reply(header, result)
 
         self._disk.start_read(read, answer)
+
+
+def _to_fetch(header: Header) -> tuple[int, int, int]:
+    length = OBJECT_SIZE - header.offset if header.flags & FLAG_AHEAD else header.span
+    return header.oid, header.offset, length
 
 
 def as_buffer(data: Buffer | Sequence[Buffer]) -> Buffer:

@@ -1,0 +1,213 @@
+"""Single blocks are read in batches; whatever goes wrong with one is left to READ."""
+
+import os
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trio
+from replication.test_cached_file import evict
+from replication.test_local_copies import counted
+
+from fakes.static_cluster import StaticCluster, static_cluster
+from fakes.static_mount import LAYER, StaticMount, StaticRecord
+from fakes.waiting import wait_until
+from replica.test_cold_reads import make_cold
+from sheepfs import poller
+from sheepfs.callbacks import read_bytes
+from sheepfs.core.errors import SheepError
+from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, data_object
+from sheepfs.core.wire import MAX_READS, READS_ROW, Op
+from sheepfs.kernels import block_reads
+from sheepfs.replication.local_copies import LocalCopies
+from storaged.replica import batched_reads
+from storaged.replica.batched_reads import BatchedReads
+from storaged.store.prefetch import Prefetcher
+
+OID = data_object(LAYER, 0)
+BLOCKS = [bytes([n]) * BLOCK_SIZE for n in range(MAX_READS + 6)]
+"""The first one is a hole."""
+ALL = range(len(BLOCKS) - 1, -1, -1)
+"""Backwards, because streams are not batched."""
+
+
+@pytest.fixture(autouse=True)
+def _no_local_reads(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(LocalCopies, "asked", lambda *_: None)
+
+
+@pytest.fixture(params=[poller.run, trio.run], ids=["ring", "threads"])
+def run(request: pytest.FixtureRequest) -> Callable[[Callable[[], Awaitable[None]]], None]:
+    return request.param  # type: ignore[no-any-return]
+
+
+@asynccontextmanager
+async def written(path: Path) -> AsyncIterator[tuple[StaticCluster, StaticMount]]:
+    async with static_cluster(path) as (cluster, _):
+        for node in cluster.nodes.values():
+            meter = partial(getattr, node.server.traffic, "read")
+            reads = BatchedReads(node.replica, meter, cluster.nursery)
+            node.server.handlers[Op.READS] = reads.handle
+        mount = StaticMount(cluster, StaticRecord())
+        await mount.start()
+        await mount.write(0, b"".join(BLOCKS))
+        await mount.flush()
+        with trio.fail_after(30):
+            yield cluster, mount
+
+
+async def read_together(mount: StaticMount, blocks: range) -> None:
+    found: list[tuple[int, int, bytes]] = []
+
+    def done(block: int, code: int, buffers: Any) -> None:
+        found.append((block, code, b"".join(buffers)))
+
+    await read_bytes(mount.volume, 1, 1)  # Renews the lease, for which reads would wait.
+    for block in blocks:
+        mount.volume.read(block * BLOCK_SIZE, BLOCK_SIZE, partial(done, block))
+    await wait_until(lambda: len(found) >= len(blocks))
+    assert sorted(found) == [(block, 0, BLOCKS[block]) for block in sorted(blocks)]
+
+
+def source(cluster: StaticCluster, mount: StaticMount) -> Any:
+    link = mount.volume._reads.objects.source(OID, *mount.router.map.place(OID))
+    return cluster.nodes[link.node]
+
+
+@pytest.mark.parametrize("state", ["cached", "cold", "partly cold", "closed", "inherited"])
+def test_blocks_that_are_read_together_share_frames(tmp_path: Path, run: Any, state: str) -> None:
+    async def main() -> None:
+        async with written(tmp_path) as (cluster, mount):
+            node = source(cluster, mount)
+            if state == "inherited":
+                await mount.snapshot()
+                await mount.write(BLOCK_SIZE, BLOCKS[1])
+            elif state != "cached":
+                evict(node.path / node.store.get(OID).path)
+            if state == "closed":
+                node.store.directory.files.drop(node.store.get(OID))
+            elif state == "partly cold":
+                await read_together(mount, ALL[::3])
+            single, batches = counted(cluster), counted(cluster, Op.READS)
+            before = node.server.traffic.read.count
+            await read_together(mount, ALL)
+            assert (len(single), len(batches)) == (1, 2)
+            assert node.server.traffic.read.count == before + 1 + len(BLOCKS)
+            await wait_until(lambda: node.server.statistics()["held_bytes"] == 0)
+
+    run(main)
+
+
+def test_a_damaged_block_comes_from_another_member_and_is_repaired(
+    tmp_path: Path, run: Any
+) -> None:
+    async def main() -> None:
+        async with written(tmp_path) as (cluster, mount):
+            node = source(cluster, mount)
+            os.pwrite(node.store.get(OID).file.fd, b"x", 5 * BLOCK_SIZE)
+            await read_together(mount, ALL)
+            await wait_until(lambda: node.replica.counters.corrupt_blocks)
+
+    run(main)
+
+
+@pytest.mark.parametrize("fields", [{}, {"version": 1}, {"prev": 1 << 9}, {"status": 1}])
+async def test_a_malformed_reply_is_not_believed(tmp_path: Path, fields: dict[str, int]) -> None:
+    async with written(tmp_path) as (cluster, mount):
+        handlers = source(cluster, mount).server.handlers
+        handlers[Op.READS] = lambda client, header, _: client.reply(header, b"", **fields)
+        await read_together(mount, ALL[:4])
+
+
+async def test_reads_go_on_when_their_node_is_lost(tmp_path: Path) -> None:
+    async with written(tmp_path) as (cluster, mount):
+        handlers = source(cluster, mount).server.handlers
+        handlers[Op.READS] = lambda client, *_: client.connection.close()
+        await read_together(mount, ALL[:4])
+
+
+async def test_each_row_passes_the_gate(tmp_path: Path) -> None:
+    async with written(tmp_path) as (cluster, mount):
+        link, (pool, pg) = mount.router.links[1], mount.router.map.place(OID)
+        call = partial(link.call, Op.READS, epoch=mount.router.map.epoch)
+        row = READS_ROW.pack(OID, pool, pg, BLOCK_SIZE)
+        for bad in (pool, 0xFFFF, 0), (9, pg, 0), (pool, pg, 1), (pool, pg, OBJECT_SIZE):
+            header, _ = await call(row + READS_ROW.pack(OID, *bad))
+            assert (header.version, header.prev) == (0, 2)
+        holder = mount.held.replicator
+        cluster.nodes[1].replica.fences.tokens[holder.vdi] = 2
+        for fields in {"epoch": 0}, {"epoch": 99}, {"vdi": holder.vdi, "token": 1}:
+            header, data = await call(row, **fields)
+            assert (header.version, header.prev, data) == (0, 1, b"")
+
+
+@pytest.mark.parametrize("size", [0, 17, 16 * (MAX_READS + 1)])
+async def test_a_malformed_request_is_refused(tmp_path: Path, size: int) -> None:
+    async with written(tmp_path) as (_, mount):
+        with pytest.raises(SheepError, match="reads in a payload"):
+            await mount.router.links[1].call(Op.READS, bytes(size))
+
+
+class HungRing:
+    """Finds only the last block cached, and never ends a batch with another one."""
+
+    def __init__(self, never_readable: int) -> None:
+        self.never_readable = never_readable
+        self.ended: list[tuple[Any, int]] = []
+
+    def fileno(self) -> int:
+        return self.never_readable
+
+    def start(self, rows: bytes, out: bytearray, key: Any) -> int:
+        if block_reads.ROW.unpack_from(rows)[1] == ALL[0] * BLOCK_SIZE:
+            out[:] = BLOCKS[-1]
+            self.ended.append((key, 1))
+        return 0
+
+    def collect(self) -> list[tuple[Any, int]]:
+        ended, self.ended = self.ended, []
+        return ended
+
+
+def test_cached_reads_do_not_hide_a_hung_disk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    descriptors = [os.eventfd(0) for _ in range(3)]
+    unused = iter(descriptors)
+    monkeypatch.setattr(batched_reads, "_Ring", lambda: HungRing(next(unused)))
+
+    async def main() -> None:
+        async with written(tmp_path) as (cluster, mount):
+            work = source(cluster, mount).replica.local.disk
+            await wait_until(lambda: not work.is_busy)
+            mount.volume.read(BLOCK_SIZE, BLOCK_SIZE, lambda *_: None)
+            await wait_until(lambda: work.is_busy)
+            for looks in range(3):
+                await read_together(mount, ALL[:1])
+                assert work.look(None) == looks
+
+    poller.run(main)
+    for fd in descriptors:
+        os.close(fd)
+
+
+async def test_a_stream_has_its_next_object_fetched(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with written(tmp_path) as (cluster, mount):
+        for index in range(4):
+            await mount.write(index * OBJECT_SIZE, b"a" * OBJECT_SIZE)
+        await mount.flush()
+        fetched: list[tuple[int, int, int]] = []
+        monkeypatch.setattr(Prefetcher, "start", lambda _, ranges: fetched.extend(ranges))
+        for node in cluster.nodes.values():
+            make_cold(node, monkeypatch)
+        step = OBJECT_SIZE // 4
+        for offset in range(0, 2 * OBJECT_SIZE, step):
+            await read_bytes(mount.volume, offset, step)
+        await wait_until(lambda: len(fetched) == 9)
+        ahead = [each for each in fetched if each[2] != step]
+        assert ahead == [(data_object(LAYER, 2), 0, OBJECT_SIZE)]
