@@ -74,9 +74,6 @@ class ObjectReader:
         self._waiting: dict[object, int] = {}
         """A key for each pending read -> its object, oldest first."""
         self._batches = ReadBatches(vdi, self._retry)
-        self._routed = router.map
-        self._nearest: dict[tuple[int, int], list[Link]] = {}
-        """Group -> its nearest members by the map `_routed`; empty while a member has no link."""
         self._streams: deque[tuple[int, int]] = deque(maxlen=STREAMS)
         """Object and offset at which the latest reads ended."""
 
@@ -97,19 +94,14 @@ class ObjectReader:
         page cache keeps the data, not those of all members. Clones of an image take different ones.
         An overlay takes that of its base, whose blocks that member has cached.
         """
-        cluster_map = self._router.map
-        if cluster_map is not self._routed:
-            self._routed, self._nearest = cluster_map, {}
-        turn = index_of(oid) + self.vdi
-        nearest = self._nearest.get((pool, pg))
-        if nearest and not (link := nearest[turn % len(nearest)]).lost:
-            return link
         links = self._router.links
-        sync = sorted(cluster_map.pools[pool][pg].sync)
-        linked = [links[node] for node in sync if node in links]
-        nearest = [link for link in linked if link.directory] or linked
-        self._nearest[pool, pg] = nearest if len(linked) == len(sync) else []
-        return nearest[turn % len(nearest)] if nearest else None
+        near: list[Link] = []
+        far: list[Link] = []
+        for node in sorted(self._router.map.pools[pool][pg].sync):
+            if link := links.get(node):
+                (near if link.directory else far).append(link)
+        nearest = near or far
+        return nearest[(index_of(oid) + self.vdi) % len(nearest)] if nearest else None
 
     def read_here(self, oid: int, offset: int, length: int) -> Buffer | None:
         """Return bytes that a member on this host has in memory; None: `read` is needed."""
