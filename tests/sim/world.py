@@ -40,7 +40,7 @@ from storaged import server, wiring
 from storaged.daemon import Daemon, Machine, Options
 from storaged.membership import membership
 from storaged.recovery import recovery
-from storaged.replica import checkpoints, diskwork
+from storaged.replica import batched_reads, checkpoints, diskwork
 from storaged.scrub import agreement, selfcheck
 from storaged.scrub.schedule import DAY_S
 from storaged.store import dirtylog, flush, intent_log, unlogged
@@ -543,7 +543,7 @@ def determined(world: World, seed: int) -> Iterator[None]:
         return start + trio.current_time() + (host.clock_s if host else 0.0)
 
     put(time, "time", wall_clock)
-    for module in (connection, daemon_client):
+    for module in (connection, daemon_client, batched_reads):
         put(module, "perf_counter_ns", lambda: int(world.network.now * 1e9))
     put(file_requests, "_clock", connection.perf_counter_ns)
     # A mount's process numbers its file handles from there on.
