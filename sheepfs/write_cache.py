@@ -19,6 +19,7 @@ Always holds:
 from __future__ import annotations
 
 import struct
+from collections.abc import Iterable
 from typing import NamedTuple
 
 from sheepfs.core.geometry import OBJECT_SIZE
@@ -29,6 +30,8 @@ _STEP = 64
 _HEADER = struct.Struct("<QQII")
 """A record's header after its age."""
 _DATA = 8 + _HEADER.size
+_ROUND_UP = _DATA + _STEP - 1
+_pack_header = _HEADER.pack_into
 _LEGACY, _PENDING, _FAILED = 1, 2, 3
 """States of a record. Earlier versions write only the first, and keep it when the write fails."""
 
@@ -102,28 +105,39 @@ class WriteCache:
 
     def add(self, vdi: int, offset: int, data: Buffer) -> int:
         """Keep what is written to a VDI; return its place for `remove`, or 0: there is no room."""
+        places = self.add_all(vdi, (offset,), (data,))
+        return places[0] if places else 0
+
+    def add_all(self, vdi: int, offsets: Iterable[int], data: Iterable[Buffer]) -> list[int]:
+        """Like `add`, for writes in their order; return the places of those that found room."""
+        places: list[int] = []
         if not self.is_used:
-            return 0
-        length = len(data)
-        size = _size(length)
+            return places
+        memory, words, ends, needed = self._memory, self._words, self._ends, self._needed
         area = self._area
-        if not self._needed[area]:
+        if not needed[area]:
             self._empty(area)
-        if self._ends[area] + size > (area + 1) * self._half:
-            area = 1 - area
-            if self._needed[area] or size > self._half - _STEP:
-                return 0
-            self._empty(area)
-            self._area = area
-        place = self._ends[area]
-        self._memory[place + _DATA : place + _DATA + length] = data
-        _HEADER.pack_into(self._memory, place + 8, _PENDING, offset, vdi, length)
-        self._ends[area] = end = place + size
-        if end < (area + 1) * self._half:
-            self._words[end // 8] = 0
-        self._words[place // 8] = self._ages[area]
-        self._needed[area] += 1
-        return place
+        age, limit = self._ages[area], (area + 1) * self._half
+        for offset, part in zip(offsets, data, strict=False):
+            length = len(part)
+            size = (length + _ROUND_UP) & -_STEP
+            if ends[area] + size > limit:
+                area = 1 - area
+                if needed[area] or size > self._half - _STEP:
+                    break
+                self._empty(area)
+                self._area, age, limit = area, self._ages[area], (area + 1) * self._half
+            place = ends[area]
+            start = place + _DATA
+            memory[start : start + length] = part
+            _pack_header(memory, place + 8, _PENDING, offset, vdi, length)
+            ends[area] = end = place + size
+            if end < limit:
+                words[end >> 3] = 0
+            words[place >> 3] = age
+            needed[area] += 1
+            places.append(place)
+        return places
 
     def _empty(self, area: int) -> None:
         self._ages[area] = self._words[area * self._half // 8] = max(self._ages) + 1
@@ -170,4 +184,4 @@ class WriteCache:
 
 
 def _size(length: int) -> int:
-    return -(-(_DATA + length) // _STEP) * _STEP
+    return (length + _ROUND_UP) & -_STEP

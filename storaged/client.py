@@ -10,12 +10,13 @@ from __future__ import annotations
 import json
 import math
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Sequence
 from time import perf_counter_ns
 from typing import TYPE_CHECKING, Any
 
 import trio
 
+from sheepfs import poller
 from sheepfs.core.errors import ProtocolError, SheepError, Status
 from sheepfs.core.traffic import Traffic
 from sheepfs.core.wire import (
@@ -43,6 +44,15 @@ _KINDS = {_READ: "read", _WRITE: "write", _FLUSH: "flush"}
 _FAILURES = frozenset({Status.CORRUPT, Status.NO_SPACE, Status.IO_ERROR})
 
 Handler = Callable[["Client", Header, Buffer], None]
+Sift = Callable[["Client", int, memoryview], Iterable[tuple[Header, memoryview]]]
+"""Takes count and payload of a WRITES frame; returns the writes that it has not carried out."""
+
+
+def sift_nothing(
+    client: Client, count: int, payload: memoryview
+) -> list[tuple[Header, memoryview]]:
+    """A `Sift` that leaves every write to its handler."""
+    return decode_writes(count, payload)
 
 
 class Client:
@@ -65,6 +75,7 @@ class Client:
         """Who it is; None: it has shown no certificate."""
         self.handlers: dict[int, Handler] = {}
         """Handlers of the operations that it may request."""
+        self.sift: Sift = sift_nothing
         self.wants_maps = False
         self.pinged = -math.inf
         """When it last sent a ping, as mounts and daemons do each second."""
@@ -73,6 +84,7 @@ class Client:
         self.last_request = 0
         self.unanswered_writes = 0
         self.hold = connection.hold
+        self._poller = poller.current()
         self._traffic = traffic
         self._has_room = has_room
         self._acks: list[int] = []
@@ -155,9 +167,21 @@ class Client:
             if header.flags != FLAG_EARLY:
                 self._is_awaited = True
         else:
-            self.send_acks()
-            self.connection.reply(header.op, header.request)
+            self._acks.append(header.request)
             self._traffic.write.add(self._took(), size)
+            if self._poller is None:
+                self.send_acks()
+            else:
+                # Changes that have waited for the same mark are released together.
+                self._poller.call_soon(self.send_acks)
+
+    def acknowledge_cached(self, requests: Sequence[int], size_bytes: int) -> None:
+        """Reply OK to cached writes of the current frame that were never dispatched."""
+        self.last_request = requests[-1]
+        self._acks += requests
+        self._acked += len(requests)
+        self._acked_bytes += size_bytes
+        self.flush_follows = False
 
     def send_acks(self) -> None:
         """Send the acknowledgements collected so far."""
@@ -200,7 +224,7 @@ def dispatch(
     if op == _WRITE:
         client.unanswered_writes += 1
     elif op == _WRITES:
-        for write, data in decode_writes(header.span, payload):
+        for write, data in client.sift(client, header.span, payload):
             dispatch(refuse, client, write, data)
         return
     elif op == _FLUSH:

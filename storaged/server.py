@@ -47,7 +47,7 @@ from sheepfs.tasks import plain_errors, sleep_about
 from storaged.admission import MAX_MEMORY_BYTES, Turns, connection_limits, surplus, too_large
 from storaged.client import Client as Client
 from storaged.client import Handler as Handler
-from storaged.client import dispatch
+from storaged.client import Sift, dispatch, sift_nothing
 from storaged.presence import Presence
 from storaged.refusals import Refusals, Refused
 
@@ -95,6 +95,8 @@ class Server:
     ) -> None:
         self.cluster = cluster
         self.handlers = handlers
+        self.sift: Sift = sift_nothing
+        """Sees each batch of writes first."""
         self.clients: dict[Client, None] = {}
         """In the order in which they came."""
         self.presence = Presence(self.clients)
@@ -200,6 +202,7 @@ class Server:
 
     async def _serve_one(self, transport: Transport) -> None:
         client = Client(transport, self.traffic, self._has_room)
+        client.sift = self.sift
         try:
             self._admit(client, self._arriving, self._most_arriving)
             client.greeting.deadline = client.since + HELLO_TIMEOUT_S

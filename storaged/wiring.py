@@ -164,12 +164,14 @@ class Services:
         self.restoring = Restoring(replica, notes, self.divergence)
 
     def _make_server(self, cluster: str) -> Server:
-        return Server(
+        server = Server(
             *(cluster, self._handlers(), self._greet, self.refusals, self._objects.has_room),
             self._objects.directory.disk.root,
             self._network.identity,
             lambda: self.security.value,
         )
+        server.sift = self.replica.overwrites.sift
+        return server
 
     def _make_control(self) -> Control:
         return Control(

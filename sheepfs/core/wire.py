@@ -14,6 +14,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Sequence
 from enum import IntEnum
+from functools import cache
 from typing import NamedTuple, TypeAlias
 
 from xxhash import xxh3_64_intdigest
@@ -172,6 +173,7 @@ def encode(
 
 _new_header = tuple.__new__
 """`Header._make` without its call of a Python function: one for each frame."""
+_WRITE, _ACKED = int(Op.WRITE), Op.ACKS | REPLY
 _EMPTY_REST = bytes(_REST.size - 4)
 
 
@@ -187,7 +189,7 @@ def encode_reply(session: int, op: int, request: int, payload: Buffer, flags: in
 
 def acknowledged(request: int) -> Header:
     """Return the header that a plain reply "OK" to request number `request` would have had."""
-    return Header(HEADER_SIZE, Op.ACKS | REPLY, 0, 0, 0, request, *(0,) * 10)
+    return _new_header(Header, (HEADER_SIZE, _ACKED, 0, 0, 0, request) + (0,) * 10)
 
 
 class Unsealed(NamedTuple):
@@ -281,8 +283,35 @@ def decode_reads(payload: Buffer) -> list[tuple[int, int, int, int]]:
     return list(READS_ROW.iter_unpack(payload))
 
 
-def decode_writes(count: int, payload: memoryview) -> list[tuple[Header, memoryview]]:
-    """Return the requests of a WRITES frame: `count` headers, then the data of each.
+class Columns(NamedTuple):
+    """The headers in a WRITES frame, field by field."""
+
+    op: tuple[int, ...]
+    flags: tuple[int, ...]
+    request: tuple[int, ...]
+    epoch: tuple[int, ...]
+    vdi: tuple[int, ...]
+    pool: tuple[int, ...]
+    pg: tuple[int, ...]
+    token: tuple[int, ...]
+    oid: tuple[int, ...]
+    offset: tuple[int, ...]
+    span: tuple[int, ...]
+    prev: tuple[int, ...]
+    version: tuple[int, ...]
+
+
+_COLUMNS = [slice(first, None, len(Columns._fields)) for first in range(len(Columns._fields))]
+
+
+@cache
+def _headers(count: int) -> struct.Struct:
+    """Return the layout of `count` headers, with the fields of `Columns` only."""
+    return struct.Struct("<" + f"4xBB10x{_REST.format[1:]}" * count)
+
+
+def decode_columns(count: int, payload: memoryview) -> tuple[Columns, memoryview]:
+    """Return the `count` headers of a WRITES frame, and the data of all that follows them.
 
     Raises:
         ProtocolError: they are not writes, or do not fill the payload exactly.
@@ -290,15 +319,23 @@ def decode_writes(count: int, payload: memoryview) -> list[tuple[Header, memoryv
     start = count * HEADER_SIZE
     if not 0 < count <= MAX_WRITES or start > len(payload):
         raise ProtocolError(f"{count} writes in {len(payload)} bytes")
-    write = int(Op.WRITE)
+    fields = _headers(count).unpack_from(payload)
+    columns = _new_header(Columns, [fields[column] for column in _COLUMNS])
+    if columns.op.count(_WRITE) != count:
+        raise ProtocolError(f"operation {min(set(columns.op) - {_WRITE})} among writes")
+    if (end := start + sum(columns.span)) != len(payload):
+        raise ProtocolError(f"writes of {end} bytes in a payload of {len(payload)}")
+    return columns, payload[start:]
+
+
+def decode_writes(count: int, payload: memoryview) -> list[tuple[Header, memoryview]]:
+    """Return the requests of a WRITES frame, each with its data. Raises as `decode_columns`."""
+    _, data = decode_columns(count, payload)
+    start = 0
     writes = []
-    for fields in HEADER.iter_unpack(payload[:start]):
+    for fields in HEADER.iter_unpack(payload[: count * HEADER_SIZE]):
         header = _new_header(Header, fields)
-        if header.op != write:
-            raise ProtocolError(f"operation {header.op} among writes")
         end = start + header.span
-        writes.append((header, payload[start:end]))
+        writes.append((header, data[start:end]))
         start = end
-    if start != len(payload):
-        raise ProtocolError(f"writes of {start} bytes in a payload of {len(payload)}")
     return writes

@@ -15,6 +15,7 @@ from __future__ import annotations
 import errno
 import logging
 import os
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from functools import partial
 from time import perf_counter_ns
@@ -41,6 +42,8 @@ SECTOR = 512
 """Size and alignment of direct I/O reported to programs; any other works as well."""
 _O_APPEND = os.O_APPEND
 _O_DSYNC = os.O_DSYNC
+_NOT_PLAIN = _O_APPEND | _O_DSYNC
+_WRITE_DATA = protocol.WRITE_DATA
 _transfer = protocol.TRANSFER.unpack_from
 _AT = protocol.IN_HEADER_SIZE
 _OUT_SIZE = protocol.OUT_HEADER_SIZE
@@ -50,6 +53,10 @@ _clock = perf_counter_ns
 
 _Result = TypeVarTuple("_Result")
 Handler = Callable[[int, memoryview], None]
+WriteMany = Callable[[Sequence[int], Sequence[Buffer], Callable[[int], Done]], int]
+"""See `sheepfs.volume.volume.Volume.write_many`; a backend need not have it."""
+_Gathered = tuple[int, int, bytes]
+"""Number, offset and data of a write."""
 
 
 class Requests:
@@ -68,6 +75,8 @@ class Requests:
         self._nursery = nursery
         self._queued: set[int] = set()
         """Writes that have not started yet."""
+        self.gathered: defaultdict[int, list[_Gathered]] = defaultdict(list)
+        """Open file -> its writes of the current burst."""
         self.data_bytes = 0
         """Data of the writes that are not done."""
         self.locks = LockRequests(replies, handles, nursery)
@@ -136,20 +145,65 @@ class Requests:
         async with node.gate:
             self._read(unique, memoryview(request))
 
+    def gather_write(self, unique: int, buffer: memoryview, length: int) -> bool:
+        """Keep a small, plain WRITE for `write_gathered`; return False for any other.
+
+        Args:
+            buffer: begins with the request, which has `length` bytes.
+        """
+        fh, offset, size, _, _, flags, _ = _transfer(buffer, _AT)
+        is_plain = length == _WRITE_DATA + size and size <= LARGE and not flags & _NOT_PLAIN
+        if not is_plain or offset + size > MAX_VDI_SIZE:
+            return False
+        self.gathered[fh].append((unique, offset, buffer[_WRITE_DATA:length].tobytes()))
+        return True
+
+    def write_gathered(self) -> None:
+        """Start the gathered writes, as one batch for each open file."""
+        gathered, self.gathered = self.gathered, defaultdict(list)
+        for fh, writes in gathered.items():
+            handle = self._by_fh.get(fh)
+            if handle is not None and handle.may_change and handle.node.volume.throttle is None:
+                write_many = getattr(handle.node.volume, "write_many", None)
+                if write_many is not None:
+                    self._write_batch(handle.node, write_many, writes)
+                    continue
+            for unique, offset, data in writes:
+                self._start_write(unique, fh, offset, data, 0)
+
+    def _write_batch(self, node: Node, write_many: WriteMany, writes: list[_Gathered]) -> None:
+        began = _clock()
+        uniques, offsets, data = zip(*writes, strict=True)
+
+        def done_of(index: int) -> Done:
+            size = len(data[index])
+            self.data_bytes += size
+            node.holder.in_flight += 1
+            return partial(self._written, uniques[index], node, size, 0, began)
+
+        if told := write_many(offsets, data, done_of):
+            sizes = list(map(len, data[:told]))
+            node.holder.changes += told
+            self._replies.send_soon(*map(protocol.encode_written, uniques, sizes))
+            node.traffic.write.add_many(told, _clock() - began, sum(sizes))
+
     def _write(self, unique: int, request: memoryview) -> None:
         fh, offset, size, _, _, flags, _ = _transfer(request, _AT)
+        if len(request) != _WRITE_DATA + size:
+            raise ProtocolError(f"WRITE of {size} bytes in a request of {len(request)}")
+        self._start_write(unique, fh, offset, request[_WRITE_DATA:].tobytes(), flags)
+
+    def _start_write(self, unique: int, fh: int, offset: int, data: bytes, flags: int) -> None:
         handle = self._by_fh.get(fh)
         if handle is None:
             self._replies.fail(unique, self._handles.refusal(fh))
             return
-        if len(request) != protocol.WRITE_DATA + size:
-            raise ProtocolError(f"WRITE of {size} bytes in a request of {len(request)}")
+        size = len(data)
         if offset + size > MAX_VDI_SIZE:
             self._replies.fail(unique, errno.EFBIG)
             return
         node = handle.node
         done = partial(self._written, unique, node, size, flags, _clock())
-        data = request[protocol.WRITE_DATA :].tobytes()
         self.data_bytes += size
         appends = bool(flags & _O_APPEND and not self._replies.is_repeated(unique))
         if handle.may_change and size <= LARGE and node.volume.throttle is None and not appends:

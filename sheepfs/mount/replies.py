@@ -57,36 +57,37 @@ class Replies:
         """Return whether the kernel has handed a request over and still waits for its reply."""
         return self.notify(protocol.encode_interrupt_reply(unique, 0))
 
-    def send_soon(self, reply: bytes) -> None:
-        """Write a reply after the current batch of requests is handled.
+    def send_soon(self, *replies: bytes) -> None:
+        """Write replies after the current batch of requests is handled.
 
         A reply wakes a program, which may take this processor, and the next request would find its
         caches cold. But a program that asks for one thing at a time is answered at once.
         """
         if self._at_once > 0 or self._poller is None:
-            self._at_once -= 1
-            self._write(reply)
+            self._at_once -= len(replies)
+            self._write(*replies)
             return
         if not self._gathered:
             self._poller.call_soon(self._send_gathered)
-        self._gathered.append(reply)
+        self._gathered += replies
 
     def _send_gathered(self) -> None:
         replies, self._gathered = self._gathered, []
         if len(replies) == 1:
             self._at_once = AT_ONCE
-        for reply in replies:
-            self._write(reply)
+        self._write(*replies)
 
-    def _write(self, reply: bytes) -> None:
-        try:
-            os.write(self._device, reply)
-        except OSError as error:
-            self._refused(error, reply)
-            return
-        self.answered += 1
-        if self.on_ended:
-            self.on_ended(_header(reply)[2])
+    def _write(self, *replies: bytes) -> None:
+        device, on_ended = self._device, self.on_ended
+        for reply in replies:
+            try:
+                os.write(device, reply)
+            except OSError as error:
+                self._refused(error, reply)
+                continue
+            self.answered += 1
+            if on_ended:
+                on_ended(_header(reply)[2])
 
     def send(self, parts: Sequence[Buffer]) -> bool:
         """Write a reply to the kernel; False if the request is gone (interrupted, unmounted)."""

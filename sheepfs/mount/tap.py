@@ -51,6 +51,7 @@ INTERRUPT_GRACE_S = 10.0
 """A request that a signal interrupted and that is still not done after this fails with EINTR, so
 that a stalled cluster leaves no process that cannot be killed. Its work is then cancelled. If this
 were shorter than normal stalls, harmless signals would fail I/O."""
+_READ, _WRITE = int(Op.READ), int(Op.WRITE)
 _READDIRS = frozenset({Op.READDIR, Op.READDIRPLUS})
 _OPENS = frozenset({Op.OPEN, Op.CREATE})
 _REMOVALS = frozenset({Op.UNLINK, Op.RENAME, Op.RENAME2})
@@ -142,7 +143,7 @@ class Tap:
 
     def _read(self, read: Callable[[memoryview], int | None], buffer: memoryview) -> bool:
         """Take a burst of requests; return False when the mount is gone."""
-        later = self._later
+        later, requests = self._later, self._requests
         if self._kept:
             read, buffer = partial(self._kept.receive, read), self._kept.buffer
         for _ in range(BURST):
@@ -161,8 +162,15 @@ class Tap:
             op, unique, node = _address(buffer)
             if node in later:
                 self._hold(node, bytes(buffer[:size]))
+            elif op == _WRITE and requests.gather_write(unique, buffer, size):
+                self._asked += 1
             else:
+                # A read may overtake writes that have no reply yet.
+                if op != _READ and requests.gathered:
+                    requests.write_gathered()
                 self._take(op, unique, buffer[:size])
+        if requests.gathered:
+            requests.write_gathered()
         if self._limit:
             self._adjust(self._limit)
         return True

@@ -45,7 +45,6 @@ class PendingChange(Protocol):
 
 
 _ACKS = Op.ACKS | REPLY
-_NUMBER = struct.Struct("<I")
 
 
 def next_request() -> int:
@@ -107,8 +106,8 @@ class Link:
                 raise ProtocolError("acknowledgements that are not a list of numbers")
             self.has_room = bool(header.flags & FLAG_ROOM)
             changes = self.changes
-            for (number,) in _NUMBER.iter_unpack(payload):
-                if change := changes.pop(number, None):
+            for number in struct.unpack(f"<{len(payload) // 4}I", payload):
+                if (change := changes.pop(number, None)) is not None:
                     change.accepted(number)
                 elif answer := self.pending.pop(number, None):
                     answer(self, acknowledged(number), payload[:0])

@@ -261,6 +261,21 @@ class Replicator:
         self.sender.under_way[write] = None
         self.sender.send(write)
 
+    def submit_cached(self, writes: list[ObjectWrite]) -> None:
+        """Like `change`, for the writes that `sheepfs.volume.cacheable` has admitted."""
+        under_way, version = self.sender.under_way, self._sequence
+        for write in writes:
+            state = write.state
+            write.prev = state.version
+            write.version = state.version = version = version + 1
+            state.used = True
+            if state.local is not None:
+                state.local.change(write)
+            state.writes.append(write)
+            under_way[write] = None
+        self._sequence = version
+        self.sender.gather(writes)
+
     def completed(self, write: ObjectWrite) -> None:
         """Every member accepted the write.
 

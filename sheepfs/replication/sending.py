@@ -21,7 +21,7 @@ from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.wire import FLAG_EARLY, HEADER, Buffer, prepare, prepare_writes
 from sheepfs.net.link import Link, next_request
 from sheepfs.net.router import Router
-from sheepfs.replication.object_writes import Group, ObjectWrite
+from sheepfs.replication.object_writes import Group, ObjectState, ObjectWrite
 from sheepfs.replication.stalls import why_silent
 
 RETRY_S = 0.02
@@ -31,6 +31,11 @@ GATHER_S = 0.01
 """Gathered writes are sent when any of these three limits is reached."""
 
 _by_version = attrgetter("version")
+_pack_header = HEADER.pack
+_Part = tuple[bytes, Buffer]
+"""Header and data of one write in a batch."""
+_Run = tuple[Sequence[Link], dict[int, ObjectWrite], list[_Part]]
+"""Writes that go to the same links: these, the writes by their numbers, and their parts."""
 
 
 class Sender:
@@ -48,6 +53,8 @@ class Sender:
         self._token = token
         self._parked: dict[ObjectWrite, None] = {}
         self._routes: dict[Group, list[Link]] = {}
+        self._shared_routes: dict[frozenset[Link], list[Link]] = {}
+        """Groups with the same members have the same list."""
         self._retry = trio.Event()
         self._gathered: dict[ObjectWrite, None] = {}
         self._gathered_bytes = 0
@@ -62,18 +69,22 @@ class Sender:
 
         An early acknowledged write is held back briefly, to share a frame with others.
         """
-        gathered = self._gathered
-        if write.flags != FLAG_EARLY:
-            if gathered:
-                self.send_gathered()
-            self._send_one(write)
+        if write.flags == FLAG_EARLY:
+            self.gather((write,))
             return
+        if self._gathered:
+            self.send_gathered()
+        self._send_one(write)
+
+    def gather(self, writes: Iterable[ObjectWrite]) -> None:
+        """Like `send`, for early acknowledged writes."""
         if not self._is_timed:
             self._start_timer()
-        gathered[write] = None
-        self._gathered_bytes += write.span
-        if len(gathered) >= BATCH_WRITES or self._gathered_bytes >= BATCH_BYTES:
-            self.send_gathered()
+        for write in writes:
+            self._gathered[write] = None
+            self._gathered_bytes += write.span
+            if len(self._gathered) >= BATCH_WRITES or self._gathered_bytes >= BATCH_BYTES:
+                self.send_gathered()
 
     def _start_timer(self) -> None:
         self._is_timed = True
@@ -97,31 +108,30 @@ class Sender:
                 self._send_one(write)
 
     def _send_one(self, write: ObjectWrite) -> None:
-        links = self._begin(write)
+        links = self._links_for(write)
+        if not links:
+            return
+        write.request = request = next_request()
+        write.epoch = epoch = self._router.map.epoch
+        write.left = len(links)
         state, payload = write.state, write.payload
         pool, pg = state.group
         unsealed = prepare(
-            write.op, write.flags, write.request, write.epoch, self._vdi, pool, pg, self._token,
+            write.op, write.flags, request, epoch, self._vdi, pool, pg, self._token,
             state.oid, write.offset, write.span, write.prev, write.version,
             len(payload), write.checksum,
         )  # fmt: skip
         for link in links:
+            link.changes[request] = write
             link.connection.send_prepared(unsealed, payload)
 
     def _send_batch(self, writes: Iterable[ObjectWrite]) -> None:
         request = next_request()  # Lower than those in it: numbers only grow.
-        shares: defaultdict[Link, list[tuple[bytes, Buffer]]] = defaultdict(list)
-        for write in writes:
-            links = self._begin(write)
-            state = write.state
-            pool, pg = state.group
-            header = HEADER.pack(
-                0, write.op, write.flags, 0, 0, write.request, write.epoch, self._vdi, pool, pg,
-                self._token, state.oid, write.offset, write.span, write.prev, write.version,
-            )  # fmt: skip
-            part = header, write.payload
+        shares: defaultdict[Link, list[_Part]] = defaultdict(list)
+        for links, numbered, parts in self._pack(writes):
             for link in links:
-                shares[link].append(part)
+                link.changes.update(numbered)
+                shares[link] += parts
         former = None
         for link, share in shares.items():
             # With as many nodes as copies all get the same: it is hashed and encrypted once.
@@ -129,8 +139,34 @@ class Sender:
                 former, frame = share, prepare_writes(request, share)
             link.connection.send_prepared(*frame)
 
-    def _begin(self, write: ObjectWrite) -> Sequence[Link]:
-        """Number a write and expect its answers; return where to send it: nowhere if parked."""
+    def _pack(self, writes: Iterable[ObjectWrite]) -> list[_Run]:
+        """Number and encode writes, or park them; neighbours with the same members form a run."""
+        routes, epoch, vdi, token = self._routes, self._router.map.epoch, self._vdi, self._token
+        runs: list[_Run] = []
+        links: Sequence[Link] = ()
+        for write in writes:
+            state = write.state
+            pool, pg = group = state.group
+            if routes.get(group) is not links:
+                links = self._links_for(write)
+                if not links:
+                    continue
+                numbered: dict[int, ObjectWrite] = {}
+                parts: list[_Part] = []
+                runs.append((links, numbered, parts))
+            write.request = request = next_request()
+            write.epoch = epoch
+            write.left = len(links)
+            numbered[request] = write
+            header = _pack_header(
+                0, write.op, write.flags, 0, 0, request, epoch, vdi, pool, pg, token, state.oid,
+                write.offset, write.span, write.prev, write.version,
+            )  # fmt: skip
+            parts.append((header, write.payload))
+        return runs
+
+    def _links_for(self, write: ObjectWrite) -> Sequence[Link]:
+        """Return where to send a write; if that is nowhere, park it."""
         group = write.state.group
         links = self._routes.get(group) or self._route(group)
         if links is None:
@@ -141,11 +177,6 @@ class Sender:
                 del self._routes[group]
                 self.park(write)
                 return ()
-        write.request = request = next_request()
-        write.epoch = self._router.map.epoch
-        write.left = len(links)
-        for link in links:
-            link.changes[request] = write
         return links
 
     def _route(self, group: Group) -> list[Link] | None:
@@ -160,7 +191,7 @@ class Sender:
             if link is None:
                 return None
             links.append(link)
-        self._routes[group] = links
+        links = self._routes[group] = self._shared_routes.setdefault(frozenset(links), links)
         return links
 
     def has_room(self, group: Group) -> bool:
@@ -173,9 +204,21 @@ class Sender:
                 return False
         return True
 
+    def count_with_room(self, states: Sequence[ObjectState]) -> int:
+        """Return for how many of the first objects `has_room` holds."""
+        routes = self._routes
+        checked: Sequence[Link] = ()
+        for count, state in enumerate(states):
+            if routes.get(state.group) is not checked:
+                if not self.has_room(state.group):
+                    return count
+                checked = routes[state.group]
+        return len(states)
+
     def forget_routes(self) -> None:
         """Invalidate the cached links of all groups."""
         self._routes.clear()
+        self._shared_routes.clear()
         self.takes_batches = all(link.takes_batches for link in self._router.links.values())
 
     def take_back(self, write: ObjectWrite) -> None:

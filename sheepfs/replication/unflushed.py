@@ -30,6 +30,7 @@ log = logging.getLogger(__name__)
 RETRY_S = 0.02
 ALL_LAYERS = 0
 """In place of a layer: everything that the nodes have not flushed."""
+_FLUSH = int(Op.FLUSH)
 
 
 class Writer(Protocol):
@@ -247,35 +248,37 @@ class Unflushed:
         if not (self.groups or behind) or self._replicator.fenced or not self._intact:
             return False
         router = self._replicator.router
-        epoch = router.map.epoch
         taken, layers = self.groups, self.layers
-        groups = set(taken)
+        groups, began_with = taken.copy(), router.map
         for write in behind:
-            groups.add(write.state.group)
-            layers.add(write.state.layer)
+            state = write.state
+            groups.add(state.group)
+            layers.add(state.layer)
             self._ahead[write] = write.request
         self._begun = number = self._begun + 1
 
-        def end(good: bool) -> None:
+        def flushed(good: bool) -> None:
+            if router.map is not began_with:
+                now = router.map.pools
+                good = good and all(now[pool][pg].changed <= began_with.epoch for pool, pg in taken)
+            good = good and self._intact and not self._ahead
             self._flushing, self._ahead = set(), {}
             if good:
                 self._covered = number
             else:
-                self.groups |= taken
-                self.layers |= layers
-
-        def flushed(good: bool) -> None:
-            now = router.map.pools
-            has_changed = any(now[pool][pg].changed > epoch for pool, pg in taken)
-            good = good and self._intact and not (self._ahead or has_changed)
-            end(good)
+                self._give_back(taken, layers)
             done(good)
 
         self._flushing, self.groups, self.layers = taken, set(), set()
         if not self._flush_nodes(self._members(groups), _one(layers), flushed):
-            end(False)
+            self._flushing, self._ahead = set(), {}
+            self._give_back(taken, layers)
             return False
         return True
+
+    def _give_back(self, groups: set[Group], layers: set[int]) -> None:
+        self.groups |= groups
+        self.layers |= layers
 
     @property
     def oldest(self) -> int | None:
@@ -311,7 +314,7 @@ class Unflushed:
 
         flags = FLAG_BEHIND if self._ahead else 0
         request, vdi, token = next_request(), replicator.vdi, replicator.token
-        unsealed = prepare(Op.FLUSH, flags, request, 0, vdi, 0, 0, token, 0, 0, 0, 0, layer, 0, 0)
+        unsealed = prepare(_FLUSH, flags, request, 0, vdi, 0, 0, token, 0, 0, 0, 0, layer, 0, 0)
         for link in links:
             link.pending[request] = answer
             link.connection.send_prepared(unsealed)

@@ -13,6 +13,7 @@ import dataclasses
 import errno
 import logging
 import math
+import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -33,6 +34,7 @@ from sheepfs.monitoring.logs import fields
 from sheepfs.net.router import Router
 from sheepfs.volume.attached import Attached
 from sheepfs.volume.attacher import Attacher
+from sheepfs.volume.cacheable import cacheable
 from sheepfs.volume.read_lease import ReadLease
 from sheepfs.volume.reading import failed
 from sheepfs.volume.stored_reads import LOOK_S, ReaderToken, StoredReads
@@ -481,6 +483,26 @@ class Volume:
 
     def write(self, offset: int, data: Buffer, done: Done) -> None:
         """Write, growing the VDI if needed; `done` is called once it can be acknowledged."""
+        if self.write_many((offset,), (data,), lambda index: done):
+            done(0)
+
+    def write_many(
+        self, offsets: Sequence[int], data: Sequence[Buffer], done_of: Callable[[int], Done]
+    ) -> int:
+        """Do several writes in their order; return how many of the first can be acknowledged now.
+
+        For each of the others, `done_of(index)` is asked for the callback that `write` takes.
+        """
+        told = taken = 0
+        attached = self.attached
+        if attached is not None and (states := cacheable(attached, offsets, data)):
+            attached.live.modified = time.time()
+            told, taken = attached.write_back.write_many(states, offsets, data, done_of)
+        for index in range(taken, len(offsets)):
+            self._write_one(offsets[index], data[index], done_of(index))
+        return told
+
+    def _write_one(self, offset: int, data: Buffer, done: Done) -> None:
         if self.attached is not None:
             self.attached.write(offset, data, done)
             return

@@ -18,7 +18,7 @@ from __future__ import annotations
 import errno
 import logging
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import NamedTuple
 
@@ -94,6 +94,42 @@ class WriteBack:
         else:
             done(0)
         return True
+
+    def write_many(
+        self,
+        states: list[ObjectState],
+        offsets: Sequence[int],
+        data: Sequence[Buffer],
+        done_of: Callable[[int], Done],
+    ) -> tuple[int, int]:
+        """Like `write`, for the first writes of a batch, whose objects `cacheable` has found.
+
+        Returns:
+            How many may be acknowledged now, and how many were taken. Those in between are
+            acknowledged later, through `done_of(index)`.
+        """
+        replicator, under_way, completed = self._replicator, self._under_way, self._completed
+        count = replicator.sender.count_with_room(states)
+        places = self._cache.add_all(replicator.vdi, offsets[:count], data)
+        taken = len(places)
+        told = min(taken, max(MOST_AHEAD - len(under_way), 0))
+        for index in range(told, taken):
+            self._untold[self._number + 1 + index] = done_of(index)
+        number = self._number
+        writes = []
+        for place, state, offset, part in zip(places, states, offsets, data, strict=False):
+            number += 1
+            within, length = offset % OBJECT_SIZE, len(part)
+            under_way[number] = None
+            state.early[number] = within, within + length, part
+            done = partial(completed, state, number, place)
+            writes.append(
+                ObjectWrite(replicator, state, _WRITE, FLAG_EARLY, within, length, part, done)
+            )
+        self._number = number
+        if writes:
+            replicator.submit_cached(writes)
+        return told, taken
 
     def _send(self, state: ObjectState, within: int, data: Buffer, place: int) -> None:
         length = len(data)

@@ -54,6 +54,7 @@ class Gate:
 
     `peering`: groups that serve nothing yet (storaged.peering) -> whether their maps may be read.
     `on_first_use` is called when a holder first uses this node as a `sync` member, in each epoch.
+    `serving`: groups for which that has happened: requests of the newest epoch pass as `SYNC`.
     """
 
     def __init__(self, node: int, incarnation: int) -> None:
@@ -67,6 +68,7 @@ class Gate:
         """Take a newer map."""
         self.map = cluster_map
         self._epoch = cluster_map.epoch
+        self.serving: set[tuple[int, int]] = set()
         known = cluster_map.nodes.get(self.node)
         self.is_known = known is not None and known.incarnation == self.incarnation
         self._groups: dict[int, list[tuple[int, Role | None, bool]]] = {
@@ -109,6 +111,7 @@ class Gate:
                     raise Refusal(Status.BUSY, "this node compares its copies with the others'")
             elif header.token and not header.flags & FLAG_READER:
                 self._groups[header.pool][header.pg] = changed, role, True
+                self.serving.add(group)
                 self.on_first_use(group)
         return role
 

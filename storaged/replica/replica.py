@@ -36,6 +36,7 @@ from storaged.replica.fences import Fences
 from storaged.replica.gate import Refusal, Role, check_token, check_write_token
 from storaged.replica.joining import Join
 from storaged.replica.local import Local
+from storaged.replica.overwrites import Overwrites
 from storaged.replica.pacing import Pacer
 from storaged.replica.requests import Requests
 from storaged.replica.resync_from_peer import Children, Resyncer
@@ -99,6 +100,9 @@ class Replica:
         self.resyncer = Resyncer(local, self.children)
         self.trust = Trust(local, requests, self.resyncer)
         self.comparing = Comparing(local, requests, self.trust, self.pacer, self.fences)
+        self.overwrites = Overwrites(
+            local, requests, self.fences.tokens, self.trust, self.comparing
+        )
         self._copies = Copies(local, requests, self.trust, self.durability)
         self._cold = ColdReads(local, self.trust.refuse_or_repair)
         self._hearsay = hearsay

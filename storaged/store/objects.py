@@ -90,6 +90,7 @@ class ObjectStore:
         self.extents = self._reader.extents
         self.layout = self._reader.layout
         self.write = self._writer.write
+        self.overwrite = self._writer.overwrite
         self.punch = self._writer.punch
         self.delete = self._writer.delete
 

@@ -16,7 +16,7 @@ Always holds:
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 
 from sheepfs.core.errors import NoSpaceError, RetryableError, SheepError, UsageError
@@ -29,6 +29,9 @@ from storaged.store.format import EMPTY_TABLE, META_SIZE, SUMS, block_sum, block
 from storaged.store.sharing import Copy, Sharing
 
 log = logging.getLogger(__name__)
+
+Row = tuple[int, int, int, int, int]
+"""One write of a batch: object, offset, length, previous and new version."""
 
 
 class Writer:
@@ -105,6 +108,56 @@ class Writer:
             new = block_sums(memoryview(data))
         entry.used = True
         self._apply(entry, file, first, new, offset, data, version, overlay, early)
+
+    def overwrite(
+        self, rows: Iterable[Row], data: memoryview, held: Container[int]
+    ) -> Iterator[tuple[int, memoryview, SheepError | None]]:
+        """Do what `write` does for each row that only replaces whole blocks of an unclean object.
+
+        Args:
+            data: of all rows, one behind the other.
+            held: objects that must not change now.
+
+        Yields:
+            Index and data of each other row, before the next one is looked at. With an error if
+            it failed half-way, as `write` may; else nothing of it was done.
+        """
+        get, pwrite, unlogged = self._catalog.get, self._disk.pwrite, self._unlogged
+        health, marks = self._health, self._marks
+        end = 0
+        for index, (oid, offset, length, prev, version) in enumerate(rows):
+            part = data[end : (end := end + length)]
+            entry = get(oid)
+            if (
+                entry is None or entry.version != prev or entry.state or entry.linked
+                or not entry.changed or (file := entry.file) is None
+                or oid in held or oid not in marks.marked or health.failed is not None
+                or (offset | length) % BLOCK_SIZE or not 0 < length <= WRITE_SIZE
+                or offset + length > OBJECT_SIZE
+            ):  # fmt: skip
+                yield index, part, None
+                continue
+            first, sums = offset // BLOCK_SIZE, SUMS[length // BLOCK_SIZE]
+            new = (block_sum(part),) if length == BLOCK_SIZE else block_sums(part)
+            if 0 in new or 0 in sums.unpack_from(file.table, first * 8):
+                yield index, part, None  # A hole comes or goes, which changes the space in use.
+                continue
+            entry.used = True
+            failure = None
+            file.sequence += 1
+            try:
+                if (done := pwrite(file.fd, part, offset)) != length:
+                    write_all(self._disk, file.fd, part[done:], offset + done)
+                sums.pack_into(file.table, first * 8, *new)
+                entry.version = version
+            except OSError as error:
+                failure = self._broken(entry, error)
+            finally:
+                file.sequence += 1
+            if failure is not None:
+                yield index, part, failure
+            elif unlogged.keeps(entry):
+                unlogged.wrote(entry, first, part)
 
     def punch(
         self,
@@ -456,6 +509,8 @@ class Writer:
 
     def _keep_ragged(self, entry: StoredObject, file: OpenFile, first: int, new: list[int]) -> None:
         """Keep the whole blocks of a ragged write for the log; they are in the page cache now."""
+        if not self._unlogged.keeps(entry):
+            return
         blocks = bytearray(len(new) * BLOCK_SIZE)
         try:
             self._disk.pread_nowait(file.fd, blocks, first * BLOCK_SIZE)

@@ -87,6 +87,7 @@ class StaticNode:
                     has_room=self.store.has_room,
                     directory=self.store.directory.disk.root,
                 )
+                self.server.sift = self.replica.overwrites.sift
                 listener = await TCP.listen("127.0.0.1:0")
                 self.address = f"127.0.0.1:{listener.port}"
                 nursery.start_soon(self.replica.run)

@@ -13,7 +13,7 @@ from volume.test_write_back import BLOCK, held_up, written_once
 
 from fakes.static_cluster import StaticCluster
 from fakes.waiting import wait_until
-from sheepfs import poller
+from sheepfs import poller, turns
 from sheepfs.core.wire import FLAG_BEHIND, REPLY, Header, Op
 from sheepfs.net import link
 from sheepfs.replication import sending
@@ -35,6 +35,7 @@ def seen(monkeypatch: pytest.MonkeyPatch) -> list[Header]:
     monkeypatch.setattr(server, "dispatch", note)
     monkeypatch.setattr(clients, "dispatch", note)
     monkeypatch.setattr(sending, "GATHER_S", 3600)
+    monkeypatch.setattr(turns, "TURN_S", 3600)
     return headers
 
 

@@ -1,0 +1,152 @@
+"""Batches of cached writes, from the volume to the nodes' files."""
+
+from __future__ import annotations
+
+import errno
+import random
+from pathlib import Path
+
+import pytest
+import trio
+from volume.test_write_back import BLOCK, held_up, written_once
+
+from fakes.static_cluster import StaticCluster
+from fakes.static_mount import StaticMount
+from fakes.waiting import wait_until
+from sheepfs.core.errors import Status
+from sheepfs.core.geometry import OBJECT_SIZE, data_object
+from sheepfs.core.wire import FLAG_EARLY, Op, encode, prepare_writes
+from sheepfs.net.link import next_request
+from sheepfs.replication.object_writes import ObjectState
+from sheepfs.volume.write_back import MOST_AHEAD
+
+
+async def write_many(mount: StaticMount, writes: list[tuple[int, bytes]]) -> list[int]:
+    """Return the errno of each write, once all have one."""
+    offsets, data = zip(*writes, strict=True)
+    codes: list[list[int]] = [[] for _ in writes]
+    told = mount.volume.write_many(offsets, data, lambda index: codes[index].append)
+    for each in codes[:told]:
+        each.append(0)
+    await wait_until(lambda: all(codes))
+    return [code for [code] in codes]
+
+
+def copies(cluster: StaticCluster, oid: int, length: int) -> set[bytes]:
+    return {b"".join(node.store.read(oid, 0, length, wait=True)) for node in cluster.nodes.values()}
+
+
+def only_object(mount: StaticMount) -> ObjectState:
+    return mount.held.replicator.objects[data_object(mount.held.open_layer, 0)]
+
+
+@pytest.mark.parametrize("seed", range(3))
+async def test_batches_of_any_writes_take_effect_in_their_order(tmp_path: Path, seed: int) -> None:
+    rng = random.Random(seed)
+    size = 24 * BLOCK
+    async with written_once(tmp_path) as (cluster, mount):
+        model = bytearray(rng.randbytes(16 * BLOCK).ljust(size, b"\0"))
+        await mount.write(0, bytes(model))
+        for _ in range(8):
+            writes = []
+            for _ in range(rng.randrange(1, 50)):
+                offset = rng.randrange(20) * BLOCK + (rng.random() < 0.02) * 512
+                length = rng.choice([1, 1, 1, 3]) * BLOCK
+                data = bytes(length) if rng.random() < 0.1 else rng.randbytes(length)
+                model[offset : offset + length] = data
+                writes.append((offset, data))
+            assert not any(await write_many(mount, writes))
+            assert await mount.read(0, size) == model
+            if rng.random() < 0.5:
+                await mount.flush()
+        await mount.flush()
+        oid = only_object(mount).oid
+        assert copies(cluster, oid, size) == {bytes(model)}
+        used = sum(any(model[at : at + BLOCK]) for at in range(0, size, BLOCK))
+        assert [node.store.get(oid).blocks for node in cluster.nodes.values()] == [used] * 3
+
+
+async def test_plain_overwrites_are_counted_but_need_no_request_of_their_own(tmp_path, monkeypatch):
+    async with written_once(tmp_path) as (cluster, mount):
+        await mount.write(0, b"a" * BLOCK)
+        node = cluster.nodes[1]
+        monkeypatch.delitem(node.replica.handlers, Op.WRITE)
+        meter = node.server.traffic.write
+        count, size = meter.count, meter.bytes
+        assert await write_many(mount, [(0, b"b" * BLOCK), (0, b"c" * 2 * BLOCK)]) == [0, 0]
+        await mount.flush()
+        assert (meter.count - count, meter.bytes - size) == (2, 3 * BLOCK)
+
+
+async def test_a_batch_is_acknowledged_only_as_far_as_the_cache_allows(tmp_path: Path) -> None:
+    async with written_once(tmp_path) as (cluster, mount):
+        count, later = MOST_AHEAD + 5, []
+        with held_up(cluster):
+            offsets, data = [0] * count, [b"b" * BLOCK] * count
+            assert mount.volume.write_many(offsets, data, lambda _: later.append) == MOST_AHEAD
+            assert not later
+        await mount.flush()
+        assert later == [0] * 5
+
+
+@pytest.mark.parametrize(
+    ("change", "status"),
+    [
+        ({}, Status.OK),
+        ({"token": 0}, Status.BAD_REQUEST),
+        ({"token": 1}, Status.FENCED),
+        ({"epoch": 0}, Status.STALE_EPOCH),
+        ({"epoch": 99}, Status.BUSY),
+        ({"pg": 9999}, Status.BAD_REQUEST),
+        ({"prev": 1}, Status.STALE_OBJECT),
+        ({"offset": OBJECT_SIZE}, Status.BAD_REQUEST),
+    ],
+)
+@pytest.mark.parametrize("count", [1, 2])
+async def test_the_last_write_of_a_batch_is_checked_like_any_other(tmp_path, change, status, count):
+    async with written_once(tmp_path) as (cluster, mount):
+        await mount.write(0, b"a" * BLOCK)
+        state, link, statuses = only_object(mount), mount.router.links[1], []
+        fields = mount.held.replicator.fields(state.oid) | {"flags": FLAG_EARLY, "span": BLOCK}
+        cluster.nodes[1].replica.fences.tokens[fields["vdi"]] = fields["token"] = 2
+        frame, writes = next_request(), []
+        for prev in range(state.version, state.version + count):
+            is_last = len(writes) == count - 1
+            own = fields | {"prev": prev, "version": prev + 1} | (change if is_last else {})
+            request = next_request()
+            link.pending[request] = lambda _, header, __: statuses.append(header.status)
+            writes.append((encode(0, Op.WRITE, request, **own), b"b" * BLOCK))
+        link.connection.send_prepared(*prepare_writes(frame, writes))
+        await wait_until(lambda: len(statuses) == count)
+        assert statuses == [Status.OK] * (count - 1) + [status]
+        assert cluster.nodes[1].store.get(state.oid).version == state.version + statuses.count(0)
+
+
+async def test_a_batch_waits_for_an_object_that_is_held(tmp_path: Path) -> None:
+    async with written_once(tmp_path) as (cluster, mount):
+        await mount.write(0, b"a" * BLOCK)
+        node, oid = cluster.nodes[1], only_object(mount).oid
+        async with node.replica.requests.holding(oid):
+            await write_many(mount, [(0, b"b" * BLOCK), (0, b"c" * BLOCK)])
+            await wait_until(lambda: len(node.replica.requests.waiting[oid]) == 2)
+        await mount.flush()
+        assert copies(cluster, oid, BLOCK) == {b"c" * BLOCK}
+
+
+async def test_a_write_of_a_batch_that_fails_half_way_is_repaired(tmp_path):
+    async with written_once(tmp_path) as (cluster, mount):
+        await mount.write(0, b"a" * BLOCK)
+        disk = cluster.nodes[1].store.directory.disk
+        pwrite = disk.pwrite
+
+        def fail_once(fd, data, offset):
+            disk.pwrite = pwrite
+            pwrite(fd, data[:512], offset)
+            raise OSError(errno.ENOSPC, "no space")
+
+        disk.pwrite = fail_once
+        await write_many(mount, [(0, b"b" * BLOCK), (BLOCK, b"c" * BLOCK)])
+        with trio.fail_after(20):
+            await mount.flush()
+        assert disk.pwrite is pwrite
+        assert copies(cluster, only_object(mount).oid, 2 * BLOCK) == {b"b" * BLOCK + b"c" * BLOCK}
