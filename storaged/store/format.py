@@ -131,24 +131,27 @@ def encode_meta(header: Header, table: Buffer, sources: Sources | None = None) -
     return b"".join((*parts, table))
 
 
+def _damaged(oid: int, why: str) -> CorruptError:
+    return CorruptError(f"object {format_oid(oid)}: {why}")
+
+
 def decode_first_sector(oid: int, cluster: int, meta: Buffer) -> tuple[Header, int, int]:
     """Check and decode a header; also return the number of its bases and the table's checksum.
 
     Raises CorruptError: it is not the header of this object of this cluster.
     """
-    what = f"object {format_oid(oid)}"
     if len(meta) < META_SIZE:
-        raise CorruptError(f"{what}: the file ends before its header and table")
+        raise _damaged(oid, "the file ends before its header and table")
     view = memoryview(meta)
     fields = _HEADER.unpack_from(view)
     (own,) = _SUM.unpack_from(view, _HEADER.size)
     if fields[0] != MAGIC or xxh3_64_intdigest(view[: _HEADER.size]) != own:
-        raise CorruptError(f"{what}: the header's checksum does not match")
+        raise _damaged(oid, "the header's checksum does not match")
     _, edition, flags, found, version, lineage, pg, pool, blocks, count, _, owner, check = fields
     if edition != FORMAT or flags:
-        raise CorruptError(f"{what}: file format {edition}, flags {flags:#x}: not known here")
+        raise _damaged(oid, f"file format {edition}, flags {flags:#x}: not known here")
     if found != oid or owner != cluster:
-        raise CorruptError(f"{what}: the header is that of another object or cluster")
+        raise _damaged(oid, "the header is that of another object or cluster")
     return Header(found, version, lineage, pool, pg, blocks, owner), count, check
 
 

@@ -324,6 +324,9 @@ class ObjectCatalog:
         entry.bases = bases
 
     def _set_bases(self, entry: StoredObject, bases: tuple[int, ...]) -> None:
+        if not (bases or entry.bases):
+            entry.linked = bool(self._dependents.of(entry.oid))
+            return
         for base in set(entry.bases).difference(bases):
             self._bases.remove(entry.oid, base)
             self._dependents.remove(base, entry.oid)

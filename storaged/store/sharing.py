@@ -33,6 +33,7 @@ log = logging.getLogger(__name__)
 _ALL = SUMS[BLOCKS_PER_OBJECT]
 _UNREADABLE = _ALL.pack(*[1] * BLOCKS_PER_OBJECT)
 """Stands in for a lost table: no data matches it."""
+_PLUS_ONE = bytes([*range(1, 256), 0])
 
 
 class Copy(NamedTuple):
@@ -75,12 +76,13 @@ class Sharing:
             file.overlay.pending = {}
         sums = _ALL.unpack(file.table)
         bases = [base]
-        if file.overlay is None:
-            numbers = [1 if entry_sum else 0 for entry_sum in sums]
-        else:
+        sources = bytearray(BLOCKS_PER_OBJECT)
+        if file.overlay is not None:
             bases += file.overlay.bases
             sources = file.overlay.sources
-            numbers = [sources[i] + 1 if entry_sum else 0 for i, entry_sum in enumerate(sums)]
+        if len(bases) <= MAX_BASES:
+            return Copy(bytearray(file.table), _overlay_on(bases, sources, sums), [])
+        numbers = [sources[i] + 1 if entry_sum else 0 for i, entry_sum in enumerate(sums)]
         try:
             return self._made_of(bytearray(file.table), numbers, bases)
         except OSError as error:
@@ -295,6 +297,22 @@ class Sharing:
         except OSError as error:
             failed = self._health.fail if written else self._health.refuse
             raise failed(error, f"copy of blocks to {format_oid(entry.oid)}") from error
+
+
+def _overlay_on(bases: Sequence[int], sources: bytearray, sums: Sequence[int]) -> Overlay | None:
+    """Do what `_made_of` does for a copy of `bases[0]`, without a loop over the blocks.
+
+    `sources` and `sums` are those of that object, and the other `bases` are its own.
+    """
+    numbers = sources.translate(_PLUS_ONE)
+    if 0 in sums:
+        has_data = int.from_bytes(bytes(map(bool, sums))) * 0xFF
+        numbers[:] = (int.from_bytes(numbers) & has_data).to_bytes(BLOCKS_PER_OBJECT)
+    kept = bytes(number for number in range(1, len(bases) + 1) if number in numbers)
+    if not kept:
+        return None
+    rename = bytes.maketrans(kept, _PLUS_ONE[: len(kept)])
+    return Overlay(numbers.translate(rename), [bases[number - 1] for number in kept], None)
 
 
 def _inherits(overlay: Overlay, base: int, blocks: Sequence[int], stored: Sequence[int]) -> bool:

@@ -257,8 +257,11 @@ class Writer:
         with self._making(oid, version, pool, pg, base, covered) as (entry, file):
             if data:
                 offset, data = self._widened(entry, file, offset, data)
-                new = self._ragged_sums(entry, offset, memoryview(data))
-                first = offset // BLOCK_SIZE
+                first, skip = divmod(offset, BLOCK_SIZE)
+                if len(data) == BLOCK_SIZE and not skip:
+                    new = [block_sum(data)]
+                else:
+                    new = self._ragged_sums(entry, offset, memoryview(data))
                 self._apply(entry, file, first, new, offset, data, version, file.overlay)
 
     @contextmanager
@@ -298,7 +301,7 @@ class Writer:
     def make(self, oid: int, pool: int, pg: int) -> StoredObject:
         """Make an empty object file and its entry; nothing of it is durable yet."""
         self._space.check_inode()
-        entry = StoredObject(oid, pool, pg)
+        entry = StoredObject(oid, pool, pg, state=SUSPECT)
         try:
             try:
                 fd = self._disk.open(entry.path, create=True)
@@ -311,7 +314,6 @@ class Writer:
         self._tracker.directory_changed(entry.directory)
         self._files.evict()
         self._files.adopt(entry, fd, bytearray(EMPTY_TABLE))
-        self._catalog.judge(entry, SUSPECT)
         self._catalog.add(entry)
         return entry
 
