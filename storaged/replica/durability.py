@@ -1,28 +1,27 @@
-"""Marking objects before their first change, and flushing.
+"""Flushing, and the background work that makes changes durable.
 
 Always holds:
 - Nothing waits for the space of deleted objects to be free, not even a flush.
-- Before an object's first change, its mark is written and its table is read in threads.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from functools import partial
-from itertools import filterfalse
 
 import trio
 
 from sheepfs.core.errors import SheepError, Status
 from sheepfs.core.geometry import OBJECT_SIZE
-from sheepfs.core.wire import FLAG_BEHIND, FLAG_COPY, FLAG_CREATE, Buffer, Header
+from sheepfs.core.wire import FLAG_BEHIND, Buffer, Header
 from sheepfs.tasks import sleep_about
-from sheepfs.turns import Turn
 from storaged.replica.checkpoints import Checkpoints
 from storaged.replica.diskwork import Done
 from storaged.replica.gate import Refusal, check_token
 from storaged.replica.local import Local
+from storaged.replica.marking import AHEAD as AHEAD
+from storaged.replica.marking import Marking
 from storaged.replica.requests import TASK_BYTES, Request, Requests
 from storaged.server import Client
 from storaged.store.flush import FlushJob
@@ -31,8 +30,6 @@ FLUSHES = 8
 """Concurrent flushes: one VM's commit does not wait for another one's gigabytes."""
 STREAM_BYTES = 256 << 10
 """A write of at least this size counts as part of a stream."""
-AHEAD = 32
-"""Objects that are marked together when one of them is created."""
 BEHIND = 256
 """The most objects that wait for `write_behind`; the next flush handles the others."""
 REMOVE_EVERY_S = 1.0
@@ -46,15 +43,11 @@ class Durability:
     """Marks and flushes for one node."""
 
     def __init__(self, local: Local, requests: Requests, tokens: Mapping[int, int]) -> None:
-        self._local = local
         self._store = local.store
         self._disk = local.disk
         self._counters = local.counters
         self._requests = requests
         self._tokens = tokens
-        self._to_mark: list[int] = []
-        self._to_mark_ahead: set[int] = set()
-        self._mark_wanted = trio.Event()
         self._flushes: list[Request] = []
         """Requests that wait for the next flush."""
         self._flushing = 0
@@ -64,6 +57,7 @@ class Durability:
         """Requests that wait for the log's next append."""
         self._is_appending = False
         self._checkpoints = Checkpoints(local, self.flush)
+        self._marking = Marking(local, requests, self._checkpoints)
         self._filled: deque[int] = deque(maxlen=BEHIND)
         """Objects that a stream has written to their end."""
         self._has_filled = trio.Event()
@@ -75,7 +69,7 @@ class Durability:
     async def run(self) -> None:
         """Mark and flush for all requests; runs as long as the daemon."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._mark, nursery)
+            nursery.start_soon(self._marking.run)
             nursery.start_soon(self._write_filled)
             nursery.start_soon(self._checkpoints.run)
             nursery.start_soon(self._trim)
@@ -83,19 +77,7 @@ class Durability:
 
     def mark_first(self, client: Client, header: Header, payload: Buffer) -> None:
         """Hold a request's object until it is marked dirty, then carry out the request."""
-        self._requests.wait(client, header, payload)
-        self._to_mark.append(header.oid)
-        if header.flags & (FLAG_CREATE | FLAG_COPY):
-            first = header.oid - header.oid % AHEAD
-            self._to_mark_ahead.update(filter(self._may_come, range(first, first + AHEAD)))
-        self._mark_wanted.set()
-
-    def _may_come(self, oid: int) -> bool:
-        """Return whether an object belongs here and is absent: marking it creates no suspect."""
-        gate = self._local.gate
-        if self._store.is_marked(oid) or self._store.get(oid) is not None:
-            return False
-        return gate.node in gate.map.group(oid).members
+        self._marking.mark_first(client, header, payload)
 
     def write_behind(self, header: Header) -> None:
         """Start writing an object to disk if this large write has reached its end.
@@ -117,37 +99,6 @@ class Durability:
                 except SheepError as error:
                     self._disk.failed(error)
                     return
-
-    async def _mark(self, nursery: trio.Nursery) -> None:
-        """Mark objects dirty on disk before their first change; one sync for all that wait."""
-        while True:
-            await self._mark_wanted.wait()
-            await self._checkpoints.make_room()
-            self._mark_wanted = trio.Event()
-            oids, self._to_mark = self._to_mark, []
-            ahead, self._to_mark_ahead = sorted(self._to_mark_ahead.difference(oids)), set()
-            try:
-                await self._disk.write(self._store.mark, oids + ahead)
-            except SheepError as error:
-                for oid in oids:
-                    self._requests.release_failed(oid, error)
-                continue
-            self._store.spare_marks(ahead)
-            closed = list(filter(self._store.is_closed, oids))
-            if closed:
-                nursery.start_soon(self._load, closed)
-            await self._release(filterfalse(set(closed).__contains__, oids))
-
-    async def _load(self, oids: list[int]) -> None:
-        """Read the tables of marked objects, which their changes need, and carry those out."""
-        await self._disk.read(self._store.open_all, oids)
-        await self._release(oids)
-
-    async def _release(self, oids: Iterable[int]) -> None:
-        turn = Turn()
-        for oid in oids:
-            self._requests.release(oid)
-            await turn.give_way()
 
     async def _remove(self) -> None:
         """Free the space of what was deleted, and make the deletions durable, in threads.

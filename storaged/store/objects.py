@@ -84,6 +84,8 @@ class ObjectStore:
         """All objects to be resolved with peers, those with a corrupt header included."""
 
         self.mark = self._marks.mark
+        self.claim_mark = self._marks.claim
+        self.unmarked = self._marks.unmarked
         self.spare_marks = self._marks.spare
         self.read = self._reader.read
         self.sums = self._reader.sums
@@ -121,6 +123,7 @@ class ObjectStore:
         self.grow_log = directory.grow_log
         self.trim_marks = directory.trim_marks
 
+        self.has = self._catalog.__contains__
         self.has_group = self._catalog.has_group
         self.of_layer = self._catalog.of_layer
         self.activity = self._disk.activity
@@ -144,18 +147,29 @@ class ObjectStore:
         entry = self._catalog.get(oid)
         return entry is not None and entry.file is not None
 
-    def is_closed(self, oid: int) -> bool:
-        """Return whether an object is here, and its table must be read before it is changed."""
-        entry = self._catalog.get(oid)
-        return entry is not None and entry.file is None
+    def open_cached(self, oids: Sequence[int]) -> list[int]:
+        """Open the objects whose tables are cached; return those whose tables are being read.
+
+        The lookup of a file may block. An error shows at the next access.
+        """
+        cold = []
+        for oid in oids:
+            entry = self._catalog.get(oid)
+            if entry is not None and entry.file is None and not entry.state:
+                try:
+                    self._files.acquire(entry, wait=False)
+                except BlockingIOError:
+                    cold.append(oid)
+                except SheepError:
+                    continue
+        return cold
 
     def open_all(self, oids: Sequence[int]) -> None:
-        """Read the tables of objects, all at once. Blocks. An error shows at the next access."""
-        entries = [entry for entry in map(self._catalog.get, oids) if entry and not entry.state]
-        for wait in (False, True):
-            for entry in entries:
-                with suppress(BlockingIOError, SheepError):
-                    self._files.acquire(entry, wait=wait)
+        """Read the tables of objects. Blocks. An error shows at the next access."""
+        for entry in map(self._catalog.get, oids):
+            if entry is not None and not entry.state:
+                with suppress(SheepError):
+                    self._files.acquire(entry)
 
     def can_be_copied(self, oid: int) -> bool:
         """Return whether a copy of a good object can be made without waiting for the disk.

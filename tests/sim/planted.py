@@ -76,7 +76,7 @@ def trust_the_first_node_back(put: Put) -> None:
 def forget_dirty_marks(put: Put) -> None:
     """What is being written is not noted: after a power cut nothing is suspect."""
 
-    def mark(self: dirtylog.DirtyLog, oids: Sequence[int]) -> None:
+    def mark(self: dirtylog.DirtyLog, oids: Sequence[int], ahead: Any = ()) -> None:
         with self.lock:
             self.marked.update(oids)
             self._fresh.update(oids)

@@ -495,7 +495,7 @@ async def test_no_room_for_the_dirty_log_is_no_failure_of_the_disk(
 ) -> None:
     async with mounted(tmp_path, OBJECT_SIZE) as (cluster, here, _):
 
-        def full(oids: object) -> None:
+        def full(*oids: object) -> None:
             raise NoSpaceError("the log cannot grow")
 
         monkeypatch.setattr(cluster.nodes[2].store, "mark", full)
