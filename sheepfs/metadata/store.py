@@ -215,6 +215,8 @@ class LeaseKeeper:
         self._store = store
         self._lease = lease
         self._renewed = 0.0
+        self._complaint = Complaint()
+        self._resting = trio.CancelScope()
 
     @property
     def lease(self) -> int:
@@ -251,30 +253,54 @@ class LeaseKeeper:
 
     async def run(self, *, task_status: trio.TaskStatus[int] = trio.TASK_STATUS_IGNORED) -> None:
         """Grant the lease (trying until the store answers), report its id, keep it alive."""
-        complaint = Complaint()
-        if self._lease:
-            task_status.started(self._lease)
-        while not self.lost.is_set():
+        wait_s = 0.0
+        while not self._lease:
+            if self.lost.is_set():
+                return
             sent = trio.current_time()
             try:
-                if not self._lease:
-                    self._lease = await self._store.grant(self.ttl_s)
-                    task_status.started(self._lease)
-                elif not await self._store.keep_alive(self._lease):
-                    if not self.lost.is_set():
-                        log.warning("lease %x has ended: it was not renewed in time", self._lease)
-                    self.lost.set()
-                    return
+                self._lease = await self._store.grant(self.ttl_s)
             except UnreachableError as error:
-                if complaint.due():
-                    log.warning("lease not renewed, retrying: %s", error)
-                await trio.sleep(min(RETRY_S, self.ttl_s / 3))
-                continue
-            self._renewed = sent
-            complaint.end()
-            self.on_renewal()
-            with trio.move_on_after(self.ttl_s / 3):
-                await self.lost.wait()
+                await trio.sleep(self._note_failure(error))
+            else:
+                self._note_renewal(sent)
+                wait_s = self.ttl_s / 3
+        task_status.started(self._lease)
+        with plain_errors():
+            async with trio.open_nursery() as nursery:
+                while not self.lost.is_set():
+                    with trio.move_on_after(wait_s) as self._resting:
+                        await self.lost.wait()
+                        break
+                    # Beside one that hangs: a call sent during etcd's election may outlast a lease.
+                    nursery.start_soon(self._renew)
+                    wait_s = self.ttl_s / 3
+                nursery.cancel_scope.cancel()
+
+    async def _renew(self) -> None:
+        sent = trio.current_time()
+        try:
+            is_alive = await self._store.keep_alive(self._lease)
+        except UnreachableError as error:
+            retry = trio.current_time() + self._note_failure(error)
+            self._resting.deadline = min(self._resting.deadline, retry)
+            return
+        if is_alive:
+            self._note_renewal(sent)
+        elif not self.lost.is_set():
+            log.warning("lease %x has ended: it was not renewed in time", self._lease)
+            self.lost.set()
+
+    def _note_renewal(self, sent: float) -> None:
+        self._renewed = max(self._renewed, sent)
+        self._complaint.end()
+        self.on_renewal()
+
+    def _note_failure(self, error: UnreachableError) -> float:
+        """Log it; return the seconds until the next try."""
+        if self._complaint.due():
+            log.warning("lease not renewed, retrying: %s", error)
+        return min(RETRY_S, self.ttl_s / 3)
 
     async def revoke(self) -> None:
         """End the lease now and stop renewing it (clean stop).
