@@ -23,6 +23,10 @@ SLOW_S = 0.05
 SLOW_FACTOR = 5.0
 """A node is slow if it takes `SLOW_S` more than this multiple of its peers' time."""
 MIN_SAMPLES = 4
+LATE_S = 0.15
+"""No sound link takes so long for an echo. TCP stalls for 0.2 s to repeat a lost last packet."""
+LAG_S = 1.9
+"""A link lags if echoes stay late for so long. A disk may have a slow spell; a link has none."""
 SILENT_S = 1.9
 """Links are pinged each second, so a longer silence is suspicious."""
 CUT_S = 2.9
@@ -68,6 +72,13 @@ def compare(samples: Collection[float], peers: Sequence[Collection[float]]) -> C
     )
 
 
+def holds_up(samples: Sequence[float], peers: Sequence[Collection[float]]) -> bool:
+    """Return whether a node's requests are outliers: often, or the last one by far."""
+    found = compare(samples, peers)
+    is_late = bool(samples) and samples[-1] > LATE_S + SLOW_FACTOR * found.peers_s
+    return is_late or found.is_slow()
+
+
 def is_busy(work_per_s: float, peers: Collection[float]) -> bool:
     """Return whether a node's load explains its latency, as during its recovery."""
     return work_per_s > 2 * max(peers, default=0.0) + BUSY_WORK_PER_S
@@ -85,6 +96,7 @@ class Observation:
         hears_others: see the function of this name.
         requests: how long real requests wait.
         is_busy: see the function of this name.
+        lag_s: for how long every probe has had a late echo, which involves no disk.
     """
 
     observer: str
@@ -97,11 +109,18 @@ class Observation:
     requests: Comparison = Comparison()  # noqa: RUF009 (immutable)
     probes: Comparison = Comparison()  # noqa: RUF009
     is_busy: bool = False
+    lag_s: float = 0.0
 
     @property
     def is_suspicious(self) -> bool:
         """Whether the node should be probed."""
-        return self.silent_s > SILENT_S or self.requests.is_slow() or self.probes.is_slow()
+        is_slow = self.requests.is_slow() or self.probes.is_slow()
+        return self.silent_s > SILENT_S or is_slow or self.lag_s > 0
+
+    @property
+    def is_lagging(self) -> bool:
+        """Whether the node keeps answering late; one pause of its process is no lag."""
+        return self.lag_s > max(LAG_S, self.silent_s + LATE_S)
 
     @property
     def is_unreachable(self) -> bool:
@@ -136,6 +155,7 @@ class Observation:
                 requests=_comparison(content["requests"]),
                 probes=_comparison(content["probes"]),
                 is_busy=bool(content["is_busy"]),
+                lag_s=_seconds(content.get("lag_s", 0.0)),
             )
         except MALFORMED as error:
             raise ProtocolError(f"not an observation: {cause(error)}") from error

@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
+from math import inf
 
 import trio
 
@@ -36,7 +37,7 @@ PROBE_BYTES = 128 << 10
 ECHO_BYTES = 10 << 10
 """Of all others, which may be thousands. A link with a wrong MTU drops this much."""
 ECHOES = 7
-"""Further exchanges in a prober's probe. TCP repairs most losses at once; the others stall it."""
+"""Small exchanges in a prober's probe. TCP repairs most losses at once; the others stall it."""
 PROBE_TIMEOUT_S = 2.0
 SICK_PAUSE_S = 1.0
 """Between the probes that watch a node which is out already; that may go on for days."""
@@ -55,7 +56,11 @@ class _Peer:
         """When probes were answered, and how much work the node had done by then."""
         self.probing: trio.CancelScope | None = None
         self.flags = 0
-        self.pause_s = 0.0
+        self.is_urgent = False
+        self._echo_sent = inf
+        """When the echo under way was sent."""
+        self._lagging_since = inf
+        """When the first late echo was sent, after the last probe that had none."""
         self._link: Link | None = None
         self._received_bytes = 0
         self._sample: Sample | None = None
@@ -65,6 +70,10 @@ class _Peer:
         if self._sample is not None:
             self.requests.append(self._sample.end())
         self._sample = None if link is None else Sample(link)
+        if now - self._echo_sent > outliers.LATE_S:
+            # Or the worse a link is, the longer it would take to collect samples.
+            self.probes.append(now - self._echo_sent)
+            self._lagging_since = min(self._lagging_since, self._echo_sent)
         if link is not None:
             received_bytes = link.connection.received_bytes
             # A greeting proves little: it passes a link that drops all large packets.
@@ -73,26 +82,35 @@ class _Peer:
             self._link, self._received_bytes = link, received_bytes
 
     async def probe(self, link: Link) -> float:
-        """Return how long the slowest exchange of one probe takes."""
-        if not self.flags:
-            return await self._exchange(link, ECHO_BYTES, 0)
-        slowest_s = await self._exchange(link, PROBE_BYTES, self.flags)
-        for _ in range(ECHOES):
-            if slowest_s > outliers.SLOW_S:
-                break
-            slowest_s = max(slowest_s, await self._exchange(link, ECHO_BYTES, 0))
+        """Return how long the slowest exchange of one probe takes. A late echo ends it."""
+        slowest_s = 0.0
+        for number in range(ECHOES if self.flags else 1):
+            self._echo_sent = sent = trio.current_time()
+            took_s = await self._exchange(link, ECHO_BYTES, 0, notes_work=not number)
+            self._echo_sent = inf
+            if took_s > outliers.LATE_S:
+                self._lagging_since = min(self._lagging_since, sent)
+                return took_s
+            slowest_s = max(slowest_s, took_s)
+        self._lagging_since = inf
+        if self.flags:
+            return max(slowest_s, await self._exchange(link, PROBE_BYTES, self.flags))
         return slowest_s
 
-    async def _exchange(self, link: Link, size: int, flags: int) -> float:
+    async def _exchange(self, link: Link, size: int, flags: int, notes_work: bool = False) -> float:
         began = trio.current_time()
         # An older version refuses it, but only once all of it has arrived.
         with suppress(SheepError):
             header, _ = await link.call(
                 Op.PROBE, bytes(size), flags=flags, timeout_s=PROBE_TIMEOUT_S
             )
-            if flags == self.flags:
+            if notes_work:
                 self.work.append((trio.current_time(), header.version))
         return trio.current_time() - began
+
+    def lag_s(self, now: float) -> float:
+        """Return for how long every probe has had a late echo."""
+        return max(now - self._lagging_since, 0.0)
 
     def stop_probing(self) -> None:
         """Forget the probes, too: they would be stale next time."""
@@ -101,6 +119,7 @@ class _Peer:
             self.probing = None
             self.probes.clear()
             self.work.clear()
+            self._echo_sent = self._lagging_since = inf
 
     @property
     def work_per_s(self) -> float:
@@ -135,26 +154,41 @@ class Observer:
         self._node = node
         self._on_observation = on_observation
         self._peers: dict[int, _Peer] = {}
+        self._new_suspect = trio.Event()
 
     def suspect(self, node: int) -> None:
         """Probe a node for a while, because somebody has trouble with it."""
         if peer := self._peers.get(node):
-            peer.suspected_until = trio.current_time() + SUSPECTED_S
+            now = trio.current_time()
+            if peer.suspected_until <= now:
+                self._new_suspect.set()
+            peer.suspected_until = now + SUSPECTED_S
 
     async def run(self) -> None:
         """Observe until cancelled."""
         async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._probe_new_suspects, nursery)
             while True:
                 await sleep_about(LOOK_EVERY_S)
                 now = trio.current_time()
-                self._measure(now)
+                self._follow_map(now)
+                for node, peer in self._peers.items():
+                    peer.look(self._router.link(node), now)
                 suspects = self._suspects(now)
                 self._probe(suspects, nursery)
                 silent = [n for n, p in self._peers.items() if now - p.heard > outliers.SILENT_S]
                 for node, peers in suspects.items():
                     self._report(self._observation(node, peers, silent, now), peers)
 
-    def _measure(self, now: float) -> None:
+    async def _probe_new_suspects(self, nursery: trio.Nursery) -> None:
+        """Begin without waiting for the next look: a VM may be waiting."""
+        while True:
+            await self._new_suspect.wait()
+            self._new_suspect = trio.Event()
+            self._follow_map(trio.current_time())
+            self._probe(self._suspects(trio.current_time()), nursery)
+
+    def _follow_map(self, now: float) -> None:
         cluster_map = self._router.map
         runs = {
             node.id: node.incarnation
@@ -167,7 +201,6 @@ class Observer:
         for node, incarnation in runs.items():
             if node not in self._peers:
                 self._peers[node] = _Peer(incarnation, now)
-            self._peers[node].look(self._router.link(node), now)
 
     def _suspects(self, now: float) -> dict[int, list[int]]:
         """Return the nodes to report on -> their probers."""
@@ -182,7 +215,7 @@ class Observer:
                 if is_sick and self._node and self._node not in peers:
                     continue  # This daemon has no say in when it returns.
                 others = [self._peers[n].requests for n in peers if n != self._node]
-                if is_known or is_silent or compare(peer.requests, others).is_slow():
+                if is_known or is_silent or outliers.holds_up(peer.requests, others):
                     found[node] = peers
                     if len(found) == MAX_SUSPECTS:
                         break
@@ -207,7 +240,7 @@ class Observer:
             is_probed = node in probed or node in urgent
             if not is_probed or flags != peer.flags:
                 peer.stop_probing()
-            peer.flags, peer.pause_s = flags, LOOK_EVERY_S if node in urgent else SICK_PAUSE_S
+            peer.flags, peer.is_urgent = flags, node in urgent
             if is_probed and peer.probing is None:
                 peer.probing = trio.CancelScope()
                 nursery.start_soon(self._keep_probing, node, peer, peer.probing)
@@ -217,7 +250,10 @@ class Observer:
             while True:
                 link = self._router.link(node)
                 peer.probes.append(PROBE_TIMEOUT_S if link is None else await peer.probe(link))
-                await sleep_about(peer.pause_s)
+                if not peer.is_urgent:
+                    await sleep_about(SICK_PAUSE_S)
+                elif link is None or not peer.lag_s(trio.current_time()):
+                    await sleep_about(LOOK_EVERY_S)
 
     def _observation(
         self, node: int, peers: list[int], silent: list[int], now: float
@@ -232,6 +268,7 @@ class Observer:
             requests=compare(peer.requests, [other.requests for other in others]),
             probes=compare(peer.probes, [other.probes for other in others]),
             is_busy=outliers.is_busy(peer.work_per_s, [other.work_per_s for other in others]),
+            lag_s=peer.lag_s(now),
         )
 
     def _report(self, observation: Observation, peers: list[int]) -> None:

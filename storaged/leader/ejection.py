@@ -20,7 +20,7 @@ from sheepfs.core.records import AliveRecord, Patience
 
 CUT_FOR_S = 0.9
 SLOW_FOR_S = 5.0
-"""How long the reports must agree before a node counts as sick."""
+"""How long the reports must agree before a node counts as sick. Probers time a lag."""
 GAP_S = 1.5
 """Without a look for this long, nobody knows whether they agreed meanwhile."""
 PROBATION_S = 15.0
@@ -72,14 +72,17 @@ class Ejection:
             about = observations[node]
             # A node that is silent to the leader too is voted out for that.
             cut = _cut(about) if node in heard else ""
-            slow = _slow(current, about, patience)
-            for kind, reason, wait_s in (("cut", cut, CUT_FOR_S), ("slow", slow, SLOW_FOR_S)):
+            for kind, reason, wait_s in (
+                ("cut", cut, CUT_FOR_S),
+                ("lag", _slow(current, about, patience, lagging=True), 0.0),
+                ("slow", _slow(current, about, patience, lagging=False), SLOW_FOR_S),
+            ):
                 if reason:
                     since, last = self._accused.get((node, kind), (now, now))
                     since = since if now - last < GAP_S else now
                     accused[node, kind] = since, now
                     # Others may just have died: then this node has the newest copies.
-                    if now - since > wait_s and up - {node} - current.sick.keys() <= set(heard):
+                    if now - since >= wait_s and up - {node} - current.sick.keys() <= set(heard):
                         sick.setdefault(node, Sickness(current.nodes[node].incarnation, reason))
         self._accused = accused
         return sick
@@ -101,19 +104,32 @@ class Ejection:
         return max(SLOW_FOR_S, min(longer_s, patience.longest_s))
 
 
+def lags(current: ClusterMap, about: Sequence[Observation]) -> bool:
+    """Return whether the reports about one node would make it sick for its link, by default."""
+    return bool(_slow(current, about, Patience(), lagging=True))
+
+
 def _cut(about: Sequence[Observation]) -> str:
     mounts = sorted(each.observer for each in about if each.writes and each.is_cut)
     return f"the mount {mounts[0]} cannot reach it" if mounts else ""
 
 
-def _slow(current: ClusterMap, about: Sequence[Observation], patience: Patience) -> str:
+def _slow(
+    current: ClusterMap, about: Sequence[Observation], patience: Patience, *, lagging: bool
+) -> str:
     known = [each for each in _of_probers(current, about) if each.probes.is_known]
-    slow = [each for each in known if each.probes.is_slow(patience.slow_s) and not each.is_busy]
+    slow = [
+        each
+        for each in known
+        if each.probes.is_slow(patience.slow_s) and not each.is_busy
+        if each.is_lagging or not lagging
+    ]
     if len(slow) < 2 or 2 * len(slow) <= len(known):
         return ""
     probes = min((each.probes for each in slow), key=lambda probes: probes.upper_s)
+    what = "its link" if lagging else "its disk or its link"
     return (
-        f"its disk or its link is slow (probes take {probes.upper_s * 1000:.0f} ms,"
+        f"{what} is slow (probes take {probes.upper_s * 1000:.0f} ms,"
         f" {probes.peers_s * 1000:.0f} ms on other nodes)"
     )
 

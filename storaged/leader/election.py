@@ -4,6 +4,8 @@ Always holds:
 - The leader key uses the lease of the daemon's own `alive` key: both expire together.
 - A leader whose address refuses connections is replaced at once, by compare-and-swap. One that is
   silent is replaced when two daemons that hear most others have lost it, else when its lease ends.
+- A leader whose link lags is replaced by one of its probers: their reports would reach it late, and
+  it would take sound nodes for silent.
 - A sick node is no candidate while it hears one that is not.
 """
 
@@ -19,10 +21,12 @@ from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.errors import ProtocolError
 from sheepfs.core.keys import Keys
 from sheepfs.core.kv import KeyValue, Put, Transaction, Unchanged
+from sheepfs.core.outliers import Observation
 from sheepfs.core.records import AliveRecord, LeaderRecord
 from sheepfs.metadata.store import NO_ANSWER, RETRY_S, LeaseGoneError, Store
 from sheepfs.tasks import tick_after
 from storaged.leader.complaints import Complaints
+from storaged.leader.ejection import lags
 from storaged.leader.liveness import Liveness
 from storaged.leader.observation import Complain
 from storaged.leader.reachability import Run
@@ -97,10 +101,13 @@ class Election:
         """Read the key in the next round: the leader came or went."""
         self._wake.set()
 
-    def hear_complaints(self) -> None:
-        """Act at once if the complaints now show that the leader is deserted."""
+    def hear_complaints(self, newest: Observation) -> None:
+        """Act at once if the complaints now show that the leader is deserted, or lags."""
         if self._is_deserted(self._leaders_run):
             self._reading_key.cancel()
+            self._hurry()
+        elif newest.observer_node and newest.is_lagging and self._lags(self._leaders_run):
+            self._wake.set()
             self._hurry()
 
     @property
@@ -180,10 +187,13 @@ class Election:
         self._liveness.watch(
             [AliveRecord(leader.node, leader.incarnation, leader.address, "", 0.0)]
         )
-        if not self._is_deserted(run):
+        if not self._is_deserted(run) and not self._lags(run):
             await self._ping_leader(run)
         if self._is_deserted(run):
             self._liveness.give_up_on(run)
+        elif self._lags(run):
+            log.warning("the link of leader %d at %s lags", leader.node, leader.address)
+            return await self._claim(found.mod_revision)
         elif not self._liveness.is_over(run):
             return False
         log.warning("leader %d at %s is gone", leader.node, leader.address)
@@ -193,17 +203,26 @@ class Election:
         with trio.CancelScope() as self._pinging_leader:
             await self._liveness.ask([run])
 
+    def _may_replace_leader(self) -> bool:
+        me = self._served().nodes.get(self._announcer.node)
+        is_up = me is not None and me.state is not NodeState.DOWN
+        return is_up and trio.current_time() - self._leader_since > NEW_LEADER_S
+
     def _is_deserted(self, run: Run | None) -> bool:
         """Return whether the leader is silent to this daemon, which is up, and to another."""
-        me = self._served().nodes.get(self._announcer.node)
         return (
             run is not None
-            and me is not None
-            and me.state is not NodeState.DOWN
-            and trio.current_time() - self._leader_since > NEW_LEADER_S
+            and self._may_replace_leader()
             and self._liveness.is_lost(run)
-            and self._complaints.is_silent_to_others(run, me.id)
+            and self._complaints.is_silent_to_others(run, self._announcer.node)
         )
+
+    def _lags(self, run: Run | None) -> bool:
+        """Return whether the probers find that the leader's link lags, and this daemon is up."""
+        if run is None or not self._may_replace_leader():
+            return False
+        served = self._served()
+        return lags(served, self._complaints.about(served).get(run[0], ()))
 
     def should_yield(self, cluster_map: ClusterMap) -> bool:
         """Return whether this node is sick, and hears one that is not."""

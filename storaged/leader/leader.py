@@ -152,7 +152,7 @@ class Leader:
         if self.is_leader:
             self._has_complaints.set()
         else:
-            self._election.hear_complaints()
+            self._election.hear_complaints(observation)
 
     def lasting_complaints(self) -> list[str]:
         """Describe trouble for which no node was taken out; only the leader knows all of it."""

@@ -143,6 +143,39 @@ def test_a_sick_node_is_out_until_it_is_well(fault, role, nodes):
     with_vm(story, nodes)
 
 
+@pytest.mark.parametrize("role", ["leader", "follower"])
+@pytest.mark.parametrize(("table", "value"), [("slow_s", 0.3), ("loss", 0.25)])
+def test_a_very_bad_link_is_out_before_a_flush_of_many_round_trips_is_late(table, value, role):
+    async def story(world, vm):
+        name, before = pick(world, role), world.map()
+        getattr(world.network, table).update(dict.fromkeys(links_of(world, name), value))
+        await until(lambda: world.map().epoch != before.epoch, LONGEST_WAIT_S)
+        assert vm.sick == {name}
+        await until(lambda: world.leader() and world.leader().name != name, 1)
+        assert await vm.is_fast()
+        heal(world)
+
+    with_vm(story)
+
+
+@pytest.mark.parametrize("role", ["leader", "follower"])
+@pytest.mark.parametrize("spell", ["pause", "slow disk", "slow link"])
+def test_a_short_spell_takes_no_node_out(spell, role):
+    async def story(world, vm):
+        name, epoch = pick(world, role), world.map().epoch
+        for _ in range(3):
+            if spell == "pause":
+                world.network.host(name).stand_still(2.0)
+            else:
+                FAULTS[spell](world, name)
+            await trio.sleep(1.0 if spell == "slow link" else 3.0)
+            heal(world)
+            await trio.sleep(7.1)
+        assert world.map().epoch == epoch
+
+    with_vm(story)
+
+
 def test_a_node_that_gets_only_small_packets_stays_out():
     async def story(world, vm):
         name = pick(world, "follower")
