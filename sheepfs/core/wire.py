@@ -55,6 +55,8 @@ FLAG_READER = 8
 """READ, EXTENTS, STAT of object 0: the token is only checked; no holder relies on the data."""
 FLAG_AHEAD = 1
 """READ: a stream is coming; if the range is cold, the rest of the object is fetched too."""
+FLAG_COLD = 1
+"""In a reply to READS: these blocks were not at hand."""
 FLAG_ROOM = 1
 """In ACKS: a mount may acknowledge writes before this node has them; its disk is far from full."""
 FLAG_BEHIND = 1

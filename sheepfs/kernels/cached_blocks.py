@@ -20,7 +20,7 @@ _mincore.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_char_p)
 def is_cached(address: int, size: int) -> bool | None:
     """Return whether all of a mapped range is in memory; None if mincore(2) fails."""
     skip = address % _PAGE
-    found = ctypes.create_string_buffer(-(-(skip + size) // _PAGE))
+    found = (ctypes.c_char * -(-(skip + size) // _PAGE))()
     return None if _mincore(address - skip, skip + size, found) else 0 not in found.raw
 
 

@@ -127,11 +127,17 @@ class LocalCopies:
         if reads == READS_TO_DISPLACE or (reads == READS_BEFORE and _open_files() < self._most):
             self._begin_soon(oid)
 
+    def was_cold(self, oid: int) -> None:
+        """Take back a read that was counted: an open file would not have served it."""
+        if self._reads.get(oid, 0) > 0:
+            self._reads[oid] -= 1
+
     def expect(self, oid: int, reads: int) -> None:
         """Open an object now if so many reads, which are about to come, would open it anyway."""
-        is_new = oid not in self._open and self._reads.get(oid, 0) >= 0
-        if is_new and reads > READS_BEFORE and _open_files() < self._most:
-            self._begin_soon(oid)
+        is_new = oid not in self._open and 0 <= self._reads.get(oid, 0) < READS_BEFORE
+        if is_new and reads > READS_BEFORE:
+            self._reads[oid] = READS_BEFORE - 1
+            self.asked(oid, None)
 
     def _begin_soon(self, oid: int) -> None:
         self._reads[oid] = -READS_BETWEEN

@@ -73,7 +73,7 @@ class ObjectReader:
         self.vdi = vdi
         self._waiting: dict[object, int] = {}
         """A key for each pending read -> its object, oldest first."""
-        self._batches = ReadBatches(vdi, self._retry)
+        self._batches = ReadBatches(vdi, self._retry, self._was_cold)
         self._streams: deque[tuple[int, int]] = deque(maxlen=STREAMS)
         """Object and offset at which the latest reads ended."""
 
@@ -173,6 +173,10 @@ class ObjectReader:
             self._retry(oid, offset, length, done, later, 0 if header is None else link.node)
         else:
             done(0, (payload,))
+
+    def _was_cold(self, oid: int) -> None:
+        if self.local is not None:
+            self.local.was_cold(oid)
 
     def _retry(
         self, oid: int, offset: int, length: int, done: ReadDone, later: Later, first: int = 0

@@ -13,7 +13,7 @@ from typing import Any
 from sheepfs import poller
 from sheepfs.core.backend import ReadDone
 from sheepfs.core.geometry import BLOCK_SIZE
-from sheepfs.core.wire import MAX_READS, READS_ROW, Header, Op
+from sheepfs.core.wire import FLAG_COLD, MAX_READS, READS_ROW, Header, Op
 from sheepfs.net.link import Link, next_request
 
 Later = Callable[[Callable[[], Coroutine[Any, Any, None]], Callable[[int], None]], None]
@@ -30,9 +30,10 @@ _pack_row = READS_ROW.pack
 class _Batch:
     """The reads of one frame."""
 
-    __slots__ = ("_left", "_request", "_retry", "reads", "rows")
+    __slots__ = ("_left", "_request", "_retry", "_was_cold", "reads", "rows")
 
-    def __init__(self, retry: Retry) -> None:
+    def __init__(self, retry: Retry, was_cold: Callable[[int], None]) -> None:
+        self._was_cold = was_cold
         self.rows: list[bytes] = []
         self.reads: list[tuple[int, int, ReadDone, Later]] = []
         self._retry = retry
@@ -56,9 +57,11 @@ class _Batch:
         self._left ^= served | declined
         if self._left:
             link.pending[self._request] = self._answer
-        start = 0
+        start, is_cold = 0, header and header.flags & FLAG_COLD
         for oid, offset, done, later in self.reads:
             if served & 1 and payload is not None:
+                if is_cold:
+                    self._was_cold(oid)
                 done(0, (payload[start : start + BLOCK_SIZE],))
                 start += BLOCK_SIZE
             elif declined & 1:
@@ -68,9 +71,14 @@ class _Batch:
 
 
 class ReadBatches:
-    """Gathers and sends the single-block reads of one VDI."""
+    """Gathers and sends the single-block reads of one VDI.
 
-    def __init__(self, vdi: int, retry: Retry) -> None:
+    Args:
+        was_cold: called with the object of each block for which a node had to wait.
+    """
+
+    def __init__(self, vdi: int, retry: Retry, was_cold: Callable[[int], None]) -> None:
+        self._was_cold = was_cold
         self._vdi = vdi
         self._retry = retry
         self._gathered: dict[Route, _Batch] = {}
@@ -82,7 +90,7 @@ class ReadBatches:
         """Read the block at `offset`; its buffer is valid during `done` only."""
         batch = self._gathered.get(route)
         if batch is None:
-            batch = self._gathered[route] = _Batch(self._retry)
+            batch = self._gathered[route] = _Batch(self._retry, self._was_cold)
             if not self._is_due:
                 self._is_due = True
                 if running := poller.current():

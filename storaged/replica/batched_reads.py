@@ -21,7 +21,7 @@ from sheepfs import kernels, poller
 from sheepfs.core.errors import SheepError
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
 from sheepfs.core.traffic import Meter
-from sheepfs.core.wire import REPLY, Buffer, Header, Op, decode_reads
+from sheepfs.core.wire import FLAG_COLD, REPLY, Buffer, Header, Op, decode_reads
 from sheepfs.kernels import block_reads
 from storaged.client import Client
 from storaged.replica.gate import Refusal, check_token
@@ -52,6 +52,8 @@ class _Batch:
     left: int
     """Rows that are not answered yet."""
     holes: int = 0
+    flags: int = 0
+    """Of its next reply."""
     is_watched: bool = False
     files: list[OpenFile] = field(default_factory=list)
     """Keeps their descriptors open, until the kernel is done."""
@@ -94,7 +96,8 @@ class BatchedReads:
             self._answer(batch, 0, batch.left)
             return
         places, refused = self._judge(batch, header)
-        self._answer(batch, 0, refused)
+        if refused:
+            self._answer(batch, 0, refused)
         if self._ring is None:
             self._finish(batch, block_reads.read_blocks(self._disk.pread_nowait, places, data))
         elif (cached := self._ring.start(places, data, batch)) is None:
@@ -115,7 +118,7 @@ class BatchedReads:
         for i, (oid, pool, pg, offset) in enumerate(batch.rows):
             place = _SKIPPED
             try:
-                check(_new_header(Header, (*before, pool, pg, *after)))
+                check(_new_header(Header, before + (pool, pg) + after))  # noqa: RUF005
             except Refusal:
                 refused |= 1 << i
             else:
@@ -136,6 +139,7 @@ class BatchedReads:
         for batch, good in self._ring.collect():
             if batch.is_watched:
                 self._work.end_read()
+                batch.flags = FLAG_COLD
             self._finish(batch, good)
         return True
 
@@ -145,6 +149,7 @@ class BatchedReads:
         self._answer(batch, good | batch.holes)
         if not batch.left:
             return
+        batch.flags = FLAG_COLD
         wanted = {i: (batch.rows[i][0], batch.rows[i][3], BLOCK_SIZE) for i in _bits(batch.left)}
         served = 0
 
@@ -171,7 +176,9 @@ class BatchedReads:
             view = memoryview(data)
             data = b"".join([view[i * BLOCK_SIZE : (i + 1) * BLOCK_SIZE] for i in _bits(served)])
         connection = batch.client.connection
-        connection.send(_ANSWER, batch.request, data, version=served, prev=declined)
+        connection.send(
+            _ANSWER, batch.request, data, flags=batch.flags, version=served, prev=declined
+        )
         self._meter().add_many(count, perf_counter_ns() - batch.received_ns, len(data))
         if not batch.left:
             connection.hold(-len(batch.data) - TASK_BYTES)

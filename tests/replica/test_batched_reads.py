@@ -22,7 +22,7 @@ from sheepfs.core.errors import SheepError
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, data_object
 from sheepfs.core.wire import MAX_READS, READS_ROW, Op
 from sheepfs.kernels import block_reads
-from sheepfs.replication.local_copies import LocalCopies
+from sheepfs.replication.local_copies import READS_BEFORE, LocalCopies
 from storaged.replica import batched_reads
 from storaged.replica.batched_reads import BatchedReads
 from storaged.store.prefetch import Prefetcher
@@ -36,7 +36,7 @@ ALL = range(len(BLOCKS) - 1, -1, -1)
 
 @pytest.fixture(autouse=True)
 def _no_local_reads(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(LocalCopies, "asked", lambda *_: None)
+    monkeypatch.setattr(LocalCopies, "_begin_soon", lambda *_: None)
 
 
 @pytest.fixture(params=[poller.run, trio.run], ids=["ring", "threads"])
@@ -149,6 +149,20 @@ async def test_a_malformed_request_is_refused(tmp_path: Path, size: int) -> None
     async with written(tmp_path) as (_, mount):
         with pytest.raises(SheepError, match="reads in a payload"):
             await mount.router.links[1].call(Op.READS, bytes(size))
+
+
+@pytest.mark.parametrize("is_cold", [False, True])
+async def test_only_cached_reads_lead_to_local_reads(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_cold: bool
+) -> None:
+    opened: list[int] = []
+    monkeypatch.setattr(LocalCopies, "_begin_soon", lambda _, oid: opened.append(oid))
+    async with written(tmp_path) as (cluster, mount):
+        if is_cold:
+            make_cold(source(cluster, mount), monkeypatch)
+        for block in ALL[:READS_BEFORE]:
+            assert await read_bytes(mount.volume, block * BLOCK_SIZE, BLOCK_SIZE) == BLOCKS[block]
+        assert opened == ([] if is_cold else [OID])
 
 
 class HungRing:
