@@ -40,6 +40,8 @@ log = logging.getLogger(__name__)
 
 SECTOR = 512
 """Size and alignment of direct I/O reported to programs; any other works as well."""
+LEAST_BATCH = 3
+"""Fewer writes cost less one by one."""
 _O_APPEND = os.O_APPEND
 _O_DSYNC = os.O_DSYNC
 _NOT_PLAIN = _O_APPEND | _O_DSYNC
@@ -158,11 +160,11 @@ class Requests:
         self.gathered[fh].append((unique, offset, buffer[_WRITE_DATA:length].tobytes()))
         return True
 
-    def write_gathered(self) -> None:
-        """Start the gathered writes, as one batch for each open file."""
+    def write_gathered(self, least: int = LEAST_BATCH) -> None:
+        """Start the gathered writes, as one batch for each open file that has `least` of them."""
         gathered, self.gathered = self.gathered, defaultdict(list)
         for fh, writes in gathered.items():
-            handle = self._by_fh.get(fh)
+            handle = self._by_fh.get(fh) if len(writes) >= least else None
             if handle is not None and handle.may_change and handle.node.volume.throttle is None:
                 write_many = getattr(handle.node.volume, "write_many", None)
                 if write_many is not None:

@@ -8,6 +8,7 @@ Always holds:
   request is replayed to it.
 - A request that a process leaves unanswered reaches the next one: the kernel resends it, or, if it
   cannot, the journal has it (unanswered.py). Never both.
+- Writes of one burst are started together, before any other request but a read.
 - Nothing libfuse does can hold up the data path: what it is slow to take waits in a queue.
 - libfuse's socket never fills: its thread is ours, so a blocking write there would deadlock.
   READDIR replies are therefore kept small and few at a time.
@@ -146,7 +147,7 @@ class Tap:
         later, requests = self._later, self._requests
         if self._kept:
             read, buffer = partial(self._kept.receive, read), self._kept.buffer
-        for _ in range(BURST):
+        for count in range(BURST):
             try:
                 size = read(buffer)
             except OSError as error:
@@ -162,7 +163,8 @@ class Tap:
             op, unique, node = _address(buffer)
             if node in later:
                 self._hold(node, bytes(buffer[:size]))
-            elif op == _WRITE and requests.gather_write(unique, buffer, size):
+            elif count and op == _WRITE and requests.gather_write(unique, buffer, size):
+                # Not the first: a program that writes one block at a time is answered at once.
                 self._asked += 1
             else:
                 # A read may overtake writes that have no reply yet.

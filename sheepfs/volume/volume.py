@@ -483,8 +483,14 @@ class Volume:
 
     def write(self, offset: int, data: Buffer, done: Done) -> None:
         """Write, growing the VDI if needed; `done` is called once it can be acknowledged."""
-        if self.write_many((offset,), (data,), lambda index: done):
-            done(0)
+        if self.attached is not None:
+            self.attached.write(offset, data, done)
+            return
+
+        async def attach_and_write() -> None:
+            (await self._attach()).write(offset, data, done)
+
+        in_task(self._nursery, self.name, attach_and_write, done)
 
     def write_many(
         self, offsets: Sequence[int], data: Sequence[Buffer], done_of: Callable[[int], Done]
@@ -499,18 +505,8 @@ class Volume:
             attached.live.modified = time.time()
             told, taken = attached.write_back.write_many(states, offsets, data, done_of)
         for index in range(taken, len(offsets)):
-            self._write_one(offsets[index], data[index], done_of(index))
+            self.write(offsets[index], data[index], done_of(index))
         return told
-
-    def _write_one(self, offset: int, data: Buffer, done: Done) -> None:
-        if self.attached is not None:
-            self.attached.write(offset, data, done)
-            return
-
-        async def attach_and_write() -> None:
-            (await self._attach()).write(offset, data, done)
-
-        in_task(self._nursery, self.name, attach_and_write, done)
 
     def flush(self, done: Done) -> None:
         """Make every write completed before this call durable on every member (I1)."""

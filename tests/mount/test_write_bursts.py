@@ -62,9 +62,10 @@ async def test_each_write_of_a_batch_gets_its_own_reply(nursery, monkeypatch):
         monkeypatch.setattr(node.volume, "write_many", write_many, raising=False)
         changes = node.holder.changes
         writes = [request(Op.WRITE, n, handle.fh, n, b"x" * n) for n in (2, 3, 4, 5)]
-        burst(tap, *writes, request(Op.WRITE, 6, handle.fh + 1, 0, b"x"))
+        first = request(Op.WRITE, 7, handle.fh + 1, 0, b"x")
+        burst(tap, first, *writes, request(Op.WRITE, 6, handle.fh + 1, 0, b"x"))
         assert batches == [{n: b"x" * n for n in (2, 3, 4, 5)}]
-        assert replies.pop(6), "no such file is open"
+        assert all(map(replies.pop, (6, 7))), "no such file is open"
         assert (replies, node.holder.in_flight) == ({2: 0, 3: 0}, 2)
         later[0](errno.ENOSPC)
         later[1](0)

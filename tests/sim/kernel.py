@@ -70,7 +70,7 @@ class _Process(Replies):
         self.taken: dict[int, _Request] = {}
         self.is_reading = False
         self._mount = mount
-        self._answers = Requests(self, handles, nursery).answers
+        self._requests = Requests(self, handles, nursery)
         self._later: dict[int, list[_Request]] = {}
 
     async def go_on(self) -> None:
@@ -94,7 +94,13 @@ class _Process(Replies):
             size = protocol.IN_HEADER_SIZE + len(request.body)
             address = (request.op, request.unique, request.node)
             header = protocol.IN_HEADER.pack(size, *address, 0, 0, _PID, 0, 0)
-            self._answers[request.op](request.unique, memoryview(header + request.body))
+            message, requests = memoryview(header + request.body), self._requests
+            # Two of three writes take the way of a burst.
+            is_in_burst = request.op == Op.WRITE and request.unique % 3
+            if is_in_burst and requests.gather_write(request.unique, message, size):
+                requests.write_gathered(least=1)
+            else:
+                requests.answers[request.op](request.unique, message)
         else:
             self._nursery.start_soon(self._call, request.unique, request.body)
 
@@ -121,8 +127,9 @@ class _Process(Replies):
         assert size == len(reply)
         return self._reply(unique, -code, reply[protocol.OUT_HEADER_SIZE :])
 
-    def send_soon(self, reply: bytes) -> None:
-        self.send((reply,))
+    def send_soon(self, *replies: bytes) -> None:
+        for reply in replies:
+            self.send((reply,))
 
     def notify(self, notification: bytes) -> bool:
         return True  # This kernel caches nothing.
