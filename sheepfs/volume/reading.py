@@ -31,7 +31,8 @@ from sheepfs.volume.vdimap import VdiMap
 log = logging.getLogger(__name__)
 
 STREAM_BYTES = OBJECT_SIZE
-"""After so many bytes in sequence, each next object is read ahead."""
+"""After so many bytes in sequence, the next `OBJECTS_AHEAD` objects are read ahead."""
+OBJECTS_AHEAD = 2
 _ZEROS = memoryview(bytes(OBJECT_SIZE))
 
 
@@ -52,6 +53,8 @@ class MapReader:
         """Where the last read ended."""
         self._ahead_at = 0
         """When sequential reads reach this offset, the next object is read ahead."""
+        self._fetched = 0
+        """Index of the last object that was read ahead."""
         self.use(vdi_map, objects)
 
     def use(self, vdi_map: VdiMap, objects: ObjectReader) -> None:
@@ -75,8 +78,12 @@ class MapReader:
         if offset != self._stream_end:
             self._ahead_at = offset + STREAM_BYTES
         elif offset >= self._ahead_at:
+            if self._fetched not in range(index, index + OBJECTS_AHEAD):
+                self._fetched = index
             self._ahead_at = (index + 1) * OBJECT_SIZE
-            self._read_ahead(index + 1, length)
+            while self._fetched < index + OBJECTS_AHEAD:
+                self._fetched += 1
+                self._read_ahead(self._fetched, length)
         self._stream_end = offset + length
         if within + length <= OBJECT_SIZE:
             self._read_piece(index, within, length, done)

@@ -208,11 +208,11 @@ def test_cached_reads_do_not_hide_a_hung_disk(
         os.close(fd)
 
 
-async def test_a_stream_has_its_next_object_fetched(
+async def test_a_stream_has_its_next_objects_fetched_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with written(tmp_path) as (cluster, mount):
-        for index in range(4):
+        for index in range(6):
             await mount.write(index * OBJECT_SIZE, b"a" * OBJECT_SIZE)
         await mount.flush()
         fetched: list[tuple[int, int, int]] = []
@@ -220,8 +220,8 @@ async def test_a_stream_has_its_next_object_fetched(
         for node in cluster.nodes.values():
             make_cold(node, monkeypatch)
         step = OBJECT_SIZE // 4
-        for offset in range(0, 2 * OBJECT_SIZE, step):
+        for offset in range(0, 3 * OBJECT_SIZE, step):
             await read_bytes(mount.volume, offset, step)
-        await wait_until(lambda: len(fetched) == 9)
-        ahead = [each for each in fetched if each[2] != step]
-        assert ahead == [(data_object(LAYER, 2), 0, OBJECT_SIZE)]
+        await wait_until(lambda: len(fetched) == 12 + 3)
+        ahead = sorted(each for each in fetched if each[2] != step)
+        assert ahead == [(data_object(LAYER, index), 0, OBJECT_SIZE) for index in (2, 3, 4)]
