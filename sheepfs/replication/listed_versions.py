@@ -23,6 +23,8 @@ from sheepfs.replication.replicator import Replicator
 
 FIRST_MISSES = 128
 """A disk that needs no more STATs than this is not listed."""
+LIST_EVERY = 4
+"""Of the STATs after those, one in this many starts a list: a burst of lists would delay writes."""
 MISSES_PER_LIST = 16
 """A piece is listed again after this many STATs of its objects, which cost more than the lists."""
 PIECE_INDEXES = 32_768
@@ -73,7 +75,7 @@ class ListedVersions:
             if piece.misses < MISSES_PER_LIST:
                 return
         self._misses += 1
-        if self._misses > FIRST_MISSES:
+        if self._misses > FIRST_MISSES and not self._misses % LIST_EVERY:
             self._list(*key)
 
     def _list(self, group: Group, first: int) -> None:

@@ -103,14 +103,14 @@ class Marking:
         return not self._store.has(oid) and self._gate.node in self._gate.map.group(oid).members
 
     def _in_busy_spans(self, oids: Sequence[int]) -> list[int]:
-        """Return the existing neighbours of these objects that are likely to be changed, too."""
+        """Return the neighbours of existing objects that are likely to be changed, too."""
         found: list[int] = []
         if len(oids) >= BUSY_BATCH:
             waiting = set(oids)
             for first in sorted({oid - oid % AHEAD for oid in filter(self._store.has, oids)}):
                 idle = self._store.unmarked(range(first, first + AHEAD)) - waiting
                 if len(idle) <= AHEAD - BUSY_SPAN:
-                    found += filter(self._store.has, sorted(idle))
+                    found += sorted(idle)
         return found
 
     async def _load(self, oids: list[int]) -> None:

@@ -37,7 +37,7 @@ class DirtyLog:
         self._spare: set[int] = set()
         """Marked ahead, and not created yet: they cost no resync, so they do not count."""
         self._ahead: set[int] = set()
-        """Existing objects that are marked ahead, and not in `marked`."""
+        """Neighbours of existing objects that are marked ahead, and not in `marked`."""
         self._floor = 0
 
     def load(self) -> tuple[set[int], bool]:

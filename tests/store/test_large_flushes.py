@@ -96,3 +96,14 @@ def test_a_layer_needs_its_sync_until_the_last_slice_has_it():
         assert [content(store, oid) for oid in (A, B)] == 2 * [blocks("0aaa")]
         if job is None:
             break
+
+
+def test_an_overlay_in_a_slice_gets_its_second_sync():
+    disk = FaultyDisk()
+    store = prepared(disk)
+    copy(store, A, HEIR)
+    flush(store)
+    for oid in B, HEIR:
+        put(store, oid, 0, blocks("b"))
+    flush(store)
+    assert content(after_power_cut(disk), HEIR) == blocks("baaa")

@@ -23,6 +23,7 @@ LAST = data_object(LAYER, OBJECTS - 1)
 @pytest.fixture(autouse=True)
 def _list_at_once(monkeypatch):
     monkeypatch.setattr(listed_versions, "FIRST_MISSES", 0)
+    monkeypatch.setattr(listed_versions, "LIST_EVERY", 1)
 
 
 @asynccontextmanager
