@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
-from sheepfs import poller
 from sheepfs.core.errors import ProtocolError, SheepError, Status
 from sheepfs.core.traffic import Traffic
 from sheepfs.core.wire import (
@@ -84,7 +83,6 @@ class Client:
         self.last_request = 0
         self.unanswered_writes = 0
         self.hold = connection.hold
-        self._poller = poller.current()
         self._traffic = traffic
         self._has_room = has_room
         self._acks: list[int] = []
@@ -167,13 +165,9 @@ class Client:
             if header.flags != FLAG_EARLY:
                 self._is_awaited = True
         else:
-            self._acks.append(header.request)
+            self.send_acks()
+            self.connection.reply(header.op, header.request)
             self._traffic.write.add(self._took(), size)
-            if self._poller is None:
-                self.send_acks()
-            else:
-                # Changes that have waited for the same mark are released together.
-                self._poller.call_soon(self.send_acks)
 
     def acknowledge_cached(self, requests: Sequence[int], size_bytes: int) -> None:
         """Reply OK to cached writes of the current frame that were never dispatched."""
