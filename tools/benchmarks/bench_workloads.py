@@ -153,9 +153,16 @@ def measure(arguments: argparse.Namespace, directory: Path) -> dict[str, Any]:
                 runs = [partial(job, workload, one, arguments.runtime) for one in testbeds]
                 turns = [[undisturbed(run) for run in runs] for _ in range(arguments.turns)]
                 rows.append(summary(workload, turns))
+                say(_progress(rows[-1], beside))
         peaks = [testbed.peak_mib() for testbed in testbeds]
     settings = {name: getattr(arguments, name) for name in ("size", "spread", "encrypted")}
     return {"beside": beside, **settings, "jobs": rows, "peak_mib": peaks}
+
+
+def _progress(row: dict[str, Any], beside: str | None) -> str:
+    """Return one job's result, so that an interrupted benchmark is not in vain."""
+    ratio = f", {median(row['ratios']):.2f} times {beside}" if beside else ""
+    return f"  {row['rate']:,.0f} a second{ratio}"
 
 
 def _name_of_other(arguments: argparse.Namespace) -> str | None:
