@@ -60,7 +60,7 @@ class _Batch:
 
 
 class BatchedReads:
-    """Answers READS through io_uring; where that is not available, cold blocks take a thread.
+    """Answers READS through io_uring; where that is absent or full, cold blocks take a thread.
 
     Args:
         meter: returns where this node's reads are counted.
@@ -98,10 +98,10 @@ class BatchedReads:
         places, refused = self._judge(batch, header)
         if refused:
             self._answer(batch, 0, refused)
-        if self._ring is None:
+        cached = None if self._ring is None else self._ring.start(places, data, batch)
+        if cached is None:
+            # Also if the ring is full: in a thread, cached blocks would pass for a working disk.
             self._finish(batch, block_reads.read_blocks(self._disk.pread_nowait, places, data))
-        elif (cached := self._ring.start(places, data, batch)) is None:
-            self._finish(batch, 0)
         else:
             self._collect()
             if batch.files:
@@ -113,12 +113,12 @@ class BatchedReads:
     def _judge(self, batch: _Batch, header: Header) -> tuple[bytes, int]:
         """Return the kernel's rows, and the mask of those that the gate refuses."""
         check, locate = self._replica.gate.check_sync, self._reader.locate
-        before, after = header[:8], header[10:]
+        before, token, after = header[:8], header.token, header[12:]
         places, refused = [], 0
         for i, (oid, pool, pg, offset) in enumerate(batch.rows):
             place = _SKIPPED
             try:
-                check(_new_header(Header, before + (pool, pg) + after))  # noqa: RUF005
+                check(_new_header(Header, before + (pool, pg, token, oid) + after))  # noqa: RUF005
             except Refusal:
                 refused |= 1 << i
             else:

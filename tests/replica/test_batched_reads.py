@@ -19,7 +19,7 @@ from replica.test_cold_reads import make_cold
 from sheepfs import poller
 from sheepfs.callbacks import read_bytes
 from sheepfs.core.errors import SheepError
-from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, data_object
+from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, data_object, map_object
 from sheepfs.core.wire import MAX_READS, READS_ROW, Op
 from sheepfs.kernels import block_reads
 from sheepfs.replication.local_copies import READS_BEFORE, LocalCopies
@@ -144,6 +144,17 @@ async def test_each_row_passes_the_gate(tmp_path: Path) -> None:
             assert (header.version, header.prev, data) == (0, 1, b"")
 
 
+async def test_a_peering_group_serves_no_data_whatever_the_frame_names(tmp_path: Path) -> None:
+    async with written(tmp_path) as (cluster, mount):
+        group, gate = mount.router.map.place(OID), cluster.nodes[1].replica.gate
+        gate.set_map(gate.map)
+        gate.peering[group] = True
+        row = READS_ROW.pack(OID, *group, BLOCK_SIZE)
+        fields = {"epoch": gate.map.epoch, "oid": map_object(LAYER, 0)}
+        header, data = await mount.router.links[1].call(Op.READS, row, **fields)
+        assert (header.version, header.prev, data) == (0, 1, b"")
+
+
 @pytest.mark.parametrize("size", [0, 17, 16 * (MAX_READS + 1)])
 async def test_a_malformed_request_is_refused(tmp_path: Path, size: int) -> None:
     async with written(tmp_path) as (_, mount):
@@ -186,12 +197,23 @@ class HungRing:
         return ended
 
 
+class FullRing(HungRing):
+    """Has no room after its first batch, which never ends."""
+
+    is_full = False
+
+    def start(self, rows: bytes, out: bytearray, key: Any) -> Any:
+        was_full, self.is_full = self.is_full, True
+        return None if was_full else 0
+
+
+@pytest.mark.parametrize("ring", [HungRing, FullRing])
 def test_cached_reads_do_not_hide_a_hung_disk(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ring: type[HungRing]
 ) -> None:
     descriptors = [os.eventfd(0) for _ in range(3)]
     unused = iter(descriptors)
-    monkeypatch.setattr(batched_reads, "_Ring", lambda: HungRing(next(unused)))
+    monkeypatch.setattr(batched_reads, "_Ring", lambda: ring(next(unused)))
 
     async def main() -> None:
         async with written(tmp_path) as (cluster, mount):
