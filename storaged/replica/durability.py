@@ -171,6 +171,8 @@ class Durability:
         self._flushing -= 1
         self._answer(requests, error)
         self._flush_for_waiting()
+        # A flush that had to wait adds to the log only when it begins.
+        self._checkpoints.consider()
 
     def _answer(self, requests: list[Request], error: SheepError | None) -> None:
         for client, header, _, received_ns in requests:

@@ -19,6 +19,7 @@ from replica.test_damaged_source import BLOCK, OID
 from sheepfs.core.errors import DiskError
 from sheepfs.core.geometry import OBJECT_SIZE, data_object, layer_of, make_layer
 from sheepfs.core.wire import Op
+from storaged.replica import checkpoints, durability
 from storaged.replica.requests import TASK_BYTES
 from storaged.store import dirtylog
 from storaged.store.disk import DiskHealth
@@ -131,3 +132,28 @@ async def test_flushes_that_wait_count_as_held_for_their_client(tmp_path: Path) 
                 await wait_until(lambda: node.server.statistics()["held_bytes"] >= 100 * TASK_BYTES)
                 may_end.set()
         await wait_until(lambda: not node.server.statistics()["held_bytes"])
+
+
+async def test_what_a_flush_logs_after_it_had_to_wait_gets_its_checkpoint(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(durability, "FLUSHES", 1)
+    monkeypatch.setattr(checkpoints, "LONGEST_S", 0.01)
+    async with static_cluster(tmp_path, 1) as (cluster, router):
+        node, link, may_end = cluster.nodes[1], router.links[1], Event()
+        store, other = node.store, make_layer(5, 6, 3)
+        put(store, OID, 0, b"a" * BLOCK, create=True)
+        flush(store)
+        store.grow_log()
+        put(store, OID, 0, b"b" * BLOCK)
+        for oid in OID + 1, data_object(other, 0):
+            put(store, oid, 0, b"c" * BLOCK, create=True)
+        with patch.object(store.directory.disk, "fdatasync", lambda fd: may_end.wait(10)):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(lambda: link.call(Op.FLUSH, version=other))
+                await wait_until(lambda: node.server.statistics()["held_bytes"] >= TASK_BYTES)
+                nursery.start_soon(lambda: link.call(Op.FLUSH, version=layer_of(OID)))
+                await wait_until(lambda: node.server.statistics()["held_bytes"] >= 2 * TASK_BYTES)
+                may_end.set()
+        assert store.log.count
+        await wait_until(lambda: store.log.is_empty)
