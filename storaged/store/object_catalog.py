@@ -23,7 +23,14 @@ from sheepfs.core.errors import (
     RetryableError,
     SheepError,
 )
-from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, format_oid, layer_of
+from sheepfs.core.geometry import (
+    BLOCK_SIZE,
+    BLOCKS_PER_OBJECT,
+    data_object,
+    format_oid,
+    layer_of,
+    map_object,
+)
 from sheepfs.core.wire import Buffer
 from storaged.store.disk import DiskHealth
 from storaged.store.entry import CORRUPT, OK, SUSPECT, ObjectInfo, StoredObject
@@ -166,11 +173,22 @@ class ObjectCatalog:
         """Return whether a placement group has objects."""
         return (pool, pg) in self._groups
 
-    def members(self, pool: int, pg: int, least: int = 0) -> array[int]:
-        """Return the ids from `least` on of the objects of a placement group, in order."""
+    def members(self, pool: int, pg: int, least: int = 0, layer: int = 0) -> array[int]:
+        """Return the ids from `least` on of a placement group's objects, in order.
+
+        With a `layer`, only its objects; the others cost nothing (I16).
+        """
         with self._lock:
             oids = self._groups.get((pool, pg), array("Q"))
-            return oids[bisect_left(oids, least) :]
+            if not layer:
+                return oids[bisect_left(oids, least) :]
+            found = array("Q")
+            if layer_of(data_object(layer, 0)) == layer:
+                for kind in data_object, map_object:
+                    first = kind(layer, 0)
+                    start = bisect_left(oids, max(least, first))
+                    found += oids[start : bisect_left(oids, first + data_object(1, 0))]
+            return found
 
     def of_layer(self, layer: int) -> Iterator[array[int]]:
         """Yield the ids of a layer's objects in batches, data before maps."""

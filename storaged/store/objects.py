@@ -147,6 +147,11 @@ class ObjectStore:
         entry = self._catalog.get(oid)
         return entry is not None and entry.file is not None
 
+    def is_closed(self, oid: int) -> bool:
+        """Return whether an object is here, and its table must be read before it is changed."""
+        entry = self._catalog.get(oid)
+        return entry is not None and entry.file is None
+
     def open_cached(self, oids: Sequence[int]) -> list[int]:
         """Open the objects whose tables are cached; return those whose tables are being read.
 
@@ -279,8 +284,8 @@ class ObjectStore:
         self.health.check()
         oids = (
             oid
-            for oid in self._catalog.members(pool, pg, least)
-            if not ((layer and layer_of(oid) != layer) or (pg_count and pg_of(oid, pg_count) != pg))
+            for oid in self._catalog.members(pool, pg, least, layer)
+            if not pg_count or pg_of(oid, pg_count) == pg
         )
         return self._catalog.infos(oids, most)
 

@@ -2,7 +2,7 @@
 
 from fakes.faulty_disk import FaultyDisk
 from store.helpers import flush, put
-from store.test_intent_log import A, B, after_power_cut, blocks, prepared
+from store.test_intent_log import A, B, after_power_cut, blocks, prepared, start
 
 
 def with_b_marked_ahead(disk):
@@ -21,6 +21,15 @@ def test_an_object_that_changes_under_a_claimed_mark_is_a_suspect_after_a_power_
     put(store, B, 0, blocks("b"))
     assert "fdatasync" not in disk.calls
     assert after_power_cut(disk).get(B).suspect
+
+
+def test_an_object_is_closed_until_its_table_is_read():
+    disk = FaultyDisk()
+    prepared(disk).close()
+    store = start(disk)
+    assert store.is_closed(A)
+    store.open_all(store.open_cached([A]))
+    assert not store.is_closed(A)
 
 
 def test_a_trim_keeps_a_claimed_mark():
