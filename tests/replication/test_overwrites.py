@@ -13,6 +13,7 @@ from volume.test_write_back import BLOCK, held_up, written_once
 from fakes.static_cluster import StaticCluster
 from fakes.static_mount import StaticMount
 from fakes.waiting import wait_until
+from sheepfs.callbacks import read_bytes
 from sheepfs.core.errors import Status
 from sheepfs.core.geometry import OBJECT_SIZE, data_object
 from sheepfs.core.wire import FLAG_EARLY, Op, encode, prepare_writes
@@ -150,3 +151,48 @@ async def test_a_write_of_a_batch_that_fails_half_way_is_repaired(tmp_path):
             await mount.flush()
         assert disk.pwrite is pwrite
         assert copies(cluster, only_object(mount).oid, 2 * BLOCK) == {b"b" * BLOCK + b"c" * BLOCK}
+
+
+async def test_a_batch_waits_while_the_gate_is_held(tmp_path: Path) -> None:
+    async with written_once(tmp_path) as (_, mount):
+        codes: list[int] = []
+        async with mount.held.gate.held():
+            assert not mount.volume.write_many([0, 0], [b"b" * BLOCK] * 2, lambda _: codes.append)
+            assert not codes
+            assert not mount.held.replicator.busy
+        await wait_until(lambda: codes == [0, 0])
+
+
+async def test_a_batch_leaves_a_snapshot_as_it_is(tmp_path: Path) -> None:
+    async with written_once(tmp_path) as (_, mount):
+        await write_many(mount, [(0, b"b" * BLOCK), (BLOCK, b"c" * BLOCK)])
+        frozen = mount.frozen(await mount.snapshot())
+        for letter in (b"d", b"e"):
+            await write_many(mount, [(0, letter * BLOCK), (BLOCK, letter * BLOCK)])
+            await mount.flush()
+            assert await mount.read(0, 2 * BLOCK) == letter * 2 * BLOCK
+        assert await read_bytes(frozen, 0, 2 * BLOCK) == b"b" * BLOCK + b"c" * BLOCK
+
+
+async def test_no_batch_is_acknowledged_early_while_a_node_is_nearly_full(tmp_path: Path) -> None:
+    async with written_once(tmp_path) as (_, mount):
+        codes: list[int] = []
+        mount.router.links[2].has_room = False
+        assert not mount.volume.write_many([0, 0], [b"b" * BLOCK] * 2, lambda _: codes.append)
+        assert not codes
+        await wait_until(lambda: codes == [0, 0])
+
+
+async def test_the_next_process_writes_a_batch_that_no_node_got(tmp_path: Path) -> None:
+    async with written_once(tmp_path) as (cluster, mount):
+        for node in cluster.nodes.values():
+            node.server.handlers[Op.WRITE] = lambda client, header, payload: None
+        await write_many(mount, [(0, b"b" * 2 * BLOCK), (0, b"c" * BLOCK), (0, b"d" * BLOCK)])
+        await mount.end()
+        assert copies(cluster, data_object(mount.etcd.record.layer, 0), BLOCK) == {b"a" * BLOCK}
+        for node in cluster.nodes.values():
+            node.server.handlers[Op.WRITE] = node.replica.handle
+        following = StaticMount(cluster, mount.etcd, mount)
+        await following.start()
+        await following.volume.attach()
+        assert await following.read(0, 2 * BLOCK) == b"d" * BLOCK + b"b" * BLOCK
