@@ -154,10 +154,10 @@ class SimClient:
                 self.left -= 1
                 (operation,) = self._random.choices(
                     (
-                        self.write, self.read, self.flush, self.commit, self.punch,
+                        self.write, self.burst, self.read, self.flush, self.commit, self.punch,
                         self.snapshot, self.read_snapshot, self.delete_snapshot, self.clone,
                     ),
-                    (45, 30, 7, 6, 8, *self.shelf.weights),
+                    (40, 5, 30, 7, 6, 8, *self.shelf.weights),
                 )  # fmt: skip
                 nursery.start_soon(one, operation)
         if problem:
@@ -182,6 +182,22 @@ class SimClient:
         await file.write(first * SECTOR, data)
         issued.completed = self.world.history.event()
         self.say(f"{name} wrote {value:#x}")
+
+    async def burst(self, file: File, model: Model, name: str) -> None:
+        """Issue several writes at once: the mount takes them as a batch."""
+        errors: list[OSError] = []
+
+        async def write() -> None:
+            try:
+                await self.write(file, model, name)
+            except OSError as error:
+                errors.append(error)
+
+        async with trio.open_nursery() as nursery:
+            for _ in range(self._random.randint(3, 8)):
+                nursery.start_soon(write)
+        if errors:
+            raise errors[0]
 
     async def punch(self, file: File, model: Model, name: str) -> None:
         """Discard sectors."""

@@ -40,6 +40,8 @@ WRITER = (100, 101, 103, 201, 203)
 """The bytes that QEMU locks of a disk that it writes ..."""
 BACKING = (100, 201, 203)
 """... and of one that it reads, and that nobody else may write."""
+BUSY_S = 20e-6
+"""So long a process with `has_bursts` may leave requests in the kernel's queue."""
 _PID = 1
 """Also the owner of POSIX locks, of which there are none: each file owns its locks (OFD)."""
 
@@ -82,11 +84,17 @@ class _Process(Replies):
 
     async def _hold_again(self, vdi: int) -> None:
         await self.handles.go_on(vdi)
-        for request in self._later.pop(vdi):
-            if request.unique in self.taken:
-                self.take(request)
+        self.take([request for request in self._later.pop(vdi) if request.unique in self.taken])
 
-    def take(self, request: _Request) -> None:
+    def take(self, burst: Sequence[_Request]) -> None:
+        """See `Tap._read`. Here even a single write may be a batch."""
+        for request in burst:
+            if request.op not in (Op.READ, Op.WRITE):
+                self._requests.write_gathered(least=1)
+            self._take_one(request)
+        self._requests.write_gathered(least=1)
+
+    def _take_one(self, request: _Request) -> None:
         self.taken[request.unique] = request
         if request.node in self._later:
             self._later[request.node].append(request)
@@ -95,12 +103,12 @@ class _Process(Replies):
             address = (request.op, request.unique, request.node)
             header = protocol.IN_HEADER.pack(size, *address, 0, 0, _PID, 0, 0)
             message, requests = memoryview(header + request.body), self._requests
-            # Two of three writes take the way of a burst.
-            is_in_burst = request.op == Op.WRITE and request.unique % 3
-            if is_in_burst and requests.gather_write(request.unique, message, size):
+            if request.op == Op.WRITE:
+                # Four of five writes take the way of a burst.
+                if request.unique % 5 and requests.gather_write(request.unique, message, size):
+                    return
                 requests.write_gathered(least=1)
-            else:
-                requests.answers[request.op](request.unique, message)
+            requests.answers[request.op](request.unique, message)
         else:
             self._nursery.start_soon(self._call, request.unique, request.body)
 
@@ -140,9 +148,10 @@ class SimMount:
 
     Attributes:
         cluster: of the process, once that has connected.
+        has_bursts: whether a write waits a moment, so that what follows it is taken with it.
     """
 
-    def __init__(self, world: World, name: str) -> None:
+    def __init__(self, world: World, name: str, *, has_bursts: bool = False) -> None:
         self.world = world
         self.name = name
         self.host = world.network.host(name)
@@ -150,6 +159,8 @@ class SimMount:
         self.process: _Process | None = None
         self.journal = Journal(create_file())
         self.numbers = count(_PID + 1)
+        self.has_bursts = has_bursts
+        self._is_busy = False
         self._queue: list[_Request] = []
         self._scope = trio.CancelScope()
         self._is_leaving = False
@@ -192,13 +203,23 @@ class SimMount:
         """Send a request without waiting for its reply."""
         request = _Request(next(self.numbers), node, op, body)
         self._queue.append(request)
-        self._deliver()
+        if self.has_bursts and op == Op.WRITE and not self._is_busy:
+            self._is_busy = True
+            self.world.nursery.start_soon(self._deliver_later)
+        if not self._is_busy:
+            self._deliver()
         return request
+
+    async def _deliver_later(self) -> None:
+        await trio.sleep(BUSY_S)
+        self._is_busy = False
+        self._deliver()
 
     def _deliver(self) -> None:
         token = HOST.set(self.host)
-        while self._queue and self.process is not None and self.process.is_reading:
-            self.process.take(self._queue.pop(0))
+        if self.process is not None and self.process.is_reading:
+            burst, self._queue = self._queue, []
+            self.process.take(burst)
         HOST.reset(token)
 
     # -- the process ------------------------------------------------------------------------

@@ -161,7 +161,7 @@ async def _running(world: World, count: int, weights: Weights) -> AsyncIterator[
 
 @asynccontextmanager
 async def _mounted(world: World, count: int) -> AsyncIterator[list[SimMount]]:
-    mounts = [SimMount(world, f"c{number + 1}") for number in range(count)]
+    mounts = [SimMount(world, f"c{number + 1}", has_bursts=True) for number in range(count)]
     for mount in mounts:
         await mount.start()
     yield mounts
