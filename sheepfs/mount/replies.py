@@ -57,19 +57,20 @@ class Replies:
         """Return whether the kernel has handed a request over and still waits for its reply."""
         return self.notify(protocol.encode_interrupt_reply(unique, 0))
 
-    def send_soon(self, *replies: bytes) -> None:
+    def send_soon(self, reply: bytes, *more: bytes) -> None:
         """Write replies after the current batch of requests is handled.
 
         A reply wakes a program, which may take this processor, and the next request would find its
         caches cold. But a program that asks for one thing at a time is answered at once.
         """
         if self._at_once > 0 or self._poller is None:
-            self._at_once -= len(replies)
-            self._write(*replies)
+            self._at_once -= 1 + len(more)
+            self._write(reply, *more)
             return
         if not self._gathered:
             self._poller.call_soon(self._send_gathered)
-        self._gathered += replies
+        self._gathered.append(reply)
+        self._gathered += more
 
     def _send_gathered(self) -> None:
         replies, self._gathered = self._gathered, []
