@@ -7,6 +7,7 @@ import os
 import random
 import time
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from itertools import pairwise
 from pathlib import Path
 
@@ -34,6 +35,7 @@ GROUPS = 24
 """Few, so that a new disk is full in seconds: each group takes a few rounds, however small."""
 MIB = 1 << 20
 PIECE = 64 << 10
+MAP_LOCKED = 0x2000
 
 
 class Site:
@@ -301,27 +303,30 @@ def test_what_a_failed_sync_left_in_memory_only_comes_from_others_when_the_daemo
     before = set(mounted.object_files())
     old, new = (random.Random(seed).randbytes(OBJECT_SIZE) for seed in (1, 2))
     path = mounted.create("lost", "4M")
-    fd = os.open(path, os.O_RDWR)
-    try:
+    expected = old[:MIB] + new[MIB:]
+    with ExitStack() as stack:
+        fd = stack.enter_context(path.open("r+b", buffering=0)).fileno()
         os.pwrite(fd, old, 0)
         os.fsync(fd)
+        (files,) = (
+            files
+            for oid, files in mounted.object_files().items()
+            if oid not in before and old == object_bytes(files[0])
+        )
+        # Pages whose write-back failed count as clean: the kernel may drop them at any time.
+        for file in files:
+            copy = stack.enter_context(file.open("rb")).fileno()
+            flags = mmap.MAP_SHARED | MAP_LOCKED
+            stack.enter_context(mmap.mmap(copy, OBJECT_SIZE, flags, mmap.PROT_READ))
         # Nothing else is to be written: what fails is the data.
         run("sync", "--file-system", site.disk.path)
         # Too much for the intent log: the sync that fails is that of the object's file.
         os.pwrite(fd, new[MIB:], MIB)
         site.disk.fail("write", once=True)
         os.fsync(fd)
-    finally:
-        os.close(fd)
-    expected = old[:MIB] + new[MIB:]
-    site.wait_left()
-    site.disk.fail()
-    (files,) = (
-        files
-        for oid, files in mounted.object_files().items()
-        if oid not in before and old[:MIB] == object_bytes(files[0])[:MIB]
-    )
-    assert [object_bytes(file) == expected for file in files] == [True] * 3, "in memory it is there"
+        site.wait_left()
+        site.disk.fail()
+        assert [object_bytes(file) == expected for file in files] == [True] * 3, "it is in memory"
     site.start_again()
     mounted.wait_healthy()
     site.disk.forget()
