@@ -15,7 +15,8 @@ from e2e.soak import slow
 from sheepfs.callbacks import completion, read_bytes
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.core.clustermap import NodeState
-from sheepfs.core.records import RecoveryRecord
+from sheepfs.core.records import Patience, RecoveryRecord
+from sim.test_sick_nodes import change_setting
 from sim.test_stories import (
     LONGEST_WAIT_S,
     MIB,
@@ -113,6 +114,8 @@ def test_a_node_keeps_what_is_made_while_it_catches_up() -> None:
         *others, last = world.nodes
         async with without(world, [last]):
             await change(cluster, "v1.raw", 0, b"b" * 4096)
+        # Its slow link must not get it taken out again.
+        change_setting(world, "patience", Patience(slow_s=0))
         # What the others say that they have is old when the node that comes back hears of it.
         world.network.slow_s.update({(node.name, last.name): 0.3 for node in others})
         async with cluster.opened((await cluster.lookup("v1.raw")).id) as volume:
