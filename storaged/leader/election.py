@@ -4,6 +4,8 @@ Always holds:
 - The leader key uses the lease of the daemon's own `alive` key: both expire together.
 - A leader whose address refuses connections is replaced at once, by compare-and-swap. One that is
   silent is replaced when two daemons that hear most others have lost it, else when its lease ends.
+- A firewall refuses connections too. So a daemon that is voted out, or a former leader that has not
+  heard its successor, waits for the lease: two that cannot talk never take the key in turn.
 - A leader whose link lags is replaced by one of its probers: their reports would reach it late, and
   it would take sound nodes for silent.
 - A sick node is no candidate while it hears one that is not.
@@ -194,10 +196,24 @@ class Election:
         elif self._lags(run):
             log.warning("the link of leader %d at %s lags", leader.node, leader.address)
             return await self._claim(found.mod_revision)
-        elif not self._liveness.is_over(run):
-            return False
+        else:
+            return self._liveness.is_over(run) and await self._replace_refusing(leader, found)
         log.warning("leader %d at %s is gone", leader.node, leader.address)
         return await self._claim(found.mod_revision)
+
+    async def _replace_refusing(self, leader: LeaderRecord, key: KeyValue) -> bool:
+        """Take the key of a leader that refuses connections, unless a firewall may be why."""
+        run, has_led = (leader.node, leader.incarnation), self.revision != 0
+        if has_led and not self._liveness.has_answered(run, self._leader_since):
+            return False
+        # Behind a firewall the leader votes this node out at this very moment: ask etcd.
+        found = await self._store.get(self._keys.map)
+        me = ClusterMap.decode(found.value).nodes.get(self._announcer.node) if found else None
+        if me is not None and me.state is NodeState.DOWN:
+            return False
+        log.warning("leader %d at %s is gone", leader.node, leader.address)
+        same_map = Unchanged(self._keys.map, found.mod_revision if found else 0)
+        return await self._claim(key.mod_revision, same_map)
 
     async def _ping_leader(self, run: Run) -> None:
         with trio.CancelScope() as self._pinging_leader:
@@ -232,7 +248,7 @@ class Election:
             if not cluster_map.sickness(node.id)
         )
 
-    async def _claim(self, revision: int) -> bool:
+    async def _claim(self, revision: int, *conditions: Unchanged) -> bool:
         """Take the leader key if it is still as seen (revision 0: not there)."""
         me = self._announcer
         record = LeaderRecord(me.node, me.incarnation, me.address)
@@ -240,7 +256,7 @@ class Election:
         won = None
         with suppress(LeaseGoneError):
             won = await self._store.commit(
-                Transaction([Unchanged(self._keys.leader, revision)], [put])
+                Transaction([Unchanged(self._keys.leader, revision), *conditions], [put])
             )
         if won is None:
             self._wake.set()

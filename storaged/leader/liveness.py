@@ -158,6 +158,10 @@ class Liveness:
         heard = None if run is None else self._heard().get(run)
         return heard is not None and heard > trio.current_time() - LATELY_S
 
+    def has_answered(self, run: Run, since: float) -> bool:
+        """Return whether a watched run has answered since then."""
+        return self._reach.has_answered(run, since)
+
     def answering(self) -> set[int]:
         """Return the nodes that have answered lately, and this one."""
         since = trio.current_time() - LATELY_S

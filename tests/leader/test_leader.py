@@ -68,6 +68,8 @@ class Daemon:
         await trio.sleep(0.001)
         if self.is_cut_from(address):
             await trio.sleep_forever()
+        if {f"host-{self.node}", address} in self.cluster.rejects:
+            return False
         return await self.cluster.answer(address, incarnation)
 
     def is_cut_from(self, address: str) -> bool:
@@ -97,6 +99,8 @@ class Cluster:
         self.running: dict[str, Daemon] = {}
         self.cuts: list[tuple[str, str]] = []
         """Pairs of addresses that do not reach each other."""
+        self.rejects: list[set[str]] = []
+        """Pairs of addresses between which a firewall refuses connections."""
         self.cut_at = 0.0
         self.out_after_s = 600.0
         self.wall_s = 1e9
@@ -233,6 +237,64 @@ async def test_a_killed_leader_is_replaced_and_voted_out_well_below_a_second(
         victim.kill()
         assert await until(lambda: cluster.states()[victim.node] is NodeState.DOWN) < 0.5
         assert len(cluster.leaders()) == 1
+
+
+@pytest.mark.parametrize("pairs", [[(0, 1)], [(0, 1), (1, 2)], [(0, 1), (1, 2), (2, 0)]])
+@pytest.mark.parametrize("first", [0, 1])
+async def test_daemons_that_a_firewall_parts_do_not_take_the_lead_from_each_other_in_turn(
+    autojump_clock: MockClock, pairs, first
+) -> None:
+    async with cluster_of(5) as cluster:
+        daemons = sorted(cluster.running.values(), key=lambda d: not d.leader.is_leader)
+        epoch = cluster.map.epoch
+        cluster.rejects = [{f"host-{daemons[i].node}" for i in pair} for pair in pairs]
+        for daemon in daemons[first], daemons[1 - first]:
+            for other in daemons:
+                daemon.leader.report(other.node, other.announcer.incarnation)
+            await trio.sleep(0.1)
+        await trio.sleep(30)
+        assert cluster.map.epoch <= epoch + len(pairs) + 1
+        assert len(cluster.leaders()) == 1
+
+
+@pytest.mark.parametrize("when", ["before", "during its claim"])
+async def test_a_node_that_is_voted_out_leaves_the_lead_to_one_that_refuses_it(
+    autojump_clock: MockClock, when
+) -> None:
+    async with cluster_of(3) as cluster:
+        leader, victim = the_leader(cluster), a_follower(cluster)
+        commit = victim.store.commit
+
+        async def vote_out() -> None:
+            leader.leader.report(victim.node, victim.announcer.incarnation)
+            await until(lambda: cluster.states()[victim.node] is NodeState.DOWN)
+
+        async def commit_late(txn: Transaction, patience_s: float = 0) -> int | None:
+            await vote_out()
+            return await commit(txn, patience_s)
+
+        victim.store.commit = commit_late
+        epoch = cluster.map.epoch
+        cluster.rejects = [{f"host-{leader.node}", f"host-{victim.node}"}]
+        if when == "before":
+            await vote_out()
+        victim.leader.report(leader.node, leader.announcer.incarnation)
+        await trio.sleep(30)
+        assert (the_leader(cluster), cluster.map.epoch) == (leader, epoch + 1)
+
+
+async def test_a_former_leader_replaces_a_killed_one_at_once(autojump_clock: MockClock) -> None:
+    async with cluster_of(2) as cluster:
+        former, heir = the_leader(cluster), a_follower(cluster)
+        cluster.rejects = [{f"host-{former.node}", f"host-{heir.node}"}]
+        heir.leader.report(former.node, former.announcer.incarnation)
+        await until(lambda: cluster.states()[former.node] is NodeState.DOWN)
+        cluster.rejects = []
+        await cluster.settle(2)
+        await trio.sleep(2)
+        heir.kill()
+        former.leader.report(heir.node, heir.announcer.incarnation)
+        assert await until(lambda: cluster.leaders() == [former]) < 0.5
 
 
 async def test_a_new_leader_does_not_let_in_again_what_the_old_one_saw_die(
