@@ -33,10 +33,8 @@ from sheepfs.core.records import Purpose
 from sheepfs.core.wire import FLAG_CREATE, Buffer, Op
 from sheepfs.metadata.attach import Attachment
 from sheepfs.net.router import Router
-from sheepfs.replication.listed_versions import ListedVersions
 from sheepfs.replication.local_copies import LocalCopies
 from sheepfs.replication.object_reader import ObjectReader
-from sheepfs.replication.object_writes import EQUAL
 from sheepfs.replication.replicator import Replicator
 from sheepfs.volume.attacher import Attacher
 from sheepfs.volume.copyonwrite import CopyOnWrite
@@ -120,7 +118,6 @@ class Attached:
             self.flusher, lambda: self.open_layer,
         )  # fmt: skip
         self.crash_resync = CrashResync(replicator)
-        self._versions = ListedVersions(replicator)
         self._attacher = attacher
         self._nursery = nursery
         self._map_lock = map_lock
@@ -370,8 +367,6 @@ class Attached:
         if layer == self.open_layer:
             replicator, oid = self.replicator, data_object(layer, index)
             state = replicator.objects.get(oid) or replicator.state(oid)
-            if state.replicas is not EQUAL:
-                self._versions.open(state)
             if index in self.map.creating or not self.write_back.write(
                 state, index * OBJECT_SIZE + within, within, data, done
             ):

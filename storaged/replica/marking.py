@@ -3,13 +3,13 @@
 Always holds:
 - A request waits until its object's mark is durable. One sync serves all that wait.
 - A table that is not in the page cache is read in a thread.
-- An existing object is marked ahead only in a busy span: each mark costs a resync after a crash.
+- Only absent objects are marked ahead: any other mark costs a resync after a crash.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator
 from itertools import compress, filterfalse
 
 import trio
@@ -17,7 +17,7 @@ import trio
 from sheepfs.core.errors import SheepError
 from sheepfs.core.wire import FLAG_COPY, FLAG_CREATE, Buffer, Header
 from sheepfs.turns import Turn, in_turns
-from storaged.replica.checkpoints import BEGIN_SHARE, Checkpoints
+from storaged.replica.checkpoints import Checkpoints
 from storaged.replica.local import Local
 from storaged.replica.requests import Requests
 from storaged.server import Client
@@ -25,10 +25,8 @@ from storaged.server import Client
 AHEAD = 32
 """Objects in a span. Its absent ones are marked together when one of them is created."""
 REGION = 1024
-BUSY_BATCH = 8
-BUSY_SPAN = 3
-"""When `BUSY_BATCH` objects wait for marks at once, a span with this many is marked whole. So are
-the absent objects of a region in which this many spans grow at once."""
+BUSY_SPANS = 3
+"""So are the absent objects of a region in which this many spans grow at once."""
 
 
 class Marking:
@@ -44,20 +42,10 @@ class Marking:
         self._growing: set[int] = set()
         """The first ids of spans in which objects are about to be created."""
         self._wanted = trio.Event()
-        self._nursery: trio.Nursery | None = None
 
     def mark_first(self, client: Client, header: Header, payload: Buffer) -> None:
         """Carry out a request once its object is marked."""
         oid = header.oid
-        # Files that only a checkpoint can close must not grow in number without `make_room`.
-        has_room = self._store.stuck_share <= BEGIN_SHARE
-        if self._nursery is not None and has_room and self._store.claim_mark(oid):
-            if self._store.open_cached([oid]):
-                self._requests.wait(client, header, payload)
-                self._nursery.start_soon(self._load, [oid])
-            else:
-                self._requests.handle(client, header, payload)
-            return
         self._requests.wait(client, header, payload)
         self._waiting.append(oid)
         if header.flags & (FLAG_CREATE | FLAG_COPY):
@@ -67,15 +55,11 @@ class Marking:
     async def run(self) -> None:
         """Mark what waits; runs as long as the daemon."""
         async with trio.open_nursery() as nursery:
-            self._nursery = nursery
-            try:
-                while True:
-                    await self._wanted.wait()
-                    await self._checkpoints.make_room()
-                    self._wanted = trio.Event()
-                    await self._mark_waiting(nursery)
-            finally:
-                self._nursery = None
+            while True:
+                await self._wanted.wait()
+                await self._checkpoints.make_room()
+                self._wanted = trio.Event()
+                await self._mark_waiting(nursery)
 
     async def _mark_waiting(self, nursery: trio.Nursery) -> None:
         oids, self._waiting = self._waiting, []
@@ -83,7 +67,7 @@ class Marking:
         near = sorted(self._store.unmarked(_around(growing)).difference(oids))
         absent = list(compress(near, await in_turns(self._may_come, near)))
         try:
-            cold = await self._disk.write(self._mark, oids, absent, self._in_busy_spans(oids))
+            cold = await self._disk.write(self._mark, oids, absent)
         except SheepError as error:
             for oid in oids:
                 self._requests.release_failed(oid, error)
@@ -93,25 +77,14 @@ class Marking:
             nursery.start_soon(self._load, cold)
         await self._release(filterfalse(set(cold).__contains__, oids))
 
-    def _mark(self, oids: list[int], absent: list[int], existing: list[int]) -> list[int]:
+    def _mark(self, oids: list[int], absent: list[int]) -> list[int]:
         """Mark all of these; return those of `oids` whose tables are still being read. Blocks."""
-        self._store.mark(oids + absent, existing)
+        self._store.mark(oids + absent)
         return self._store.open_cached(oids)
 
     def _may_come(self, oid: int) -> bool:
         """Return whether an object belongs here and is absent: marking it creates no suspect."""
         return not self._store.has(oid) and self._gate.node in self._gate.map.group(oid).members
-
-    def _in_busy_spans(self, oids: Sequence[int]) -> list[int]:
-        """Return the neighbours of existing objects that are likely to be changed, too."""
-        found: list[int] = []
-        if len(oids) >= BUSY_BATCH:
-            waiting = set(oids)
-            for first in sorted({oid - oid % AHEAD for oid in filter(self._store.has, oids)}):
-                idle = self._store.unmarked(range(first, first + AHEAD)) - waiting
-                if len(idle) <= AHEAD - BUSY_SPAN:
-                    found += sorted(idle)
-        return found
 
     async def _load(self, oids: list[int]) -> None:
         """Read the tables of marked objects, which their changes need, and carry those out."""
@@ -131,5 +104,5 @@ def _around(spans: Collection[int]) -> Iterator[int]:
     for first in spans:
         yield from range(first, first + AHEAD)
     for first, count in Counter(span - span % REGION for span in spans).items():
-        if count >= BUSY_SPAN:
+        if count >= BUSY_SPANS:
             yield from range(first, first + REGION)

@@ -4,7 +4,6 @@ Always holds:
 - A clean object is marked, durably, before any byte of it changes (I2).
 - A mark is removed only when the object is clean: data, table and name are on stable storage.
 - Marks outlive flushes, so a hot set costs no log writes (like DRBD's activity log).
-- A mark made ahead is in the file, but allows no change until it is claimed. A trim drops it.
 - `lock` guards the step from clean to dirty against a trim: whoever makes an object dirty
   checks its mark and records it as unclean under the lock, and a trim decides under it.
 """
@@ -36,8 +35,6 @@ class DirtyLog:
         mark that it has just set."""
         self._spare: set[int] = set()
         """Marked ahead, and not created yet: they cost no resync, so they do not count."""
-        self._ahead: set[int] = set()
-        """Neighbours of existing objects that are marked ahead, and not in `marked`."""
         self._floor = 0
 
     def load(self) -> tuple[set[int], bool]:
@@ -59,12 +56,11 @@ class DirtyLog:
             self.marked = set(oids)
             self._fresh.clear()
             self._spare.clear()
-            self._ahead.clear()
             self._log.rewrite((oid,) for oid in sorted(self.marked))
             self._floor = self._log.count
 
-    def mark(self, oids: Sequence[int], ahead: Iterable[int] = ()) -> None:
-        """Mark objects durably, and others `ahead` for a later `claim`. Blocks.
+    def mark(self, oids: Sequence[int]) -> None:
+        """Mark objects durably. Blocks.
 
         Raises:
             NoSpaceError: the log cannot grow; nothing is marked.
@@ -72,28 +68,16 @@ class DirtyLog:
         """
         with self._io_lock:
             new = [oid for oid in dict.fromkeys(oids) if oid not in self.marked]
-            more = [oid for oid in ahead if oid not in self._ahead]
             self._health.check()
-            if new or more:
+            if new:
                 try:
-                    self._log.append([(oid,) for oid in new + more])
+                    self._log.append([(oid,) for oid in new])
                     self._log.confirm()
                 except OSError as error:
                     raise self._health.refuse(error, "dirty log") from error
             with self.lock:
                 self.marked.update(new)
                 self._fresh.update(oids)
-                self._ahead.update(more)
-
-    def claim(self, oid: int) -> bool:
-        """Do what `mark` does if the object was marked ahead; return whether it was."""
-        with self.lock:
-            if oid not in self._ahead:
-                return False
-            self._ahead.remove(oid)
-            self.marked.add(oid)
-            self._fresh.add(oid)
-            return True
 
     def unmarked(self, oids: Iterable[int]) -> set[int]:
         """Return those of some objects that may not be changed yet."""
@@ -143,7 +127,6 @@ class DirtyLog:
                     self.marked -= going - unclean()
                     self._fresh.clear()
                     self._spare &= self.marked
-                    self._ahead.clear()
                     keep = sorted(self.marked)
                 self._log.rewrite((oid,) for oid in keep)
             except NoSpaceError:

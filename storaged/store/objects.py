@@ -84,7 +84,6 @@ class ObjectStore:
         """All objects to be resolved with peers, those with a corrupt header included."""
 
         self.mark = self._marks.mark
-        self.claim_mark = self._marks.claim
         self.unmarked = self._marks.unmarked
         self.spare_marks = self._marks.spare
         self.read = self._reader.read
