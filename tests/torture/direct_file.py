@@ -46,7 +46,10 @@ class DirectFile:
     def read_bytes(self, sectors: range) -> bytes:
         """Return the sectors' data."""
         with mmap.mmap(-1, len(sectors) * SECTOR) as buffer:
-            if os.preadv(self._fd, [buffer], sectors.start * SECTOR) != len(buffer):
+            done = os.preadv(self._fd, [buffer], sectors.start * SECTOR)
+            if done != len(buffer):
+                # The kernel splits a large read, and hides the error of a later part: ask for it.
+                os.preadv(self._fd, [buffer], sectors.start * SECTOR + done)
                 raise Violation(f"short read of {self.path} at sector {sectors.start}")
             return buffer[:]
 

@@ -2,10 +2,12 @@
 
 import errno
 from io import StringIO
+from unittest.mock import patch
 
 import pytest
 
 from torture.checked_io import CheckedIo
+from torture.direct_file import DirectFile
 from torture.disk_model import ZEROS, DiskModel, Violation
 from torture.recorder import Recorder
 
@@ -60,3 +62,11 @@ def test_no_outage_may_lose_flushed_writes(io):
     io.may_fail = io.file.flush_fails = True
     with pytest.raises(Violation, match="flushed data is missing"), io.judging_errors():
         io.request("read", SECTORS)
+
+
+@pytest.mark.parametrize(
+    ("rest", "verdict"), [(0, Violation), (512, Violation), (OSError(errno.ENOTCONN, ""), OSError)]
+)
+def test_a_short_read_is_a_violation_unless_its_rest_fails(tmp_path, rest, verdict):
+    with patch("os.open"), patch("os.preadv", side_effect=[512, rest]), pytest.raises(verdict):
+        DirectFile(tmp_path).read_bytes(range(2))
