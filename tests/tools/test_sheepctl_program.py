@@ -11,6 +11,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -111,6 +112,14 @@ def test_every_command_explains_itself_with_an_example() -> None:
 
 def test_a_former_name_still_works() -> None:
     assert build_parser().parse_args(["node", "patience"]).function == "node_flapping"
+
+
+def test_a_parser_for_some_words_has_their_commands_and_all_of_the_help() -> None:
+    whole = build_parser()
+    part = cache(lambda area: dict(commands(build_parser([area]))))
+    for path, child in commands(whole):
+        assert part(path[0])[path].format_help() == child.format_help()
+    assert build_parser(()).format_help() == whole.format_help()
 
 
 def test_help_loads_nothing_heavy() -> None:

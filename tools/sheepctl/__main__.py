@@ -37,9 +37,9 @@ def _exit_code(error: SheepError) -> int:
     return 2 if isinstance(error, UsageError) and not failed else 1
 
 
-def _parse(parser: argparse.ArgumentParser, line: Sequence[str] | None) -> argparse.Namespace:
+def _parse(words: Sequence[str]) -> argparse.Namespace:
     """Parse the command line; with --json a wrong one is an error like any other."""
-    words = sys.argv[1:] if line is None else line
+    parser = build_parser(words)
     if "--json" not in words:
         return parser.parse_args(words)
     said = io.StringIO()
@@ -114,12 +114,11 @@ def _run(arguments: argparse.Namespace) -> int:
 def main(line: Sequence[str] | None = None) -> int:
     """Entry point. Exit codes: 0 done, 1 failed, 2 wrong usage, 130 interrupted."""
     try:
-        parser = build_parser()
         if "_ARGCOMPLETE" in os.environ:
             from sheepctl.commandline.completion import complete
 
-            complete(parser)
-        arguments = _parse(parser, line)
+            complete(build_parser())
+        arguments = _parse(sys.argv[1:] if line is None else line)
         if arguments.area == "completion":
             from sheepctl.commandline.completion import script
 

@@ -7,7 +7,7 @@ A command consists of its verbatim help and its arguments. The function of the s
 from __future__ import annotations
 
 import argparse
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from textwrap import dedent
 from typing import Any, TypeAlias
 
@@ -197,10 +197,12 @@ class Area:
         self._summary = summary
         self._commands = commands
 
-    def add_to(self, areas: Commands, area: str = "") -> None:
-        """Add it to the command line, or to another area."""
+    def add_to(self, areas: Commands, area: str = "", words: Container[str] | None = None) -> None:
+        """Add it to the command line, or to another area; its commands only if `words` name it."""
         sentence = self._summary[0].upper() + self._summary[1:] + "."
         parser = areas.add_parser(self._name, help=self._summary, description=sentence)
+        if words is not None and self._name not in words:
+            return
         verbs = parser.add_subparsers(dest="verb", metavar="COMMAND", required=True)
         for command in self._commands:
             command.add_to(verbs, f"{area}_{self._name}" if area else self._name)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+from collections.abc import Container
 
 from sheepctl.commandline import (
     cluster,
@@ -28,7 +29,7 @@ from sheepctl.commandline import (
     units,
     vdi,
 )
-from sheepctl.commandline.command import where
+from sheepctl.commandline.command import Area, where
 from sheepfs.service import add_version
 
 AREAS = (
@@ -69,8 +70,8 @@ exit status:
 """
 
 
-def build_parser() -> argparse.ArgumentParser:
-    """Return the whole command line."""
+def build_parser(words: Container[str] | None = None) -> argparse.ArgumentParser:
+    """Return the whole command line; or, much faster, what is needed to parse these words."""
     parser = argparse.ArgumentParser(
         prog="sheepctl",
         description=DESCRIPTION,
@@ -81,5 +82,8 @@ def build_parser() -> argparse.ArgumentParser:
     add_version(parser)
     commands = parser.add_subparsers(dest="area", metavar="COMMAND", required=True)
     for module in AREAS:
-        module.AREA.add_to(commands)
+        if isinstance(module.AREA, Area):
+            module.AREA.add_to(commands, words=words)
+        else:
+            module.AREA.add_to(commands)
     return parser
