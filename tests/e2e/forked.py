@@ -11,8 +11,10 @@ import multiprocessing
 import os
 import subprocess
 import tempfile
+import threading
 from collections.abc import Sequence
 from functools import partial
+from multiprocessing.connection import wait
 from pathlib import Path
 
 from sheepctl.__main__ import main
@@ -20,8 +22,14 @@ from sheepfs.service import run_program
 
 _loaded = multiprocessing.get_context("forkserver")
 _loaded.set_forkserver_preload(
-    ["sheepctl.__main__", "sheepctl.commands.cluster", "sheepctl.commands.vdi"]
+    [
+        *("ctypes", "encodings.idna", "http.client", "tempfile", "sheepctl.__main__"),
+        *(f"sheepctl.{name}" for name in ("json_errors", "progress_bar")),
+        *(f"sheepctl.commands.{name}" for name in ("cluster", "node", "snapshot", "vdi")),
+    ]
 )
+_polling = threading.Lock()
+"""`Process.start` polls all other children, and only one thread can read an exit code."""
 
 
 def sheepctl(
@@ -31,12 +39,13 @@ def sheepctl(
     with tempfile.TemporaryDirectory() as directory:
         files = [Path(directory) / name for name in ("output", "errors")]
         process = _loaded.Process(target=_be_sheepctl, args=(line, files, network))
-        process.start()
-        process.join(timeout_s)
-        if process.exitcode is None:
+        with _polling:
+            process.start()
+        if not wait([process.sentinel], timeout_s):
             process.kill()
-            process.join()
             raise subprocess.TimeoutExpired(["sheepctl", *line], timeout_s)
+        with _polling:
+            process.join()
         output, errors = (file.read_text() for file in files)
         return subprocess.CompletedProcess(["sheepctl", *line], process.exitcode, output, errors)
 

@@ -22,7 +22,7 @@ STAMP = struct.Struct("<QQ")
 """Block, number: all over the block."""
 
 
-def main(path: Path, log: Path, seed: int, number: int) -> None:
+def main(path: Path, log: Path, seed: int, number: int, pause_s: float = PAUSE_S) -> None:
     """Run until an error.
 
     In the log: `w BLOCK NUMBER` before each write, `d` after it, `f` after each fsync, `e ERRNO` at
@@ -43,10 +43,10 @@ def main(path: Path, log: Path, seed: int, number: int) -> None:
                     lines.write(f"d {time.monotonic()}\n")
                 os.fsync(fd)
                 lines.write(f"f {time.monotonic()}\n")
-                time.sleep(PAUSE_S)
+                time.sleep(pause_s)
         except OSError as error:
             lines.write(f"e {error.errno} {time.monotonic()}\n")
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]), Path(sys.argv[2]), int(sys.argv[3]), int(sys.argv[4]))
+    main(*map(Path, sys.argv[1:3]), *map(int, sys.argv[3:5]), *map(float, sys.argv[5:]))

@@ -17,7 +17,7 @@ from typing import TextIO
 
 from e2e.stamping import BLOCK, BLOCKS, STAMP
 
-RETRY_S = 0.05
+RETRY_S = 0.15
 CHUNK = 256
 
 
@@ -59,7 +59,7 @@ def _tell(fd: int, lines: TextIO) -> None:
         os.preadv(fd, [found], first * BLOCK)
         for place in range(CHUNK):
             data = found[place * BLOCK : (place + 1) * BLOCK]
-            if not any(data):
+            if data == bytes(BLOCK):
                 continue
             block, number = STAMP.unpack_from(data)
             whole = data == STAMP.pack(block, number) * (BLOCK // STAMP.size)

@@ -41,6 +41,8 @@ POWER_BACK_S = 60.0
 REBALANCE_S = 300.0
 """A node's share of a pool moves back four groups at a time: 22 rounds of two epochs each."""
 SIZE = "40M"
+WRITER_PAUSE_S = 0.01 if SOAK else 0.05
+"""These tests mostly wait, and other tests need the processors meanwhile."""
 
 
 class Partitioned:
@@ -70,7 +72,8 @@ class Partitioned:
 
     def writer(self, name: str) -> StampingWriter:
         """Start to write to a VDI on the first client; returns when some of it is durable."""
-        writer = StampingWriter(self.mounted.path / name, self._directory / f"{name}.w{now()}")
+        log = self._directory / f"{name}.w{now()}"
+        writer = StampingWriter(self.mounted.path / name, log, pause_s=WRITER_PAUSE_S)
         wait_for(lambda: writer.synced_after(0), 20, "the first fsync")
         return writer
 
@@ -87,7 +90,7 @@ class Partitioned:
         # Slow enough not to come to the end: it would open the file again, which needs etcd.
         rate = int(0.8 * mib * 256 / runtime_s)
         if not SOAK:
-            rate = min(rate, 200)  # Other tests need the processors too.
+            rate = min(rate, 100)  # Other tests need the processors too.
         return start_fio(path, "4k", runtime_s, f"{mib}M", f"--rate_iops={rate}")
 
     def part(self, name: str) -> str:

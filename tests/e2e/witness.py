@@ -42,9 +42,11 @@ class Block:
 class StampingWriter:
     """A process that writes stamped blocks and fsyncs, until an error (stamping.py)."""
 
-    def __init__(self, path: Path, log: Path, first: int = 0) -> None:
+    def __init__(
+        self, path: Path, log: Path, first: int = 0, pause_s: float = stamping.PAUSE_S
+    ) -> None:
         self._log = log
-        argv = [sys.executable, stamping.__file__, path, log, "0", str(first)]
+        argv = [sys.executable, stamping.__file__, path, log, 0, first, pause_s]
         self._process = subprocess.Popen([str(word) for word in argv])
 
     def synced_after(self, moment: float) -> float | None:

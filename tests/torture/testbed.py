@@ -22,7 +22,7 @@ from typing import Any, TypeVar
 from e2e.mounted_cluster import Mounted, run
 from e2e.partition import HostsCluster
 from e2e.power import LosableDisk
-from sheepctl.quickstart.local_cluster import LocalCluster, is_mounted
+from sheepctl.quickstart.local_cluster import is_mounted
 from sheepctl.quickstart.processes import ManagedProcess, StartError
 from torture.disk_model import Violation
 
@@ -76,7 +76,7 @@ class Testbed:
     def try_sheepctl(self, *arguments: str) -> str:
         """Return a command's error, if any. Unlike the other methods, this one is thread-safe."""
         try:
-            done = LocalCluster._run_sheepctl(self._cluster, arguments, 120)
+            done = self._cluster._run_sheepctl(arguments, 120)
         except subprocess.TimeoutExpired as error:
             raise Violation(f"sheepctl {' '.join(arguments)} hangs") from error
         return f"exit code {done.returncode}: {done.stderr.strip()}" if done.returncode else ""
