@@ -56,7 +56,8 @@ async def open_image_file(file: str, image_format: str | None) -> AsyncIterator[
     """Open a file, device or pipe; `-` is standard input. Raises SheepError."""
     with open_input(file) as fd:
         name, path = ("standard input", None) if file == STREAM else (file, file)
-        if not is_seekable(fd):
+        # What the caller has read of standard input, such as a header, is not part of the image.
+        if not is_seekable(fd) or os.lseek(fd, 0, os.SEEK_CUR):
             yield Input(name, partial(read_some, fd))
             return
         is_device = stat.S_ISBLK(os.fstat(fd).st_mode)
