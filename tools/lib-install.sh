@@ -109,6 +109,8 @@ want_test_tools() {
     want busybox-static has_package busybox-static
     want cpio has_command cpio
     want swtpm has_command swtpm
+    # With Perl, for the plugin of Proxmox VE.
+    want libfilesys-df-perl perl -MFilesys::Df -e 1
     # 5 MB. The tests start their own libvirtd; the one that Debian 13 starts has nothing to do.
     want libvirt-daemon has_package libvirt-daemon
     want libvirt-daemon-driver-qemu has_package libvirt-daemon-driver-qemu
