@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import shutil
+import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -24,6 +25,7 @@ from sheepfs.identity.credentials import describe
 from sheepfs.identity.files import CERTIFICATE
 
 WAIT_S = 240.0
+PLUGIN = "./usr/share/perl5/PVE/Storage/Custom/SheepfsPlugin.pm"
 USE = """
 for program in sheepctl sheep-cp sheepfs sheepfs-storaged sheepfs-ebs sheepfs-console; do
     $program --version
@@ -182,10 +184,13 @@ def layer(directory: Path, tree: Path) -> Iterator[Path]:
 def test_packages_are_made_installed_and_removed(suite: str) -> None:
     # An overlay cannot lie on another one, as /tmp may.
     directory = Path("/var/tmp", f"sheepfs-packages-{os.getpid()}")
-    made = sorted(debian_hosts.packages(suite, directory / "builds").glob("*.deb"))
+    built = debian_hosts.packages(suite, directory / "builds").glob("*.deb")
+    made = {deb.name.partition("_")[0]: deb for deb in built}
+    assert sorted(made) == ["sheepctl", "sheepfs", "sheepfs-pve"]
+    # It depends on Proxmox VE, which cannot be installed here.
+    assert PLUGIN in subprocess.check_output(["dpkg-deb", "-c", made.pop("sheepfs-pve")], text=True)
     with layer(directory / "installs", debian_hosts.bare_tree(suite)) as host:
-        assert [deb.name.partition("_")[0] for deb in made] == ["sheepctl", "sheepfs"]
-        for deb in made:
+        for deb in made.values():
             shutil.copy(deb, host / "root")
         run_in_tree(host, f"apt-get update && apt-get install /root/*.deb\n{USE}")
         use(host, directory / "disk")
