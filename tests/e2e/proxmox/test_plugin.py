@@ -67,7 +67,17 @@ def test_the_storage_is_shared_and_has_hand_over(shared_cluster, nodes):
     assert os.getxattr(a.mount / "own/images", HANDOVER) == b"off"
 
 
-@pytest.mark.skipif(REAL_LIBS, reason="only the stand-in's version can be changed")
+def test_the_path_is_plain_and_absolute(nodes):
+    def checked(path):
+        return nodes[0].raw_call("check_config", STORE, {"path": path}, 1, 1)[0]["path"]
+
+    assert checked("/mnt//vdis/") == "/mnt/vdis"
+    for path in ("/mnt/vdis/../other", "/mnt/my disks", "mnt"):
+        with pytest.raises(PluginError, match="path"):
+            checked(path)
+
+
+@pytest.mark.skipif(bool(REAL_LIBS), reason="only the stand-in's version can be changed")
 @pytest.mark.parametrize(("host", "claimed"), [(11, 11), (15, 15), (16, 15)])
 def test_the_api_is_the_hosts_up_to_the_newest_tested(nodes, host, claimed):
     assert nodes[0].raw_call("api", variables={"PVE::Storage::VERSION_OF_API": host}) == [claimed]
@@ -295,3 +305,16 @@ def test_a_stopped_or_dead_mount_makes_the_storage_inactive(shared_cluster, node
     cluster.mount(b.mount)
     b.call("activate_storage")
     assert b.call("status")[3] == 1
+
+
+def test_a_mount_that_waits_for_etcd_makes_the_storage_inactive(shared_cluster, nodes):
+    """Unlike a stopped mount, this one has read the request."""
+    etcd, unknown = shared_cluster.cluster.etcd, {"path": str(nodes[0].mount / "unknown")}
+    etcd.signal(signal.SIGSTOP)
+    try:
+        with pytest.raises(PluginError, match=r"does not answer .* within 2 s"):
+            nodes[0].call("activate_storage", config=unknown, timeouts=AS_SHIPPED)
+    finally:
+        etcd.signal(signal.SIGCONT)
+    nodes[0].call("activate_storage", config=unknown)
+    assert (nodes[0].mount / "unknown/images").is_dir()
