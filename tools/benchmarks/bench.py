@@ -20,13 +20,23 @@ from benchmarks.fio_jobs import JOBS, MIB, Result, command, evaluate, in_use, la
 from sheepfs.api.units import parse_size
 from sheepfs.core.errors import UsageError
 
-SUBCOMMANDS = ("recovery", "growth", "programs", "limits", "footprint", "images", "workloads")
+SUBCOMMANDS = (
+    "recovery",
+    "growth",
+    "programs",
+    "limits",
+    "footprint",
+    "images",
+    "workloads",
+    "proxmox",
+)
 EPILOG = (
     "`tools/bench recovery` measures recovery, on a cluster of its own, `tools/bench growth` what"
     " very many objects cost, `tools/bench programs` qemu-img, PostgreSQL and several disks at"
     " once, `tools/bench footprint` idle processor time and peak memory, `tools/bench limits` what"
     " FUSE and the disk allow, `tools/bench images` the memory of an import, `tools/bench"
-    " workloads` large, snapshotted and cold disks: see their --help."
+    " workloads` large, snapshotted and cold disks, `tools/bench proxmox` how fast Proxmox VE"
+    " lists disks: see their --help."
 )
 
 
