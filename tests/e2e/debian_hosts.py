@@ -24,6 +24,7 @@ REPOSITORY = Path(__file__).parents[2]
 CACHE = REPOSITORY / ".cache/debian"
 PROGRAMS = ("sheepfs", "storaged", "systemd", "tools", "pyproject.toml")
 """What packages are made of, but for documentation."""
+QUICK_XZ = "DPKG_DEB_COMPRESSOR_LEVEL=1"
 CERTIFICATES = "etc/ssl/certs/ca-certificates.crt"
 SETTINGS = ("etc/resolv.conf", "etc/pip.conf", CERTIFICATES)
 """Files that a system needs from this machine to reach the same mirrors."""
@@ -72,7 +73,9 @@ def packages(suite: str, directory: Path) -> Path:
         source.mkdir()
         content = subprocess.check_output([*git, "archive", changed])
         subprocess.run(["tar", "-C", str(source), "-x"], input=content, check=True)
-        run_in_tree(layer.root, "apt-get update && /root/sheepfs/tools/package /root/packages")
+        run_in_tree(
+            layer.root, f"apt-get update && {QUICK_XZ} /root/sheepfs/tools/package /root/packages"
+        )
         shutil.copytree(layer.root / "root/packages", made)
     finally:
         layer.remove()
