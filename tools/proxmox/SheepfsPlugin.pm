@@ -4,7 +4,8 @@
 # start of sheepctl costs half a second.
 #
 # Always holds:
-# - No method here touches the mount in the caller's process: a mount without a process blocks.
+# - No code here touches the mount in the caller's process: a mount without a process blocks.
+#   Inherited methods do, for ISO images for example; Proxmox VE activates the storage first.
 # - A new disk or snapshot is new. Nothing that exists is adopted or replaced.
 # - No disk is taken from its holder.
 # - Sizes, names and paths that are returned are untainted: the daemons run with `perl -T`.
@@ -204,6 +205,12 @@ my sub record_of ($path) {
     return $record;
 }
 
+# Like name_of, for a disk that is about to be changed.
+my sub verified_name_of ($path) {
+    record_of($path);
+    return name_of($path);
+}
+
 my sub copies_of ($scfg) {
     return ('--copies', checked('number of copies', $scfg->{'sheepfs-copies'} // 3, qr/[1-5]/));
 }
@@ -285,7 +292,9 @@ sub get_identity (@) {
 
 sub activate_storage ($class, $storeid, $scfg, @) {
     my $images = $class->get_subdir($scfg, 'images');
-    my @folders = ($images, $scfg->{content}->{iso} ? $class->get_subdir($scfg, 'iso') : ());
+    # Must not create `content`: `pvesm add` would save it as "none", which cannot be parsed.
+    my $has_isos = ($scfg->{content} // {})->{iso};
+    my @folders = ($images, $has_isos ? $class->get_subdir($scfg, 'iso') : ());
     my $prepare = sub {
         make_path(@folders, { error => \my $errors });
         die "cannot create '$_': @{[map { values %$_ } @$errors]}\n" for grep { !-d } @folders;
@@ -400,7 +409,8 @@ sub create_base ($class, $storeid, $scfg, $volname, @) {
     $name =~ s/\Avm-/base-/ or die "'$volname' cannot become a template\n";
     my $base = volname_of($vmid, $name);
     my $new = disk_path($class, $scfg, $base);
-    my (undef, $error) = attempt(['vdi', 'rename', name_of($old), name_of($new), '--exact']);
+    my (undef, $error) =
+        attempt(['vdi', 'rename', verified_name_of($old), name_of($new), '--exact']);
     # An earlier call may have ended before Proxmox VE recorded the new name.
     fail($error) if $error && !($error->{code} eq 'not_found' && record_of($new));
     await_shown($new);
@@ -410,7 +420,7 @@ sub create_base ($class, $storeid, $scfg, $volname, @) {
 
 sub rename_volume ($class, $scfg, $storeid, $volname, $vmid = undef, $name = undef, @) {
     die "only raw disks can be renamed on sheepfs\n" if $volname !~ /\.raw\z/;
-    my $old = name_of(disk_path($class, $scfg, $volname));
+    my $old = verified_name_of(disk_path($class, $scfg, $volname));
     $vmid ||= ($class->parse_volname($volname))[2];
     my $rename = sub ($path) { attempt(['vdi', 'rename', $old, name_of($path), '--exact']) };
     my ($new) = with_new_name($class, $storeid, $scfg, $vmid, $name, $rename);
@@ -423,7 +433,7 @@ sub volume_resize ($class, $scfg, $storeid, $volname, $size, $running = 0, $snap
     die "only raw disks can be resized on sheepfs\n" if $volname !~ /\.raw\z/;
     return 1 if $running;    # QEMU's block_resize follows.
     my ($path, $bytes) = (disk_path($class, $scfg, $volname), bytes_of($size, 1));
-    sheepctl('vdi', 'resize', name_of($path), $bytes, '--exact');
+    sheepctl('vdi', 'resize', verified_name_of($path), $bytes, '--exact');
     await_shown($path, size => $bytes);
     return;
 }
@@ -444,10 +454,10 @@ sub free_image ($class, $storeid, $scfg, $volname, @rest) {
     return $class->SUPER::free_image($storeid, $scfg, $volname, @rest) if $vtype ne 'images';
     refuse_beside_qcow2($class->get_subdir($scfg, 'images')) if $is_base;
     my $path = disk_path($class, $scfg, $volname);
-    record_of($path);
+    my $name = verified_name_of($path);
     # Each backup makes fleecing images, and nobody wants them back from the trash.
     my @now = $volname =~ m{/vm-\d+-fleece-\d+\.raw\z} ? '--now' : ();
-    sheepctl('vdi', 'delete', name_of($path), qw(--exact --with-snapshots --missing-ok), @now);
+    sheepctl('vdi', 'delete', $name, qw(--exact --with-snapshots --missing-ok), @now);
     await_gone($path);
     in_mount($path, $MOUNT_S, sub { rmdir(dirname($path)) });
     return undef;
@@ -473,14 +483,14 @@ sub volume_rollback_is_possible ($class, $scfg, $storeid, $volname, $snap, @) {
 
 sub volume_snapshot_rollback ($class, $scfg, $storeid, $volname, $snap, @) {
     my ($path, $tag) = (disk_path($class, $scfg, $volname), tag_of($snap));
-    record_of($path);
-    my $done = sheepctl('vdi', 'rollback', name_of($path), $tag, '--exact');
+    my $done = sheepctl('vdi', 'rollback', verified_name_of($path), $tag, '--exact');
     await_shown($path, size => $done->{size});
     return;
 }
 
 sub volume_snapshot_delete ($class, $scfg, $storeid, $volname, $snap, @) {
     my $path = disk_path($class, $scfg, $volname, tag_of($snap));
+    record_of(disk_path($class, $scfg, $volname));
     sheepctl('snapshot', 'delete', name_of($path), '--exact', '--missing-ok');
     # Each backup of a container reuses one name, which must not show the old data.
     await_gone($path);
@@ -490,6 +500,7 @@ sub volume_snapshot_delete ($class, $scfg, $storeid, $volname, $snap, @) {
 sub rename_snapshot ($class, $scfg, $storeid, $volname, $old, $new, @) {
     die "'current' is not a snapshot\n" if any { $_ eq 'current' } $old, $new;
     my $path = disk_path($class, $scfg, $volname, tag_of($old));
+    record_of(disk_path($class, $scfg, $volname));
     sheepctl('snapshot', 'rename', name_of($path), tag_of($new), '--exact');
     await_gone($path);
     return;

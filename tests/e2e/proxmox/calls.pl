@@ -25,13 +25,20 @@ sub argument ($value) {
     return $fh;
 }
 
+sub keys_in ($arguments) {
+    return join(',', map { sort keys %$_ } grep { ref($_) eq 'HASH' } @$arguments);
+}
+
 sub call ($method, $arguments, $variables) {
     if (my ($name) = keys %$variables) {
         no strict 'refs';
         local ${ $name =~ /::/ ? $name : "${PLUGIN}::$name" } = delete $variables->{$name};
         return call($method, $arguments, $variables);
     }
-    return $PLUGIN->$method(map { argument($_) } @$arguments);
+    my $before = keys_in($arguments);
+    my @results = $PLUGIN->$method(map { argument($_) } @$arguments);
+    die "the storage's settings have changed\n" if keys_in($arguments) ne $before;
+    return @results;
 }
 
 sub is_shared (@) { return scalar(grep { $_ eq 'sheepfs' } @PVE::Storage::Plugin::SHARED_STORAGE) }

@@ -55,6 +55,7 @@ def ask(mounted, *words):
 def test_the_storage_is_shared_and_has_hand_over(shared_cluster, nodes):
     a, b = nodes
     assert a.raw_call("main::is_shared") == [1]
+    wait_for(lambda: HANDOVER in os.listxattr(b.path / "images"), WAIT_S, "the attribute")
     assert os.getxattr(b.path / "images", HANDOVER) == b"on"
     total, available, used, active = b.call("status")
     assert (active, total > 0, available + used <= total) == (1, True, True)
@@ -65,6 +66,11 @@ def test_the_storage_is_shared_and_has_hand_over(shared_cluster, nodes):
     os.setxattr(a.mount / "own/images", HANDOVER, b"off")
     a.call("activate_storage", config=own)
     assert os.getxattr(a.mount / "own/images", HANDOVER) == b"off"
+
+
+def test_a_storage_is_activated_without_any_option(nodes):
+    """`pvesm add` saves the settings afterwards: calls.pl fails if they have changed."""
+    nodes[0].raw_call("activate_storage", STORE, {"path": str(nodes[0].path)}, variables=PATIENT)
 
 
 def test_the_path_is_plain_and_absolute(nodes):
