@@ -180,7 +180,7 @@ class Liveness:
         self._reach.give_up_on(run)
 
     def is_over(self, run: Run) -> bool:
-        """Return whether a run has certainly ended."""
+        """Return whether a run refuses connections, or was replaced."""
         return run in self._reach.over
 
     def unreachable(self, current: ClusterMap) -> frozenset[Run]:

@@ -31,7 +31,7 @@ async def ping(
 ) -> bool:
     """Return whether the daemon at `address` (host:port) is the run `incarnation`.
 
-    False: that run is certainly over. Nobody listens there, or somebody else does.
+    False: the connection is refused, or somebody else listens there.
     `echo`: it must also answer a request of `ECHO_BYTES`.
 
     Raises UnreachableError: inconclusive (no route, a connection reset twice, no answer in 30 s).

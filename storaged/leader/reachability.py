@@ -1,6 +1,7 @@
 """Which runs are reachable, judged by the results of pings. Pure.
 
-A refusal, or an answer from another incarnation, proves that a run is over: it counts at once.
+A refusal, or an answer from another incarnation, counts at once: the run is over, or a firewall
+rejects it (election.py).
 Silence proves nothing, since the network or a busy disk may be slow: it counts only if it lasts. A
 run that was voted out must answer before it is readmitted: its lease may outlive it, and a new
 leader knows nothing of the refusal that its predecessor saw.
@@ -31,7 +32,7 @@ class Reachability:
 
     def __init__(self) -> None:
         self.over: set[Run] = set()
-        """Runs that have certainly ended."""
+        """Runs that refuse connections, or were replaced."""
         self.silent: set[Run] = set()
         """Runs that have been silent for long, and count as gone."""
         self._answered: set[Run] = set()
