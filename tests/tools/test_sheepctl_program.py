@@ -119,7 +119,8 @@ def test_a_parser_for_some_words_has_their_commands_and_all_of_the_help() -> Non
     part = cache(lambda area: dict(commands(build_parser([area]))))
     for path, child in commands(whole):
         assert part(path[0])[path].format_help() == child.format_help()
-    assert build_parser(()).format_help() == whole.format_help()
+    assert build_parser(["vdi"]).format_help() == whole.format_help()
+    assert dict(commands(build_parser(["--help"]))).keys() == dict(commands(whole)).keys()
 
 
 def test_help_loads_nothing_heavy() -> None:

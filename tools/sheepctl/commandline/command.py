@@ -197,11 +197,15 @@ class Area:
         self._summary = summary
         self._commands = commands
 
-    def add_to(self, areas: Commands, area: str = "", words: Container[str] | None = None) -> None:
-        """Add it to the command line, or to another area; its commands only if `words` name it."""
+    def is_among(self, words: Container[str]) -> bool:
+        """Return whether a command line names it."""
+        return self._name in words
+
+    def add_to(self, areas: Commands, area: str = "", *, is_empty: bool = False) -> None:
+        """Add it to the command line, or to another area. `is_empty`: without its commands."""
         sentence = self._summary[0].upper() + self._summary[1:] + "."
         parser = areas.add_parser(self._name, help=self._summary, description=sentence)
-        if words is not None and self._name not in words:
+        if is_empty:
             return
         verbs = parser.add_subparsers(dest="verb", metavar="COMMAND", required=True)
         for command in self._commands:

@@ -70,8 +70,8 @@ exit status:
 """
 
 
-def build_parser(words: Container[str] | None = None) -> argparse.ArgumentParser:
-    """Return the whole command line; or, much faster, what is needed to parse these words."""
+def build_parser(words: Container[str] = ()) -> argparse.ArgumentParser:
+    """Return the whole command line; if `words` name areas, the others stay empty, to save time."""
     parser = argparse.ArgumentParser(
         prog="sheepctl",
         description=DESCRIPTION,
@@ -81,9 +81,11 @@ def build_parser(words: Container[str] | None = None) -> argparse.ArgumentParser
     )
     add_version(parser)
     commands = parser.add_subparsers(dest="area", metavar="COMMAND", required=True)
-    for module in AREAS:
-        if isinstance(module.AREA, Area):
-            module.AREA.add_to(commands, words=words)
+    areas = [module.AREA for module in AREAS]
+    named = [area for area in areas if isinstance(area, Area) and area.is_among(words)]
+    for area in areas:
+        if named and isinstance(area, Area):
+            area.add_to(commands, is_empty=area not in named)
         else:
-            module.AREA.add_to(commands)
+            area.add_to(commands)
     return parser
