@@ -14,7 +14,7 @@ from e2e.soak import SOAK
 from fakes.etcd_process import EtcdProcess
 from fakes.memory_etcd import FakeEtcd
 from sheepfs.net import object_lists
-from sheepfs.service import DEFAULT_ETCD
+from sheepfs.service import DEFAULT_ETCD, calm_garbage_collector
 from storaged.replica import local
 
 # Each run draws other examples. How long one takes only tells how busy the machine is.
@@ -31,6 +31,11 @@ def pytest_configure() -> None:
     os.environ.pop("SHEEPFS_CLUSTER", None)
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+def pytest_collection_finish() -> None:
+    """What was imported need not be searched for garbage again and again."""
+    calm_garbage_collector()
 
 
 @pytest.fixture

@@ -7,6 +7,7 @@ are the real ones.
 from __future__ import annotations
 
 import ctypes
+import gc
 import multiprocessing
 import os
 import subprocess
@@ -26,6 +27,7 @@ _loaded.set_forkserver_preload(
         *("ctypes", "encodings.idna", "http.client", "tempfile", "sheepctl.__main__"),
         *(f"sheepctl.{name}" for name in ("json_errors", "progress_bar")),
         *(f"sheepctl.commands.{name}" for name in ("cluster", "node", "snapshot", "vdi")),
+        *("sheepfs.cluster.connecting", "sheepfs.api.analysis.replica_check"),
     ]
 )
 _polling = threading.Lock()
@@ -51,6 +53,7 @@ def sheepctl(
 
 
 def _be_sheepctl(line: Sequence[str], files: Sequence[Path], network: Path | None) -> None:
+    gc.freeze()  # A collection would touch, and so copy, all pages of the parent.
     for descriptor, path in enumerate(files, 1):
         with path.open("w") as file:
             os.dup2(file.fileno(), descriptor)
