@@ -6,13 +6,16 @@ Always holds:
 
 from __future__ import annotations
 
+import fcntl
 import os
 import shutil
 import signal
 import subprocess
-from collections.abc import Sequence
-from contextlib import suppress
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from functools import partial
+from hashlib import sha256
 from pathlib import Path
 
 from sheepctl.quickstart.local_cluster import is_mounted
@@ -21,7 +24,10 @@ from sheepctl.quickstart.processes import wait_for
 BOOT_S = 180.0
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 REPOSITORY = Path(__file__).parents[2]
-CACHE = REPOSITORY / ".cache/debian"
+CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "sheepfs-tests")
+"""Shared by all checkouts: what is kept here takes minutes to make."""
+KEPT_S = 24 * 3600
+"""For packages, which bring what PyPI has at the time."""
 PROGRAMS = ("sheepfs", "storaged", "systemd", "tools", "pyproject.toml")
 """What packages are made of, but for documentation."""
 QUICK_XZ = "DPKG_DEB_COMPRESSOR_LEVEL=1"
@@ -40,13 +46,23 @@ def missing() -> str:
     return "" if Path("/dev/fuse").exists() else "needs /dev/fuse"
 
 
+@contextmanager
+def _making(name: str) -> Iterator[None]:
+    """Wait for other tests that make the same."""
+    CACHE.mkdir(parents=True, exist_ok=True)
+    with (CACHE / f"{name}.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        yield
+
+
 def bare_tree(suite: str) -> Path:
     """Return a Debian as its installer leaves it. It is kept for the next run: use a `Layer`."""
     tree, made = CACHE / f"{suite}-bare", CACHE / f"{suite}-bare.made"
-    if not made.exists():
-        shutil.rmtree(tree, ignore_errors=True)
-        make_tree(tree, suite)
-        made.touch()
+    with _making(tree.name):
+        if not made.exists():
+            shutil.rmtree(tree, ignore_errors=True)
+            make_tree(tree, suite)
+            made.touch()
     return tree
 
 
@@ -61,26 +77,32 @@ def packages(suite: str, directory: Path) -> Path:
     git = ["git", "-C", str(REPOSITORY)]
     changed = subprocess.check_output([*git, "stash", "create"], text=True).strip() or "HEAD"
     programs = [f"{changed}:{name}" for name in PROGRAMS]
-    state = subprocess.check_output([*git, "rev-parse", *programs], text=True)
-    made, mark = CACHE / f"{suite}-packages", CACHE / f"{suite}-packages.made"
-    if mark.exists() and mark.read_text() == state:
-        return made
-    mark.unlink(missing_ok=True)
-    shutil.rmtree(made, ignore_errors=True)
+    state = sha256(subprocess.check_output([*git, "rev-parse", *programs])).hexdigest()[:16]
+    made, unfinished = CACHE / f"{suite}-packages-{state}", CACHE / f"{suite}-packages-new"
+    with _making(f"{suite}-packages"):
+        for kept in CACHE.glob(f"{suite}-packages-*"):
+            if kept == unfinished or kept.stat().st_mtime < time.time() - KEPT_S:
+                shutil.rmtree(kept)
+        if not made.exists():
+            _build(
+                subprocess.check_output([*git, "archive", changed]), suite, directory, unfinished
+            )
+            unfinished.rename(made)
+    return made
+
+
+def _build(archive: bytes, suite: str, directory: Path, output: Path) -> None:
     layer = Layer(directory, bare_tree(suite))
     try:
         source = layer.root / "root/sheepfs"
         source.mkdir()
-        content = subprocess.check_output([*git, "archive", changed])
-        subprocess.run(["tar", "-C", str(source), "-x"], input=content, check=True)
+        subprocess.run(["tar", "-C", str(source), "-x"], input=archive, check=True)
         run_in_tree(
             layer.root, f"apt-get update && {QUICK_XZ} /root/sheepfs/tools/package /root/packages"
         )
-        shutil.copytree(layer.root / "root/packages", made)
+        shutil.copytree(layer.root / "root/packages", output)
     finally:
         layer.remove()
-    mark.write_text(state)
-    return made
 
 
 def make_tree(root: Path, suite: str, *options: str) -> None:
