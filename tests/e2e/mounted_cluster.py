@@ -13,11 +13,14 @@ from pathlib import Path
 from typing import Any
 
 from e2e import forked
+from e2e.soak import SOAK
 from sheepctl.quickstart.local_cluster import LocalCluster, unmount_lazily
 from sheepctl.quickstart.processes import StartError, process_start, wait_for
 from sheepfs.core.geometry import OBJECT_SIZE
 
 SETTLE_S = 60.0
+FEW_GROUPS = "--pgs=32"
+"""Outside soaks: each group costs a few rounds at every change of the map, however empty it is."""
 
 
 class QuickCluster(LocalCluster):
@@ -28,6 +31,10 @@ class QuickCluster(LocalCluster):
     """
 
     admin_network: Path | None = None
+
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self.node_options = [] if SOAK else [FEW_GROUPS]
 
     def _run_sheepctl(
         self, arguments: Sequence[str], timeout_s: float

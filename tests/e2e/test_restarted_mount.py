@@ -142,7 +142,7 @@ def test_a_restart_without_etcd_waits_for_it_and_programs_do_not(
     check(path, written)
 
 
-def test_a_guest_that_commits_notices_nothing(mounted: Mounted, tmp_path: Path) -> None:
+def test_a_guest_that_commits_notices_nothing(mounted: Mounted, tmp_path: Path, soak: bool) -> None:
     if reason := missing_for_guest():
         pytest.skip(reason)
     disk = mounted.create("guest", "256M")
@@ -150,7 +150,7 @@ def test_a_guest_that_commits_notices_nothing(mounted: Mounted, tmp_path: Path) 
     try:
         machine.boot()
         for restart in (QuickCluster.replace_mount, QuickCluster.revive_mount):
-            for _ in range(20):
+            for _ in range(20 if soak else 4):
                 assert not machine.wait_commits(2)
                 restart(mounted.cluster, mounted.path)
         assert not machine.wait_commits(2)

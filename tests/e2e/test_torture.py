@@ -56,7 +56,8 @@ def wait_for_line(process, word):
 )
 def test_no_fault_causes_a_wrong_byte(tmp_path, filesystem, faults):
     options = f"--filesystem={filesystem}", f"--faults={','.join(faults)}"
-    with torture(tmp_path, "1", "600" if SOAK else "0", *options) as process:
+    length = ["600"] if SOAK else ["0", "--light"]
+    with torture(tmp_path, "1", *length, *options) as process:
         output, progress = process.communicate()
     assert process.returncode == 0, progress + output
     report = json.loads(output)

@@ -41,14 +41,12 @@ class CheckedIo:
         self._threads: list[threading.Thread] = []
         self._stopping = threading.Event()
 
-    def start(self, rng: Random) -> None:
+    def start(self, rng: Random, think_s: float = THINK_S) -> None:
         """Start the threads. Sometimes they never flush, so that faults meet unflushed data."""
         self._stopping.clear()
-        flushes = rng.choice([0, 0, 1, 8])
+        work = partial(self._work, rng.choice([0, 0, 1, 8]), think_s)
         self._threads = [
-            self._recorder.spawn(
-                f"{self.file.path.stem}.{n}", partial(self._work, Random(rng.random()), flushes)
-            )
+            self._recorder.spawn(f"{self.file.path.stem}.{n}", partial(work, Random(rng.random())))
             for n in range(THREADS)
         ]
 
@@ -69,11 +67,11 @@ class CheckedIo:
             self.crashed = True
             self._recorder.note(f"crashed: {error}")
 
-    def _work(self, rng: Random, flushes: int) -> None:
+    def _work(self, flushes: int, think_s: float, rng: Random) -> None:
         weights = {"read": 40, "write": 50, "discard": 4, "discard_object": 0.5}
         weights |= {"flush": flushes, "wide_flush": flushes / 16}
         with self.judging_errors():
-            while not self._stopping.wait(rng.uniform(0, THINK_S)):
+            while not self._stopping.wait(rng.uniform(0, think_s)):
                 if self.idle:
                     continue
                 for kind in rng.choices([*weights], [*weights.values()], k=rng.randint(1, 6)):

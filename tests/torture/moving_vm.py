@@ -38,7 +38,13 @@ class MovingVm:
     """
 
     def __init__(
-        self, name: str, mounts: Sequence[Path], remote: Remote, recorder: Recorder, rng: Random
+        self,
+        name: str,
+        mounts: Sequence[Path],
+        remote: Remote,
+        recorder: Recorder,
+        rng: Random,
+        think_s: float,
     ) -> None:
         self.name = name
         self.host = rng.randrange(2)
@@ -47,6 +53,7 @@ class MovingVm:
         self._remote = remote
         self._recorder = recorder
         self._rng = rng
+        self._think_s = think_s
         self._snapshots: dict[str, Image] = {}
         self._tags = itertools.count(1)
         self._fenced: list[DirectFile] = []
@@ -57,7 +64,7 @@ class MovingVm:
         self._take(file)
         self.io = CheckedIo(file, DiskModel(dict.fromkeys(USED, ZEROS)), recorder)
         self.io.wide_flush(0)
-        self.io.start(rng)
+        self.io.start(rng, think_s)
         self._thread = recorder.spawn(name, self._act)
 
     def _act(self) -> None:
@@ -75,7 +82,7 @@ class MovingVm:
         """Have no request in flight."""
         self.io.stop()
         yield
-        self.io.start(self._rng)
+        self.io.start(self._rng, self._think_s)
 
     def _idle(self) -> None:
         with self.quiet():
@@ -225,7 +232,7 @@ class MovingVm:
         if early:
             check(found, early, "data that was read after a crash changed")
         self.io, self.host = CheckedIo(file, DiskModel(found), self._recorder), host
-        self.io.start(self._rng)
+        self.io.start(self._rng, self._think_s)
         self._recorder.note(f"booted from {file.path}", "reboots")
 
     def verify(self) -> None:

@@ -19,7 +19,7 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, TypeVar
 
-from e2e.mounted_cluster import Mounted, run
+from e2e.mounted_cluster import FEW_GROUPS, Mounted, run
 from e2e.partition import HostsCluster
 from e2e.power import LosableDisk
 from sheepctl.quickstart.local_cluster import is_mounted
@@ -50,9 +50,10 @@ class Testbed:
         self._mounted = Mounted(self._cluster, directory / MOUNTS[0])
         self._disks: dict[str, LosableDisk] = {}
 
-    def build(self, filesystem: str) -> None:
+    def build(self, filesystem: str, light: bool) -> None:
         """Make the nodes' disks, and start everything."""
         cluster = self._cluster
+        cluster.node_options = [FEW_GROUPS] if light else []
         cluster.directory.mkdir(parents=True)
         for number, name in enumerate(NODES, 1):
             path = self._directory / name

@@ -9,6 +9,7 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
+from torture.checked_io import THINK_S
 from torture.direct_file import SCRATCH
 from torture.disk_model import SECTOR, Violation
 from torture.moving_vm import MovingVm
@@ -16,6 +17,7 @@ from torture.recorder import Recorder
 from torture.testbed import MOUNTS, Remote, Testbed
 
 HEAL_S = 180.0
+LIGHT_THINK_S = 0.5
 BUSY_S = 12.0
 """Recovery yields to VMs. After this time they go idle, so that a run gets to more faults."""
 
@@ -30,16 +32,17 @@ class Trial:
         self._mounts = [directory / name for name in MOUNTS]
         self._recorder = recorder
 
-    def start(self, filesystem: str, vms: dict[str, Remote]) -> None:
+    def start(self, filesystem: str, vms: dict[str, Remote], *, light: bool) -> None:
         """Start the cluster, and VMs with these names."""
         self._recorder.step(f"starting a cluster on {filesystem}")
-        self.do(Testbed.build, filesystem)
+        self.do(Testbed.build, filesystem, light)
+        think_s = LIGHT_THINK_S if light else THINK_S
         for name in vms:
             self.do(Testbed.sheepctl, "vdi", "create", name, str(SCRATCH.stop * SECTOR))
         self.wait_healthy()
         for name, remote in vms.items():
             rng = Random(self.rng.random())
-            self.vms.append(MovingVm(name, self._mounts, remote, self._recorder, rng))
+            self.vms.append(MovingVm(name, self._mounts, remote, self._recorder, rng, think_s))
 
     def do(self, method: Callable[..., object], *arguments: Any) -> None:
         """Call a method of the testbed, and note that in the history."""
