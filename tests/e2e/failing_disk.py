@@ -60,7 +60,9 @@ class BlockLayer:
                 *("--export", f"fuse,id=export,node-name=top,mountpoint={self.path},writable=on"),
                 *("--chardev", f"socket,id=monitor,path={monitor},server=on,wait=off"),
                 *("--monitor", "chardev=monitor"),
-            ]
+            ],
+            # Linux shares processor time by session: a starved disk would get its node taken out.
+            start_new_session=True,
         )
         try:
             wait_for(lambda: is_mounted(self.path), START_S, f"{self.path} to be exported")
