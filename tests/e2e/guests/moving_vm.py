@@ -85,6 +85,13 @@ class Vm:
         self.assert_works()
         assert counts(target.text())[0] > counts(source.text())[-1]
 
+    def move_back_and_forth(self, mounted):
+        """Move an even number of times; the disk has another holder after each."""
+        for _ in range(MOVES):
+            holder = mounted.holder(self.name)
+            self.move()
+            assert mounted.holder(self.name) not in (holder, None)
+
     def assert_works(self):
         """Wait for more commits and more saved states of the TPM, without any error."""
         text = self.machine.console

@@ -9,7 +9,7 @@ import pytest
 from e2e import power
 from e2e.committing import COMMITS_S
 from e2e.guest import REPOSITORY, control
-from e2e.guests.moving_vm import MOVES, Vm
+from e2e.guests.moving_vm import Vm
 from e2e.mounted_cluster import QuickCluster, missing_for_mount, run
 from e2e.soak import slow
 from sheepctl.quickstart.processes import wait_for
@@ -21,10 +21,7 @@ def test_a_guest_with_a_tpm_moves_over_loop_devices(mounted, mounts, tmp_path):
     with closing(Vm(mounts, tmp_path, loops=True)) as vm:
         vm.boot()
         vm.assert_works()
-        for _ in range(MOVES):
-            holder = mounted.holder(vm.name)
-            vm.move()
-            assert mounted.holder(vm.name) not in (holder, None)
+        vm.move_back_and_forth(mounted)
         vm.assert_nothing_lost()
     mounted.assert_replicas_agree(vm.name)
 
@@ -97,9 +94,8 @@ def test_from_quickstart_a_guest_moves_and_then_survives_a_power_cut(powered, tm
     with closing(Vm((mounted.path, other), tmp_path)) as vm:
         vm.boot()
         vm.assert_works()
-        # An even number: it ends on the mount that comes back with the power.
-        for _ in range(MOVES):
-            vm.move()
+        # It ends on the mount that comes back with the power.
+        vm.move_back_and_forth(mounted)
         holds = {name: mounted.holder(name) for name in (vm.name, f"{tmp_path.name}/tpm.raw")}
         powered.cut_all(vm.machine.process, etcd=True)
         wait_for(

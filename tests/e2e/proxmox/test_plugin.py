@@ -11,7 +11,7 @@ from contextlib import closing
 
 import pytest
 
-from e2e.guests.moving_vm import MOVES, Vm
+from e2e.guests.moving_vm import Vm
 from e2e.proxmox.node import PATIENT, REAL_LIBS, STORE, Node, PluginError, missing_for_plugin
 from sheepctl.quickstart.processes import wait_for
 
@@ -272,10 +272,7 @@ def test_a_guest_with_a_tpm_moves_as_under_proxmox(shared_cluster, nodes, tmp_pa
         vm.boot()
         vm.assert_works()
         b.call("volume_snapshot", volumes[0], "running")
-        for _ in range(MOVES):
-            holder = shared_cluster.holder(vm.name)
-            vm.move()
-            assert shared_cluster.holder(vm.name) not in (holder, None)
+        vm.move_back_and_forth(shared_cluster)
         vm.assert_nothing_lost()
     shared_cluster.assert_replicas_agree(vm.name)
 
