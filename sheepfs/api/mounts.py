@@ -15,6 +15,11 @@ SHOWN_S = 3.0
 SHOWN_PAUSES_S = (0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0)
 
 
+def real_path(path: Path) -> Path:
+    """Return the path as the kernel names it, without touching a mount that is there."""
+    return Path(resolve(str(path)))
+
+
 def check_mount(path: Path) -> None:
     """Refuse a path at which sheepfs is not mounted (UsageError)."""
     if connection_at(resolve(str(path))) is None:

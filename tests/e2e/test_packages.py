@@ -27,7 +27,8 @@ from sheepfs.identity.files import CERTIFICATE
 WAIT_S = 240.0
 PLUGIN = "./usr/share/perl5/PVE/Storage/Custom/SheepfsPlugin.pm"
 USE = """
-for program in sheepctl sheep-cp sheepfs sheepfs-storaged sheepfs-ebs sheepfs-console; do
+for program in sheepctl sheep-cp sheepfs sheepfs-storaged sheepfs-ebs sheepfs-console \
+    sheepfs-csi; do
     $program --version
     test -e /usr/share/man/man1/$program.1.gz
 done
@@ -51,6 +52,14 @@ browser.addheaders.append(("Origin", home))
 form = {"name": "alice", "password": "a long password"}
 browser.open(f"{home}/login", urllib.parse.urlencode(form).encode())
 print(browser.open(f"{home}/disks").read().decode())
+"""
+CLAIM_VOLUME = """
+import grpc
+from sheepfs_csi.messages import classes_of
+block = {"block": {}, "access_mode": {"mode": 1}}
+request = classes_of("CreateVolume")[0](name="pvc-1", volume_capabilities=[block])
+driver = grpc.insecure_channel("unix:/var/lib/kubelet/plugins/csi.sheepfs/csi.sock")
+driver.unary_unary("/csi.v1.Controller/CreateVolume")(request.SerializeToString())
 """
 
 
@@ -90,6 +99,13 @@ def show_the_disks(host: System) -> None:
     wait_for(lambda: "imported" in host.type("python3 /root/browser.py"), WAIT_S, "the disks")
 
 
+def serve_a_claim(host: System) -> None:
+    (host.root / "root/provisioner.py").write_text(CLAIM_VOLUME)
+    host.type("grep -q csi.sheepfs /usr/share/sheepfs/kubernetes.yaml")
+    host.type("systemctl start sheepfs-csi && /usr/lib/sheepfs/bin/python /root/provisioner.py")
+    host.type("systemctl stop sheepfs-csi && sheepctl vdi delete kubernetes/pvc-1")
+
+
 def renew_a_certificate_that_has_expired(host: System) -> None:
     """`identity renew` makes one that the service renews at once."""
     host.type("sheepctl identity save /root/authority")
@@ -127,6 +143,7 @@ JOBS = {
     "sheepfs-mount@": read_it,
     "sheepfs-ebs": create_a_volume,
     "sheepfs-console": show_the_disks,
+    "sheepfs-csi": serve_a_claim,
     "sheepfs-upkeep": renew_a_certificate_that_has_expired,
     "sheepfs-linger": wait_at_shutdown,
 }

@@ -76,7 +76,7 @@ def test_sheepctl_writes_all_pages(tmp_path: Path, capsys: pytest.CaptureFixture
     assert main(["man", str(tmp_path / "man1")]) == 0
     names = sorted(path.name for path in (tmp_path / "man1").iterdir())
     assert names == [
-        *("sheep-cp.1", "sheepctl.1", "sheepfs-console.1", "sheepfs-ebs.1"),
+        *("sheep-cp.1", "sheepctl.1", "sheepfs-console.1", "sheepfs-csi.1", "sheepfs-ebs.1"),
         *("sheepfs-storaged.1", "sheepfs.1"),
     ]
     assert "sheepctl.1" in capsys.readouterr().out

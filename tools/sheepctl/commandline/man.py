@@ -29,7 +29,7 @@ AREA = Command(
       sheepctl man /tmp && man /tmp/sheepctl.1
 
     The programs are sheepctl, sheepfs, sheepfs-storaged, sheepfs-ebs,
-    sheepfs-console and sheep-cp.
+    sheepfs-console, sheepfs-csi and sheep-cp.
     """,
     Argument(
         "directory",
@@ -60,6 +60,7 @@ PROGRAMS = (
     Program("sheepfs-storaged", "storaged.__main__", "build_parser", "store virtual disks"),
     Program("sheepfs-ebs", "ebs.__main__", "build_parser", "serve the API of Amazon EBS"),
     Program("sheepfs-console", "console.__main__", "build_parser", "show a cluster in the browser"),
+    Program("sheepfs-csi", "sheepfs_csi.__main__", "build_parser", "serve disks to Kubernetes"),
     Program("sheep-cp", "sheepctl.sheep_cp", "parser", "copy virtual disks"),
 )
 

@@ -17,7 +17,12 @@ from sheepfs.mount import openers
 from sheepfs.mount.mountpoint import connections
 from sheepfs.service import SETTINGS_FILE
 
-USERS = ("sheepfs-console.service", "sheepfs-ebs.service", "sheepfs-mount@*.service")
+USERS = (
+    "sheepfs-console.service",
+    "sheepfs-csi.service",
+    "sheepfs-ebs.service",
+    "sheepfs-mount@*.service",
+)
 """Services that use disks."""
 KEEPERS = ("sheepfs-storaged@*.service", "sheepfs-upkeep.timer", "sheepfs-linger.service")
 """Services that others need."""

@@ -1,0 +1,1 @@
+"""`sheepfs-csi`: sheepfs as a storage driver of Kubernetes. docs/kubernetes.md explains it."""
