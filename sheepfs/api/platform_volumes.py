@@ -154,14 +154,20 @@ async def list_snapshots(client: Client, folder: str) -> list[SnapshotInfo]:
 
 async def take_snapshot(client: Client, name: str, tag: str) -> SnapshotInfo:
     """Take a snapshot, or find it. Raises ConflictError: another disk of the folder has the tag."""
-    for found in await list_snapshots(client, folder_of(name)):
-        if found.tag == tag:
-            if found.vdi_name != name:
-                raise ConflictError(f"the snapshot {tag!r} exists, but of {found.vdi_name}")
-            return found
-    vdi = await vdis.get(client, name)
-    birth = Birth(attributes=_newness(vdi))
-    return await snapshots.create(client, vdi.id, tag, exist_ok=True, birth=birth)
+
+    async def find() -> SnapshotInfo:
+        for found in await list_snapshots(client, folder_of(name)):
+            if found.tag == tag:
+                if found.vdi_name != name:
+                    raise ConflictError(f"the snapshot {tag!r} exists, but of {found.vdi_name}")
+                return found
+        raise VdiNotFoundError(f"there is no snapshot {tag!r}")
+
+    async def make() -> SnapshotInfo:
+        vdi = await vdis.get(client, name)
+        return await snapshots.create(client, vdi.id, tag, birth=Birth(attributes=_newness(vdi)))
+
+    return await make_or_find(make, find, exist_ok=True)
 
 
 async def writable_bytes(client: Client, copies: int | None) -> int:

@@ -103,7 +103,7 @@ def serve_a_claim(host: System) -> None:
     (host.root / "root/provisioner.py").write_text(CLAIM_VOLUME)
     host.type("grep -q csi.sheepfs /usr/share/sheepfs/kubernetes.yaml")
     host.type("systemctl start sheepfs-csi && /usr/lib/sheepfs/bin/python /root/provisioner.py")
-    host.type("systemctl stop sheepfs-csi && sheepctl vdi delete kubernetes/pvc-1")
+    host.type("systemctl stop sheepfs-csi && sheepctl vdi info kubernetes/pvc-1")
 
 
 def renew_a_certificate_that_has_expired(host: System) -> None:

@@ -124,7 +124,7 @@ class Node:
             if access.filesystem and not access.read_only and "ro" not in access.mount_flags:
                 try:
                     # A clone may be larger than its source, and nobody asks to expand it.
-                    filesystems.grow(access.filesystem, device.path, claim, path)
+                    filesystems.grow(access.filesystem, claim, path)
                 except OSError as error:
                     log.warning("the file system of %s keeps its size: %s", vdi.name, error)
 
@@ -242,7 +242,7 @@ class Node:
                 mounts = [mount, *(m for m in mount_table.read() if m.device == mount.device)]
                 path = min(mounts, key=lambda each: each.read_only).path
                 with device.claimed() as claim:
-                    filesystems.grow(filesystem, device.path, claim, path)
+                    filesystems.grow(filesystem, claim, path)
             return {"capacity_bytes": device.size}
 
 

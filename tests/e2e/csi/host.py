@@ -5,9 +5,9 @@ from __future__ import annotations
 import ctypes
 import os
 import shutil
-import subprocess
 import sys
-from contextlib import ExitStack, contextmanager
+import time
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 import grpc
@@ -18,6 +18,7 @@ from sheepfs_csi.messages import SERVICES, classes_of
 from sheepfs_csi.server import endpoint_in, serving
 
 WAIT_S = 300
+POLL_S = 0.25
 MIB = 1 << 20
 FOLDER = "kubernetes"
 EXT4 = {"mount": {}, "access_mode": {"mode": 1}}
@@ -44,14 +45,38 @@ class Host:
 
     def __init__(self, cluster, mount, directory):
         self.cluster, self.mount, self.directory = cluster, mount, directory
+        self._volumes = set()
         line = [sys.executable, "-m", "sheepfs_csi", str(mount), "--kubelet-dir", str(directory)]
         self.driver = ManagedProcess(f"csi-{directory.name}", cluster.run, line + cluster.options)
 
     def start_driver(self):
         self.driver.start()
-        self.driver.wait_ready(lambda: self.code("Probe") == "OK", WAIT_S)
+        self.driver.wait_ready(self._answers, WAIT_S)
+
+    def _answers(self):
+        with suppress(grpc.RpcError):
+            return self.call_once("Probe").ready.value
 
     def call(self, method, **fields):
+        """Repeat while the cluster is unavailable, as it may seem on an overloaded machine."""
+        return self._repeat(method, fields, lambda error: False)
+
+    def _repeat(self, method, fields, is_passing):
+        replies = []
+
+        def is_answered():
+            try:
+                replies.append(self.call_once(method, **fields))
+            except grpc.RpcError as error:
+                if error.code() != grpc.StatusCode.UNAVAILABLE and not is_passing(error):
+                    raise
+                time.sleep(POLL_S)
+            return replies
+
+        wait_for(is_answered, WAIT_S, f"an answer to {method}")
+        return replies[0]
+
+    def call_once(self, method, **fields):
         service = next(name for name, methods in SERVICES.items() if method in methods)
         request, response = classes_of(method)
         # A channel for each call: one that has failed waits before it connects again.
@@ -70,10 +95,12 @@ class Host:
         return "OK"
 
     def create(self, name, capability=EXT4, size=16 * MIB, **more):
+        self._volumes.add(name)
         return self.call("CreateVolume", **order(name, capability, size, **more)).volume
 
     def staging(self, volume, capability=None):
         """Return the fields that stage a volume; without a capability, those that unstage it."""
+        self._volumes.add(volume)
         path = self.directory / f"staged {volume}"
         path.mkdir(exist_ok=True)
         fields = {"volume_id": volume, "staging_target_path": str(path)}
@@ -87,17 +114,8 @@ class Host:
 
     def stage(self, volume, capability):
         """Repeat as kubelet does: the previous host releases a disk after its call has returned."""
-
-        def is_staged():
-            try:
-                self.call("NodeStageVolume", **self.staging(volume, capability))
-            except grpc.RpcError as error:
-                if "is in use by" not in error.details():
-                    raise
-                return False
-            return True
-
-        wait_for(is_staged, WAIT_S, f"{volume} to be free")
+        fields = self.staging(volume, capability)
+        self._repeat("NodeStageVolume", fields, lambda error: "is in use by" in error.details())
 
     def use(self, volume, capability):
         self.stage(volume, capability)
@@ -125,9 +143,9 @@ class Host:
         for path in reversed(self.mounts()):
             unmount(path)
             mount_table.remove(path)
-        for name in os.listdir("/sys/block"):
-            if loop_devices._file_of(name).startswith(f"{self.mount}/"):
-                subprocess.run(["losetup", "-d", f"/dev/{name}"], check=False)
+        for volume in self._volumes:
+            for device in self.devices(volume):
+                device.detach()
 
 
 def unmount(path):

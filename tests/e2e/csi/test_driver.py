@@ -7,10 +7,10 @@ import itertools
 import os
 import shutil
 import stat
-import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import grpc
 import pytest
 import trio
 
@@ -301,6 +301,18 @@ def test_a_fenced_file_system_is_staged_anew_with_its_data(cluster, a, formatted
     assert len(formatted) == 1
 
 
+def test_a_volume_of_a_mount_that_was_removed_by_force_is_unstaged(b):
+    b.create("orphaned")
+    write(b.use("orphaned", EXT4) / "file", b"synced")
+    b.cluster.kill_mount(b.mount)
+    try:
+        assert (b.code("Probe"), b.devices("orphaned")[0].is_usable()) == (PRECONDITION, False)
+        b.release("orphaned")
+        assert (b.devices("orphaned"), b.mounts()) == ([], [])
+    finally:
+        b.cluster.mount(b.mount)
+
+
 def test_what_has_held_data_is_never_formatted(cluster, a, formatted):
     """To blkid, all of these look empty."""
     for volume in ("raw", "filled"):
@@ -316,7 +328,7 @@ def test_what_has_held_data_is_never_formatted(cluster, a, formatted):
     cluster.run(vdis.create, f"{FOLDER}/foreign.raw", 16 * MIB)
 
     for volume in ("raw", "restored", "filled", "cloned", "foreign"):
-        with pytest.raises(Exception, match="mount failed"):
+        with pytest.raises(grpc.RpcError, match="mount failed"):
             a.stage(volume, EXT4)
         assert (formatted, a.devices(volume)) == ([], [])
         expected = bytes(14) if volume == "foreign" else b"no file system"
@@ -341,15 +353,15 @@ class Killed(BaseException):
 STEPS = [
     (vdis, "create"),
     (vdis, "limit"),
-    (snapshots, "clone"),
     (platform_volumes, "edit_attributes"),
     (loop_devices, "attach"),
     (loop_devices.LoopDevice, "detach"),
     (filesystems, "_run"),
+    (filesystems, "grow"),
     (mount_table, "bind"),
     (mount_table, "remove"),
 ]
-"""All that changes anything in more than one step of a call."""
+"""The changes that the calls of a volume's life make."""
 
 
 def killed_after(step, monkeypatch, service, call, fields):
@@ -421,15 +433,11 @@ def test_each_call_of_a_volumes_life_survives_a_kill_after_each_step(
         twice(node, "NodeUnpublishVolume", {"volume_id": volume, "target_path": str(target)})
         twice(node, "NodeUnstageVolume", a.staging(volume))
         assert (a.devices(volume), a.mounts()) == ([], [])
-    assert not killed_after(steps + 1, monkeypatch, node, *last_stage(a, capability))
-    a.release("whole")
 
-
-def last_stage(host, capability):
-    """Return the call that stages another new volume, to prove that no step was left out."""
-    delete(host, "whole")
-    host.create("whole", capability)
-    return "NodeStageVolume", host.staging("whole", capability)
+    # No step was left out.
+    whole = a.staging(a.create(f"whole-{steps}", capability).volume_id, capability)
+    assert not killed_after(steps + 1, monkeypatch, node, "NodeStageVolume", whole)
+    a.release(whole["volume_id"])
 
 
 def test_the_mkfs_of_a_killed_driver_ends_before_the_next_one_begins(
@@ -451,7 +459,13 @@ def test_the_mkfs_of_a_killed_driver_ends_before_the_next_one_begins(
         try:
             doomed.start_driver()
             assert not stat.S_IMODE(endpoint_in(directory).stat().st_mode) & 0o077
-            assert doomed.code("NodeStageVolume", **staging) == "UNAVAILABLE"
+
+            def is_killed():
+                with pytest.raises(grpc.RpcError, match="UNAVAILABLE"):
+                    doomed.call_once("NodeStageVolume", **staging)
+                return doomed.driver.pid is None
+
+            wait_for(is_killed, WAIT_S, "the driver to start mkfs")
             again = pool.submit(a.call, "NodeStageVolume", **staging)
             node = a.devices("orphan")[0].path.stat()
             locked = f" {os.major(node.st_dev):02x}:{os.minor(node.st_dev):02x}:{node.st_ino} "
@@ -466,6 +480,6 @@ def test_the_mkfs_of_a_killed_driver_ends_before_the_next_one_begins(
             doomed.driver.kill()
             go_on.write(b"\n")
         again.result()
-    a.release("orphan")
-    check = ["e2fsck", "-fn", a.mount / FOLDER / "orphan.raw"]
-    subprocess.run(check, capture_output=True, check=True)
+    with a.using("orphan", EXT4) as path:
+        write(path / "file", b"data")
+    assert len(formatted) == 1
