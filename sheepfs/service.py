@@ -27,6 +27,7 @@ SETTINGS_FILE = "/etc/default/sheepfs"
 """Settings for all programs of a host; systemd passes them to the services."""
 _T = TypeVar("_T")
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8
+_PR_SET_IO_FLUSHER, _PR_GET_IO_FLUSHER = 57, 58
 _SETTINGS = ("SHEEPFS_ETCD", "SHEEPFS_CLUSTER", "SHEEPFS_IDENTITY")
 
 
@@ -84,6 +85,28 @@ def raise_open_files() -> None:
     """Object files stay open between requests: take as many descriptors as the system lets us."""
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+
+
+def become_io_flusher() -> None:
+    """Never wait for writeback to get memory: that of a loop device waits for this program.
+
+    Threads that are started later inherit it. Source: prctl(2).
+    """
+    _prctl(_PR_SET_IO_FLUSHER, 1)
+
+
+def log_unless_io_flusher() -> None:
+    """Say so if `become_io_flusher` was refused; for a program that has started."""
+    if _prctl(_PR_GET_IO_FLUSHER, 0) != 1:
+        logging.getLogger(__name__).info(
+            "without CAP_SYS_RESOURCE, loop devices of this host may stall when memory is short"
+        )
+
+
+def _prctl(option: int, value: int) -> int:
+    import ctypes
+
+    return int(ctypes.CDLL(None).prctl(option, *map(ctypes.c_ulong, (value, 0, 0, 0))))
 
 
 def calm_garbage_collector() -> None:

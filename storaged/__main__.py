@@ -24,10 +24,12 @@ from sheepfs.service import (
     add_metrics_option,
     add_version,
     argument_type,
+    become_io_flusher,
     calm_garbage_collector,
     find_cluster,
     find_identity,
     keep_freed_memory,
+    log_unless_io_flusher,
     notify,
     raise_open_files,
     run_program,
@@ -149,6 +151,7 @@ async def _main(daemon: Daemon, standstill: Standstill) -> None:
 
 def _ready(line: str) -> None:
     log.info("%s", kernels.describe())
+    log_unless_io_flusher()
     log.info("%s", line, extra=fields(event="started", version=__version__))
     calm_garbage_collector()
     keep_freed_memory()
@@ -172,6 +175,7 @@ def main() -> None:
             args.data_dir, etcd, cluster, args.listen, args.advertise, args.zone,
             args.weight, args.pgs, args.metrics,
         )  # fmt: skip
+        become_io_flusher()
         poller.run(_main, Daemon(options), Standstill(args.data_dir))
     except UsageError as error:
         print(f"sheepfs-storaged: {message(error)}", file=sys.stderr)

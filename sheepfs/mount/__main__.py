@@ -42,10 +42,12 @@ from sheepfs.service import (
     add_metrics_option,
     add_version,
     argument_type,
+    become_io_flusher,
     calm_garbage_collector,
     find_cluster,
     find_identity,
     keep_freed_memory,
+    log_unless_io_flusher,
     notify,
     parse_mode,
     raise_open_files,
@@ -335,6 +337,7 @@ def _find_place(settings: Settings) -> Place:
 def _serve(
     settings: Settings, place: Place, connect: Connect | None, ready: Callable[[], None]
 ) -> int:
+    become_io_flusher()
     # Import first: that takes longer than the whole handover, during which programs wait.
     connect, probe = (connect, trio.lowlevel.checkpoint) if connect else _load_connect(settings)
     with _plain_errors():
@@ -353,6 +356,7 @@ async def _mounted(
 
     def is_ready() -> None:
         log.info("%s", kernels.describe())
+        log_unless_io_flusher()
         log.info(
             "cluster %s of etcd %s is mounted at %s", settings.cluster, settings.etcd, place.path,
             extra=fields(event="mounted", version=__version__),
