@@ -198,6 +198,27 @@ fetch_prometheus() {
     unpack_package prometheus "$cache_dir/prometheus"
 }
 
+# A test runs a pod. Installed, containerd would start a service; Debian has no kubelet.
+fetch_kubernetes() {
+    local directory=$cache_dir/kubernetes package
+    if [ ! -e "$directory/complete" ]; then
+        has_command micromamba || return 0
+        say "Downloading Kubernetes for the tests"
+        rm -rf "$directory"
+        if ! micromamba create -q -y -p "$directory" --override-channels -c conda-forge \
+            kubernetes-node=1.34 kubernetes-server=1.34 >&2; then
+            say "could not download Kubernetes: its test is skipped"
+            return 0
+        fi
+        touch "$directory/complete"
+    fi
+    for package in containerd runc; do
+        [ -d "$cache_dir/$package" ] && continue
+        apt_update
+        unpack_package "$package" "$cache_dir/$package"
+    done
+}
+
 # unpack_package PACKAGE DIRECTORY: have a package's files there, without installing it.
 unpack_package() {
     local package=$1 directory=$2
