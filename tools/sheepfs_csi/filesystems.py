@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import fcntl
 import os
+import shutil
 import struct
 import subprocess
 from collections.abc import Callable, Sequence
@@ -67,6 +68,12 @@ def _run(claim: int, *line: str | Path) -> None:
     if done.returncode:
         words = " ".join((done.stderr or done.stdout).decode(errors="replace").split())
         raise OSError(f"{line[0]} failed with status {done.returncode}: {words}")
+
+
+def require_mkfs(kind: str) -> None:
+    """Raise OSError now rather than with a volume that is marked as being formatted."""
+    if not shutil.which(program := FILESYSTEMS[kind].mkfs[0]):
+        raise OSError(f"{program} is not installed on this host")
 
 
 def make(kind: str, device: Path, claim: int) -> None:

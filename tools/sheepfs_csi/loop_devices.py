@@ -20,10 +20,12 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-_CLR_FD, _SET_CAPACITY, _CONFIGURE, _GET_FREE = 0x4C01, 0x4C07, 0x4C0A, 0x4C82
+_CLR_FD, _GET_STATUS, _SET_CAPACITY, _CONFIGURE, _GET_FREE = 0x4C01, 0x4C05, 0x4C07, 0x4C0A, 0x4C82
 _DIRECT_IO = 16
 _CONFIG = struct.Struct("=II52xI240x")
 """struct loop_config: descriptor, block size, and the flags of its loop_info64."""
+_STATUS = struct.Struct("=8xQ8xQQ192x")
+"""struct loop_info64: the file's inode, and offset and size if the device has only a part of it."""
 _WRITE_LOCK = struct.pack("hhqqi4x", fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0)
 _SYSFS = Path("/sys/block")
 SECTOR_BYTES = 512
@@ -84,6 +86,12 @@ class LoopDevice:
             if error.errno not in (errno.EIO, errno.ENXIO):
                 raise
             return False
+
+    def shows(self, inode: int) -> bool:
+        """Return whether it has all of that file: the name may have gone to another disk."""
+        with self._opened(os.O_RDONLY) as descriptor:
+            status = fcntl.ioctl(descriptor, _GET_STATUS, bytes(_STATUS.size))
+        return _STATUS.unpack(status) == (inode, 0, 0)
 
     def follow_size(self) -> None:
         """Give it the size that the kernel last saw its file have."""

@@ -73,6 +73,8 @@ class Node:
                 log.warning("%s was lost by this host; it is staged anew", name)
                 self._unstage(name, path)
                 devices = []
+            if devices and not devices[0].shows(vdi.id):
+                raise _precondition(f"{devices[0].path} has another disk that was called {name}")
             device = devices[0] if devices else self._attach(vdi, access)
             try:
                 self._stage(vdi, device, access, path)
@@ -130,6 +132,7 @@ class Node:
 
     def _prepare(self, vdi: VdiInfo, device: LoopDevice, claim: int, filesystem: str) -> None:
         if filesystem:
+            filesystems.require_mkfs(filesystem)
             os.fsync(claim)
             if self._run(platform_volumes.begin_formatting, vdi.id):
                 log.info("formatting the new volume %s with %s", vdi.name, filesystem)
@@ -153,9 +156,9 @@ class Node:
                 raise _precondition(f"a program still has {device.path} of {name} open")
 
     def _unmount(self, name: str, path: Path) -> None:
-        """Remove a path, unless something else than the volume is mounted there."""
-        if self._mounted(name, path) or not mount_table.at(path):
-            mount_table.remove(path)
+        if mount_table.at(path) and not self._mounted(name, path):
+            raise _precondition(f"what is mounted at {path} is not {name}: was it renamed?")
+        mount_table.remove(path)
 
     def _mounted(self, name: str, path: Path) -> tuple[Mount, LoopDevice] | None:
         """Return the mount at a path and its device, if they are of this volume."""

@@ -335,6 +335,27 @@ def test_what_has_held_data_is_never_formatted(cluster, a, formatted):
         assert start_of(a.mount / FOLDER / f"{volume}.raw", 14) == expected
 
 
+def test_a_disk_that_has_lost_its_name_is_not_taken_for_its_successor(cluster, a, formatted):
+    a.create("renamed")
+    with a.using("renamed", EXT4) as path:
+        write(path / "file", b"data")
+        cluster.run(vdis.rename, disk(cluster, "renamed").id, f"{FOLDER}/former.raw")
+        a.create("renamed")
+        elsewhere = {**a.staging("elsewhere", EXT4), "volume_id": "renamed"}
+        with pytest.raises(grpc.RpcError, match="has another disk"):
+            a.call("NodeStageVolume", **elsewhere)
+        assert a.code("NodeUnpublishVolume", volume_id="x", target_path=str(path)) == PRECONDITION
+        assert ((path / "file").read_bytes(), len(formatted)) == (b"data", 1)
+
+
+def test_a_host_without_mkfs_leaves_a_volume_new(cluster, a, monkeypatch):
+    a.create("untouched")
+    monkeypatch.setenv("PATH", "")
+    with pytest.raises(grpc.RpcError, match=r"mkfs\.ext4 is not installed"):
+        a.stage("untouched", EXT4)
+    assert disk(cluster, "untouched").record.attributes[platform_volumes.FORMAT] == "new"
+
+
 def test_the_copy_of_a_volume_that_was_never_used_is_formatted(a, formatted):
     a.create("unused")
     a.call("CreateSnapshot", name="of-unused", source_volume_id="unused")
