@@ -20,7 +20,8 @@ from sheepfs_csi.server import endpoint_in, serving
 WAIT_S = 300
 POLL_S = 0.25
 MIB = 1 << 20
-FOLDER = "kubernetes"
+FOLDER = f"kubernetes{os.getpid()}"
+"""Loop devices are found by their file's name, among all of this machine."""
 EXT4 = {"mount": {}, "access_mode": {"mode": 1}}
 XFS = {"mount": {"fs_type": "xfs"}, "access_mode": {"mode": 1}}
 BLOCK = {"block": {}, "access_mode": {"mode": 1}}
@@ -47,6 +48,7 @@ class Host:
         self.cluster, self.mount, self.directory = cluster, mount, directory
         self._volumes = set()
         line = [sys.executable, "-m", "sheepfs_csi", str(mount), "--kubelet-dir", str(directory)]
+        line += ["--folder", FOLDER]
         self.driver = ManagedProcess(f"csi-{directory.name}", cluster.run, line + cluster.options)
 
     def start_driver(self):

@@ -29,7 +29,6 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from e2e.csi.host import POLL_S, WAIT_S, unmount
 from e2e.mounted_cluster import run
 from sheepctl.quickstart.processes import ManagedProcess, wait_for
-from sheepfs_csi import mount_table
 
 HERE = Path(__file__).parent
 CACHE = HERE.parents[2] / ".cache"
@@ -131,16 +130,6 @@ class Kubernetes:
         for name, content in files.items():
             (self.directory / name).write_bytes(content)
 
-    def _foreign_mounts(self):
-        """A copy in the new namespace would keep their devices, and kubelet would poll them."""
-        needed = (self.kubelet_dir, CACHE.resolve(), HERE)
-        return [
-            str(mount.path)
-            for mount in reversed(mount_table.read())
-            if mount.path.parts[1:2] in (("tmp",), ("var",), ("mnt",))
-            and not any(path.is_relative_to(mount.path) for path in needed)
-        ]
-
     @contextmanager
     def running(self):
         self._write_settings()
@@ -154,7 +143,7 @@ class Kubernetes:
             self._process.argv = [
                 *("unshare", "--net", "--uts", "--ipc", "--mount", "--propagation=slave", "--pid"),
                 *("--kill-child", "--mount-proc", str(HERE / "kubernetes.sh")),
-                *(str(self.directory), *self._foreign_mounts()),
+                *map(str, (self.directory, self.kubelet_dir, CACHE.resolve(), HERE)),
             ]
             gate = stack.enter_context(open(self.directory / "start-kubelet", "r+b", buffering=0))
             stack.callback(self._stop)

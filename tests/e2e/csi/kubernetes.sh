@@ -1,10 +1,15 @@
 #!/usr/bin/env bash
-# kubernetes.sh DIRECTORY MOUNT...: the first process of a Kubernetes of one host, in namespaces of
-# its own. DIRECTORY has its settings and gets its logs. The MOUNTs, of other tests, are let go.
+# kubernetes.sh DIRECTORY PATH...: the first process of a Kubernetes of one host, in namespaces of
+# its own. DIRECTORY has its settings and gets its logs. It needs the mounts that the PATHs lie in.
 set -euo pipefail
 cd "$1"
 shift
-for mount in "$@"; do
+# Copies of other tests' mounts would keep their devices, and kubelet would poll them.
+awk '$5 ~ "^/(tmp|var|mnt)/" { print $5 }' /proc/self/mountinfo | tac | while read -r escaped; do
+    printf -v mount %b "$escaped"
+    for path in "$@"; do
+        [[ $path/ != "$mount"/* ]] || continue 2
+    done
     umount --lazy --no-canonicalize --no-mtab "$mount" 2>/dev/null || true
 done
 for directory in /run /var/lib /var/log; do
