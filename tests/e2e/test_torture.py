@@ -57,6 +57,9 @@ def wait_for_line(process, word):
 def test_no_fault_causes_a_wrong_byte(tmp_path, filesystem, faults):
     options = f"--filesystem={filesystem}", f"--faults={','.join(faults)}"
     length = ["600"] if SOAK else ["0", "--light"]
+    if faults is OTHERS and not SOAK:
+        # Each VM adds as much again to every recovery. The other cases have all three.
+        length.append("--moves=locks")
     with torture(tmp_path, "1", *length, *options) as process:
         output, progress = process.communicate()
     assert process.returncode == 0, progress + output
