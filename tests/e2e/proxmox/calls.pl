@@ -25,8 +25,10 @@ sub argument ($value) {
     return $fh;
 }
 
+# Proxmox's own get_subdir adds `content-dirs`, which is not an option of ours and so is not saved.
 sub keys_in ($arguments) {
-    return join(',', map { sort keys %$_ } grep { ref($_) eq 'HASH' } @$arguments);
+    my @keys = map { sort keys %$_ } grep { ref($_) eq 'HASH' } @$arguments;
+    return join(',', grep { $_ ne 'content-dirs' } @keys);
 }
 
 sub call ($method, $arguments, $variables) {
