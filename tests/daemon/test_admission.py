@@ -6,7 +6,7 @@ import json
 import math
 from collections import Counter
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from itertools import pairwise
 
@@ -128,9 +128,11 @@ async def serving(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[tuple[Server
     async with trio.open_nursery() as nursery:
         nursery.start_soon(port.serve, listener)
         stranger = Stranger(listener.port)
-        yield port, f"127.0.0.1:{listener.port}", stranger
-        for stream in stranger.open:
-            stream.socket.close()
+        try:
+            yield port, f"127.0.0.1:{listener.port}", stranger
+        finally:
+            for stream in stranger.open:
+                stream.socket.close()
         nursery.cancel_scope.cancel()
 
 
@@ -193,7 +195,8 @@ async def test_what_all_connections_take_together_is_bounded(
         for _ in range(8):
             header = bytearray(encode(await stranger.greet(), Op.WRITE, 2))
             header[:4] = MAX_FRAME.to_bytes(4, "little")
-            await stranger.open[-1].send_all(header + bytes(2 << 20))
+            with suppress(trio.BrokenResourceError):  # It may be the one that has to go.
+                await stranger.open[-1].send_all(header + bytes(2 << 20))
         await wait_until(lambda: port.refusals.status()["connection"] > 0)
         await wait_until(lambda: sum(c.memory_bytes for c in port.clients) <= most_bytes)
         await mount.call(Op.PING, timeout_s=2)
@@ -210,8 +213,9 @@ async def test_who_does_not_take_replies_is_read_no_further_when_all_hold_much(
         async with connect_node(address, CLUSTER) as mount:
             for _ in range(20):
                 session = await stranger.greet()
-                for number in range(2, 30):
-                    await stranger.open[-1].send_all(encode(session, Op.READ, number))
+                # In one piece: the daemon may hang up as soon as it holds the first replies.
+                reads = (encode(session, Op.READ, number) for number in range(2, 30))
+                await stranger.open[-1].send_all(b"".join(reads))
                 await mount.call(Op.PING, timeout_s=2)
             held = [client.memory_bytes for client in port.clients]
             await wait_until(lambda: sum(c.memory_bytes for c in port.clients) <= 64 << 20)
