@@ -49,6 +49,10 @@ class Keys:
         self.stopping = self.root + "stopping/"
         self.instances = self.root + "instances/"
         self.instance_requests = self.root + "instance-requests/"
+        self.backups = self.root + "backups/"
+        self.schedules = self.root + "schedules/"
+        self.schedule_runs = self.root + "schedule-runs/"
+        self.alerts = self.root + "alerts/"
         secrets = f"/sheepfs-secrets/{cluster}/"
         """Kept apart, because whoever can read them can impersonate anybody."""
         self.authority = secrets + "authority"
@@ -56,6 +60,8 @@ class Keys:
         self.ebs_keys = secrets + "ebs-keys/"
         self.ebs_regions = secrets + "ebs-regions/"
         self.console_users = secrets + "console-users/"
+        self.backup_targets = secrets + "backup-targets/"
+        self.alert_receivers = secrets + "alert-receivers/"
         self.ebs_tokens = self.root + "ebs-tokens/"
         self.of_mounts = (
             *(self.vdis, self.vdi_names, self.entries, self.moving, self.locks, self.holders),

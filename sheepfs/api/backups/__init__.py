@@ -1,0 +1,1 @@
+"""Backups to a directory or S3. docs/internals/backup-targets.md has the format."""

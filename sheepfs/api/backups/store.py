@@ -1,0 +1,82 @@
+"""What a backup target is made of: named objects that are written once.
+
+Always holds, for every kind of store:
+- An object is whole or absent. Once `put` returns, it survives a power cut, and every later `get`
+  and `list` sees it; the same goes for `delete`.
+- The methods block, and may be called from many threads at once.
+- No error text holds a credential.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple, Protocol
+
+from sheepfs.core.errors import ErrorCode, SheepError
+
+
+class DamagedError(SheepError):
+    """An object of a target is not what was written."""
+
+    code = ErrorCode.CORRUPT
+
+
+class MissingError(DamagedError):
+    """A target has no object of that name."""
+
+
+class DeniedError(SheepError):
+    """A target refuses the credentials, or this use of them; or the key is another target's."""
+
+    code = ErrorCode.DENIED
+
+
+@dataclass(frozen=True, slots=True)
+class S3Access:
+    """How to reach a bucket. What is empty comes from the environment, as for the AWS tools."""
+
+    endpoint: str = ""
+    region: str = ""
+    access_key: str = ""
+    secret_key: str = field(default="", repr=False)
+    ca: str = ""
+    """CA certificates (PEM) to verify the endpoint with; empty: the usual ones."""
+
+
+class Listed(NamedTuple):
+    """An object in a listing."""
+
+    name: str
+    size_bytes: int
+    modified: float
+    """In seconds since 1970."""
+
+
+class Store(Protocol):
+    """A directory, or a prefix in a bucket. Names are relative to it, with `/` between parts.
+
+    Every method may raise DeniedError, NoSpaceError, UnreachableError (after retries) or another
+    SheepError.
+    """
+
+    url: str
+
+    def put(self, name: str, data: bytes) -> None:
+        """Write an object."""
+
+    def get(self, name: str, offset: int = 0, length: int | None = None) -> bytes:
+        """Read an object, or a range of it; the result is short only where the object ends.
+
+        Raises:
+            MissingError: there is no such object.
+        """
+
+    def list(self, folder: str) -> Iterator[Listed]:
+        """Yield all objects below a folder (empty, or with a final `/`), ordered by name."""
+
+    def delete(self, names: Sequence[str]) -> None:
+        """Delete any number of objects; those that are missing are skipped."""
+
+    def close(self) -> None:
+        """Release its connections."""

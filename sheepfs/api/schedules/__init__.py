@@ -1,0 +1,1 @@
+"""Scheduled snapshots and backups, and the standby cluster that applies them."""
