@@ -6,6 +6,7 @@ import argparse
 from collections.abc import Container
 
 from sheepctl.commandline import (
+    alert,
     cluster,
     completion,
     console,
@@ -22,6 +23,7 @@ from sheepctl.commandline import (
     object,
     quickstart,
     rescue,
+    schedule,
     scrub,
     snapshot,
     top,
@@ -34,7 +36,7 @@ from sheepfs.service import add_version
 
 AREAS = (
     *(quickstart, cluster, join, leave, host, node, scrub, top, events),
-    *(vdi, object, snapshot, trash),
+    *(vdi, object, snapshot, trash, schedule, alert),
     *(console, ebs, identity, metadata, inspect, rescue, units, completion, man),
 )
 DESCRIPTION = "Administer a sheepfs cluster: disks, snapshots, the trash, the cluster itself."
