@@ -1,0 +1,122 @@
+"""What etcd keeps of schedules; docs/internals/etcd.md lists the keys."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, fields
+from fnmatch import fnmatchcase
+
+from sheepfs.api.backups.retention import Keep
+from sheepfs.api.schedules.calendar import Calendar, parse_days, parse_times, parse_zone
+from sheepfs.core.errors import UsageError
+from sheepfs.core.keys import Keys
+from sheepfs.core.record_format import Record
+
+FIRST_RETRY_S = 60
+LAST_RETRY_S = 3600
+
+
+class ScheduleKeys:
+    """The prefixes of the keys of schedules."""
+
+    def __init__(self, keys: Keys) -> None:
+        self.schedules = keys.schedules
+        self.runs = keys.schedule_runs + "last/"
+        self.claims = keys.schedule_runs + "claims/"
+        self.services = keys.schedule_runs + "services/"
+        self.requests = keys.schedule_runs + "requests/"
+        self.frozen = keys.schedule_runs + "frozen/"
+
+
+@dataclass(frozen=True, slots=True)
+class ScheduleRecord(Record):
+    """`schedules/<name>`: what the operator has asked for."""
+
+    patterns: str
+    """One a line."""
+    every_s: int = 0
+    at: str = ""
+    days: str = ""
+    zone: str = "UTC"
+    freeze: bool = False
+    keep: dict[str, str] = field(default_factory=dict)
+    """The fields of `Keep`."""
+    backup: str = ""
+    standby: str = ""
+    max_lag_s: int = 0
+    paused: bool = False
+    promoted: bool = False
+
+    def calendar(self) -> Calendar:
+        """Return when it is due. Raises UsageError."""
+        if bool(self.every_s) == bool(self.at):
+            raise UsageError("say when it runs: either --at 02:00 or --every 15m")
+        times, days = parse_times(self.at), parse_days(self.days)
+        return Calendar(self.every_s, times, days, parse_zone(self.zone))
+
+    def retention(self) -> Keep:
+        """Return what it keeps."""
+        return Keep(**{rule.name: int(self.keep.get(rule.name, 0)) for rule in fields(Keep)})
+
+    def matches(self, disk: str) -> bool:
+        """Return whether it covers a disk; `.raw` is optional, and `*` also matches `/`."""
+        names = (disk, disk.removesuffix(".raw"))
+        return any(fnmatchcase(name, each) for each in self.patterns.split("\n") for name in names)
+
+
+@dataclass(frozen=True, slots=True)
+class RunRecord(Record):
+    """`schedule-runs/last/<name>`: the latest run, and the outcome of the last attempt that ended.
+
+    An outcome stays while the next attempt runs, so that a lasting problem is reported once.
+    """
+
+    slot: float = 0.0
+    """The last one that needs no other run."""
+    tag: str = ""
+    """Of the run's snapshots. Whoever finishes or retries the run uses the same."""
+    host: str = ""
+    started: float = 0.0
+    is_open: bool = False
+    """An attempt has started and not ended. Without a claim, its runner has died."""
+    ended: float = 0.0
+    succeeded: float = 0.0
+    failures: int = 0
+    """Failed attempts since the last success."""
+    disks: int = 0
+    errors: dict[str, str] = field(default_factory=dict)
+    """By disk or step, up to a limit. They are retried."""
+    warnings: dict[str, str] = field(default_factory=dict)
+    """By disk: why its snapshot is less consistent than asked for. No retry changes that."""
+    note: str = ""
+    has_conflict: bool = False
+    as_of: float = 0.0
+    """Of a standby: the time of the newest backup, when all disks were last up to date."""
+
+    @property
+    def retry_at(self) -> float | None:
+        """When a failed run is tried again."""
+        if not self.failures:
+            return None
+        return self.ended + min(FIRST_RETRY_S << min(self.failures - 1, 10), LAST_RETRY_S)
+
+
+@dataclass(frozen=True, slots=True)
+class HostRecord(Record):
+    """Leased: `schedule-runs/claims/<name>`, a runner, and `schedule-runs/services/<id>`."""
+
+    host: str
+
+
+@dataclass(frozen=True, slots=True)
+class FrozenRecord(Record):
+    """`schedule-runs/frozen/<id>`: put before a guest is frozen, and deleted once it is thawed."""
+
+    host: str
+    service: str
+    name: str
+    uuid: str = ""
+    """Of a libvirt domain."""
+    socket: str = ""
+    """Of the guest agent, without libvirt."""
+    error: str = ""
+    """Why the thaw has failed."""

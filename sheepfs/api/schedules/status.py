@@ -1,0 +1,200 @@
+"""How the schedules are doing, and what an operator must be told."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any, TypeVar
+
+from sheepfs.api.client import Client
+from sheepfs.api.schedules.calendar import Calendar
+from sheepfs.api.schedules.records import (
+    FrozenRecord,
+    HostRecord,
+    RunRecord,
+    ScheduleKeys,
+    ScheduleRecord,
+)
+from sheepfs.api.text import moment
+from sheepfs.api.units import format_duration
+from sheepfs.core.errors import UsageError
+from sheepfs.core.record_format import Record
+
+GRACE_S = 900
+"""A run is overdue when it has not started this long after its slot."""
+START_SERVICE = "systemctl enable --now sheepfs-scheduler"
+
+_R = TypeVar("_R", bound=Record)
+
+
+@dataclass(frozen=True, slots=True)
+class Problem:
+    """Something that needs an operator. `key` stays the same while it lasts."""
+
+    key: str
+    text: str
+    remedy: str
+
+
+@dataclass(frozen=True, slots=True)
+class Status:
+    """A schedule and its latest run."""
+
+    name: str
+    schedule: ScheduleRecord
+    run: RunRecord
+    running_on: str = ""
+
+    @property
+    def state(self) -> str:
+        """`running`, `promoted`, `paused` or `active`."""
+        if self.running_on:
+            return "running"
+        if self.schedule.promoted:
+            return "promoted"
+        return "paused" if self.schedule.paused else "active"
+
+    @property
+    def outcome(self) -> str | None:
+        """Of the last attempt that ended: `ok`, `warning` or `failed`."""
+        if not self.run.ended:
+            return None
+        return "failed" if self.run.errors else "warning" if self.run.warnings else "ok"
+
+    def next_run(self, now: float) -> float | None:
+        """Return when it runs next, which is in the past if it is due; None: it does not."""
+        calendar = self.calendar()
+        if self.schedule.paused or calendar is None:
+            return None
+        due = calendar.due_since(self.run.slot, now)
+        slot = calendar.following(max(now, self.run.slot)) if due is None else due
+        return min(slot, self.run.retry_at or slot)
+
+    def lag_s(self, now: float) -> float | None:
+        """Return the age of a standby's data; None if it has none, or is no standby."""
+        if not self.schedule.standby or self.schedule.promoted or not self.run.as_of:
+            return None
+        return max(0.0, now - self.run.as_of)
+
+    def calendar(self) -> Calendar | None:
+        """Return when it is due; None if this host lacks its time zone."""
+        try:
+            return self.schedule.calendar()
+        except UsageError:
+            return None
+
+    def content(self, now: float) -> dict[str, Any]:
+        """Return it as JSON."""
+        schedule, run = self.schedule, self.run
+        last = {
+            **{"outcome": self.outcome, "ended": run.ended, "disks": run.disks},
+            **{"errors": run.errors, "warnings": run.warnings, "note": run.note or None},
+        }
+        return {
+            "name": self.name,
+            "patterns": schedule.patterns.split("\n"),
+            "every_s": schedule.every_s or None,
+            "at": schedule.at.split(",") if schedule.at else [],
+            "days": schedule.days.split(",") if schedule.days else [],
+            "time_zone": schedule.zone,
+            "freeze": schedule.freeze,
+            "keep": {rule: int(count) for rule, count in schedule.keep.items()},
+            "backup": schedule.backup or None,
+            "standby": schedule.standby or None,
+            "max_lag_s": schedule.max_lag_s or None,
+            "state": self.state,
+            "host": self.running_on or run.host or None,
+            "tag": run.tag or None,
+            "next_run": self.next_run(now),
+            "last_run": last if run.ended else None,
+            "last_success": run.succeeded or None,
+            "failures": run.failures,
+            "lag_s": self.lag_s(now),
+        }
+
+
+async def read_named(client: Client, prefix: str, kind: type[_R]) -> dict[str, _R]:
+    """Return the records below a prefix, by the rest of their keys."""
+    found = await client.catalog.records.read_all(
+        prefix, lambda kv: (kv.key.removeprefix(prefix), kind.decode(kv.value))
+    )
+    return dict(found)
+
+
+async def list_all(client: Client) -> list[Status]:
+    """Return all schedules, by name."""
+    keys = ScheduleKeys(client.session.keys)
+    schedules = await read_named(client, keys.schedules, ScheduleRecord)
+    if not schedules:
+        return []
+    claims = await read_named(client, keys.claims, HostRecord)
+    runs = await read_named(client, keys.runs, RunRecord)
+    return [
+        Status(name, each, runs.get(name, RunRecord()), claims[name].host if name in claims else "")
+        for name, each in sorted(schedules.items())
+    ]
+
+
+async def services(client: Client) -> dict[str, str]:
+    """Return the host of each running service, by its id."""
+    found = await read_named(client, ScheduleKeys(client.session.keys).services, HostRecord)
+    return {service: record.host for service, record in found.items()}
+
+
+async def problems(client: Client, now: float) -> list[Problem]:
+    """Return failed and overdue runs, lagging standbys, and guests that were left frozen."""
+    statuses, running = await list_all(client), await services(client)
+    found = [problem for status in statuses for problem in problems_of(status, now)]
+    if not running and any(not status.schedule.paused for status in statuses):
+        text = "no host runs the schedules"
+        found.insert(0, Problem("schedules:no-service", text, f"on each host: {START_SERVICE}"))
+    frozen = await read_named(client, ScheduleKeys(client.session.keys).frozen, FrozenRecord)
+    for ident, guest in frozen.items():
+        if guest.error or guest.service not in running:
+            why = guest.error or "its scheduler has died"
+            text = f"{guest.name} on {guest.host} may still be frozen: {why}"
+            remedy = f"on {guest.host}: {START_SERVICE}; or virsh domfsthaw, or reset the guest"
+            found.append(Problem(f"schedules:frozen:{ident}", text, remedy))
+    return found
+
+
+def problems_of(status: Status, now: float) -> Iterator[Problem]:
+    """Yield the problems of one schedule. One that is paused has none."""
+    name, schedule, run = status.name, status.schedule, status.run
+    if schedule.paused:
+        return
+    if run.errors:
+        remedy = f"it is retried; once the cause is fixed, sheepctl schedule run {name}"
+        if run.has_conflict:
+            remedy = (
+                "keep this site's changes with sheepctl vdi rename, or drop them with"
+                f" sheepctl vdi rollback; then sheepctl schedule run {name}"
+            )
+        text = f"schedule {name} failed: {summary(run.errors)}"
+        yield Problem(f"schedule:{name}:failed", text, remedy)
+    if run.warnings:
+        text = f"schedule {name} took snapshots as after a power failure: {summary(run.warnings)}"
+        remedy = "freezing needs qemu-guest-agent in the guest, and sheepfs-scheduler on its host"
+        yield Problem(f"schedule:{name}:inconsistent", text, remedy)
+    calendar = status.calendar()
+    due = calendar.due_since(run.slot, now) if calendar else None
+    if due is not None and now - due > GRACE_S:
+        text = f"schedule {name} is overdue since {moment(due)}"
+        remedy = "systemctl status sheepfs-scheduler"
+        if status.running_on:
+            text += f": its run of {moment(run.started)} has not ended"
+            remedy = (
+                f"on {status.running_on}: journalctl -u sheepfs-scheduler; or run it less often"
+            )
+        yield Problem(f"schedule:{name}:overdue", text, remedy)
+    lag_s = status.lag_s(now)
+    if lag_s is not None and lag_s > schedule.max_lag_s:
+        text = f"standby {name} is {format_duration(lag_s)} behind"
+        remedy = f"check that the other site backs up: sheepctl backup list {schedule.standby}"
+        yield Problem(f"schedule:{name}:lag", text, remedy)
+
+
+def summary(reasons: Mapping[str, str], most: int = 3) -> str:
+    """Return the first few of a run's errors or warnings in one line."""
+    shown = [f"{what}: {why}" for what, why in list(reasons.items())[:most]]
+    return "; ".join(shown) + ("; and more" if len(reasons) > most else "")
