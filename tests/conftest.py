@@ -6,6 +6,7 @@ import os
 import shutil
 import signal
 from collections.abc import Iterator
+from typing import TYPE_CHECKING
 
 import pytest
 from hypothesis import settings
@@ -16,6 +17,9 @@ from fakes.memory_etcd import FakeEtcd
 from sheepfs.net import object_lists
 from sheepfs.service import DEFAULT_ETCD, calm_garbage_collector
 from storaged.replica import local
+
+if TYPE_CHECKING:
+    from fakes.s3_server import S3Server
 
 # Each run draws other examples. How long one takes only tells how busy the machine is.
 settings.register_profile("sheepfs", max_examples=1000 if SOAK else 30, deadline=None)
@@ -29,6 +33,7 @@ def pytest_configure() -> None:
     """
     os.environ["SHEEPFS_ETCD"] = DEFAULT_ETCD
     os.environ.pop("SHEEPFS_CLUSTER", None)
+    os.environ["no_proxy"] = ",".join(filter(None, (os.environ.get("no_proxy"), "127.0.0.1")))
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
 
@@ -53,6 +58,20 @@ def etcd_process(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdProce
     process.start()
     yield process
     process.stop()
+
+
+@pytest.fixture(scope="session")
+def s3_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[S3Server]:
+    """One real S3 server for the whole run: tests keep to prefixes of their own (`new_url`)."""
+    # Only here, since botocore takes long to import.
+    from fakes.s3_server import S3Server, missing_for_s3
+
+    if reason := missing_for_s3():
+        pytest.skip(reason)
+    server = S3Server(tmp_path_factory.mktemp("s3"))
+    server.start()
+    yield server
+    server.stop()
 
 
 @pytest.fixture

@@ -219,6 +219,21 @@ fetch_kubernetes() {
     done
 }
 
+# Backups are tested and measured against a real S3 server, of which Debian has no small one.
+fetch_seaweedfs() {
+    local directory=$cache_dir/seaweedfs
+    [ ! -e "$directory/complete" ] && has_command micromamba || return 0
+    say "Downloading SeaweedFS for the tests"
+    rm -rf "$directory"
+    if micromamba create -q -y -p "$directory" --override-channels -c conda-forge \
+        seaweedfs=4.18 >&2; then
+        touch "$directory/complete"
+    else
+        rm -rf "$directory"
+        say "could not download SeaweedFS: what needs S3 is skipped"
+    fi
+}
+
 # unpack_package PACKAGE DIRECTORY: have a package's files there, without installing it.
 unpack_package() {
     local package=$1 directory=$2

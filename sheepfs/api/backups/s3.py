@@ -1,0 +1,377 @@
+"""A backup target in a bucket, at Amazon or on any server that speaks S3.
+
+Always holds, beside what `store.py` promises:
+- Requests go only to the endpoint. Credentials come from the caller, the environment or the AWS
+  files, never from a metadata service: on a host of VMs, a guest may be the one that answers.
+- Every request is safe to repeat, and only this module repeats it: botocore's retries cannot be
+  interrupted, and do not cover a body that ends early.
+"""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import os
+import random
+import re
+import ssl
+import threading
+import time
+import weakref
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from datetime import datetime
+from functools import partial
+from pathlib import Path
+from queue import SimpleQueue
+from typing import Any, TypeVar
+
+import botocore.session
+import outcome
+from botocore import credentials, exceptions
+from botocore.config import Config
+from botocore.configprovider import ConfiguredEndpointProvider
+from botocore.parsers import ResponseParserError
+
+from sheepfs.api.backups.s3_errors import refusal, tls_failure
+from sheepfs.api.backups.store import DeniedError, Listed, S3Access
+from sheepfs.core.errors import ClosedError, SheepError, UnreachableError, UsageError
+
+_Result = TypeVar("_Result")
+CONNECTIONS = 16
+RETRY_S = 60.0
+TIMEOUT_S = 30.0
+"""For silence on a connection, not for a whole request: a slow line takes as long as it needs."""
+_FIRST_PAUSE_S = 0.05
+_LONGEST_PAUSE_S = 5.0
+_DELETE_BATCH = 250
+"""S3 takes 1,000, but a server on hard disks may not answer that many within the timeout."""
+_ASK_FIRST_BYTES = 1 << 20
+_URL = re.compile(r"s3://([\w.-]{1,255})(?:/(.*))?", re.ASCII)
+_ENDPOINT = re.compile(r"https?://[^/@?#\s]+(/[^@?#\s]*)?")
+
+
+def resolve_access(access: S3Access) -> S3Access:
+    """Fill the empty fields from this process's AWS variables and files, for other hosts to use.
+
+    Raises:
+        DeniedError: there are no credentials.
+        UsageError: they are temporary, or a setting is invalid.
+    """
+    with _settings_checked():
+        access, token = _resolve(botocore.session.Session(), access)
+    if token:
+        raise UsageError(
+            "the S3 credentials are temporary (they have a session token), so backups would fail"
+            " once they expire: give a permanent access key"
+        )
+    return access
+
+
+@contextmanager
+def _settings_checked() -> Iterator[None]:
+    try:
+        yield
+    except (exceptions.BotoCoreError, OSError, ValueError) as error:
+        raise UsageError(f"invalid S3 settings: {error}") from None
+
+
+def _resolve(session: Any, access: S3Access) -> tuple[S3Access, str | None]:
+    """Return the completed settings, and the session token if there is one."""
+    endpoint, ca = access.endpoint, access.ca
+    if not endpoint and not session.get_config_variable("ignore_configured_endpoint_urls"):
+        configs = session.full_config, session.get_scoped_config()
+        endpoint = ConfiguredEndpointProvider(*configs, "s3").provide() or ""
+    if endpoint and not _ENDPOINT.fullmatch(endpoint):
+        raise UsageError("an S3 endpoint is https://HOST[:PORT] or http://..., without credentials")
+    region = access.region or os.environ.get("AWS_REGION") or session.get_config_variable("region")
+    bundle = session.get_config_variable("ca_bundle")
+    if bundle and not ca and not endpoint.startswith("http:"):
+        ca = Path(bundle).expanduser().read_text()
+    if ca:
+        # Comments between the certificates need not be ASCII, but `cadata` must.
+        ca = ca.encode("ascii", "ignore").decode()
+        try:
+            ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=ca)
+        except ssl.SSLError:
+            raise UsageError("the S3 endpoint's CA file holds no certificate in PEM") from None
+    key, secret, token = access.access_key, access.secret_key, None
+    if not key and not secret:
+        key, secret, token = _find_credentials(session)
+    if not key or not secret:
+        raise UsageError("S3 credentials are an access key and a secret key: one is missing")
+    if not re.fullmatch(r"[!-~]+", key):
+        raise UsageError("the S3 access key has a space, a line break or a non-ASCII character")
+    return S3Access(endpoint, region or "", key, secret, ca), token
+
+
+def _find_credentials(session: Any) -> tuple[str, str, str | None]:
+    # Not botocore's chain less some providers: a profile's role can name a metadata service, too.
+    setting = session.get_config_variable
+    profile = setting("profile") or "default"
+    providers = [
+        credentials.EnvProvider(),
+        credentials.SharedCredentialProvider(setting("credentials_file"), profile),
+        credentials.ConfigProvider(setting("config_file"), profile),
+    ]
+    if (found := credentials.CredentialResolver(providers).load_credentials()) is None:
+        raise DeniedError(
+            "no S3 credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or put the keys"
+            " in ~/.aws/credentials (roles and metadata services are not used)"
+        )
+    return found.access_key, found.secret_key, found.token
+
+
+def _protect_body(request: Any, **_: Any) -> None:
+    """Sign a body's MD5: the one checksum that all servers take, and that Object Lock demands."""
+    body = request.data if isinstance(request.data, bytes) else request.data.getvalue()
+    # botocore adds a CRC to DeleteObjects, which many servers refuse.
+    for header in ("Content-MD5", "x-amz-checksum-crc32", "x-amz-sdk-checksum-algorithm"):
+        del request.headers[header]
+    digest = hashlib.md5(body, usedforsecurity=False).digest()
+    request.headers["Content-MD5"] = base64.b64encode(digest).decode()
+    # Asking costs a round trip. But a server that refuses a large body unasked resets the
+    # connection, and its reason is lost.
+    if len(body) < _ASK_FIRST_BYTES:
+        del request.headers["Expect"]
+
+
+class S3Store:
+    """The `Store` at `s3://BUCKET[/PREFIX]`. Making one sends nothing.
+
+    Args:
+        retry_s: for how long after its first failure a request is repeated.
+        timeout_s: how long a connection may be silent.
+
+    Raises:
+        DeniedError: there are no credentials.
+        UsageError: the URL or a setting is invalid.
+    """
+
+    def __init__(
+        self, url: str, access: S3Access, *, retry_s: float = RETRY_S, timeout_s: float = TIMEOUT_S
+    ) -> None:
+        match = _URL.fullmatch(url)
+        prefix = (match[2] or "").removesuffix("/") if match else ""
+        if not match or (prefix and {"", ".", ".."} & set(prefix.split("/"))):
+            # Without the URL, in which someone may have put credentials.
+            raise UsageError("an S3 target is s3://BUCKET or s3://BUCKET/PREFIX")
+        self.url = url
+        self._bucket, self._prefix = match[1], prefix and f"{prefix}/"
+        self._retry_s = retry_s
+        self._deletes_batches = True
+        self._closed = threading.Event()
+        self._waiting: set[SimpleQueue[outcome.Outcome[Any]]] = set()
+        with _settings_checked():
+            self._client = self._make_client(access, timeout_s)
+
+    def _make_client(self, access: S3Access, timeout_s: float) -> Any:
+        session = botocore.session.Session()
+        access, token = _resolve(session, access)
+        self._secrets = [text for text in (access.secret_key, access.access_key, token) if text]
+        # botocore's parser of times would take half of a listing's processor time.
+        session.get_component("response_parser_factory").set_parser_defaults(timestamp_parser=str)
+        config = Config(
+            max_pool_connections=CONNECTIONS,
+            connect_timeout=timeout_s,
+            read_timeout=timeout_s,
+            retries={"mode": "standard", "total_max_attempts": 1},
+            # The mode "auto" would ask the metadata service for the region.
+            defaults_mode="legacy",
+            signature_version="s3v4",
+            parameter_validation=False,
+            request_checksum_calculation="when_required",
+            response_checksum_validation="when_required",
+            s3={
+                "addressing_style": "path" if access.endpoint else "auto",
+                "payload_signing_enabled": False,
+            },
+        )
+        client = session.create_client(
+            "s3",
+            region_name=access.region or "us-east-1",
+            endpoint_url=access.endpoint or None,
+            verify=self._ca_file(access.ca),
+            aws_access_key_id=access.access_key,
+            aws_secret_access_key=access.secret_key,
+            aws_session_token=token,
+            config=config,
+        )
+        for operation in ("PutObject", "DeleteObjects"):
+            client.meta.events.register(f"before-sign.s3.{operation}", _protect_body)
+        return client
+
+    def _ca_file(self, ca: str) -> str | bool:
+        if not ca:
+            # The host's, to which its operator adds, rather than the copy that botocore brings.
+            return ssl.get_default_verify_paths().cafile or True
+        # botocore takes only a path. This one leaves nothing behind if the process is killed.
+        descriptor = os.memfd_create("ca")
+        weakref.finalize(self, os.close, descriptor)
+        os.write(descriptor, ca.encode())
+        return f"/proc/self/fd/{descriptor}"
+
+    def put(self, name: str, data: bytes) -> None:
+        """Write an object."""
+        key, body = self._prefix + name, bytes(data)
+        request = partial(self._client.put_object, Bucket=self._bucket, Key=key, Body=body)
+        self._retry(f"write {name}", request)
+
+    def get(self, name: str, offset: int = 0, length: int | None = None) -> bytes:
+        """Read an object, or a range of it; the result is short only where the object ends."""
+        return self._retry(f"read {name}", partial(self._get, name, offset, length))
+
+    def _get(self, name: str, offset: int, length: int | None) -> bytes:
+        wanted = {"Bucket": self._bucket, "Key": self._prefix + name}
+        if offset or length is not None:
+            # HTTP has no empty range.
+            last = "" if length is None else offset + max(length, 1) - 1
+            wanted["Range"] = f"bytes={offset}-{last}"
+        try:
+            reply = self._client.get_object(**wanted)
+        except exceptions.ClientError as error:
+            if _status(error) == 416:
+                return b""
+            raise
+        data: bytes = reply["Body"].read()
+        # Without the header, the server has ignored the range and sent the whole object.
+        start = 0
+        if sent := re.fullmatch(r"bytes (\d+)-\d+/(\d+)", reply.get("ContentRange", "")):
+            start, size = int(sent[1]), int(sent[2])
+            end = size if length is None else min(size, offset + length)
+            if start > offset or start + len(data) < end:
+                raise UnreachableError("the server sent another range than the one requested")
+        return data[offset - start : None if length is None else offset - start + length]
+
+    def list(self, folder: str) -> Iterator[Listed]:
+        """Yield all objects below a folder (empty, or with a final `/`), ordered by name."""
+        found: dict[str, Listed] = {}
+        wanted = {"Bucket": self._bucket, "Prefix": self._prefix + folder}
+        while True:
+            page = self._retry(f"list {folder or 'objects'}", partial(self._list_page, wanted))
+            for entry in page.get("Contents", ()):
+                name = entry["Key"].removeprefix(self._prefix)
+                # Consoles and some servers make empty objects that stand for folders.
+                if not entry["Key"].endswith("/"):
+                    modified = datetime.fromisoformat(entry["LastModified"]).timestamp()
+                    found[name] = Listed(name, entry["Size"], modified)
+            if not page["IsTruncated"]:
+                break
+            wanted["ContinuationToken"] = page["NextContinuationToken"]
+        # Servers that keep real directories list `a/b` before `a.b`.
+        yield from sorted(found.values())
+
+    def _list_page(self, wanted: dict[str, str]) -> dict[str, Any]:
+        page: dict[str, Any] = self._client.list_objects_v2(**wanted)
+        # To take a part for the whole would have prune delete what the rest refers to.
+        if "IsTruncated" not in page:
+            raise SheepError("the reply is no S3 listing: check the endpoint")
+        stuck = (None, "", wanted.get("ContinuationToken"))
+        if page["IsTruncated"] and page.get("NextContinuationToken") in stuck:
+            raise SheepError("the server cannot continue a listing: it must support ListObjectsV2")
+        return page
+
+    def delete(self, names: Sequence[str]) -> None:
+        """Delete any number of objects; those that are missing are skipped."""
+        for start in range(0, len(names), _DELETE_BATCH):
+            keys = [self._prefix + name for name in names[start : start + _DELETE_BATCH]]
+            if self._deletes_batches:
+                self._retry("delete objects", partial(self._delete_batch, keys))
+            if not self._deletes_batches:
+                for key in keys:
+                    self._retry("delete objects", partial(self._delete_one, key))
+
+    def _delete_batch(self, keys: Sequence[str]) -> None:
+        batch = {"Objects": [{"Key": key} for key in keys], "Quiet": True}
+        try:
+            reply = self._client.delete_objects(Bucket=self._bucket, Delete=batch)
+        except exceptions.ClientError as error:
+            if _status(error) not in (405, 501) and _code(error) != "NotImplemented":
+                raise
+            self._deletes_batches = False
+            return
+        # The status is 200 even if no object was deleted.
+        for failure in reply.get("Errors", ()):
+            if failure.get("Code") != "NoSuchKey":
+                raise exceptions.ClientError({"Error": failure}, "DeleteObjects")
+
+    def _delete_one(self, key: str) -> None:
+        try:
+            self._client.delete_object(Bucket=self._bucket, Key=key)
+        except exceptions.ClientError as error:
+            if _code(error) != "NoSuchKey":
+                raise
+
+    def close(self) -> None:
+        """Release the connections. Calls in other threads raise ClosedError at once."""
+        self._closed.set()
+        for waiting in self._waiting.copy():
+            waiting.put(outcome.Error(ClosedError("the target was closed")))
+        self._client.close()
+
+    def _retry(self, action: str, request: Callable[[], _Result]) -> _Result:
+        """Make a request until it succeeds, fails for good, or has failed for too long."""
+        deadline, pause_s = None, _FIRST_PAUSE_S
+        while True:
+            try:
+                return self._attempt(request)
+            except (
+                exceptions.BotoCoreError,
+                exceptions.ClientError,
+                ResponseParserError,
+                SheepError,
+            ) as error:
+                kind, reason = _explain(error)
+            deadline = deadline or time.monotonic() + self._retry_s
+            left_s = deadline - time.monotonic()
+            if kind is not UnreachableError or left_s <= 0:
+                for secret in self._secrets:
+                    reason = re.sub(rf"(?<![^\W_]){re.escape(secret)}(?![^\W_])", "***", reason)
+                # Outside the handler, so that no traceback shows the reply, which quotes the key.
+                raise kind(f"cannot {action} in {self.url}: {reason}")
+            self._closed.wait(min(left_s, pause_s * random.uniform(0.5, 1)))
+            pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
+
+    def _attempt(self, request: Callable[[], _Result]) -> _Result:
+        """Make a request in a thread of its own, which `close` abandons.
+
+        Nothing interrupts a name lookup, or a socket inside botocore.
+        """
+        done: SimpleQueue[outcome.Outcome[_Result]] = SimpleQueue()
+        self._waiting.add(done)
+        try:
+            if self._closed.is_set():
+                raise ClosedError("the target was closed")
+            threading.Thread(target=lambda: done.put(outcome.capture(request)), daemon=True).start()
+            return done.get().unwrap()
+        finally:
+            self._waiting.discard(done)
+
+
+def _status(error: Any) -> int:
+    return int(error.response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0))
+
+
+def _code(error: Any) -> str:
+    return str(error.response.get("Error", {}).get("Code") or "")
+
+
+def _explain(error: Any) -> tuple[type[SheepError], str]:
+    """Return the class and the reason to report; UnreachableError if a retry may help."""
+    if isinstance(error, SheepError):
+        return type(error), str(error)
+    if isinstance(error, exceptions.ClientError):
+        details = error.response.get("Error", {})
+        headers = error.response.get("ResponseMetadata", {}).get("HTTPHeaders", {})
+        region = details.get("Region") or headers.get("x-amz-bucket-region", "")
+        return refusal(_status(error), _code(error), details.get("Message") or "", region)
+    if isinstance(error, exceptions.SSLError):
+        return tls_failure(str(error.kwargs["error"]))
+    if isinstance(error, exceptions.ConnectionError):
+        cause = getattr(error.kwargs.get("error"), "__cause__", None)
+        return UnreachableError, f"{error} ({cause})" if cause else str(error)
+    if isinstance(error, exceptions.HTTPClientError | exceptions.IncompleteReadError):
+        return UnreachableError, str(error)
+    if isinstance(error, ResponseParserError):
+        return UnreachableError, "the reply is cut short, or not from an S3 server"
+    return UsageError, str(error)
