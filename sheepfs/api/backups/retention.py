@@ -45,18 +45,23 @@ class Keep:
         return ", ".join(f"{count} {name}" for name, count in counts if count) or "all"
 
 
+def local_period(at: float, form: str) -> str:
+    """Format a time in this host's time zone."""
+    return time.strftime(form, time.localtime(at))
+
+
 def surplus(
     items: Iterable[_Item],
     keep: Keep,
     made: Callable[[_Item], float],
-    period: Callable[[float, str], str] = lambda at, form: time.strftime(form, time.localtime(at)),
+    period: Callable[[float, str], str] = local_period,
 ) -> list[_Item]:
     """Return the items of one disk that no rule keeps: never the newest, and none without a rule.
 
     Args:
         items: oldest first. Their order counts, not their times, which a wrong clock may have set.
         made: gives an item's time in seconds since 1970.
-        period: formats a time; by default in this host's time zone.
+        period: formats a time like `local_period`.
     """
     newest_first = list(items)[::-1]
     if not keep:

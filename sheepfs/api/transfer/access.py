@@ -14,6 +14,7 @@ import trio
 
 from sheepfs.api.names import find_snapshot, find_vdi
 from sheepfs.api.text import note_lookalike
+from sheepfs.api.transfer.disk_settings import DiskSettings
 from sheepfs.api.transfer.file_copy import CHUNK
 from sheepfs.callbacks import completion, read_bytes
 from sheepfs.cluster.abandoned import resync
@@ -43,6 +44,8 @@ from sheepfs.volume.volume import Volume
 
 IN_FLIGHT = 8
 """Chunks read ahead, and chunks being written."""
+ORIGIN = "sheepfs.origin"
+"""Attribute of a restored snapshot: identifies the original snapshot and its cluster."""
 _MIN_HOLE = 64 << 10
 """Shorter runs of zeros between data are written, to save a request."""
 _ZEROS = bytes(CHUNK)
@@ -121,6 +124,32 @@ class Access:
                 reader.compares = True
         return Image(reader, record.size, record.map, record.maps)
 
+    def identity(self, found: ImageInfo) -> str:
+        """Name a snapshot's contents across clusters: `cluster/vdi/snapshot` of the original."""
+        return found.attributes.get(ORIGIN) or f"{self.cluster}/{found.vdi}/{found.snapshot}"
+
+    async def settings(self, found: ImageInfo) -> DiskSettings:
+        """Return the current settings of a VDI, or of a snapshot's VDI."""
+        try:
+            return DiskSettings.of((await self._catalog.vdis.find(found.vdi))[1])
+        except VdiNotFoundError:
+            if not found.tag:
+                raise
+        return DiskSettings.of((await self._catalog.snapshots.get(found.name, found.tag)).record)
+
+    async def apply(self, name: str, settings: DiskSettings) -> None:
+        """Replace the settings of a VDI that no mount holds."""
+        await self._catalog.vdis.update((await self.find(name)).vdi, settings.applied_to)
+
+    async def parent(self, found: ImageInfo) -> int:
+        """Return the id of the snapshot that a VDI last took, or was rolled to."""
+        return (await self._catalog.vdis.find(found.vdi))[1].parent
+
+    async def clone(self, source: ImageInfo, name: str) -> None:
+        """Make a VDI that begins as a snapshot. Raises VdiExistsError."""
+        self._cluster.names_changed()
+        await self._cluster.clone(source.snapshot, name)
+
     async def create(self, name: str, size: int, copies: int) -> None:
         """Make an empty VDI. Raises VdiExistsError, UsageError."""
         await self._catalog.entries.make_way(name, os.getuid(), os.getgid())
@@ -173,10 +202,10 @@ class Access:
         wanted = {**user_attributes(found.attributes), **attributes}
         await self._cluster.snapshot(found.vdi, tag, Birth(attributes=wanted))
 
-    async def rollback(self, name: str, tag: str) -> None:
-        """Roll a VDI that is not open back to a snapshot."""
+    async def rollback(self, name: str, tag: str, of: str = "") -> None:
+        """Roll a VDI that is not open back to a snapshot: its own, or one `of` its family."""
         found = await self.find(name)
-        record = (await self._catalog.snapshots.get(found.name, tag)).record
+        record = (await self._catalog.snapshots.get(of or found.name, tag)).record
         await self._cluster.rollback(found.vdi, record)
 
     @asynccontextmanager

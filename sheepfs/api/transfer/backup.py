@@ -19,6 +19,7 @@ from sheepfs.api.feedback import Moved, note, progress
 from sheepfs.api.text import command, printable
 from sheepfs.api.transfer.access import (
     IN_FLIGHT,
+    ORIGIN,
     Access,
     ImageInfo,
     VolumeWriter,
@@ -63,8 +64,6 @@ from sheepfs.tasks import in_order
 from sheepfs.volume.stored_image import Change, Image
 
 _BATCH = 1 << 20
-ORIGIN = "sheepfs.origin"
-"""Attribute of a restored snapshot: identifies the original snapshot and its cluster."""
 
 
 # -- backup ---------------------------------------------------------------------------------

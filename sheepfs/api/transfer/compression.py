@@ -35,7 +35,8 @@ class Compressor(Protocol):
         """Return the rest of the stream."""
 
 
-def _zstd() -> Any:
+def zstd_module() -> Any:
+    """Return the zstd module: part of Python since 3.14, a backport before."""
     if sys.version_info >= (3, 14):
         from compression import zstd
     else:
@@ -79,8 +80,8 @@ class _Lz4Compressor:
 def compressor(kind: str) -> Compressor:
     """Return a compressor with a checksum, at the default level of its program."""
     if kind == "zstd":
-        options = {_zstd().CompressionParameter.checksum_flag: 1}
-        made: Compressor = _zstd().ZstdCompressor(options=options)
+        options = {zstd_module().CompressionParameter.checksum_flag: 1}
+        made: Compressor = zstd_module().ZstdCompressor(options=options)
         return made
     if kind == "gzip":
         return zlib.compressobj(wbits=zlib.MAX_WBITS | 16)
@@ -92,7 +93,7 @@ def compressor(kind: str) -> Compressor:
 def _decompressor(kind: str) -> tuple[Any, type[Exception]]:
     """Return a decompressor for one member, and the error that it raises."""
     if kind == "zstd":
-        zstd = _zstd()
+        zstd = zstd_module()
         options = {zstd.DecompressionParameter.window_log_max: MAX_WINDOW_BYTES.bit_length() - 1}
         return zstd.ZstdDecompressor(options=options), zstd.ZstdError
     if kind == "xz":

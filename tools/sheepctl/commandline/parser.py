@@ -7,6 +7,7 @@ from collections.abc import Container
 
 from sheepctl.commandline import (
     alert,
+    backup,
     cluster,
     completion,
     console,
@@ -36,7 +37,7 @@ from sheepfs.service import add_version
 
 AREAS = (
     *(quickstart, cluster, join, leave, host, node, scrub, top, events),
-    *(vdi, object, snapshot, trash, schedule, alert),
+    *(vdi, object, snapshot, trash, backup, schedule, alert),
     *(console, ebs, identity, metadata, inspect, rescue, units, completion, man),
 )
 DESCRIPTION = "Administer a sheepfs cluster: disks, snapshots, the trash, the cluster itself."

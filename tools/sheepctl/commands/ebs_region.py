@@ -14,7 +14,7 @@ from sheepfs.identity.files import read_pem
 
 
 async def ebs_region_add(arguments: Namespace) -> int:
-    ca = _read_certificates(arguments.ca) if arguments.ca else ""
+    ca = read_certificates(arguments.ca) if arguments.ca else ""
     secret = read_secret("Secret access key: ")
     region = RegionRecord(arguments.key, secret, arguments.url, ca)
     async with open_session(arguments) as session:
@@ -42,7 +42,8 @@ async def ebs_region_remove(arguments: Namespace) -> int:
     return answer(arguments, _facts(arguments.name, region), f"Removed region {arguments.name}")
 
 
-def _read_certificates(path: Path) -> str:
+def read_certificates(path: Path) -> str:
+    """Return the CA certificates in a PEM file. Raises UsageError."""
     try:
         text = read_pem(path).decode("utf-8-sig")
     except OSError as error:

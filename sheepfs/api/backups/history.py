@@ -1,0 +1,76 @@
+"""Each disk's last backup, noted in etcd so that nobody has to ask a target, or hold its key."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+
+from sheepfs.api.backups.points import Point
+from sheepfs.api.client import Client
+from sheepfs.core.records import Record
+from sheepfs.metadata.transactions import Draft
+
+
+@dataclass(frozen=True, slots=True)
+class LastBackup(Record):
+    """`backups/<target>/<vdi>`: the last good backup of a disk, and a failure since then."""
+
+    target: str
+    vdi: int
+    point: str = ""
+    """Its id; empty if there has been no good backup."""
+    tag: str = ""
+    snapshot: int = 0
+    created: float = 0.0
+    """When its snapshot was taken."""
+    error: str = ""
+    failed_at: float = 0.0
+
+
+async def all_last(client: Client) -> list[LastBackup]:
+    """Return the last backups of all disks to all targets."""
+    catalog = client.catalog
+    return await catalog.records.read_all(
+        catalog.keys.backups, lambda kv: LastBackup.decode(kv.value)
+    )
+
+
+async def note_success(client: Client, target: str, point: Point) -> None:
+    """Record a good backup, unless one of a later snapshot is known."""
+
+    def edit(last: LastBackup) -> LastBackup:
+        if point.snapshot < last.snapshot:
+            return last
+        return replace(
+            last, point=point.id, tag=point.tag, snapshot=point.snapshot, created=point.created,
+            error="", failed_at=0.0,
+        )  # fmt: skip
+
+    await _update(client, target, point.vdi, edit)
+
+
+async def note_failure(client: Client, target: str, vdi: int, error: str) -> None:
+    """Record a failed backup."""
+    now = client.catalog.records.clock()
+    await _update(client, target, vdi, lambda last: replace(last, error=error[:500], failed_at=now))
+
+
+async def forget_target(client: Client, target: str) -> None:
+    """Remove all records of a target."""
+    for last in await all_last(client):
+        if last.target == target:
+            await _update(client, target, last.vdi, lambda _: None)
+
+
+async def _update(
+    client: Client, target: str, vdi: int, edit: Callable[[LastBackup], LastBackup | None]
+) -> None:
+    key = f"{client.catalog.keys.backups}{target}/{vdi}"
+
+    async def decide(draft: Draft) -> None:
+        if changed := edit(await draft.get(key, LastBackup) or LastBackup(target, vdi)):
+            draft.put(key, changed)
+        else:
+            draft.delete(key)
+
+    await client.catalog.records.commit(decide)

@@ -1,0 +1,133 @@
+"""A restore point: one backed-up snapshot."""
+
+from __future__ import annotations
+
+import json
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import asdict, dataclass, field, fields
+from typing import Self
+
+from sheepfs.api.names import candidates
+from sheepfs.api.text import moment
+from sheepfs.api.transfer.disk_settings import DiskSettings
+from sheepfs.core.errors import VdiNotFoundError
+from sheepfs.core.names import split_name
+
+
+@dataclass(frozen=True, slots=True)
+class Point:
+    """What a target knows of a backup. Sizes are bytes, times seconds since 1970."""
+
+    id: str
+    name: str
+    """The disk's name, `vm1.raw`."""
+    tag: str
+    created: float
+    """When the snapshot was taken."""
+    size: int
+    copies: int
+    cluster: str
+    """The id of the cluster that made it; `vdi` and `snapshot` are ids there."""
+    vdi: int
+    snapshot: int
+    identity: str
+    """Names the contents across clusters: see `Access.identity`."""
+    schedule: str = ""
+    settings: DiskSettings = field(default_factory=DiskSettings)
+    allocated: int = 0
+    stored: int = 0
+    """What this backup added to the target."""
+    versions: Mapping[str, int] = field(default_factory=dict, hash=False, repr=False)
+    """A version vector: for each `cluster/vdi` that this disk has been, its last snapshot."""
+    pages: Mapping[int, str] = field(default_factory=dict, hash=False, repr=False)
+    """For each page of its index, the backup that stored it."""
+
+    def __str__(self) -> str:
+        return f"{self.name}@{self.tag}"
+
+    def follows(self, identity: str) -> bool:
+        """Return whether this is that snapshot, or a later state of the same disk."""
+        return includes(self.versions, identity)
+
+    def encode(self) -> bytes:
+        """Return it as it is stored."""
+        return json.dumps(asdict(self)).encode()
+
+    @classmethod
+    def decode(cls, data: bytes) -> Self:
+        """Parse authenticated bytes. Fields of a newer version are skipped."""
+        raw = json.loads(data)
+        raw["settings"] = DiskSettings.parse(raw["settings"])
+        raw["pages"] = {int(number): backup for number, backup in raw["pages"].items()}
+        return cls(**{each.name: raw[each.name] for each in fields(cls)})
+
+
+def versions_of(identities: Iterable[str], known: Mapping[str, int]) -> dict[str, int]:
+    """Return a version vector that includes `known` and these snapshots."""
+    versions = dict(known)
+    for identity in identities:
+        disk, _, snapshot = identity.rpartition("/")
+        versions[disk] = max(int(snapshot), versions.get(disk, 0))
+    return versions
+
+
+def includes(versions: Mapping[str, int], identity: str) -> bool:
+    """Return whether a version vector has reached a snapshot."""
+    disk, _, snapshot = identity.rpartition("/")
+    return versions.get(disk, 0) >= int(snapshot)
+
+
+def by_disk(points: Iterable[Point]) -> list[list[Point]]:
+    """Group points by the disk and cluster that they came from, keeping their order."""
+    groups = defaultdict(list)
+    for point in points:
+        groups[point.cluster, point.vdi].append(point)
+    return list(groups.values())
+
+
+def oldest_first(points: Iterable[Point]) -> list[Point]:
+    """Sort without trusting clocks: by id, and the points of one disk by their snapshots."""
+    ordered: dict[str, Point] = {}
+    for group in by_disk(sorted(points, key=lambda point: point.id)):
+        by_age = sorted(group, key=lambda point: point.snapshot)
+        ordered.update(zip((point.id for point in group), by_age, strict=True))
+    return [ordered[place] for place in sorted(ordered)]
+
+
+def newest(points: Sequence[Point]) -> dict[str, Point]:
+    """Return each disk's newest point, by the disk's last name; `points` are oldest first."""
+    last = {group[-1].id for group in by_disk(points)}
+    return {point.name: point for point in points if point.id in last}
+
+
+def disk_name(points: Sequence[Point], text: str) -> str:
+    """Return a backed-up disk's name for one as people type it. Raises VdiNotFoundError."""
+    known = {point.name for point in points}
+    for name in candidates(text):
+        if name in known:
+            return name
+    raise VdiNotFoundError(f"there is no backup of {text!r}: sheepctl backup list shows all")
+
+
+def choose(points: Sequence[Point], texts: Sequence[str], until: float | None) -> list[Point]:
+    """Return the newest point as of a time for each `vm1`, `vm1@tag` or id; without any, of all.
+
+    Raises:
+        VdiNotFoundError: there is none.
+    """
+    early = [point for point in points if until is None or point.created <= until]
+    when = "" if until is None else f" from {moment(until)} or before"
+    chosen = []
+    for text in texts:
+        fitting = [point for point in early if point.id == text]
+        if not fitting:
+            name, tag = split_name(text)
+            name = disk_name(points, name)
+            fitting = [point for point in early if point.name == name and tag in ("", point.tag)]
+        if not fitting:
+            raise VdiNotFoundError(f"there is no backup of {text!r}{when}")
+        chosen.append(fitting[-1])
+    if not early:
+        raise VdiNotFoundError(f"there is no backup{when}")
+    return chosen or list(newest(early).values())

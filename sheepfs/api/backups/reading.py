@@ -1,0 +1,101 @@
+"""Reading a point, or what differs between two, in the order of the disk and without spooling."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from typing import NamedTuple, TypeAlias
+
+from sheepfs.api.backups import index
+from sheepfs.api.backups.index import SEGMENT_BYTES, Piece, Run, Segment
+from sheepfs.api.backups.points import Point
+from sheepfs.api.backups.repository import Repository
+from sheepfs.api.backups.store import DamagedError
+from sheepfs.api.transfer.access import chunks
+from sheepfs.core.errors import VdiNotFoundError
+from sheepfs.core.geometry import BLOCK_SIZE
+from sheepfs.tasks import in_order
+
+_PIECES_IN_FLIGHT = 6
+
+Write: TypeAlias = Callable[[int, bytes], Awaitable[None]]
+"""Takes an offset and up to 4 MiB."""
+Punch: TypeAlias = Callable[[int, int], Awaitable[None]]
+"""Takes the offset and length of a range that becomes zeros."""
+
+
+class _Fetch(NamedTuple):
+    segment: int
+    piece: Piece
+
+
+class _Emit(NamedTuple):
+    """All pieces of a segment are there."""
+
+    segment: int
+    written: list[Run]
+    zeroed: list[Run]
+
+
+async def read_point(
+    repository: Repository, point: Point, write: Write, since: tuple[Point, Punch] | None = None
+) -> int:
+    """Pass a point's data to `write`, each piece authenticated first; return how many bytes.
+
+    Args:
+        since: leave out what is the same in this other point, and punch what only it has.
+
+    Raises:
+        DamagedError: an object is missing or altered.
+        VdiNotFoundError: the point was pruned meanwhile.
+    """
+
+    async def fetch(job: _Fetch | _Emit) -> bytes | _Emit:
+        return job if isinstance(job, _Emit) else await repository.piece(*job)
+
+    def places(number: int, runs: list[Run]) -> list[tuple[int, int]]:
+        at = number * SEGMENT_BYTES
+        spans = ((at + start * BLOCK_SIZE, at + end * BLOCK_SIZE) for start, end in runs)
+        return [(start, min(end, point.size)) for start, end in spans if start < point.size]
+
+    # Never cleared: only blocks that a piece has just covered are taken from it.
+    blocks = bytearray(min(SEGMENT_BYTES, point.size + BLOCK_SIZE))
+    total = 0
+    jobs = _plan(repository, point, since[0] if since else None)
+    try:
+        async with in_order(fetch, jobs, _PIECES_IN_FLIGHT) as results:
+            async for result in results:
+                if isinstance(result, bytes):
+                    index.lay_over(blocks, result)
+                    continue
+                for start, end in places(result.segment, result.written):
+                    for first, last in chunks(start, end):
+                        at = first % SEGMENT_BYTES
+                        await write(first, bytes(memoryview(blocks)[at : at + last - first]))
+                    total += end - start
+                if since:
+                    for start, end in places(result.segment, result.zeroed):
+                        await since[1](start, end - start)
+    except DamagedError as error:
+        if not await repository.is_listed(point.id):
+            raise VdiNotFoundError(f"point {point.id} was pruned while it was read") from error
+        raise DamagedError(f"point {point.id} ({point}) cannot be restored: {error}") from error
+    return total
+
+
+async def _plan(
+    repository: Repository, point: Point, base: Point | None
+) -> AsyncGenerator[_Fetch | _Emit]:
+    old_pages = base.pages if base else {}
+    for page_number in sorted({*point.pages, *old_pages}):
+        if point.pages.get(page_number) == old_pages.get(page_number):
+            continue
+        new = await repository.page(point, page_number)
+        old = await repository.page(base, page_number) if base else {}
+        for number in sorted({*new, *old}):
+            segment = new.get(number) or Segment()
+            if segment == old.get(number):
+                continue
+            owners, zeroed = index.difference(segment, old.get(number))
+            for owner in sorted(set(owners) - {0}):
+                yield _Fetch(number, segment.pieces[owner - 1])
+            yield _Emit(number, index.runs_of(owners), zeroed)

@@ -1,0 +1,277 @@
+"""Restoring a point: as a new disk, over an existing one, or to a file.
+
+Always holds:
+- A disk is never seen half restored. Data goes to a temporary disk, which then gets its name, or
+  to which the existing disk is rolled in one transaction.
+- Nothing that was written to an existing disk is lost: such a disk is refused, or first snapshotted.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from contextlib import aclosing, suppress
+from dataclasses import dataclass
+
+import trio
+
+from sheepfs.api import snapshots
+from sheepfs.api.backups.points import Point, includes, versions_of
+from sheepfs.api.backups.points import newest as newest
+from sheepfs.api.backups.reading import read_point
+from sheepfs.api.backups.repository import Repository
+from sheepfs.api.client import Client
+from sheepfs.api.feedback import note, progress
+from sheepfs.api.text import command
+from sheepfs.api.transfer.access import (
+    ORIGIN,
+    Access,
+    ImageInfo,
+    VolumeWriter,
+    check_new,
+    without_zeros,
+)
+from sheepfs.api.transfer.files import check_target, new_file, write_at
+from sheepfs.api.transfer.images import incoming
+from sheepfs.api.units import format_size
+from sheepfs.core.backend import OpenVolume
+from sheepfs.core.errors import ConflictError, SheepError, SnapshotProtectedError, VdiNotFoundError
+from sheepfs.core.names import INTERNAL
+
+UPDATED = INTERNAL + "updated"
+"""Attribute of a snapshot that `update` left, and that the next one removes."""
+_CLEAN_UP_S = 30.0
+
+
+@dataclass(frozen=True, slots=True)
+class Restored:
+    """Outcome of a restore."""
+
+    point: Point
+    name: str
+    """Of the disk or the file."""
+    data: int
+    """Bytes that were written."""
+    is_current: bool = False
+    """The disk had this point, or a later state, and was left alone."""
+
+    def __str__(self) -> str:
+        if self.is_current:
+            return f"{self.name} has {self.point}, or a later state, already"
+        return f"Restored {self.point} as {self.name}: {format_size(self.data)} of data"
+
+
+async def to_file(repository: Repository, point: Point, file: str, force: bool = False) -> Restored:
+    """Write a point to a sparse raw file, which appears when it is complete. Needs no cluster."""
+    check_target(file, force)
+    async with new_file(file) as (fd, _):
+        os.ftruncate(fd, point.size)
+        with progress(str(point), point.allocated or None) as moved:
+
+            async def write(offset: int, data: bytes) -> None:
+                for start, part in without_zeros(offset, data):
+                    await write_at(fd, start, part)
+                moved(len(data))
+
+            return Restored(point, file, await read_point(repository, point, write))
+
+
+async def restore(
+    client: Client,
+    repository: Repository,
+    point: Point,
+    name: str | None = None,
+    *,
+    copies: int | None = None,
+) -> Restored:
+    """Create a disk with a point's data and settings, and a snapshot of it.
+
+    Args:
+        name: exact; None: the name that it had.
+
+    Raises:
+        VdiExistsError: the name is taken, and not by this point, restored and unchanged.
+        DamagedError, SheepError: nothing was made.
+    """
+    name = name or point.name
+    async with client.connect() as cluster:
+        access = Access(cluster, exact_names=True)
+        with suppress(VdiNotFoundError):
+            disk = await access.find(name)
+            for each in await access.snapshots(disk):
+                is_restored = each.attributes.get(ORIGIN) == point.identity
+                if is_restored and await _is_same(access, disk, each):
+                    return Restored(point, name, 0, is_current=True)
+        return await _create(access, repository, point, name, copies, {})
+
+
+async def update(
+    client: Client,
+    repository: Repository,
+    point: Point,
+    name: str | None = None,
+    *,
+    overwrite: bool = False,
+) -> Restored:
+    """Bring a disk up to a point, reading only what differs; create it if it is missing.
+
+    Args:
+        overwrite: even if the disk has changes that the point lacks. A snapshot keeps them.
+
+    Raises:
+        ConflictError: the disk has such changes.
+        HeldElsewhereError: it is in use.
+    """
+    name = name or point.name
+    async with client.connected() as client, client.connect() as cluster:
+        access = Access(cluster, exact_names=True)
+        try:
+            disk = await access.find(name)
+        except VdiNotFoundError:
+            return await _create(access, repository, point, name, None, {UPDATED: "1"})
+        await _settle(access, disk)
+        local = await access.snapshots(disk)
+        if not overwrite and includes(versions_of(map(access.identity, local), {}), point.identity):
+            return Restored(point, name, 0, is_current=True)
+        # Attached throughout, so that nobody writes between the check and the switch.
+        async with access.open(name) as volume:
+            await volume.attach()
+            if not await _is_behind(access, disk, local, point):
+                await _keep_or_refuse(access, repository, disk, point, overwrite)
+            data = await _switch(access, repository, disk, point)
+        for old in local:
+            if UPDATED in old.attributes and not overwrite:
+                with suppress(SnapshotProtectedError):
+                    await snapshots.delete(client, old.snapshot, missing_ok=True)
+    return Restored(point, name, data)
+
+
+async def settle(client: Client, name: str) -> None:
+    """Clear up after an update that was killed. The disk is consistent either way."""
+    async with client.connect() as cluster:
+        access = Access(cluster, exact_names=True)
+        with suppress(VdiNotFoundError):
+            await _settle(access, await access.find(name))
+
+
+async def _create(
+    access: Access,
+    repository: Repository,
+    point: Point,
+    name: str,
+    copies: int | None,
+    marks: dict[str, str],
+) -> Restored:
+    name = await check_new(access, name)
+    copies = point.copies if copies is None else copies
+    async with incoming(access, name, point.size, copies) as temporary:
+        async with access.open(temporary) as volume, access.unlinked(temporary, volume):
+            data = await _fill(repository, point, volume, None)
+        await access.apply(temporary, point.settings)
+        await access.snapshot(temporary, point.tag, {ORIGIN: point.identity, **marks})
+    return Restored(point, name, data)
+
+
+async def _fill(repository: Repository, point: Point, volume: OpenVolume, base: Point | None) -> int:
+    """Write a point to a disk that is empty, or that holds `base`; durably."""
+    writer = VolumeWriter(volume, point.name)
+    with progress(str(point), None if base else point.allocated or None) as moved:
+
+        async def write(offset: int, data: bytes) -> None:
+            for start, part in ((offset, data),) if base else without_zeros(offset, data):
+                await writer.write(start, part)
+            moved(len(data))
+
+        data = await read_point(repository, point, write, (base, volume.punch) if base else None)
+        await writer.flush()
+    return data
+
+
+async def _is_behind(
+    access: Access, disk: ImageInfo, local: Sequence[ImageInfo], point: Point
+) -> bool:
+    """Return whether the disk is unchanged since the last snapshot that the point follows."""
+    common = [each for each in local if point.follows(access.identity(each))]
+    return bool(common) and await _is_same(access, disk, max(common, key=lambda s: s.snapshot))
+
+
+async def _is_same(access: Access, disk: ImageInfo, snapshot: ImageInfo) -> bool:
+    now, then = await access.image(disk), await access.image(snapshot)
+    async with aclosing(now.changes(then)) as changes:
+        return now.size == then.size and await anext(changes, None) is None
+
+
+async def _keep_or_refuse(
+    access: Access, repository: Repository, disk: ImageInfo, point: Point, overwrite: bool
+) -> None:
+    if not overwrite:
+        remedy = command("sheepctl backup restore", repository.name, point.name)
+        raise ConflictError(
+            f"{disk.name} has changes that point {point.id} lacks: it was changed at both sites."
+            f" To take the backup, and keep those changes in a snapshot: {remedy} --overwrite"
+        )
+    tag = await _free_tag(access, disk, f"before-restore-{snapshots.default_tag()}")
+    await access.snapshot(disk.name, tag, {})
+    note(f"what {disk.name} held is in its snapshot {tag}")
+
+
+async def _switch(access: Access, repository: Repository, disk: ImageInfo, point: Point) -> int:
+    """Build the point in a clone of one of the disk's snapshots, and roll the disk to it."""
+    source, base = await _find_base(access, repository, disk)
+    temporary = _workspace(disk)
+    try:
+        await access.clone(source, temporary)
+        async with access.open(temporary) as volume, access.unlinked(temporary, volume):
+            if base is None:
+                await volume.resize(0)
+            await volume.resize(point.size)
+            data = await _fill(repository, point, volume, base)
+        await access.apply(temporary, point.settings)
+        await access.snapshot(temporary, point.tag, {ORIGIN: point.identity, UPDATED: "1"})
+        await access.rollback(disk.name, point.tag, of=temporary)
+    finally:
+        with trio.move_on_after(_CLEAN_UP_S, shield=True):
+            try:
+                await _settle(access, disk)
+            except SheepError as error:
+                note(f"{temporary} stays until the next update: {error}")
+    return data
+
+
+async def _settle(access: Access, disk: ImageInfo) -> None:
+    """Finish an update that got as far as its switch, and delete its temporary disk."""
+    try:
+        temporary = await access.find(_workspace(disk))
+    except VdiNotFoundError:
+        return
+    for built in await access.snapshots(temporary):
+        if await access.parent(disk) == built.snapshot:
+            async with access.open(disk.name) as volume:
+                await volume.attach()
+                if await _is_same(access, disk, built):
+                    await access.apply(disk.name, await access.settings(temporary))
+                    tag = await _free_tag(access, disk, built.tag)
+                    await access.snapshot(disk.name, tag, built.attributes)
+    await access.delete(temporary.name)
+
+
+def _workspace(disk: ImageInfo) -> str:
+    return f"incoming-update-{disk.vdi}.raw"
+
+
+async def _find_base(
+    access: Access, repository: Repository, disk: ImageInfo
+) -> tuple[ImageInfo, Point | None]:
+    """Return the disk's last snapshot that the target has, with its point; else any, alone."""
+    listing = await repository.listing()
+    local = sorted(await access.snapshots(disk), key=lambda each: -each.snapshot)
+    for snapshot in local:
+        if points := await repository.points_of(listing, access.identity(snapshot)):
+            return snapshot, points[-1]
+    return local[0], None
+
+
+async def _free_tag(access: Access, disk: ImageInfo, wanted: str) -> str:
+    taken = {each.tag for each in await access.snapshots(disk)}
+    tags = (wanted, *(f"{wanted[:40]}-{number}" for number in range(2, len(taken) + 2)))
+    return next(tag for tag in tags if tag not in taken)

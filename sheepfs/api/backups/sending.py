@@ -1,0 +1,177 @@
+"""Backing up the disks and snapshots of a cluster to a target."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass
+
+import trio
+
+from sheepfs.api import snapshots
+from sheepfs.api.backups import history, targets
+from sheepfs.api.backups.points import Point, versions_of
+from sheepfs.api.backups.repository import Listing, Repository
+from sheepfs.api.backups.writing import Base, BaseLostError, write_point
+from sheepfs.api.client import Client
+from sheepfs.api.feedback import note, progress
+from sheepfs.api.records import SnapshotInfo
+from sheepfs.api.transfer.access import Access, ImageInfo
+from sheepfs.api.units import format_size
+from sheepfs.api.vdis import Ref
+from sheepfs.cluster.birth import Birth
+from sheepfs.core.errors import SheepError, SnapshotNotFoundError, SnapshotProtectedError
+from sheepfs.core.names import INTERNAL
+
+TAKEN_FOR = INTERNAL + "backup"
+"""Attribute of a snapshot that `run` took: the name of the target."""
+_CLEAN_UP_S = 10.0
+
+
+@dataclass(frozen=True, slots=True)
+class BackedUp:
+    """Outcome of a backup."""
+
+    point: Point
+    is_new: bool
+    """False if the target had this snapshot already."""
+    since: str
+    """The tag of the snapshot that it builds on; empty for a full backup."""
+    data: int
+    """Bytes that were read from the disk."""
+
+    @property
+    def stored(self) -> int:
+        """Bytes that were added to the target."""
+        return self.point.stored if self.is_new else 0
+
+    def __str__(self) -> str:
+        if not self.is_new:
+            return f"{self.point} is backed up already, as point {self.point.id}"
+        since = f" since {self.since}" if self.since else ""
+        return (
+            f"Backed up {self.point}{since} as point {self.point.id}:"
+            f" {format_size(self.data)} of data in {format_size(self.stored)}"
+        )
+
+
+async def run(client: Client, repository: Repository, item: Ref, *, full: bool = False) -> BackedUp:
+    """Back up a snapshot, or a disk as it is now.
+
+    Of the snapshots that this takes, the last good one stays, as the base of the next increment.
+    """
+    found = await snapshots.get_either(client, item)
+    if isinstance(found, SnapshotInfo):
+        return await back_up(client, repository, found.id, full=full)
+    tag = f"backup-{snapshots.default_tag()}-{secrets.token_hex(2)}"
+    birth = Birth(attributes={**found.attributes, TAKEN_FOR: repository.name})
+    async with client.connected() as client:
+        async with _noting_failure(client, repository, found.id):
+            taken = await snapshots.create(client, found.id, tag, birth=birth)
+        try:
+            done = await back_up(client, repository, taken.id, full=full)
+        except BaseException:
+            with trio.move_on_after(_CLEAN_UP_S, shield=True), suppress(SheepError):
+                await snapshots.delete(client, taken.id, keep_s=0)
+            raise
+        for old in await snapshots.list_all(client, found.id):
+            if old.id < taken.id and old.record.attributes.get(TAKEN_FOR) == repository.name:
+                with suppress(SnapshotProtectedError):
+                    await snapshots.delete(client, old.id, missing_ok=True)
+    return done
+
+
+async def back_up(
+    client: Client, repository: Repository, snapshot: Ref, *, schedule: str = "", full: bool = False
+) -> BackedUp:
+    """Back up a snapshot, unless the target has it.
+
+    Only what differs from the disk's nearest snapshot that the target has is read and sent.
+
+    Args:
+        schedule: the schedule that the point belongs to, for its retention.
+        full: store everything again, so that the point shares no object with older ones.
+    """
+    info = await snapshots.get(client, snapshot)
+    async with _noting_failure(client, repository, info.vdi_id), client.connect() as cluster:
+        access = Access(cluster, exact_names=True)
+        found = await access.find(info.vdi_name, info.tag)
+        done = await _Backup(access, repository, found, schedule).run(full)
+    if not targets.is_url(repository.name):
+        await history.note_success(client, repository.name, done.point)
+    return done
+
+
+@asynccontextmanager
+async def _noting_failure(client: Client, repository: Repository, vdi: int) -> AsyncIterator[None]:
+    try:
+        yield
+    except SheepError as error:
+        if not targets.is_url(repository.name):
+            with suppress(SheepError):
+                await history.note_failure(client, repository.name, vdi, str(error))
+        raise
+
+
+class _Backup:
+    """The backup of one snapshot."""
+
+    def __init__(
+        self, access: Access, repository: Repository, found: ImageInfo, schedule: str
+    ) -> None:
+        self._access = access
+        self._repository = repository
+        self._found = found
+        self._schedule = schedule
+        self._data = 0
+
+    async def run(self, full: bool) -> BackedUp:
+        found, listing = self._found, await self._repository.listing()
+        siblings = await self._access.snapshots(found)
+        # The snapshot itself, those before it, then those after it; the nearest first.
+        nearest = sorted(
+            siblings, key=lambda s: (s.snapshot > found.snapshot, abs(s.snapshot - found.snapshot))
+        )
+        for other in () if full else nearest:
+            points = await self._repository.points_of(listing, self._access.identity(other))
+            for point in points:
+                mine = (self._access.cluster, found.snapshot, self._schedule)
+                if (point.cluster, point.snapshot, point.schedule) == mine:
+                    return BackedUp(point, False, "", 0)
+            if points:
+                try:
+                    return await self._write(listing, siblings, (other, points[-1]))
+                except BaseLostError as error:
+                    note(f"{found} cannot build on {other}: {error}")
+        return await self._write(listing, siblings, None)
+
+    async def _write(
+        self, listing: Listing, siblings: Sequence[ImageInfo], on: tuple[ImageInfo, Point] | None
+    ) -> BackedUp:
+        access, found = self._access, self._found
+        earlier = [access.identity(each) for each in siblings if each.snapshot <= found.snapshot]
+        known = on[1].versions if on and on[0].snapshot <= found.snapshot else {}
+        draft = Point(
+            listing.next_id(), found.name, found.tag, found.created, found.size, found.copies,
+            access.cluster, found.vdi, found.snapshot, access.identity(found), self._schedule,
+            await access.settings(found), found.allocated, versions=versions_of(earlier, known),
+        )  # fmt: skip
+        image = await access.image(found)
+        base = Base(on[1], await access.image(on[0])) if on else None
+        needed = {found.snapshot, on[0].snapshot} if on else {found.snapshot}
+
+        async def check() -> None:
+            if not needed <= {each.snapshot for each in await access.snapshots(found)}:
+                raise SnapshotNotFoundError(f"{found}, or its base, was deleted during the backup")
+
+        self._data = 0
+        await check()
+        with progress(str(found), None if on else found.allocated or None) as show:
+
+            def moved(count: int) -> None:
+                self._data += count
+                show(count)
+
+            point = await write_point(self._repository, draft, image, base, moved, check)
+        return BackedUp(point, True, on[0].tag if on else "", self._data)

@@ -1,0 +1,202 @@
+"""Backup targets: where they are, their keys, and their names in a cluster."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, closing
+from dataclasses import asdict, dataclass, field
+
+import trio
+
+from sheepfs.api.backups import history
+from sheepfs.api.backups.directory import DirectoryStore
+from sheepfs.api.backups.repository import Repository
+from sheepfs.api.backups.sealing import Key
+from sheepfs.api.backups.store import S3Access, Store
+from sheepfs.api.client import Client
+from sheepfs.api.text import printable
+from sheepfs.api.transfer.files import absolute, file_errors, write_file
+from sheepfs.core.errors import ConflictError, UsageError, VdiNotFoundError
+from sheepfs.core.records import Record
+from sheepfs.metadata.transactions import Draft
+
+_MAX_KEY_FILE_BYTES = 1 << 16
+_FROM_ENVIRONMENT = S3Access()
+
+
+@dataclass(frozen=True, slots=True)
+class TargetRecord(Record):
+    """`backup-targets/<name>`, a secret: whoever reads it can read all backups."""
+
+    url: str
+    key: str = field(repr=False)
+    s3: dict[str, str] = field(default_factory=dict, repr=False)
+    """The fields of `S3Access`."""
+
+
+@dataclass(frozen=True, slots=True)
+class Target:
+    """A target, without its secrets."""
+
+    name: str
+    url: str
+    endpoint: str = ""
+
+
+def is_url(text: str) -> bool:
+    """Return whether a text is a target's location, not its name."""
+    return "/" in text
+
+
+async def add(
+    client: Client, name: str, url: str, key_file: str, access: S3Access = _FROM_ENVIRONMENT
+) -> tuple[Target, bool]:
+    """Give a target a name in this cluster, or renew its credentials. Returns it, and if it is new.
+
+    An empty location becomes a new target; `key_file` is then made, unless it exists.
+
+    Raises:
+        ConflictError: the name is that of another location.
+        UsageError: the location holds something else, or the key is missing.
+        DeniedError: the key or the credentials are wrong.
+    """
+    if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}", name):
+        raise UsageError(f"name of a target {name!r}: use 1 to 64 letters, digits, '_', '.' or '-'")
+    url = _location(url)
+    slot = client.catalog.keys.backup_targets + name
+    _check_same(name, url, await client.catalog.records.get(slot, TargetRecord))
+    if url.startswith("s3://"):
+        from sheepfs.api.backups.s3 import resolve_access
+
+        access = await trio.to_thread.run_sync(resolve_access, access)
+    else:
+        if access != _FROM_ENVIRONMENT:
+            raise UsageError(f"{url} is a directory: it takes no endpoint and no credentials")
+        if os.path.commonpath([url, absolute(key_file)]) == url:
+            raise UsageError("keep the key outside of the target, or encryption protects nothing")
+        with file_errors(url):
+            await trio.Path(url).mkdir(mode=0o700, parents=True, exist_ok=True)
+    with closing(await _store(url, access)) as store:
+        key, is_new = await _set_up(store, key_file)
+    record = TargetRecord(url, key.text, {k: text for k, text in asdict(access).items() if text})
+
+    async def decide(draft: Draft) -> None:
+        _check_same(name, url, await draft.get(slot, TargetRecord))
+        draft.put(slot, record)
+
+    await client.catalog.records.commit(decide)
+    return _public(name, record), is_new
+
+
+def _check_same(name: str, url: str, known: TargetRecord | None) -> None:
+    if known is not None and known.url != url:
+        raise ConflictError(f"target {name} is {known.url}: remove it first, or use another name")
+
+
+async def _set_up(store: Store, key_file: str) -> tuple[Key, bool]:
+    has_key = await trio.Path(key_file).exists()
+    repository = Repository(store, await read_key(key_file) if has_key else Key.generate())
+    if not await repository.is_empty():
+        if not has_key:
+            raise UsageError(
+                f"{store.url} is not empty, and there is no {printable(key_file)}: give the key"
+                " file of that target, or an empty location for a new one"
+            )
+        await repository.check()
+        return repository.key, False
+    if not has_key:
+        # First, and durably: a target without its key would be of no use.
+        heading = "# The key of a sheepfs backup target. Without it, no backup can be restored."
+        await write_file(key_file, f"{heading}\n{repository.key.text}\n".encode())
+    await repository.create()
+    return repository.key, True
+
+
+async def read_key(path: str) -> Key:
+    """Read a key file, in whatever encoding an editor has saved it. Raises SheepError."""
+    with file_errors(path):
+        async with await trio.open_file(path, "rb") as file:
+            data = await file.read(_MAX_KEY_FILE_BYTES)
+    try:
+        # The key is ASCII, so dropping zero bytes decodes UTF-16.
+        return Key(data.replace(b"\0", b"").decode("ascii", "replace"))
+    except UsageError as error:
+        raise UsageError(f"{printable(path)}: {error}") from None
+
+
+async def list_all(client: Client) -> list[Target]:
+    """Return all targets, by name."""
+    prefix = client.catalog.keys.backup_targets
+    return await client.catalog.records.read_all(
+        prefix, lambda kv: _public(kv.key.removeprefix(prefix), TargetRecord.decode(kv.value))
+    )
+
+
+async def get(client: Client, name: str) -> Target:
+    """Return a target. Raises VdiNotFoundError."""
+    return _public(name, await _record(client, name))
+
+
+async def remove(client: Client, name: str) -> Target:
+    """Forget a target; its backups stay where they are. Raises VdiNotFoundError."""
+    found = await get(client, name)
+    await history.forget_target(client, name)
+
+    async def decide(draft: Draft) -> None:
+        draft.delete(client.catalog.keys.backup_targets + name)
+
+    await client.catalog.records.commit(decide)
+    return found
+
+
+@asynccontextmanager
+async def opened(client: Client, name: str) -> AsyncIterator[Repository]:
+    """Open a target by its name. Raises VdiNotFoundError, and see `Repository.check`."""
+    record = await _record(client, name)
+    async with opened_at(record.url, Key(record.key), S3Access(**record.s3), name) as repository:
+        yield repository
+
+
+@asynccontextmanager
+async def opened_at(
+    url: str, key: Key, access: S3Access = _FROM_ENVIRONMENT, name: str = ""
+) -> AsyncIterator[Repository]:
+    """Open a target without a cluster. Raises: see `Repository.check`."""
+    with closing(await _store(_location(url), access)) as store:
+        repository = Repository(store, key, name)
+        await repository.check()
+        yield repository
+
+
+async def _record(client: Client, name: str) -> TargetRecord:
+    key = client.catalog.keys.backup_targets + name
+    if (found := await client.catalog.records.get(key, TargetRecord)) is None:
+        raise VdiNotFoundError(f"there is no backup target {name!r}: sheepctl backup target list")
+    return found
+
+
+def _public(name: str, record: TargetRecord) -> Target:
+    return Target(name, record.url, record.s3.get("endpoint", ""))
+
+
+def _location(url: str) -> str:
+    scheme, is_remote, rest = url.partition("://")
+    if not is_remote or scheme == "file":
+        return absolute(rest or url)
+    # The URL is not quoted back: it may hold a password.
+    if scheme.lower() != "s3" or "@" in rest.partition("/")[0]:
+        raise UsageError(
+            "a target is a directory or s3://BUCKET/PREFIX; the server and the credentials are"
+            " given separately"
+        )
+    return "s3://" + rest.rstrip("/")
+
+
+async def _store(url: str, access: S3Access) -> Store:
+    if not url.startswith("s3://"):
+        return DirectoryStore(url)
+    from sheepfs.api.backups.s3 import S3Store
+
+    return await trio.to_thread.run_sync(S3Store, url, access)

@@ -1,0 +1,244 @@
+"""Storing an image, or what changed in it, as a new point. Memory does not grow with its size."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from contextlib import aclosing, suppress
+from dataclasses import dataclass, field, replace
+from typing import NamedTuple
+
+import trio
+
+from sheepfs.api.backups import index
+from sheepfs.api.backups.index import PAGE_SEGMENTS, SEGMENT_BLOCKS, Page, Piece, Run, Segment
+from sheepfs.api.backups.points import Point
+from sheepfs.api.backups.repository import (
+    DATA,
+    Repository,
+    marker_name,
+    pack_name,
+    page_name,
+    piece_label,
+)
+from sheepfs.api.backups.store import DamagedError
+from sheepfs.api.feedback import Moved
+from sheepfs.api.transfer.images import read_exactly
+from sheepfs.core.errors import SheepError
+from sheepfs.core.geometry import BLOCK_SIZE
+from sheepfs.tasks import for_each, in_order, plain_errors
+from sheepfs.volume.stored_image import Change, Image
+
+PACK_BYTES = 8 << 20
+"""A pack is sent once it has this much."""
+_PIECES_IN_FLIGHT = 4
+_READS_IN_FLIGHT = 16
+_UPLOADS_IN_FLIGHT = 3
+_CLEAN_UP_S = 10.0
+
+
+class BaseLostError(SheepError):
+    """The point that a backup builds on was pruned, or its index is damaged."""
+
+
+class Base(NamedTuple):
+    """A point, and an image with the same contents."""
+
+    point: Point
+    image: Image
+
+
+@dataclass(slots=True)
+class _Changes:
+    """What changed in one segment."""
+
+    number: int
+    written: list[Run] = field(default_factory=list)
+    zeroed: list[Run] = field(default_factory=list)
+
+
+class _NewPiece(NamedTuple):
+    number: int
+    segment: Segment
+    runs: list[Run]
+
+
+class _NewPage(NamedTuple):
+    number: int
+    page: Page
+
+
+async def write_point(
+    repository: Repository,
+    draft: Point,
+    image: Image,
+    base: Base | None,
+    moved: Moved = lambda _count: None,
+    check: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint,
+) -> Point:
+    """Store an image, and return its point.
+
+    Args:
+        draft: the point, with a new id, but without its index.
+        check: may raise to keep the point from appearing, after everything was read.
+
+    Raises:
+        BaseLostError: try again without this base.
+        SheepError: the image cannot be read, or the target written.
+
+    Cancellation: its objects are deleted if the target allows that; otherwise prune does it.
+    """
+    try:
+        await repository.begin(draft.id, base.point if base else None)
+        if base and not await repository.is_listed(base.point.id):
+            raise BaseLostError(f"point {base.point.id} was just pruned")
+        point = await _Writer(repository, draft, image, base, moved).write()
+        await check()
+    except BaseException:
+        with trio.move_on_after(_CLEAN_UP_S, shield=True), suppress(SheepError):
+            await repository.delete([marker_name(draft.id)])
+            own = await repository.objects(f"{DATA}{draft.id}/")
+            await repository.delete([each.name for each in own])
+        raise
+    # Nothing is deleted from here on: the manifest may arrive despite an error, and be built on.
+    await repository.commit(point)
+    return point
+
+
+class _Writer:
+    """Reads, seals and sends pieces, several at a time, and updates the index in their order."""
+
+    def __init__(
+        self, repository: Repository, draft: Point, image: Image, base: Base | None, moved: Moved
+    ) -> None:
+        self._repository = repository
+        self._draft = draft
+        self._image = image
+        self._base = base
+        self._moved = moved
+        self._pages = dict(base.point.pages) if base else {}
+        self._pack: list[bytes] = []
+        self._pack_bytes = self._packs = self._stored = 0
+        self._uploads = trio.Semaphore(_UPLOADS_IN_FLIGHT)
+
+    async def write(self) -> Point:
+        with plain_errors():
+            async with (
+                trio.open_nursery() as nursery,
+                in_order(self._seal, self._plan(), _PIECES_IN_FLIGHT) as results,
+            ):
+                async for job, sealed in results:
+                    if isinstance(job, _NewPage):
+                        await self._send_page(nursery, job)
+                    else:
+                        self._add(job, sealed)
+                    if self._pack_bytes >= PACK_BYTES:
+                        await self._send_pack(nursery)
+                await self._send_pack(nursery)
+        return replace(self._draft, pages=self._pages, stored=self._stored)
+
+    async def _plan(self) -> AsyncGenerator[_NewPiece | _NewPage]:
+        """Yield the pieces to store, and after those of each page that page."""
+        compactor = index.Compactor()
+        current: _NewPage | None = None
+        async with aclosing(self._changes()) as changes:
+            async for changed in _by_segment(changes):
+                number = changed.number // PAGE_SEGMENTS
+                if current is None or current.number != number:
+                    if current is not None:
+                        yield current
+                    current = _NewPage(number, await self._old_page(number))
+                segment = current.page.setdefault(changed.number, Segment())
+                wanted = compactor.plan(segment, changed.written, changed.zeroed)
+                for runs in index.into_pieces(wanted):
+                    yield _NewPiece(changed.number, segment, runs)
+        if current is not None:
+            yield current
+
+    async def _changes(self) -> AsyncGenerator[Change]:
+        if self._base is None:
+            async with aclosing(self._image.extents()) as extents:
+                async for start, end in extents:
+                    yield Change(start, end, True)
+            return
+        async with aclosing(self._image.changes(self._base.image)) as changes:
+            async for change in changes:
+                yield change
+        # What a smaller disk has lost, page by page: the disk may have been huge and sparse.
+        end = -(-self._image.size // BLOCK_SIZE) * BLOCK_SIZE
+        page_bytes = PAGE_SEGMENTS * index.SEGMENT_BYTES
+        for number in sorted(self._base.point.pages):
+            start, stop = max(end, number * page_bytes), (number + 1) * page_bytes
+            if start < min(stop, self._base.point.size):
+                yield Change(start, stop, False)
+
+    async def _old_page(self, number: int) -> Page:
+        if self._base is None:
+            return {}
+        try:
+            return await self._repository.page(self._base.point, number)
+        except DamagedError as error:
+            raise BaseLostError(f"point {self._base.point.id}: {error}") from error
+
+    async def _seal(self, job: _NewPiece | _NewPage) -> tuple[_NewPiece | _NewPage, bytes]:
+        if isinstance(job, _NewPage):
+            return job, b""
+        parts = dict.fromkeys(job.runs, b"")
+
+        async def read(run: Run) -> None:
+            start, end = ((job.number * SEGMENT_BLOCKS + block) * BLOCK_SIZE for block in run)
+            data = await read_exactly(self._image, start, min(end, self._image.size))
+            parts[run] = data.ljust(end - start, b"\0")
+            self._moved(len(data))
+
+        await for_each(read, job.runs, min(len(job.runs), _READS_IN_FLIGHT))
+        contents = b"".join((index.piece_header(job.runs), *parts.values()))
+        parts.clear()
+        label = piece_label(self._draft.id, job.number, job.runs[0][0])
+        return job, await trio.to_thread.run_sync(self._repository.key.seal, label, contents)
+
+    def _add(self, job: _NewPiece, sealed: bytes) -> None:
+        blocks = sum(end - start for start, end in job.runs)
+        place = (self._packs, self._pack_bytes, len(sealed))
+        piece = Piece(self._draft.id, *place, job.runs[0][0], blocks)
+        index.add_piece(job.segment, piece, job.runs)
+        self._pack.append(sealed)
+        self._pack_bytes += len(sealed)
+
+    async def _send_page(self, nursery: trio.Nursery, job: _NewPage) -> None:
+        self._pages.pop(job.number, None)
+        if page := {number: each for number, each in job.page.items() if each.pieces}:
+            self._pages[job.number] = self._draft.id
+            name = page_name(self._draft.id, job.number)
+            await self._send(nursery, name, self._repository.key.seal(name, index.encode_page(page)))
+
+    async def _send_pack(self, nursery: trio.Nursery) -> None:
+        if self._pack:
+            name, data = pack_name(self._draft.id, self._packs), b"".join(self._pack)
+            self._pack, self._pack_bytes, self._packs = [], 0, self._packs + 1
+            await self._send(nursery, name, data)
+
+    async def _send(self, nursery: trio.Nursery, name: str, data: bytes) -> None:
+        async def upload() -> None:
+            await self._repository.put(name, data)
+            self._uploads.release()
+
+        await self._uploads.acquire()
+        self._stored += len(data)
+        nursery.start_soon(upload)
+
+
+async def _by_segment(changes: AsyncIterator[Change]) -> AsyncIterator[_Changes]:
+    current: _Changes | None = None
+    async for change in changes:
+        block, end = change.start // BLOCK_SIZE, -(-change.end // BLOCK_SIZE)
+        while block < end:
+            number, start = divmod(block, SEGMENT_BLOCKS)
+            if current is None or current.number != number:
+                if current is not None:
+                    yield current
+                current = _Changes(number)
+            stop = min(SEGMENT_BLOCKS, start + end - block)
+            (current.written if change.is_data else current.zeroed).append((start, stop))
+            block += stop - start
+    if current is not None:
+        yield current

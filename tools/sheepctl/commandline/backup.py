@@ -1,0 +1,203 @@
+"""The command line of `sheepctl backup`."""
+
+from __future__ import annotations
+
+from sheepctl.commandline.command import (
+    VDIS,
+    VDIS_AND_SNAPSHOTS,
+    Area,
+    Argument,
+    Command,
+    duration_in,
+    existing,
+    files,
+    flag,
+)
+
+TARGETS = existing("backup target list --names")
+KEEP_RULES = ("last", "hourly", "daily", "weekly", "monthly", "yearly")
+
+_S3 = (
+    Argument("--endpoint", metavar="URL", default="", help="the S3 server, if not Amazon's"),
+    Argument("--region", metavar="NAME", default="", help="the bucket's region"),
+    Argument(
+        "--access-key",
+        metavar="ID",
+        default="",
+        help="its secret is read from standard input (default: as for the AWS tools)",
+    ),
+    Argument("--ca", metavar="FILE", completer=files, help="CA certificates (PEM) of the server"),
+)
+_TARGET = (
+    Argument("target", metavar="TARGET", help="its name, or its location", completer=TARGETS),
+    Argument("--key-file", metavar="FILE", completer=files, help="the key, with a location"),
+    *_S3,
+)
+_DISKS = Argument("names", metavar="VDI", nargs="*", help="only these disks", completer=VDIS)
+
+
+def _keep(rule: str) -> Argument:
+    what = "points" if rule == "last" else f"{rule} points"
+    return Argument(f"--keep-{rule}", metavar="N", type=int, default=0, help=f"the last N {what}")
+
+
+_TARGETS = Area(
+    "target",
+    "the directories and S3 buckets that take backups",
+    Command(
+        "add",
+        """
+        Add a target: a new one, or one that has backups.
+
+          sheepctl backup target add offsite s3://bucket/site1 --key-file offsite.key
+          sheepctl backup target add nas /mnt/nas/backups --key-file nas.key
+
+        For an empty location the key file is made. Keep a copy away from this site:
+        without it no backup can be restored. Key and credentials are stored in etcd,
+        where only nodes and admins read them. Add it again to change the credentials.
+        """,
+        Argument("name", metavar="NAME", help="its name in this cluster"),
+        Argument("url", metavar="LOCATION", help="a directory or s3://…", completer=files),
+        Argument("--key-file", metavar="FILE", required=True, completer=files, help="its key"),
+        *_S3,
+        module="backup_target",
+    ),
+    Command(
+        "list",
+        """
+        List the targets, without their secrets.
+
+          sheepctl backup target list
+        """,
+        flag("--names", "only the names, one a line"),
+        module="backup_target",
+    ),
+    Command(
+        "remove",
+        """
+        Remove a target from this cluster. Its backups stay where they are.
+
+          sheepctl backup target remove offsite
+        """,
+        Argument("name", metavar="NAME", help="the target", completer=TARGETS),
+        module="backup_target",
+    ),
+)
+
+AREA = Area(
+    "backup",
+    "encrypted, incremental backups to a directory or S3",
+    _TARGETS,
+    Command(
+        "run",
+        """
+        Back up disks or snapshots.
+
+          sheepctl backup run offsite vm1 vm2
+          sheepctl backup run offsite vm1@monday
+          sheepctl backup run offsite --all
+
+        For a disk, a snapshot is taken. It stays until the next backup, which then
+        reads and sends only what has changed. A disk that fails does not stop the others.
+        """,
+        *_TARGET,
+        Argument(
+            "names",
+            metavar="VDI[@TAG]",
+            nargs="*",
+            help="what to back up",
+            completer=VDIS_AND_SNAPSHOTS,
+        ),
+        flag("--all", "all disks"),
+        flag("--full", "send everything, and build on no older backup"),
+    ),
+    Command(
+        "list",
+        """
+        List the points that can be restored, oldest first.
+
+          sheepctl backup list offsite
+          sheepctl backup list s3://bucket/site1 vm1 --key-file KEY    needs no cluster
+        """,
+        *_TARGET,
+        _DISKS,
+        flag("--ids", "only the ids, one a line"),
+    ),
+    Command(
+        "restore",
+        """
+        Restore disks, with their owner, mode, attributes, limits and copies.
+
+          sheepctl backup restore offsite --all
+          sheepctl backup restore offsite vm1 --at '2027-01-31 18:00' --name vm1-old
+          sheepctl backup restore offsite vm1 --update       only what has changed
+          sheepctl backup restore s3://bucket/site1 vm1 --key-file KEY --file vm1.raw
+
+        The last form needs no cluster. A disk appears, or changes, only when all its
+        data is there. After an interruption, the same command goes on with the rest.
+        """,
+        *_TARGET,
+        Argument(
+            "names",
+            metavar="VDI[@TAG]|POINT",
+            nargs="*",
+            help="a disk's newest point, the one of a snapshot, or a point's id",
+            completer=VDIS,
+        ),
+        flag("--all", "every disk that the target has"),
+        Argument("--at", metavar="TIME", help="as of a date, or of a time ago (2d)"),
+        Argument("--name", metavar="NAME", help="another name for the disk"),
+        Argument("--copies", metavar="N", type=int, help="of a new disk (default: as it had)"),
+        flag("--update", "bring an existing disk up to date, unless it has changes of its own"),
+        flag("--overwrite", "like --update, but keep such changes in a snapshot and go on"),
+        Argument("--file", metavar="FILE", completer=files, help="write a raw file, not a disk"),
+        flag("--force", "replace that file"),
+    ),
+    Command(
+        "verify",
+        """
+        Read backups back, and name the points that cannot be restored.
+
+          sheepctl backup verify offsite
+
+        Exit status 1 means damage. Later backups may build on a damaged one, so
+        forget those points, and back up the disk again.
+        """,
+        *_TARGET,
+        _DISKS,
+    ),
+    Command(
+        "prune",
+        """
+        Forget old points, and delete what no point needs.
+
+          sheepctl backup prune offsite --keep-daily 7 --keep-weekly 4
+          sheepctl backup prune offsite           keep all points; only free space
+
+        Each disk keeps its newest point. Backups may run meanwhile. This needs
+        credentials that can delete: give the location and --key-file to use others.
+        """,
+        *_TARGET,
+        _DISKS,
+        *map(_keep, KEEP_RULES),
+        Argument("--schedule", metavar="NAME", help="only the points of this schedule"),
+        Argument(
+            "--abandoned-after",
+            metavar="TIME",
+            type=duration_in("s"),
+            default=86400.0,
+            help="remove unfinished backups that were silent for this long (default 1d)",
+        ),
+        flag("--dry-run", "only show what would be forgotten"),
+    ),
+    Command(
+        "forget",
+        """
+        Forget points, whatever their age. The next prune frees their space.
+
+          sheepctl backup forget offsite 00000042-9f3c01aa
+        """,
+        *_TARGET,
+        Argument("ids", metavar="POINT", nargs="+", help="ids in `sheepctl backup list`"),
+    ),
+)

@@ -1,0 +1,218 @@
+"""The commands of `sheepctl backup`."""
+
+from __future__ import annotations
+
+from argparse import Namespace
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import asdict
+from typing import Any, TypeVar
+
+from sheepctl.commandline.backup import KEEP_RULES
+from sheepctl.commands.backup_target import s3_access
+from sheepctl.output import answer, complain, print_json, print_list
+from sheepfs.api import snapshots, vdis
+from sheepfs.api.backups import points, pruning, restoring, sending, targets, verifying
+from sheepfs.api.backups.points import Point
+from sheepfs.api.backups.repository import Repository
+from sheepfs.api.backups.retention import Keep
+from sheepfs.api.backups.store import S3Access
+from sheepfs.api.client import Client, open_client
+from sheepfs.api.names import mount_name
+from sheepfs.api.text import command, moment, printable
+from sheepfs.api.units import format_size, parse_since
+from sheepfs.core.errors import SheepError, UsageError, VdiExistsError
+from sheepfs.service import share_one_heap
+
+_Item = TypeVar("_Item")
+
+
+@asynccontextmanager
+async def _opened(arguments: Namespace, client: Client | None = None) -> AsyncIterator[Repository]:
+    """Open the target. Only one that is given by its name needs a cluster."""
+    share_one_heap()
+    access = s3_access(arguments)
+    async with AsyncExitStack() as stack:
+        if targets.is_url(arguments.target):
+            if not arguments.key_file:
+                raise UsageError("a target that is given by its location needs --key-file")
+            key = await targets.read_key(arguments.key_file)
+            opening = targets.opened_at(arguments.target, key, access)
+        else:
+            if arguments.key_file or access != S3Access():
+                raise UsageError(
+                    f"{arguments.target} is a name, with its own key and credentials. To use"
+                    f" others, give a location, like ./{arguments.target} or s3://BUCKET/PREFIX"
+                )
+            client = client or await stack.enter_async_context(open_client(arguments))
+            opening = targets.opened(client, arguments.target)
+        yield await stack.enter_async_context(opening)
+
+
+async def _each(
+    arguments: Namespace,
+    items: Mapping[str, _Item],
+    work: Callable[[_Item], Awaitable[tuple[str, dict[str, Any]]]],
+) -> int:
+    """Do `work` for named items and print each outcome. One of several may fail by itself."""
+    done, failed = [], []
+    for name, item in items.items():
+        try:
+            line, facts = await work(item)
+        except SheepError as error:
+            if len(items) == 1:
+                raise
+            complain(f"{name}: {error}")
+            failed.append({"name": name, "code": error.code, "message": str(error)})
+            continue
+        done.append(facts)
+        if not arguments.json:
+            print(printable(line), flush=True)
+    if arguments.json:
+        print_json({"done": done, "failed": failed})
+    return 1 if failed else 0
+
+
+def _facts(point: Point) -> dict[str, Any]:
+    wanted = ("id", "name", "tag", "created", "size", "copies", "stored", "schedule", "cluster")
+    return {name: getattr(point, name) for name in wanted} | asdict(point.settings)
+
+
+def _check_names_or_all(arguments: Namespace) -> None:
+    if bool(arguments.names) == arguments.all:
+        raise UsageError("name the disks, or give --all")
+
+
+async def _disks(repository: Repository, texts: Sequence[str]) -> list[str]:
+    """Return the exact names in a target for names as people type them."""
+    known = await repository.points() if texts else []
+    return [points.disk_name(known, text) for text in texts]
+
+
+async def backup_run(arguments: Namespace) -> int:
+    _check_names_or_all(arguments)
+    async with open_client(arguments) as client, client.connected() as client:
+        found = [
+            await (snapshots.resolve if "@" in text else vdis.resolve)(client, text)
+            for text in arguments.names
+        ] or await vdis.list_all(client)
+        async with _opened(arguments, client) as repository:
+
+            async def work(item: int) -> tuple[str, dict[str, Any]]:
+                done = await sending.run(client, repository, item, full=arguments.full)
+                more = {"is_new": done.is_new, "since": done.since, "data": done.data}
+                return str(done), _facts(done.point) | more
+
+            return await _each(arguments, {each.name: each.id for each in found}, work)
+
+
+async def backup_list(arguments: Namespace) -> int:
+    async with _opened(arguments) as repository:
+        known = await repository.points()
+    names = [points.disk_name(known, text) for text in arguments.names]
+    return print_list(
+        arguments,
+        [_facts(point) for point in known if not names or point.name in names],
+        "id" if arguments.ids else None,
+        f"No backups yet. Make one: {command('sheepctl backup run', arguments.target)} VDI",
+        ("POINT", "DISK", "SNAPSHOT", "TAKEN", ">SIZE", ">ADDED", "SCHEDULE"),
+        lambda point: (
+            *(point["id"], point["name"], point["tag"], moment(point["created"])),
+            *(format_size(point["size"]), format_size(point["stored"]), point["schedule"] or "-"),
+        ),
+    )
+
+
+async def backup_restore(arguments: Namespace) -> int:
+    _check_restore(arguments)
+    until = parse_since(arguments.at, "--at") if arguments.at else None
+    async with AsyncExitStack() as stack:
+        client = None
+        if not arguments.file:
+            client = await stack.enter_async_context(open_client(arguments))
+            client = await stack.enter_async_context(client.connected())
+        repository = await stack.enter_async_context(_opened(arguments, client))
+        chosen = points.choose(await repository.points(), arguments.names, until)
+
+        async def work(point: Point) -> tuple[str, dict[str, Any]]:
+            if client is None:
+                done = await restoring.to_file(repository, point, arguments.file, arguments.force)
+            else:
+                done = await _restore_disk(arguments, client, repository, point)
+            facts = {"name": done.name, "data": done.data, "is_current": done.is_current}
+            return str(done), facts | {"point": _facts(point)}
+
+        return await _each(arguments, {str(point): point for point in chosen}, work)
+
+
+def _check_restore(arguments: Namespace) -> None:
+    _check_names_or_all(arguments)
+    changes = arguments.update or arguments.overwrite
+    if (arguments.name or arguments.file) and len(arguments.names) != 1:
+        raise UsageError("--name and --file are for one disk")
+    if arguments.file and (changes or arguments.name or arguments.copies is not None):
+        raise UsageError("--file makes no disk: leave out --name, --copies, --update, --overwrite")
+    if changes and arguments.copies is not None:
+        raise UsageError("--copies is for new disks")
+
+
+async def _restore_disk(
+    arguments: Namespace, client: Client, repository: Repository, point: Point
+) -> restoring.Restored:
+    name = mount_name(arguments.name) if arguments.name else point.name
+    if arguments.update or arguments.overwrite:
+        return await restoring.update(
+            client, repository, point, name, overwrite=arguments.overwrite
+        )
+    try:
+        return await restoring.restore(client, repository, point, name, copies=arguments.copies)
+    except VdiExistsError as error:
+        raise VdiExistsError(f"{error}: give --name, --update or --overwrite") from error
+
+
+async def backup_verify(arguments: Namespace) -> int:
+    async with _opened(arguments) as repository:
+        found = await verifying.verify(repository, await _disks(repository, arguments.names))
+    damaged = [
+        {**(_facts(each.point) if each.point else {"id": each.id}), "problems": each.problems}
+        for each in found.damaged
+    ]
+    lines = [
+        f"{each.id} ({each.point or 'unknown disk'}) cannot be restored: {each.problems[0]}"
+        + (f", and {len(each.problems) - 1} more" if each.problems[1:] else "")
+        for each in found.damaged
+    ]
+    intact = found.points - len(damaged)
+    lines.append(f"{intact} of {found.points} points are intact; read {format_size(found.read)}")
+    if damaged:
+        remedy = command("sheepctl backup forget", repository.name, *(d.id for d in found.damaged))
+        lines.append(f"Keep later backups from building on the damage: {remedy}")
+    answer(arguments, {"points": found.points, "read": found.read, "damaged": damaged}, *lines)
+    return 1 if damaged else 0
+
+
+async def backup_prune(arguments: Namespace) -> int:
+    keep = Keep(*(getattr(arguments, f"keep_{rule}") for rule in KEEP_RULES))
+    async with _opened(arguments) as repository:
+        done = await pruning.prune(
+            repository,
+            keep,
+            schedule=arguments.schedule,
+            names=await _disks(repository, arguments.names),
+            abandoned_after_s=arguments.abandoned_after,
+            dry_run=arguments.dry_run,
+        )
+    verb = "Would forget" if arguments.dry_run else "Forgot"
+    lines = [f"{verb} {point.id} ({point}, {moment(point.created)})" for point in done.forgotten]
+    if not arguments.dry_run:
+        lines.append(f"Freed {format_size(done.freed)} in {done.objects} objects")
+    facts = {"objects": done.objects, "freed": done.freed}
+    content = {"forgotten": [_facts(point) for point in done.forgotten], **facts}
+    return answer(arguments, content, *(lines or ["Nothing to forget"]))
+
+
+async def backup_forget(arguments: Namespace) -> int:
+    async with _opened(arguments) as repository:
+        await pruning.forget(repository, arguments.ids)
+    lines = [f"Forgot {backup}" for backup in arguments.ids]
+    return answer(arguments, {"forgotten": arguments.ids}, *lines)
