@@ -3,7 +3,7 @@
 Always holds:
 - A disk is never seen half restored. Data goes to a temporary disk, which then gets its name, or
   to which the existing disk is rolled in one transaction.
-- Nothing that was written to an existing disk is lost: such a disk is refused, or first snapshotted.
+- Nothing that was written to an existing disk is lost: it is refused, or snapshotted first.
 """
 
 from __future__ import annotations
@@ -172,7 +172,9 @@ async def _create(
     return Restored(point, name, data)
 
 
-async def _fill(repository: Repository, point: Point, volume: OpenVolume, base: Point | None) -> int:
+async def _fill(
+    repository: Repository, point: Point, volume: OpenVolume, base: Point | None
+) -> int:
     """Write a point to a disk that is empty, or that holds `base`; durably."""
     writer = VolumeWriter(volume, point.name)
     with progress(str(point), None if base else point.allocated or None) as moved:
@@ -229,12 +231,11 @@ async def _switch(access: Access, repository: Repository, disk: ImageInfo, point
         await access.apply(temporary, point.settings)
         await access.snapshot(temporary, point.tag, {ORIGIN: point.identity, UPDATED: "1"})
         await access.rollback(disk.name, point.tag, of=temporary)
-    finally:
-        with trio.move_on_after(_CLEAN_UP_S, shield=True):
-            try:
-                await _settle(access, disk)
-            except SheepError as error:
-                note(f"{temporary} stays until the next update: {error}")
+    except BaseException:
+        with trio.move_on_after(_CLEAN_UP_S, shield=True), suppress(SheepError):
+            await _settle(access, disk)
+        raise
+    await _settle(access, disk)
     return data
 
 

@@ -48,9 +48,11 @@ async def verify(repository: Repository, names: Collection[str] = ()) -> Verifie
             for point in points:
                 problems[point.id] |= await checker.check(point)
             read += checker.read
-    for point in points:
-        if problems[point.id] and await repository.is_listed(point.id):
-            damaged.append(Damage(point.id, point, tuple(sorted(problems[point.id]))))
+    damaged += [
+        Damage(point.id, point, tuple(sorted(problems[point.id])))
+        for point in points
+        if problems[point.id] and await repository.is_listed(point.id)
+    ]
     return Verified(len(points) + len(unreadable), read, tuple(damaged))
 
 

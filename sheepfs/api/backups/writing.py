@@ -209,7 +209,9 @@ class _Writer:
         if page := {number: each for number, each in job.page.items() if each.pieces}:
             self._pages[job.number] = self._draft.id
             name = page_name(self._draft.id, job.number)
-            await self._send(nursery, name, self._repository.key.seal(name, index.encode_page(page)))
+            await self._send(
+                nursery, name, self._repository.key.seal(name, index.encode_page(page))
+            )
 
     async def _send_pack(self, nursery: trio.Nursery) -> None:
         if self._pack:
