@@ -2,6 +2,89 @@
 
 from __future__ import annotations
 
-from sheepctl.commandline.command import Area
+from sheepctl.commandline.command import Area, Argument, Command, existing, files, flag, seconds
 
-AREA = Area("alert", "alerts")
+RECEIVERS = existing("alert list --names")
+
+AREA = Area(
+    "alert",
+    "alerts by mail and webhook",
+    Command(
+        "add",
+        """
+        Add a receiver of alerts.
+
+          sheepctl alert add 'mailtos://USER:PASSWORD@example.com?to=ops@example.com'
+          sheepctl alert add https://example.com/hook --name pager
+          sheepctl alert add - < file
+
+        URL is a JSON webhook (http://, https://) or any URL of the apprise library:
+        mailto://, slack://, ntfy:// and many more. With `-` it is read from standard
+        input, which keeps its password out of the shell's history and the process list.
+
+        The service sheepfs-alerts sends the alerts. Try the URL with `sheepctl alert test`.
+        """,
+        Argument("url", metavar="URL", help="where alerts go, or - for standard input"),
+        Argument("--name", metavar="NAME", help="its name (default: mail, webhook, slack, …)"),
+    ),
+    Command(
+        "list",
+        """
+        List receivers, open alerts and the hosts that send them.
+
+          sheepctl alert list
+
+        URLs are shown without their passwords, paths and options.
+        """,
+        flag("--names", "only the names of the receivers, one a line"),
+    ),
+    Command(
+        "remove",
+        """
+        Remove a receiver.
+
+          sheepctl alert remove pager
+        """,
+        Argument("name", metavar="NAME", completer=RECEIVERS),
+    ),
+    Command(
+        "test",
+        """
+        Send a test message from this host.
+
+          sheepctl alert test
+          sheepctl alert test pager
+
+        The exit status is 1 if a delivery fails.
+        """,
+        Argument("name", metavar="NAME", nargs="?", help="default: all", completer=RECEIVERS),
+    ),
+    Command(
+        "serve",
+        """
+        Watch the cluster and send alerts, until stopped.
+
+          sheepctl alert serve --state-directory /var/lib/sheepfs-alerts
+
+        Usually systemd runs it: systemctl enable --now sheepfs-alerts. Run it on two or
+        more hosts; one of them sends for the cluster. It reports changes of health,
+        failed and overdue backups, and an outage of etcd, and again when they are
+        resolved. With --json the log is JSON.
+        """,
+        Argument(
+            "--delay",
+            metavar="TIME",
+            type=seconds(1),
+            default=30.0,
+            help="report only changes that last this long (default: 30s)",
+        ),
+        Argument(
+            "--state-directory",
+            metavar="DIR",
+            completer=files,
+            help="keeps the receivers, for a start while etcd is down"
+            " (default: STATE_DIRECTORY, or none)",
+        ),
+        Argument("-v", "--verbose", action="store_true", help="log everything"),
+    ),
+)

@@ -1,0 +1,109 @@
+"""Two alert services beside a real cluster, while a daemon, the sender and etcd are killed.
+
+A loaded machine may cause alerts of its own, so tests/api/test_alert_service.py does the counting.
+"""
+
+import json
+import shutil
+import sys
+
+import pytest
+
+from e2e.mounted_cluster import QuickCluster
+from fakes.alert_receivers import mail_server, webhook
+from sheepctl.quickstart.processes import ManagedProcess, wait_for
+
+SECRET = "hunter2"
+DEADLINE_S = 120
+
+
+@pytest.fixture
+def cluster(tmp_path):
+    if not shutil.which("etcd"):
+        pytest.skip("etcd is not installed")
+    cluster = QuickCluster(tmp_path / "data", node_count=2, secure=True)
+    try:
+        cluster.start()
+        yield cluster
+    finally:
+        cluster.destroy()
+
+
+@pytest.fixture
+def services(cluster, tmp_path):
+    serve = [
+        sys.executable,
+        "-m",
+        "sheepctl",
+        *cluster.options,
+        "alert",
+        "serve",
+        "-v",
+        "--delay=1",
+    ]
+    found = [
+        ManagedProcess(
+            name, tmp_path, serve, {"STATE_DIRECTORY": str(tmp_path / name), "no_proxy": "*"}
+        )
+        for name in ("first", "second")
+    ]
+    yield found
+    for service in found:
+        service.kill()
+        print(service.last_words(40))
+
+
+def listed(cluster):
+    return json.loads(cluster.sheepctl("alert", "list", "--json").stdout)
+
+
+def expect(servers, title, text=""):
+    """Wait until each server has such a message, then forget all up to it."""
+    for server in servers:
+
+        def has_arrived(server=server):
+            while server.messages:
+                got_title, body = server.messages.pop(0)
+                if got_title.startswith(f"[sheepfs default] {title}") and text in body:
+                    return True
+            return False
+
+        wait_for(has_arrived, DEADLINE_S, f"the message {title!r}")
+
+
+def test_alerts_outlast_a_daemon_the_sender_and_etcd(cluster, services, tmp_path):
+    first, second = services
+    with webhook() as hook, mail_server() as mail:
+        cluster.sheepctl("alert", "add", f"http://{hook.address}/{SECRET}")
+        to = "from=a@mail.test&to=b@mail.test"
+        cluster.sheepctl("alert", "add", f"mailto://me:{SECRET}@{mail.address}?{to}")
+        for service in services:
+            service.start()
+            wait_for((tmp_path / service.name / "default.json").exists, DEADLINE_S, "its start")
+
+        hook.status = 503
+        cluster.nodes[2].kill()
+        expect([mail], "health is", "start node 2 again")
+        wait_for(lambda: "503" in listed(cluster)["receivers"][1]["error"], DEADLINE_S, "the error")
+
+        monitor = tmp_path / "monitor"
+        cluster.sheepctl("identity", "issue", "monitor", "wall", "--to", str(monitor))
+        seen = cluster.sheepctl("alert", "list", "--json", "--identity", str(monitor))
+        assert json.loads(seen.stdout)["receivers"] is None
+        assert json.loads(seen.stdout)["alerts"][0]["key"] == "health"
+
+        # The successor delivers what the sender could not.
+        first.kill()
+        hook.status = 200
+        expect([hook], "health is", "start node 2 again")
+
+        # It starts again without etcd, and knows the receivers from its file.
+        cluster.etcd.kill()
+        second.kill()
+        second.start()
+        expect([hook, mail], "etcd is unavailable", "Remedy: start a majority")
+        cluster.start_etcd()
+        expect([hook, mail], "resolved: etcd is unavailable")
+
+        assert second.stop(60)
+    assert SECRET not in first.log.read_text() + second.log.read_text()

@@ -1,0 +1,79 @@
+"""A webhook and a mail server on loopback, which keep what they get."""
+
+from __future__ import annotations
+
+import email
+import email.policy
+import json
+import socketserver
+import threading
+from contextlib import contextmanager
+from http.server import BaseHTTPRequestHandler
+
+
+class _Server(socketserver.ThreadingTCPServer):
+    daemon_threads = True
+
+    def __init__(self, handler):
+        super().__init__(("127.0.0.1", 0), handler)
+        self.address = f"127.0.0.1:{self.server_address[1]}"
+        self.status = 200
+        self.paths = []
+        self.messages = []
+        """(title, body) of all that were accepted."""
+
+
+class _Webhook(BaseHTTPRequestHandler):
+    def do_POST(self):
+        content = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+        status = self.server.status
+        self.server.paths.append(self.path)
+        if status == 200:
+            self.server.messages.append((content["title"], content["message"]))
+        # As real servers do, it quotes the request in its error.
+        self.send_response(status, f"about {self.path}")
+        self.send_header("Location", "/elsewhere")
+        self.send_header("Content-Length", "0")
+        self.end_headers()
+
+    def log_message(self, *_):
+        pass
+
+
+class _Mail(socketserver.StreamRequestHandler):
+    def handle(self):
+        self.wfile.write(b"220 hello\r\n")
+        for line in self.rfile:
+            verb, reply = line[:4].upper(), b"250 ok"
+            if verb == b"EHLO":
+                reply = b"250-hello\r\n250 AUTH PLAIN"
+            elif verb == b"AUTH":
+                reply = b"235 ok" if self.server.status == 200 else b"535 wrong: " + line.strip()
+            elif verb == b"DATA":
+                self.wfile.write(b"354 go on\r\n")
+                data = b"".join(iter(lambda: self.rfile.readline() or b".\r\n", b".\r\n"))
+                mail = email.message_from_bytes(data, policy=email.policy.default)
+                self.server.messages.append((mail["Subject"], mail.get_body().get_content()))
+            elif verb == b"QUIT":
+                reply = b"221 bye"
+            self.wfile.write(reply + b"\r\n")
+
+
+@contextmanager
+def _serving(handler):
+    with _Server(handler) as server:
+        thread = threading.Thread(target=server.serve_forever, args=(0.02,))
+        thread.start()
+        try:
+            yield server
+        finally:
+            server.shutdown()
+            thread.join()
+
+
+def webhook():
+    return _serving(_Webhook)
+
+
+def mail_server():
+    return _serving(_Mail)
