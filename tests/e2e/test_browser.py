@@ -209,8 +209,16 @@ def test_the_keyboard_alone_is_enough(visitor: Visitor, mounted: Mounted) -> Non
     visitor.sees("You created typed.raw, 20 GiB.")
 
 
-def test_axe_finds_no_fault(visitor: Visitor, mounted: Mounted) -> None:
-    mounted.cluster.sheepctl("vdi", "create", "seen", "1G")
+def test_a_backup_is_restored_and_axe_finds_no_fault(
+    visitor: Visitor, mounted: Mounted, tmp_path: Path
+) -> None:
+    data = b"backed up" * 100_000
+    with mounted.create("seen", "1G").open("r+b") as file:
+        file.write(data)
+        os.fsync(file.fileno())
+    location = (str(tmp_path / "target"), "--key-file", str(tmp_path / "key"))
+    mounted.cluster.sheepctl("backup", "target", "add", "offsite", *location)
+    mounted.cluster.sheepctl("backup", "run", "offsite", "seen")
     vdi = json.loads(mounted.cluster.sheepctl("vdi", "info", "seen", "--json").stdout)["id"]
     for tag in ("kept", "plain"):
         mounted.cluster.sheepctl("vdi", "snapshot", "seen", "--tag", tag)
@@ -221,6 +229,14 @@ def test_axe_finds_no_fault(visitor: Visitor, mounted: Mounted) -> None:
     questions = [f"/disks/{vdi}/confirm?what={what}&source={snapshot}" for what in ASKED_FIRST]
     visitor.open(f"/disks/{vdi}")
     visitor.sees("kept protected")
+    visitor.sees("Last good backups")
+    # Forms are not refreshed, and the page may have been drawn before the backup was known.
+    visitor.open(f"/disks/{vdi}")
+    visitor.fill("Restore a backup", "Restore", name="again")
+    visitor.sees("from offsite as again.raw", 60)
+    visitor.waits((mounted.path / "again.raw").exists, "restored disk")
+    with (mounted.path / "again.raw").open("rb") as file:
+        assert file.read(len(data)) == data
     for scheme in ("light", "dark"):
         look = [{"name": "prefers-color-scheme", "value": scheme}]
         visitor.chrome.execute_cdp_cmd("Emulation.setEmulatedMedia", {"features": look})
@@ -228,6 +244,7 @@ def test_axe_finds_no_fault(visitor: Visitor, mounted: Mounted) -> None:
             "/",
             "/disks",
             f"/disks/{vdi}",
+            "/backups",
             "/hosts",
             "/hosts/127.0.0.1",
             "/trash",

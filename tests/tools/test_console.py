@@ -28,7 +28,7 @@ from sheepfs.metadata.event_log import EventRecords
 
 GIB = 1 << 30
 HOSTILE = """<script>alert("1")</script>'"""
-VIEWS = ("/", "/disks", "/disks/2", "/hosts", "/hosts/10.0.0.2", "/trash")
+VIEWS = ("/", "/disks", "/disks/2", "/backups", "/hosts", "/hosts/10.0.0.2", "/trash")
 
 
 @pytest.fixture(autouse=True)

@@ -8,22 +8,31 @@ Always holds:
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Mapping
-from contextlib import AbstractAsyncContextManager
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from contextlib import AbstractAsyncContextManager, contextmanager, suppress
+from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 import trio
 
 from sheepfs.api import nodes, snapshots, trash, vdis
 from sheepfs.api.analysis.node_groups import nowhere_to_go
+from sheepfs.api.backups import restoring, targets
 from sheepfs.api.client import Client
 from sheepfs.api.disks import LEAST_SIZE, read_bandwidth, read_iops, say_limits
+from sheepfs.api.feedback import SHOW_PROGRESS, Moved
 from sheepfs.api.hosts import known_host, maintain
 from sheepfs.api.session import Session
 from sheepfs.api.text import message
 from sheepfs.api.transfer.access import Access
 from sheepfs.api.units import format_size, parse_count, parse_new_size, parse_size
-from sheepfs.core.errors import SheepError, SnapshotNotFoundError, UsageError, VdiNotFoundError
+from sheepfs.core.errors import (
+    SheepError,
+    SnapshotNotFoundError,
+    UsageError,
+    VdiExistsError,
+    VdiNotFoundError,
+)
 from sheepfs.core.names import DELETED, check_copies, check_vdi_name, full_name
 from sheepfs.core.records import VdiRecord
 from sheepfs.monitoring.logs import fields
@@ -234,6 +243,41 @@ async def change_copies(desk: Desk, disk: NamedDisk, form: Form) -> Later:
     return Later(f"giving {disk.name} {copies} copies", do, disk.record.id)
 
 
+async def restore_backup(desk: Desk, disk: NamedDisk, form: Form) -> Later:
+    """Restore a backup as a new disk. The form names the point, so it is the one that was shown."""
+    new = name_in(form)
+    target, _, point_id = form.get("backup", "").partition("/")
+    await targets.get(desk.client, target)
+    with suppress(VdiNotFoundError):
+        await desk.session.catalog.vdis.find(new)
+        raise VdiExistsError(f"{new} exists: a backup is restored as a new disk")
+
+    async def do(on_progress: OnProgress) -> Done:
+        # The job has a task of its own, so this ends with it.
+        SHOW_PROGRESS.set(partial(_counting, on_progress))
+        async with targets.opened(desk.client, target) as repository:
+            point = await repository.point(point_id)
+            await restoring.restore(desk.client, repository, point, new)
+        return Done(f"restored {point} from {target} as {new}")
+
+    return Later(f"restoring {disk.name} as {new}", do, disk.record.id)
+
+
+@contextmanager
+def _counting(
+    on_progress: OnProgress, _title: str, total: int | None, _things: bool
+) -> Iterator[Moved]:
+    """Report the API's progress as a job's. Its total may be an estimate."""
+    done = 0
+
+    def moved(count: int) -> None:
+        nonlocal done
+        done += count
+        on_progress(min(done, total or 0), total or 0)
+
+    yield moved
+
+
 async def limit(desk: Desk, disk: NamedDisk, form: Form) -> Done:
     """Set a disk's I/O limits; an empty field means unlimited."""
     iops = read_iops(form.get("iops", "").strip() or "unlimited")
@@ -298,6 +342,7 @@ OF_ALL: Mapping[str, Callable[[Desk, Form], Awaitable[Done]]] = {
 }
 OF_DISKS: Mapping[str, Callable[[Desk, NamedDisk, Form], Awaitable[Done | Later]]] = {
     "copies": change_copies,
+    "restore-backup": restore_backup,
     "limit": limit,
     "rollback": roll_back,
     "grow": grow,

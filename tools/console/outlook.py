@@ -5,18 +5,23 @@ from __future__ import annotations
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 import trio
 
 from console.cached_views import CALM_S, CachedView
+from sheepfs.api.alerts import status as alerts
+from sheepfs.api.alerts.ledger import Alert
 from sheepfs.api.analysis.health import Health, assess
 from sheepfs.api.analysis.hosts import Host
+from sheepfs.api.backups import history, targets
+from sheepfs.api.client import Client
 from sheepfs.api.disks import all_vdis, trash_facts, trash_items
 from sheepfs.api.events import Event, list_events
 from sheepfs.api.hosts import hosts_with
 from sheepfs.api.link_pool import OpenLinks
 from sheepfs.api.nodes import all_wishes, rows_of
+from sheepfs.api.schedules import status as schedules
 from sheepfs.api.scrub import scrub_state
 from sheepfs.api.session import Answers, Session
 from sheepfs.api.traffic import TrafficMonitor, get_history
@@ -80,6 +85,26 @@ class Hosts(NamedTuple):
     draining: frozenset[int]
 
 
+LastBackups = Mapping[int, Sequence[history.LastBackup]]
+"""By disk id: one for each target, the newest first."""
+
+
+class Backups(NamedTuple):
+    """Targets, schedules and alerts, without any secret.
+
+    Attributes:
+        schedules: as `sheepctl schedule list --json` has them.
+        has_scheduler, has_sender: whether those services run on any host.
+    """
+
+    targets: Sequence[targets.Target]
+    schedules: Sequence[Mapping[str, Any]]
+    alerts: Sequence[Alert]
+    has_scheduler: bool
+    has_sender: bool
+    has_receivers: bool
+
+
 class Outlook:
     """All views of one cluster.
 
@@ -100,6 +125,12 @@ class Outlook:
         self.events = CachedView(self._read_events, 4.0, lambda _: self._has_settled())
         self.hosts = CachedView(self._look_at_hosts, CALM_S)
         self.curves = CachedView(lambda: get_history(self.session), 30.0)
+        self.last_backups = CachedView(self._list_last_backups, CALM_S)
+        self.backups = CachedView(self._look_at_backups, CALM_S)
+        self._client = Client(self.session, _no_connection)
+        self._last_backups: LastBackups = {}
+        self._backups_read = (0, 0)
+        """The revision of that listing, and its number of keys."""
         self._top = TrafficMonitor(self.session)
         self.told: tuple[ClusterMap, Answers] = (ClusterMap(0, ""), {})
         """What the nodes said last."""
@@ -124,6 +155,8 @@ class Outlook:
                 self.events,
                 self.hosts,
                 self.curves,
+                self.last_backups,
+                self.backups,
                 self._members,
             ):
                 nursery.start_soon(view.run)
@@ -197,6 +230,29 @@ class Outlook:
             self._last_event = last
         return self._events
 
+    async def _list_last_backups(self) -> LastBackups:
+        """List each disk's last backups, but only if one has changed."""
+        revision, total = self._backups_read
+        news = await self.session.store.read((), (self.session.keys.backups,), revision)
+        if news.changed or news.total != total:
+            found: dict[int, list[history.LastBackup]] = {}
+            for last in sorted(await history.all_last(self._client), key=lambda one: -one.created):
+                found.setdefault(last.vdi, []).append(last)
+            self._last_backups = found
+        self._backups_read = news.revision, news.total
+        return self._last_backups
+
+    async def _look_at_backups(self) -> Backups:
+        client, now = self._client, time.time()
+        return Backups(
+            await targets.list_all(client),
+            [status.content(now) for status in await schedules.list_all(client)],
+            await alerts.open_alerts(client),
+            has_scheduler=bool(await schedules.services(client)),
+            has_sender=bool(await alerts.service_hosts(client)),
+            has_receivers=bool(await alerts.list_receivers(client)),
+        )
+
     async def _look_at_hosts(self) -> Hosts:
         disks = await self.disks.get()
         names = {vdi["id"]: vdi["name"] for vdi in disks.vdis} if disks else None
@@ -214,6 +270,10 @@ class Outlook:
             await self._members.get() or (),
             frozenset(wish.id for wish in wishes if wish.draining),
         )
+
+
+def _no_connection() -> NoReturn:
+    raise AssertionError("views read only records")
 
 
 def _is_idle(traffic: Mapping[str, Any]) -> bool:

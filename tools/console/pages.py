@@ -6,11 +6,12 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from console.outlook import ClusterState, Disks, Hosts
+from console.outlook import ClusterState, Disks, Hosts, LastBackups
 from sheepfs.api.analysis.ancestry import Branch, forest, of_vdi
 from sheepfs.api.analysis.hosts import Host
 from sheepfs.api.analysis.node_groups import holding, nowhere_to_go, removal_problem
 from sheepfs.api.analysis.recovery import Recovery, node_recoveries, whole_recovery
+from sheepfs.api.backups.targets import Target
 from sheepfs.api.hosts import what_needs
 from sheepfs.api.nodes import without_now
 from sheepfs.api.session import Answers
@@ -194,6 +195,36 @@ def _line(branch: Branch | None, depth: int) -> Iterator[Relative]:
             if not own or child is not own[-1]:
                 yield from _line(child, depth + 1)
         branch = own[-1] if own else None
+
+
+# -- backups ----------------------------------------------------------------------------------
+
+
+class TargetUse(NamedTuple):
+    """What a target has of the disks that exist.
+
+    Attributes:
+        disks: how many have a good backup there.
+        newest: the time of the latest; 0: none.
+        failed: the disks whose last backup failed.
+    """
+
+    target: Target
+    disks: int
+    newest: float
+    failed: Sequence[Mapping[str, Any]]
+
+
+def target_uses(targets: Sequence[Target], disks: Disks, last: LastBackups) -> list[TargetUse]:
+    """Sum up the last backups by target."""
+    pairs = [(vdi, backup) for vdi in disks.vdis for backup in last.get(vdi["id"], ())]
+    uses = []
+    for target in targets:
+        here = [(vdi, backup) for vdi, backup in pairs if backup.target == target.name]
+        times = [backup.created for _, backup in here if backup.point]
+        failed = [vdi for vdi, backup in here if backup.error]
+        uses.append(TargetUse(target, len(times), max(times, default=0.0), failed))
+    return uses
 
 
 # -- hosts ------------------------------------------------------------------------------------

@@ -112,7 +112,9 @@ class Web:
         """Return the console as an ASGI application."""
         known, news, see = self._for_users, self._if_news, self._outlook
         overview = news(self._overview, see.state, see.traffic, see.events, see.curves)
-        disk = news(self._disk, see.traffic, see.disks)
+        disk = news(self._disk, see.traffic, see.disks, see.last_backups)
+        disks = news(self._disks, see.traffic, see.disks, see.last_backups)
+        backups = news(self._backups, see.backups, see.disks, see.last_backups)
         host = news(self._host, see.state, see.hosts)
         routes = [
             Route("/static/{name}", self._static),
@@ -120,7 +122,7 @@ class Web:
             Route("/login", self._log_in, methods=["POST"]),
             Route("/logout", known(self._log_out), methods=["POST"]),
             Route("/", known(overview), methods=["GET"]),
-            Route("/disks", known(news(self._disks, see.traffic, see.disks)), methods=["GET"]),
+            Route("/disks", known(disks), methods=["GET"]),
             Route("/disks", known(partial(self._change_all, "create")), methods=["POST"]),
             Route("/disks/{vdi:int}", known(disk), methods=["GET"]),
             Route("/disks/{vdi:int}", known(self._change_disk), methods=["POST"]),
@@ -130,6 +132,7 @@ class Web:
             Route("/uploads/{number:int}", known(self._transfers.feed), methods=["PUT"]),
             Route("/works", known(self._stop_job), methods=["POST"]),
             Route("/jobs/dismiss", known(self._dismiss_job), methods=["POST"]),
+            Route("/backups", known(backups), methods=["GET"]),
             Route("/hosts", known(news(self._hosts, see.state, see.hosts)), methods=["GET"]),
             Route("/hosts/{host}", known(host), methods=["GET"]),
             Route("/hosts/{host}", known(self._change_host), methods=["POST"]),
@@ -320,6 +323,7 @@ class Web:
             listing=pages.listing(disks, folder, search, page) if disks else None,
             loads=pages.loads(self._outlook.traffic.peek()),
             snapshots=pages.snapshot_counts(disks) if disks else {},
+            backups=await self._outlook.last_backups.get() or {},
             **more,
         )
 
@@ -327,6 +331,7 @@ class Web:
         vdi: int = request.path_params["vdi"]
         disks = await self._outlook.disks.get()
         disk = next((one for one in disks.vdis if one["id"] == vdi), None) if disks else None
+        backups = await self._outlook.last_backups.get() or {}
         return await self._page(
             request,
             "disk.html",
@@ -336,6 +341,7 @@ class Web:
             disk=disk,
             is_known=disks is not None,
             now=time.time(),
+            backups=backups.get(vdi, ()),
             snapshots=pages.snapshots_of(disks, vdi) if disks else (),
             family=pages.family(disks, vdi) if disks and disk else (),
             load=pages.loads(self._outlook.traffic.peek()).get(vdi),
@@ -359,6 +365,15 @@ class Web:
         shown = {"what": query["what"], "disk": disk, "snapshot": snapshot}
         views = (self._outlook.disks,)
         return await self._page(request, "confirm.html", login, 200, views=views, **shown)
+
+    async def _backups(self, request: Request, login: Login) -> Response:
+        see = self._outlook
+        backups, disks = await see.backups.get(), await see.disks.get()
+        last = await see.last_backups.get() or {}
+        uses = pages.target_uses(backups.targets, disks, last) if backups and disks else ()
+        return await self._page(
+            request, "backups.html", login, views=(see.backups,), backups=backups, targets=uses
+        )
 
     async def _hosts(self, request: Request, login: Login) -> Response:
         state, hosts = await self._outlook.state.get(), await self._outlook.hosts.get()
@@ -485,7 +500,7 @@ def _sentence(text: str) -> str:
 def _page_before(request: Request) -> str:
     """Return the console's page that sent a form; the overview if that is unknown."""
     found = re.fullmatch(
-        r"https?://[^/]+((?:/(?:disks|hosts|trash)[^?]*|/)(?:\?.*)?)",
+        r"https?://[^/]+((?:/(?:disks|backups|hosts|trash)[^?]*|/)(?:\?.*)?)",
         request.headers.get("referer", ""),
     )
     return found[1] if found else "/"
