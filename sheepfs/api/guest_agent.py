@@ -173,6 +173,23 @@ async def frozen(path: str) -> AsyncIterator[Frozen]:
         state.thawed_early = bool(state.file_systems) and not thawed
 
 
+async def ping(path: str) -> None:
+    """Raise GuestAgentError unless the agent answers."""
+    async with _connect(path):
+        pass
+
+
+async def thaw(path: str) -> None:
+    """Thaw a guest that another process has frozen, if its QEMU still runs (GuestAgentError)."""
+    try:
+        await (await trio.open_unix_socket(path)).aclose()
+    except (FileNotFoundError, ConnectionRefusedError):
+        return
+    except OSError:
+        pass  # The thaw reports it.
+    await _thaw_shielded(path, None)
+
+
 async def _thaw_shielded(path: str, because: BaseException | None) -> int:
     """Thaw in a shielded task: Ctrl-C is then raised only in the main task, afterwards."""
     results: list[int | GuestAgentError] = []

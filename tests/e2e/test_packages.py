@@ -106,6 +106,20 @@ def serve_a_claim(host: System) -> None:
     host.type("systemctl stop sheepfs-csi && sheepctl vdi info kubernetes/pvc-1")
 
 
+def run_a_schedule(host: System) -> None:
+    host.type("sheepctl backup target add local /srv/backups --key-file /root/backup.key")
+    host.type("sheepctl schedule add often imported --every 1m --keep-last 1 --backup local")
+    host.type("systemctl start sheepfs-scheduler")
+
+    def last_run() -> dict | None:
+        return json.loads(host.type("sheepctl schedule list --json"))[0]["last_run"]
+
+    wait_for(last_run, WAIT_S, "a run")
+    assert last_run()["outcome"] == "ok", last_run()
+    host.type("systemctl stop sheepfs-scheduler && sheepctl schedule remove often")
+    assert "imported" in host.type("sheepctl backup list local")
+
+
 def renew_a_certificate_that_has_expired(host: System) -> None:
     """`identity renew` makes one that the service renews at once."""
     host.type("sheepctl identity save /root/authority")
@@ -144,6 +158,7 @@ JOBS = {
     "sheepfs-ebs": create_a_volume,
     "sheepfs-console": show_the_disks,
     "sheepfs-csi": serve_a_claim,
+    "sheepfs-scheduler": run_a_schedule,
     "sheepfs-upkeep": renew_a_certificate_that_has_expired,
     "sheepfs-linger": wait_at_shutdown,
 }

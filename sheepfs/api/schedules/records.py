@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass, field, fields
 from fnmatch import fnmatchcase
 
@@ -13,6 +14,8 @@ from sheepfs.core.record_format import Record
 
 FIRST_RETRY_S = 60
 LAST_RETRY_S = 3600
+_INCOMING = re.compile(r"incoming-(update-\d+\.raw|[0-9a-f]{8}(-.+|\.raw))")
+"""What imports and restores are still filling. A snapshot would keep it, half filled."""
 
 
 class ScheduleKeys:
@@ -59,6 +62,8 @@ class ScheduleRecord(Record):
 
     def matches(self, disk: str) -> bool:
         """Return whether it covers a disk; `.raw` is optional, and `*` also matches `/`."""
+        if _INCOMING.fullmatch(disk.rpartition("/")[2]):
+            return False
         names = (disk, disk.removesuffix(".raw"))
         return any(fnmatchcase(name, each) for each in self.patterns.split("\n") for name in names)
 

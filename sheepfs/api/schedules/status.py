@@ -165,10 +165,10 @@ def problems_of(status: Status, now: float) -> Iterator[Problem]:
         return
     if run.errors:
         remedy = f"it is retried; once the cause is fixed, sheepctl schedule run {name}"
-        if run.has_conflict:
+        if run.has_conflict and schedule.standby:
             remedy = (
-                "keep this site's changes with sheepctl vdi rename, or drop them with"
-                f" sheepctl vdi rollback; then sheepctl schedule run {name}"
+                f"take the other site's version: sheepctl backup restore {schedule.standby} VDI"
+                " --overwrite; a snapshot keeps this site's"
             )
         text = f"schedule {name} failed: {summary(run.errors)}"
         yield Problem(f"schedule:{name}:failed", text, remedy)

@@ -22,8 +22,9 @@ USERS = (
     "sheepfs-csi.service",
     "sheepfs-ebs.service",
     "sheepfs-mount@*.service",
+    "sheepfs-scheduler.service",
 )
-"""Services that use disks."""
+"""Services that use the cluster."""
 KEEPERS = ("sheepfs-storaged@*.service", "sheepfs-upkeep.timer", "sheepfs-linger.service")
 """Services that others need."""
 ENABLED = Path("/etc/systemd/system")

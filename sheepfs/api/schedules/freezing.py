@@ -1,0 +1,176 @@
+"""Snapshots of one virtual machine at a time, taken by the service on the machine's host.
+
+Always holds:
+- The process that freezes a guest also takes the snapshots and thaws it, so a runner that dies on
+  another host leaves nothing frozen.
+- A guest is recorded in etcd before it is frozen. If the service dies, or the thaw fails, the next
+  service on that host thaws it, and `status.problems` reports it until then.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import secrets
+import socket
+from collections import defaultdict
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import partial
+
+import trio
+
+from sheepfs.api import vdis
+from sheepfs.api.attributes import edit_attributes
+from sheepfs.api.client import Client
+from sheepfs.api.records import VdiInfo
+from sheepfs.api.schedules import status
+from sheepfs.api.schedules.guests import Guest, Hypervisor
+from sheepfs.api.schedules.leases import LEASE_S
+from sheepfs.api.schedules.outcome import Outcome, reason
+from sheepfs.api.schedules.records import FrozenRecord, ScheduleKeys
+from sheepfs.api.schedules.taking import FLAW, Taker, split
+from sheepfs.cluster.holder_requests import OnProgress, ask, ignore_progress
+from sheepfs.core.errors import RetryableError, SheepError, UnreachableError, UsageError
+from sheepfs.core.kv import Delete, Put, Transaction
+from sheepfs.core.records import RequestRecord
+
+log = logging.getLogger(__name__)
+
+MAX_FROZEN_S = 60.0
+WAIT_POLL_S = 0.5
+SNAPSHOT, FREEZE = "snapshot", "freeze and snapshot"
+
+
+async def ask_host(
+    taker: Taker, host: str, disks: Sequence[VdiInfo], lease: int, *, freeze: bool
+) -> None:
+    """Have a host's service snapshot those of `disks` that belong to a guest that it knows.
+
+    Raises:
+        SheepError: it has no service, or cannot list its guests.
+    """
+    client = taker.client
+    keys, store = ScheduleKeys(client.session.keys), client.session.store
+
+    async def is_gone(service: str) -> bool:
+        return await store.get(keys.services + service) is None
+
+    ids = json.dumps([disk.id for disk in disks])
+    arguments = {"schedule": taker.name, "tag": taker.tag, "disks": ids}
+    request = RequestRecord(FREEZE if freeze else SNAPSHOT, arguments)
+    # After a crash, the host is also listed under its dead service, until that lease ends.
+    for service, there in (await status.services(client)).items():
+        if there == host:
+            requests = f"{keys.requests}{service}/"
+            try:
+                await ask(
+                    store, requests, request, lease, ignore_progress, partial(is_gone, service)
+                )
+                return
+            except RetryableError:
+                if not await is_gone(service):
+                    raise
+    raise UnreachableError(f"sheepfs-scheduler does not run on {host}")
+
+
+class Freezer:
+    """Serves `ask_host` for the service with the id `service`."""
+
+    def __init__(self, client: Client, service: str, hypervisor: Hypervisor) -> None:
+        self._client = client
+        self._service = service
+        self._hypervisor = hypervisor
+        self._host = socket.gethostname()
+        self._frozen = ScheduleKeys(client.session.keys).frozen
+        self._turns: defaultdict[Guest, trio.Lock] = defaultdict(trio.Lock)
+        """Two schedules may be due at once, and one's thaw would end the other's freeze."""
+
+    async def serve(self, of: str, request: RequestRecord, _: OnProgress) -> bool:
+        """See `holder_requests.Handler`. The requester snapshots the disks that this leaves."""
+        if of != self._service:
+            return False
+        if request.what not in (SNAPSHOT, FREEZE):
+            raise UsageError(f"the scheduler of {self._host} is too old to do {request.what!r}")
+        wanted = set(json.loads(request.arguments["disks"]))
+        async with self._client.connected() as client:
+            taker = Taker(client, request.arguments["schedule"], request.arguments["tag"])
+            disks = [disk for disk in await vdis.list_all(client) if disk.id in wanted]
+            for guest, its in self._hypervisor.with_sockets(disks).items():
+                await self._take(taker, guest, its, freeze=request.what == FREEZE)
+                disks = [disk for disk in disks if disk not in its]
+            if disks:
+                for guest, its in (await self._hypervisor.in_libvirt(disks)).items():
+                    await self._take(taker, guest, its, freeze=request.what == FREEZE)
+        return True
+
+    async def _take(self, taker: Taker, guest: Guest, disks: list[VdiInfo], freeze: bool) -> None:
+        flaw = ""
+        if freeze:
+            try:
+                await self._wait_for_thaw(guest)
+                async with self._turns[guest]:
+                    await self._take_frozen(taker, guest, disks)
+                return
+            except SheepError as error:
+                flaw = f"{guest.name} was not frozen: {reason(error)}"
+                log.warning("schedule %s: %s", taker.name, flaw)
+            # It may be only the thaw that has failed.
+            taken = await taker.taken()
+            disks = [disk for disk in disks if disk.id not in taken]
+        for group in split(disks):
+            await taker.somehow(group, flaw, Outcome())
+
+    async def _wait_for_thaw(self, guest: Guest) -> None:
+        """Wait while a guest is frozen by a service that died, until `thaw_leftovers` may act."""
+        with trio.move_on_after(2 * LEASE_S):
+            while any(  # noqa: ASYNC110
+                (each.host, each.name, each.error) == (self._host, guest.name, "")
+                and each.service != self._service
+                for each in (await self._records()).values()
+            ):
+                await trio.sleep(WAIT_POLL_S)
+
+    async def _records(self) -> dict[str, FrozenRecord]:
+        return await status.read_named(self._client, self._frozen, FrozenRecord)
+
+    async def _take_frozen(self, taker: Taker, guest: Guest, disks: list[VdiInfo]) -> None:
+        key = self._frozen + secrets.token_hex(8)
+        record = FrozenRecord(self._host, self._service, guest.name, guest.uuid, guest.socket)
+        await self._hypervisor.ping(guest)
+        await self._write(Put(key, record.encode()))
+        # After any error the record stays: only a thaw that succeeds shows that all is well.
+        async with self._hypervisor.frozen(guest) as state:
+            with trio.move_on_after(MAX_FROZEN_S) as limit:
+                for group in split(disks):
+                    await taker.together(group)
+        await self._write(Delete(key))
+        if limit.cancelled_caught:
+            raise UnreachableError(f"its snapshots took more than {MAX_FROZEN_S:g} s")
+        if state.thawed_early:
+            taken, flaw = await taker.taken(), {FLAW: f"{guest.name} thawed too early"}
+            ids = [taken[disk.id].id for disk in disks if disk.id in taken]
+            await edit_attributes(self._client, ids, lambda old: old | flaw)
+
+    async def thaw_leftovers(self) -> None:
+        """Thaw this host's guests that are recorded as frozen, and that nobody attends to."""
+        for ident, record in (await self._records()).items():
+            guest = Guest(record.name, record.uuid, record.socket)
+            if record.host != self._host or self._turns[guest].locked():
+                continue
+            is_ours = record.service == self._service
+            if not is_ours and record.service in await status.services(self._client):
+                continue
+            key = self._frozen + ident
+            async with self._turns[guest]:
+                try:
+                    await self._hypervisor.thaw(guest)
+                except SheepError as error:
+                    if not record.error:
+                        log.error("%s may still be frozen: %s", guest.name, error)
+                        await self._write(Put(key, replace(record, error=reason(error)).encode()))
+                else:
+                    await self._write(Delete(key))
+
+    async def _write(self, change: Put | Delete) -> None:
+        await self._client.session.store.commit(Transaction([], [change]))

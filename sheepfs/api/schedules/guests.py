@@ -1,0 +1,148 @@
+"""The virtual machines of this host: which disks each has, and freezing its file systems."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from xml.etree import ElementTree
+
+import trio
+
+from sheepfs.api import guest_agent
+from sheepfs.api.guest_agent import Frozen, GuestAgentError
+from sheepfs.api.records import VdiInfo
+
+LIBVIRT = "qemu:///system"
+AGENTS = "/run/sheepfs/qga"
+ANSWER_S = 30.0
+_END = "</domain>"
+
+
+@dataclass(frozen=True, slots=True)
+class Guest:
+    """A libvirt domain, which has a UUID, or a QEMU whose agent has a socket."""
+
+    name: str
+    uuid: str = ""
+    socket: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Hypervisor:
+    """Where this host's guests are found.
+
+    Attributes:
+        agents: a directory with a socket `NAME.qga` for each guest that libvirt does not run.
+    """
+
+    libvirt: str = LIBVIRT
+    agents: str = AGENTS
+
+    def with_sockets(self, disks: Sequence[VdiInfo]) -> dict[Guest, list[VdiInfo]]:
+        """Group disks by agent socket: `vm1.qga` has `vm1.raw`, `vm1-*` and `vm1/*`."""
+        sockets = sorted(Path(self.agents).glob("*.qga"), key=lambda path: -len(path.name))
+        found: dict[Guest, list[VdiInfo]] = {}
+        for disk in disks:
+            parts = disk.name.removesuffix(".raw").split("/")
+            for path in sockets:
+                if path.stem in parts or parts[-1].startswith(f"{path.stem}-"):
+                    found.setdefault(Guest(path.stem, socket=str(path)), []).append(disk)
+                    break
+        return found
+
+    async def in_libvirt(self, disks: Sequence[VdiInfo]) -> dict[Guest, list[VdiInfo]]:
+        """Group disks by the running domain that has them. Raises GuestAgentError."""
+        uuids = (await self._virsh("list --uuid")).split()
+        # One process for all, as virsh is slow to start. `echo` succeeds even if a domain is gone.
+        said = await self._virsh("; ".join([*(f"dumpxml {uuid}" for uuid in uuids), "echo"]))
+        try:
+            domains = [ElementTree.fromstring(text + _END) for text in said.split(_END)[:-1]]
+        except ElementTree.ParseError as error:
+            raise GuestAgentError(f"libvirt describes a domain in invalid XML: {error}") from error
+        # In a thread that can be abandoned: any of these files may be on a mount that hangs.
+        with trio.move_on_after(ANSWER_S):
+            return await trio.to_thread.run_sync(_match, domains, disks, abandon_on_cancel=True)
+        raise GuestAgentError("the files of libvirt's domains do not answer")
+
+    async def ping(self, guest: Guest) -> None:
+        """Refuse a guest whose agent does not answer: no thaw could be confirmed either."""
+        if guest.socket:
+            await guest_agent.ping(guest.socket)
+        else:
+            await self._virsh(f"domtime {guest.uuid}")
+
+    @asynccontextmanager
+    async def frozen(self, guest: Guest) -> AsyncIterator[Frozen]:
+        """Keep a guest frozen for the block, as `guest_agent.frozen` does."""
+        if guest.socket:
+            async with guest_agent.frozen(guest.socket) as state:
+                yield state
+            return
+        try:
+            # Not interrupted: a thaw must not overtake the freeze.
+            with trio.CancelScope(shield=True):
+                await self._virsh(f"domfsfreeze {guest.uuid}")
+            yield Frozen(0)
+        except BaseException as error:
+            try:
+                await self.thaw(guest)
+            except GuestAgentError as failure:
+                error.add_note(f"it was not thawed: {failure}")
+            raise
+        await self.thaw(guest)
+
+    async def thaw(self, guest: Guest) -> None:
+        """Thaw a guest; one that is not frozen, or has ended, is left as it is.
+
+        Raises:
+            GuestAgentError: it may still be frozen.
+        """
+        if guest.socket:
+            await guest_agent.thaw(guest.socket)
+            return
+        with trio.CancelScope(shield=True):
+            try:
+                await self._virsh(f"domfsthaw {guest.uuid}")
+            except GuestAgentError:
+                if guest.uuid in await self._virsh("list --uuid"):
+                    raise
+
+    async def _virsh(self, commands: str) -> str:
+        argv = ["virsh", "--quiet", "--connect", self.libvirt, commands]
+        try:
+            with trio.fail_after(ANSWER_S):
+                done = await trio.run_process(
+                    argv, capture_stdout=True, capture_stderr=True, check=False,
+                    env={**os.environ, "LC_ALL": "C"},
+                )  # fmt: skip
+        except trio.TooSlowError as error:
+            raise GuestAgentError(f"libvirt does not answer within {ANSWER_S:g} s") from error
+        except OSError as error:
+            raise GuestAgentError(f"virsh cannot be run: {error.strerror}") from error
+        if done.returncode:
+            said = done.stderr.decode(errors="replace").replace("error: ", "")
+            raise GuestAgentError(f"libvirt: {' '.join(said.split())}")
+        return done.stdout.decode(errors="replace")
+
+
+def _match(
+    domains: Sequence[ElementTree.Element], disks: Sequence[VdiInfo]
+) -> dict[Guest, list[VdiInfo]]:
+    """Compare inodes, not paths: a domain may name a disk by a link, or by its former name."""
+    by_inode = {}
+    for disk in disks:
+        mountpoint = (disk.held_by or "").split(":", 2)[-1]
+        with suppress(OSError):
+            by_inode[os.stat(mountpoint).st_dev, disk.id] = disk
+    found: dict[Guest, list[VdiInfo]] = {}
+    for domain in domains:
+        guest = Guest(domain.findtext("name", ""), domain.findtext("uuid", ""))
+        for source in domain.iterfind("devices/disk/source"):
+            with suppress(OSError, KeyError):
+                file = os.stat(source.get("file", ""))
+                disk = by_inode.pop((file.st_dev, file.st_ino))
+                found.setdefault(guest, []).append(disk)
+    return found

@@ -1,0 +1,259 @@
+"""Add, pause, resume and remove schedules, and promote a standby.
+
+An operation on a schedule that does not exist raises VdiNotFoundError.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import time
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass, replace
+
+import trio
+
+from sheepfs.api import snapshots, vdis
+from sheepfs.api.backups import restoring, targets
+from sheepfs.api.backups.retention import Keep
+from sheepfs.api.client import Client
+from sheepfs.api.feedback import note
+from sheepfs.api.schedules import leases, offsite, status
+from sheepfs.api.schedules.calendar import DAYS, parse_days, parse_times, parse_zone
+from sheepfs.api.schedules.outcome import Outcome
+from sheepfs.api.schedules.records import RunRecord, ScheduleKeys, ScheduleRecord
+from sheepfs.api.schedules.running import opened
+from sheepfs.api.schedules.status import Status
+from sheepfs.core.errors import UsageError, VdiExistsError
+from sheepfs.core.quoting import excerpt
+from sheepfs.metadata.transactions import Draft
+
+MAX_LAG_S = 26 * 3600
+"""The default suits a site that backs up once a day."""
+MIN_EVERY_S, MAX_EVERY_S = 60, 366 * 86400
+WAIT_POLL_S = 0.5
+
+
+def host_zone() -> str:
+    """Return the name of this host's time zone; UTC if it has none."""
+    linked = os.path.realpath("/etc/localtime").partition("zoneinfo/")[2]
+    name = os.environ.get("TZ", "").lstrip(":") or linked or "UTC"
+    try:
+        parse_zone(name)
+    except UsageError:
+        return "UTC"
+    return "UTC" if name == "Etc/UTC" else name
+
+
+def define(
+    patterns: Sequence[str],
+    *,
+    every_s: float | None = None,
+    at: str = "",
+    days: str = "",
+    time_zone: str | None = None,
+    freeze: bool = False,
+    keep: Keep | None = None,
+    backup: str = "",
+    standby: str = "",
+    max_lag_s: float | None = None,
+) -> ScheduleRecord:
+    """Check what a schedule is to do; the arguments are the options of `sheepctl schedule add`.
+
+    Raises: UsageError.
+    """
+    if isinstance(patterns, str) or not patterns:
+        raise UsageError("give a list of patterns, like 'images/*'")
+    for pattern in patterns:
+        if not pattern or not pattern.isprintable() or "@" in pattern or pattern.startswith("/"):
+            raise UsageError(f"pattern {excerpt(pattern)}: write disk names like vm1 or 'images/*'")
+    if every_s is not None and not MIN_EVERY_S <= every_s <= MAX_EVERY_S:
+        raise UsageError("--every: use a time from 1m to 366d")
+    if days and not at:
+        raise UsageError("--on needs a time of day: add --at 02:00")
+    if standby and (backup or freeze or keep):
+        raise UsageError("a standby only applies backups: leave out --backup, --freeze and --keep")
+    if max_lag_s is not None and not (standby and max_lag_s >= 1):
+        raise UsageError("--max-lag needs --standby, and a time like 1h")
+    record = ScheduleRecord(
+        "\n".join(each + "*" if each.endswith("/") else each for each in patterns),
+        every_s=round(every_s or 0),
+        at=",".join(each.strftime("%H:%M") for each in parse_times(at)),
+        days=",".join(DAYS[day][:3] for day in parse_days(days)),
+        zone=host_zone() if time_zone is None else time_zone,
+        freeze=freeze,
+        keep={rule: str(count) for rule, count in asdict(keep or Keep()).items() if count},
+        backup=backup,
+        standby=standby,
+        max_lag_s=round(max_lag_s or MAX_LAG_S) if standby else 0,
+    )
+    record.calendar()
+    return record
+
+
+async def add(
+    client: Client, name: str, schedule: ScheduleRecord, *, replace_ok: bool = False
+) -> Status:
+    """Add a schedule from `define`. It first runs at its next slot.
+
+    Args:
+        replace_ok: change the schedule of that name; it keeps its snapshots and its history.
+
+    Raises:
+        VdiExistsError: the name is taken.
+        VdiNotFoundError: there is no such target.
+    """
+    if not re.fullmatch(r"[A-Za-z0-9][\w.-]{0,39}", name, re.ASCII):
+        raise UsageError(
+            f"schedule name {excerpt(name)}: use 1 to 40 letters, digits, '-', '_' or '.',"
+            " with a letter or digit in front"
+        )
+    if target := schedule.backup or schedule.standby:
+        await targets.get(client, target)
+    keys = ScheduleKeys(client.session.keys)
+
+    async def decide(draft: Draft) -> Status:
+        old = await draft.get(keys.schedules + name, ScheduleRecord)
+        if old and not replace_ok:
+            raise VdiExistsError(f"there is a schedule {name} already: --replace changes it")
+        if old and bool(old.standby) != bool(schedule.standby):
+            raise UsageError(f"{name} cannot change to or from a standby: remove it first")
+        if await draft.read(keys.claims + name):
+            raise leases.ClaimedError(f"{name} is running: try again when it has ended")
+        new = replace(schedule, paused=old.paused, promoted=old.promoted) if old else schedule
+        run = await draft.get(keys.runs + name, RunRecord) or RunRecord()
+        run = replace(run, slot=new.calendar().latest(time.time()))
+        draft.put(keys.schedules + name, new)
+        draft.put(keys.runs + name, run)
+        return Status(name, new, run)
+
+    added = await client.catalog.records.commit(decide)
+    await _advise(client, schedule)
+    return added
+
+
+async def _advise(client: Client, schedule: ScheduleRecord) -> None:
+    disks = [disk.name for disk in await vdis.list_all(client) if schedule.matches(disk.name)]
+    if not schedule.standby:
+        for pattern in schedule.patterns.split("\n"):
+            if not any(map(replace(schedule, patterns=pattern).matches, disks)):
+                note(f"no disk matches {pattern!r} yet")
+        if not schedule.keep:
+            note("it keeps all its snapshots and backups: --keep-daily and the like limit them")
+    for other in await status.list_all(client):
+        is_opposite = bool(other.schedule.standby) != bool(schedule.standby)
+        if is_opposite and not other.schedule.paused and any(map(other.schedule.matches, disks)):
+            note(f"{other.name} covers some of these disks: back up no disk that a standby updates")
+    if not await status.services(client):
+        note(f"no host runs the schedules yet; on each host: {status.START_SERVICE}")
+
+
+async def get(client: Client, name: str) -> Status:
+    """Return a schedule."""
+    for each in await status.list_all(client):
+        if each.name == name:
+            return each
+    raise leases.no_schedule(name)
+
+
+async def remove(client: Client, name: str) -> None:
+    """Remove a schedule, and stop its run. Its snapshots and backups stay."""
+    keys = ScheduleKeys(client.session.keys)
+
+    async def decide(draft: Draft) -> int:
+        found = await draft.read(keys.schedules + name)
+        if found is None:
+            raise leases.no_schedule(name)
+        claim = await draft.read(keys.claims + name)
+        run = await draft.get(keys.runs + name, RunRecord)
+        if run and run.is_open and ScheduleRecord.decode(found.value).standby:
+            raise leases.ClaimedError(
+                f"{name} has not finished its run: first sheepctl schedule promote {name}"
+            )
+        for prefix in (keys.schedules, keys.runs, keys.claims):
+            draft.delete(prefix + name)
+        return claim.lease if claim else 0
+
+    if lease := await client.catalog.records.commit(decide):
+        await client.session.store.revoke(lease)
+
+
+async def pause(client: Client, name: str) -> Status:
+    """Start no more runs; one that has started goes on."""
+    return await _change(client, name, paused=True)
+
+
+async def resume(client: Client, name: str) -> Status:
+    """Undo `pause` or `promote`. What was missed is made up by one run, at once."""
+    return await _change(client, name, paused=False, promoted=False)
+
+
+async def _change(client: Client, name: str, **changes: bool) -> Status:
+    key = ScheduleKeys(client.session.keys).schedules + name
+
+    async def decide(draft: Draft) -> None:
+        old = await draft.get(key, ScheduleRecord)
+        if old is None:
+            raise leases.no_schedule(name)
+        draft.put(key, replace(old, **changes))  # type: ignore[arg-type]
+
+    await client.catalog.records.commit(decide)
+    return await get(client, name)
+
+
+@dataclass(frozen=True, slots=True)
+class Promoted:
+    """The outcome of a promotion."""
+
+    disks: dict[str, str | None]
+    """Those that are ready, with the tag of the last backup that was applied, if any."""
+    behind: dict[str, str]
+    """Why a disk lacks its newest backup."""
+    errors: dict[str, str]
+    """Why an update of a disk that was cut short could not be cleared up."""
+    target_error: str
+    """Why nothing newer could be applied; empty if the target has answered."""
+
+
+async def promote(client: Client, name: str) -> Promoted:
+    """Stop a standby for good, with every disk at a whole backup. It can be repeated.
+
+    Waits for a running update, then applies what is newer, if the target answers.
+    """
+    if not (await get(client, name)).schedule.standby:
+        raise UsageError(f"{name} is no standby: it was added without --standby")
+    await pause(client, name)
+    async with leases.leased(client.session.store) as lease:
+        held = await _claim_when_free(client, name, lease)
+        schedule, outcome = held.schedule, Outcome()
+        async with client.connected() as connected:
+            # Once promoted, its guests may be running: nothing more is applied.
+            if not schedule.promoted:
+                await offsite.apply(connected, schedule, outcome, offsite.LIST_S)
+            behind, outcome.errors = outcome.errors, {}
+            disks = await offsite.settle(connected, schedule, outcome)
+        await _change(client, name, paused=True, promoted=True)
+        await leases.release(client, held, outcome.ending(held.run, time.time()))
+    target_error = behind.pop(offsite.target_step(schedule.standby), "")
+    tags = {
+        each.vdi_name: each.tag
+        for each in sorted(await snapshots.list_all(client), key=lambda each: each.id)
+        if restoring.UPDATED in each.record.attributes
+    }
+    ready = {disk: tags.get(disk) for disk in disks if disk not in outcome.errors}
+    return Promoted(ready, behind, outcome.errors, target_error)
+
+
+async def _claim_when_free(client: Client, name: str, lease: int) -> leases.Claim:
+    is_told = False
+    while True:
+        try:
+            held = await leases.claim(client, name, lease, lambda _, run: opened(run))
+        except leases.ClaimedError as error:
+            if not is_told:
+                note(f"{error}: waiting for it")
+            is_told = True
+            await trio.sleep(WAIT_POLL_S)
+        else:
+            assert held is not None
+            return held

@@ -1,0 +1,148 @@
+"""The scheduler service. Any number of hosts run it; claims in etcd give each run to one.
+
+Always holds:
+- Each schedule runs in a task of its own, so a long backup delays no other schedule.
+- It outlasts an outage of etcd: its runs stop with their leases, and are finished afterwards.
+"""
+
+from __future__ import annotations
+
+import logging
+import secrets
+import socket
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+
+import trio
+
+from sheepfs.api.client import Client
+from sheepfs.api.schedules import leases, planning, running, status
+from sheepfs.api.schedules.freezing import Freezer
+from sheepfs.api.schedules.guests import Hypervisor
+from sheepfs.api.schedules.records import HostRecord, RunRecord, ScheduleKeys
+from sheepfs.api.schedules.status import Status
+from sheepfs.cluster.holder_requests import RequestServer
+from sheepfs.core.errors import SheepError, UsageError
+from sheepfs.core.kv import Put, Transaction
+from sheepfs.monitoring.exposition import family, labels
+from sheepfs.monitoring.logs import Complaint
+from sheepfs.tasks import plain_errors, sleep_about
+
+log = logging.getLogger(__name__)
+
+POLL_S = 2.0
+
+
+class Scheduler:
+    """Runs what is due, and snapshots this host's guests for any runner."""
+
+    def __init__(self, client: Client, hypervisor: Hypervisor) -> None:
+        self._client = client
+        self._keys = ScheduleKeys(client.session.keys)
+        self._id = secrets.token_hex(8)
+        self._freezer = Freezer(client, self._id, hypervisor)
+        self._statuses: list[Status] = []
+        self._busy: set[str] = set()
+        self._seen: dict[str, float] = {}
+        """See `planning.is_due`."""
+        self._complaints: dict[str, Complaint] = {}
+
+    async def run(self) -> None:
+        """Serve until cancelled."""
+        store = self._client.session.store
+        with plain_errors():
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._announce)
+                nursery.start_soon(self._thaw)
+                requests = RequestServer(store, self._keys.requests, self._freezer.serve)
+                nursery.start_soon(requests.run)
+                while True:
+                    try:
+                        self._statuses = await status.list_all(self._client)
+                    except SheepError as error:
+                        self._complain("cannot read the schedules", error)
+                    else:
+                        for each in filter(self._has_work, self._statuses):
+                            self._busy.add(each.name)
+                            nursery.start_soon(self._attempt, each.name)
+                    await sleep_about(POLL_S)
+
+    async def _announce(self) -> None:
+        store, record = self._client.session.store, HostRecord(socket.gethostname())
+        while True:
+            try:
+                async with leases.leased(store) as lease:
+                    put = Put(self._keys.services + self._id, record.encode(), lease)
+                    await store.commit(Transaction([], [put]))
+                    await trio.sleep_forever()
+            except SheepError as error:
+                self._complain("cannot announce this service", error)
+            await sleep_about(POLL_S)
+
+    async def _thaw(self) -> None:
+        while True:
+            with suppress(SheepError):  # `run` reports that etcd is away.
+                await self._freezer.thaw_leftovers()
+            await sleep_about(POLL_S)
+
+    def _has_work(self, each: Status) -> bool:
+        name, schedule, run, now = each.name, each.schedule, each.run, time.time()
+        try:
+            if schedule.calendar().latest(now) == run.slot:
+                self._seen[name] = run.slot
+        except UsageError as error:
+            self._complain(f"schedule {name}", error)
+            return False
+        if schedule.paused or each.running_on or name in self._busy:
+            return False
+        is_due = planning.is_due(schedule, run, now, self._seen.get(name))
+        return is_due or planning.is_unfinished(run, now)
+
+    async def _attempt(self, name: str) -> None:
+        try:
+            if ended := await running.run_if_due(self._client, name, self._seen.get(name)):
+                self._seen[name] = ended.slot
+                _report(name, ended)
+        except leases.ClaimedError:
+            pass  # Another host was faster.
+        except SheepError as error:
+            self._complain(f"schedule {name}", error)
+        finally:
+            self._busy.discard(name)
+
+    def _complain(self, what: str, error: SheepError) -> None:
+        if self._complaints.setdefault(what, Complaint()).due():
+            log.warning("%s: %s", what, error)
+
+    def metrics(self) -> Iterator[str]:
+        """Yield the metrics of all schedules, whichever host has run them."""
+        now = time.time()
+        rows = [(labels(schedule=each.name), each) for each in self._statuses]
+        yield from family(
+            "sheepfs_schedule_last_success_timestamp_seconds", "gauge",
+            "When a run last succeeded; 0: never.",
+            [(label, each.run.succeeded) for label, each in rows],
+        )  # fmt: skip
+        yield from family(
+            "sheepfs_schedule_failures", "gauge", "Failed attempts since the last success.",
+            [(label, each.run.failures) for label, each in rows],
+        )  # fmt: skip
+        yield from family(
+            "sheepfs_schedule_paused", "gauge", "1 if it is paused or promoted.",
+            [(label, int(each.schedule.paused)) for label, each in rows],
+        )  # fmt: skip
+        yield from family(
+            "sheepfs_schedule_lag_seconds", "gauge", "Age of the newest backup on a standby.",
+            [(label, lag_s) for label, each in rows if (lag_s := each.lag_s(now)) is not None],
+        )  # fmt: skip
+
+
+def _report(name: str, run: RunRecord) -> None:
+    for what, why in run.warnings.items():
+        log.warning("schedule %s: %s: %s", name, what, why)
+    for what, why in run.errors.items():
+        log.error("schedule %s: %s: %s", name, what, why)
+    verdict = "has failed" if run.errors else "is done"
+    more = run.note and f"; {run.note}"
+    log.info("schedule %s: run %s %s: %d disks%s", name, run.tag, verdict, run.disks, more)

@@ -1,0 +1,122 @@
+"""Taking a run's snapshots, and deleting those that retention no longer keeps.
+
+Always holds:
+- A snapshot belongs to a schedule only while `MADE_BY` has that schedule's name and the snapshot's
+  own tag. So one that was renamed, or made by hand under a similar tag, is never deleted.
+- A snapshot that is less consistent than asked for says why, in `FLAW`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from itertools import takewhile
+
+from sheepfs.api import snapshots
+from sheepfs.api.backups.retention import surplus
+from sheepfs.api.client import Client
+from sheepfs.api.records import SnapshotInfo, VdiInfo
+from sheepfs.api.schedules.outcome import Outcome, reason
+from sheepfs.api.schedules.records import ScheduleRecord
+from sheepfs.cluster.birth import Birth
+from sheepfs.cluster.group_snapshots import Wanted
+from sheepfs.core.errors import SheepError, SnapshotProtectedError
+
+MADE_BY = "sheepfs.schedule"
+FLAW = "sheepfs.schedule-flaw"
+BACKED_UP = "sheepfs.schedule-backup"
+MAX_GROUP = 32
+"""The disks of a group wait for each other, and one transaction publishes them."""
+
+
+@dataclass(frozen=True, slots=True)
+class Taker:
+    """Takes the snapshots of one run."""
+
+    client: Client
+    name: str
+    tag: str
+
+    async def together(self, disks: Sequence[VdiInfo], flaw: str = "") -> None:
+        """Snapshot disks at one instant, or none of them."""
+        marks = {MADE_BY: f"{self.name}/{self.tag}", **({FLAW: flaw} if flaw else {})}
+        await snapshots.take(
+            self.client,
+            {
+                disk.id: Wanted(self.tag, Birth(attributes={**disk.attributes, **marks}))
+                for disk in disks
+            },
+        )
+
+    async def somehow(self, disks: Sequence[VdiInfo], flaw: str, outcome: Outcome) -> None:
+        """Snapshot disks together; if that fails, one by one, so that one cannot stop the rest."""
+        if len(disks) > 1:
+            try:
+                await self.together(disks, flaw)
+                return
+            except SheepError as error:
+                flaw = f"not at one instant with the other disks of its host: {reason(error)}"
+        for disk in disks:
+            with outcome.step(disk.name):
+                await self.together([disk], flaw)
+
+    async def taken(self) -> dict[int, SnapshotInfo]:
+        """Return the run's snapshots, by the ids of their disks."""
+        made = await made_by(self.client, self.name)
+        return {each.vdi_id: each for each in made if each.tag == self.tag}
+
+
+def split(disks: Sequence[VdiInfo]) -> list[Sequence[VdiInfo]]:
+    """Split disks, ordered by name, into groups that fit: where neighbours' names differ most."""
+    groups, waiting = [], [disks] if disks else []
+    while waiting:
+        group = waiting.pop()
+        if len(group) <= MAX_GROUP:
+            groups.append(group)
+            continue
+        *_, cut = min(
+            (_shared(group[at - 1].name, group[at].name), abs(len(group) // 2 - at), at)
+            for at in range(1, len(group))
+        )
+        waiting += [group[cut:], group[:cut]]
+    return groups
+
+
+def _shared(one: str, other: str) -> int:
+    """Return how many first characters two names share."""
+    return len(list(takewhile(lambda pair: pair[0] == pair[1], zip(one, other, strict=False))))
+
+
+async def made_by(client: Client, name: str) -> list[SnapshotInfo]:
+    """Return a schedule's snapshots, oldest first: by id, which no clock can disturb."""
+    found = await snapshots.list_all(client)
+    ours = [each for each in found if each.record.attributes.get(MADE_BY) == f"{name}/{each.tag}"]
+    return sorted(ours, key=lambda each: each.id)
+
+
+def expired(made: Sequence[SnapshotInfo], schedule: ScheduleRecord) -> list[SnapshotInfo]:
+    """Return which of a schedule's snapshots, oldest first, it no longer keeps."""
+    by_disk: dict[int, list[SnapshotInfo]] = {}
+    for each in made:
+        by_disk.setdefault(each.vdi_id, []).append(each)
+    # The last one that reached each target is the base of the next increment.
+    bases = {
+        (each.vdi_id, target): each.id
+        for each in made
+        if (target := each.record.attributes.get(BACKED_UP))
+    }
+    keep, period, spared = schedule.retention(), schedule.calendar().format, set(bases.values())
+    return [
+        each
+        for of_disk in by_disk.values()
+        for each in surplus(of_disk, keep, lambda one: one.created, period)
+        if each.id not in spared and not each.protected
+    ]
+
+
+async def expire(client: Client, name: str, schedule: ScheduleRecord, outcome: Outcome) -> None:
+    """Put a schedule's surplus snapshots into the trash."""
+    for each in expired(await made_by(client, name), schedule):
+        with outcome.step(each.name), suppress(SnapshotProtectedError):
+            await snapshots.delete(client, each.id, missing_ok=True)
