@@ -17,6 +17,8 @@ def test_a_schedule_is_added_changed_paused_and_removed(sheepctl):
     listed = sheepctl.good("schedule list")
     assert "7 daily" in listed.out
     assert "no host runs the schedules" in listed.err
+    (problem,) = sheepctl.good("schedule list --json").json[0]["problems"]
+    assert problem["key"] == "schedules:no-service"
     assert sheepctl.good("schedule pause nightly --json").json["state"] == "paused"
     sheepctl.good("schedule add nightly * --every 15m --replace")
     (facts,) = sheepctl.good("schedule list --json").json

@@ -6,6 +6,7 @@ import logging
 import signal
 import time
 from argparse import Namespace
+from dataclasses import asdict
 from typing import Any
 
 import trio
@@ -49,8 +50,10 @@ async def schedule_list(arguments: Namespace) -> int:
     now = time.time()
     async with open_client(arguments) as client:
         facts = [each.content(now) for each in await status.list_all(client)]
-        if not arguments.names:
-            problems = await status.problems(client, now)
+        problems = await status.problems(client, now)
+    for each in facts:
+        own = (f"schedule:{each['name']}:", "schedules:")
+        each["problems"] = [asdict(one) for one in problems if one.key.startswith(own)]
     print_list(
         arguments,
         facts,
@@ -64,7 +67,7 @@ async def schedule_list(arguments: Namespace) -> int:
             "-" if each["lag_s"] is None else format_duration(each["lag_s"]),
         ),
     )
-    if not arguments.names:
+    if not (arguments.names or arguments.json):
         for each in facts:
             if each["last_run"] and each["last_run"]["note"]:
                 say(f"{each['name']}: {each['last_run']['note']}")
