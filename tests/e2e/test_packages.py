@@ -120,6 +120,15 @@ def run_a_schedule(host: System) -> None:
     assert "imported" in host.type("sheepctl backup list local")
 
 
+def watch_the_cluster(host: System) -> None:
+    host.type("sheepctl alert add json://127.0.0.1:8799 && systemctl start sheepfs-alerts")
+    listing = "sheepctl alert list --json 2>/dev/null"
+    wait_for(lambda: json.loads(host.type(listing))["services"], WAIT_S, "a sender of alerts")
+    assert host.type("systemctl is-active sheepfs-alerts") == "active\n"
+    assert host.type("systemctl show --property=NRestarts --value sheepfs-alerts") == "0\n"
+    host.type("systemctl stop sheepfs-alerts")
+
+
 def renew_a_certificate_that_has_expired(host: System) -> None:
     """`identity renew` makes one that the service renews at once."""
     host.type("sheepctl identity save /root/authority")
@@ -159,6 +168,7 @@ JOBS = {
     "sheepfs-console": show_the_disks,
     "sheepfs-csi": serve_a_claim,
     "sheepfs-scheduler": run_a_schedule,
+    "sheepfs-alerts": watch_the_cluster,
     "sheepfs-upkeep": renew_a_certificate_that_has_expired,
     "sheepfs-linger": wait_at_shutdown,
 }

@@ -18,6 +18,7 @@ from sheepfs.mount.mountpoint import connections
 from sheepfs.service import SETTINGS_FILE
 
 USERS = (
+    "sheepfs-alerts.service",
     "sheepfs-console.service",
     "sheepfs-csi.service",
     "sheepfs-ebs.service",
