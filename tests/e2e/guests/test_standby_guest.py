@@ -49,7 +49,7 @@ def test_a_guest_comes_back_on_a_standby_at_home_and_on_a_new_cluster(new_cluste
             machine.kill()
             wait_for(lambda: not source.holder("vm1"), WAIT_S, "the release")  # noqa: B023
             tag = ask(source, "schedule pause out")["tag"]
-            ask(source, f"vdi rollback vm1@{tag}")
+            ask(source, f"vdi rollback vm1 {tag}")
             ask(standby, "schedule promote dr")
             boot_at(standby, machine, committed)
         committed = back_up_while_it_commits(home, machine)
