@@ -15,13 +15,18 @@ from sheepctl.quickstart.processes import ManagedProcess, wait_for
 
 SECRET = "hunter2"
 DEADLINE_S = 120
+# For its greeting, smtplib would ask a name server for this host's name.
+SHEEPCTL = (
+    "import socket; socket.getfqdn = lambda *_: 'host.test'\n"
+    "from sheepctl.__main__ import run; run()"
+)
 
 
 @pytest.fixture
 def cluster(tmp_path):
     if not shutil.which("etcd"):
         pytest.skip("etcd is not installed")
-    cluster = QuickCluster(tmp_path / "data", node_count=2, secure=True)
+    cluster = QuickCluster(tmp_path / "data", node_count=1, secure=True)
     try:
         cluster.start()
         yield cluster
@@ -31,16 +36,7 @@ def cluster(tmp_path):
 
 @pytest.fixture
 def services(cluster, tmp_path):
-    serve = [
-        sys.executable,
-        "-m",
-        "sheepctl",
-        *cluster.options,
-        "alert",
-        "serve",
-        "-v",
-        "--delay=1",
-    ]
+    serve = [sys.executable, "-c", SHEEPCTL, *cluster.options, "alert", "serve", "-v", "--delay=1"]
     found = [
         ManagedProcess(
             name, tmp_path, serve, {"STATE_DIRECTORY": str(tmp_path / name), "no_proxy": "*"}
@@ -77,13 +73,12 @@ def test_alerts_outlast_a_daemon_the_sender_and_etcd(cluster, services, tmp_path
         cluster.sheepctl("alert", "add", f"http://{hook.address}/{SECRET}")
         to = "from=a@mail.test&to=b@mail.test"
         cluster.sheepctl("alert", "add", f"mailto://me:{SECRET}@{mail.address}?{to}")
+        hook.status = 503
+        cluster.nodes[1].kill()
         for service in services:
             service.start()
             wait_for((tmp_path / service.name / "default.json").exists, DEADLINE_S, "its start")
-
-        hook.status = 503
-        cluster.nodes[2].kill()
-        expect([mail], "health is", "start node 2 again")
+        expect([mail], "health is", "node 1 at")
         wait_for(lambda: "503" in listed(cluster)["receivers"][1]["error"], DEADLINE_S, "the error")
 
         monitor = tmp_path / "monitor"
@@ -95,7 +90,7 @@ def test_alerts_outlast_a_daemon_the_sender_and_etcd(cluster, services, tmp_path
         # The successor delivers what the sender could not.
         first.kill()
         hook.status = 200
-        expect([hook], "health is", "start node 2 again")
+        expect([hook], "health is", "node 1 at")
 
         # It starts again without etcd, and knows the receivers from its file.
         cluster.etcd.kill()
