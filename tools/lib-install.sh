@@ -223,7 +223,7 @@ fetch_kubernetes() {
 fetch_seaweedfs() {
     local directory=$cache_dir/seaweedfs
     [ ! -e "$directory/complete" ] && has_command micromamba || return 0
-    say "Downloading SeaweedFS for the tests"
+    say "Downloading SeaweedFS"
     rm -rf "$directory"
     if micromamba create -q -y -p "$directory" --override-channels -c conda-forge \
         seaweedfs=4.18 >&2; then

@@ -33,6 +33,11 @@ class Request:
         return self.method == "DELETE" or self.path.endswith("?delete")
 
     @property
+    def keys(self) -> list[str]:
+        """Those that DeleteObjects names, as in its XML."""
+        return re.findall(r"<Key>(.*?)</Key>", self.body.decode())
+
+    @property
     def changes(self) -> bool:
         return self.method == "PUT" or self.deletes
 
@@ -65,8 +70,7 @@ def error(status: int, code: str, message: str = "", more: str = "") -> Reply:
 
 def not_deleted(request: Request, code: str) -> Reply:
     """Return Amazon's refusal of DeleteObjects: status 200, and an error for each object."""
-    keys = re.findall(r"<Key>.*?</Key>", request.body.decode())
-    errors = "".join(f"<Error>{key}<Code>{code}</Code></Error>" for key in keys)
+    errors = "".join(f"<Error><Key>{key}</Key><Code>{code}</Code></Error>" for key in request.keys)
     return Reply(200, f"<DeleteResult>{errors}</DeleteResult>".encode())
 
 
@@ -81,6 +85,7 @@ class S3Proxy(ThreadingHTTPServer):
     Attributes:
         rule: says what happens to each request; None forwards it. It may block, to hold one back.
         seen: the method and the path of each request so far.
+        connections: those that are open, or whose last request is still being carried out.
     """
 
     request_queue_size = 128
@@ -90,6 +95,7 @@ class S3Proxy(ThreadingHTTPServer):
         self.upstream_port, self.tls = upstream_port, tls
         self.rule: Rule = lambda request: None
         self.seen: list[tuple[str, str]] = []
+        self.connections: set[object] = set()
         self.endpoint = f"{'https' if tls else 'http'}://127.0.0.1:{self.server_port}"
 
     def __enter__(self) -> S3Proxy:
@@ -110,12 +116,14 @@ class S3Proxy(ThreadingHTTPServer):
         self.rule = lambda request: next(left, None)
 
     def finish_request(self, request, client_address) -> None:
+        self.connections.add(client_address)
         # Clients are killed, and refuse certificates.
         with suppress(OSError):
             if self.tls:
                 request = self.tls.wrap_socket(request, server_side=True)
             with request:
                 super().finish_request(request, client_address)
+        self.connections.discard(client_address)
 
 
 class _Handler(BaseHTTPRequestHandler):
