@@ -9,13 +9,21 @@ from random import Random
 
 import pytest
 
+from sheepfs.api.backups.directory import DirectoryStore
 from sheepfs.api.backups.s3 import S3Store
 from sheepfs.api.backups.store import MissingError
 
 
-@pytest.fixture(params=["s3"])
+@pytest.fixture(params=["directory", "s3"])
 def open_store(request, tmp_path):
     """Return a function that opens a new target, or with a suffix its neighbour."""
+
+    def open_directory(suffix=""):
+        (path := tmp_path / f"target{suffix}").mkdir(exist_ok=True)
+        return closing(DirectoryStore(str(path)))
+
+    if request.param == "directory":
+        return open_directory
     server = request.getfixturevalue("s3_server")
     url = server.new_url()
     return lambda suffix="": closing(S3Store(url + suffix, server.admin))

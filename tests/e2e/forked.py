@@ -13,36 +13,53 @@ import os
 import subprocess
 import tempfile
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from multiprocessing.connection import wait
+from multiprocessing.process import BaseProcess
 from pathlib import Path
 
 from sheepctl.__main__ import main
 from sheepfs.service import run_program
 
 _loaded = multiprocessing.get_context("forkserver")
-_loaded.set_forkserver_preload(
-    [
-        *("ctypes", "encodings.idna", "http.client", "tempfile", "sheepctl.__main__"),
-        *(f"sheepctl.{name}" for name in ("json_errors", "progress_bar")),
-        *(f"sheepctl.commands.{name}" for name in ("cluster", "node", "snapshot", "vdi")),
-        *("sheepfs.cluster.connecting", "sheepfs.api.analysis.replica_check"),
-    ]
-)
+_modules = [
+    *("ctypes", "encodings.idna", "http.client", "tempfile", "sheepctl.__main__"),
+    *(f"sheepctl.{name}" for name in ("json_errors", "progress_bar")),
+    *(f"sheepctl.commands.{name}" for name in ("cluster", "node", "snapshot", "vdi")),
+    *("sheepfs.cluster.connecting", "sheepfs.api.analysis.replica_check"),
+]
+_loaded.set_forkserver_preload(_modules)
 _polling = threading.Lock()
 """`Process.start` polls all other children, and only one thread can read an exit code."""
 
 
+def preload(*modules: str) -> None:
+    """Have these loaded, too. It has no effect once a command has run: call it on import."""
+    _modules.extend(modules)
+    _loaded.set_forkserver_preload(_modules)
+
+
 def sheepctl(
-    line: Sequence[str], timeout_s: float, network: Path | None
+    line: Sequence[str],
+    timeout_s: float,
+    network: Path | None,
+    environment: Mapping[str, str] | None = None,
+    started: Callable[[BaseProcess], object] = lambda _process: None,
 ) -> subprocess.CompletedProcess[str]:
-    """Run a command; `network` is the network namespace that it runs in, if not this one."""
+    """Run a command.
+
+    Args:
+        network: the network namespace that it runs in, if not this one.
+        environment: all of its variables, if not those of the tests.
+        started: gets its process, for a test that kills it.
+    """
     with tempfile.TemporaryDirectory() as directory:
         files = [Path(directory) / name for name in ("output", "errors")]
-        process = _loaded.Process(target=_be_sheepctl, args=(line, files, network))
+        process = _loaded.Process(target=_be_sheepctl, args=(line, files, network, environment))
         with _polling:
             process.start()
+        started(process)
         if not wait([process.sentinel], timeout_s):
             process.kill()
             raise subprocess.TimeoutExpired(["sheepctl", *line], timeout_s)
@@ -52,8 +69,16 @@ def sheepctl(
         return subprocess.CompletedProcess(["sheepctl", *line], process.exitcode, output, errors)
 
 
-def _be_sheepctl(line: Sequence[str], files: Sequence[Path], network: Path | None) -> None:
+def _be_sheepctl(
+    line: Sequence[str],
+    files: Sequence[Path],
+    network: Path | None,
+    environment: Mapping[str, str] | None,
+) -> None:
     gc.freeze()  # A collection would touch, and so copy, all pages of the parent.
+    if environment is not None:
+        os.environ.clear()
+        os.environ.update(environment)
     for descriptor, path in enumerate(files, 1):
         with path.open("w") as file:
             os.dup2(file.fileno(), descriptor)
