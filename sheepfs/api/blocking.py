@@ -28,6 +28,9 @@ from sheepfs.core.names import DEFAULT_COPIES
 from sheepfs.metadata.trash_records import TRASH_KEEP_S
 
 if TYPE_CHECKING:
+    from sheepfs.api.backups import restoring, sending
+    from sheepfs.api.backups.points import Point
+    from sheepfs.api.backups.repository import Repository
     from sheepfs.api.transfer.backup import BackedUp, Restored
     from sheepfs.api.transfer.images import Exported, Imported
 
@@ -234,6 +237,24 @@ class Connection:
 
         return self._run(_transfer, partial(restore, copies=copies), os.fspath(file), name)
 
+    # -- backup targets -----------------------------------------------------------------------
+
+    def points(self, target: str) -> list[Point]:
+        """Return what a backup target can restore, oldest first."""
+        return self._run(_at_target, target, lambda _, repository: repository.points())
+
+    def restore_point(
+        self, target: str, point: str, name: str | None = None, *, update: bool = False
+    ) -> restoring.Restored:
+        """Create a disk from a point, given by its id; with `update`, bring one up to it."""
+        from sheepfs.api.backups import restoring
+
+        async def work(client: Client, repository: Repository) -> restoring.Restored:
+            how = restoring.update if update else restoring.restore
+            return await how(client, repository, await repository.point(point), name)
+
+        return self._run(_at_target, target, work)
+
     # -- the cluster --------------------------------------------------------------------------
 
     def health(self) -> health.Health:
@@ -339,6 +360,10 @@ class Vdi(VdiInfo):
         """Write it to an image file, as `sheepctl vdi export` does; nobody may be using it."""
         return _export(self.refresh(), file, image_format, force)
 
+    def back_up(self, target: str, *, full: bool = False) -> sending.BackedUp:
+        """Back it up to a target as it is now, as `sheepctl backup run` does."""
+        return _back_up(self, target, full)
+
     def unlock(self, *, holder: str | None = None, force: bool = False) -> Unlocked:
         """Take it from its holder: only from the host `holder`, or with `force` from any."""
         return self._connection._run(vdis.unlock, self.id, force=force, holder=holder)
@@ -419,6 +444,10 @@ class Snapshot(SnapshotInfo):
         work = partial(backup, since=base, compress=compress, force=force)
         return self._connection._run(_transfer, work, now.name, os.fspath(file))
 
+    def back_up(self, target: str, *, full: bool = False) -> sending.BackedUp:
+        """Back it up to a target, unless that has it."""
+        return _back_up(self, target, full)
+
     def delete(self, *, now: bool = False, missing_ok: bool = False) -> Deleted | None:
         """See `Connection.delete_snapshot`."""
         return self._connection.delete_snapshot(self.id, now=now, missing_ok=missing_ok)
@@ -452,6 +481,22 @@ def _export(source: Vdi | Snapshot, file: File, image_format: str | None, force:
 
     work = partial(export_image, image_format=image_format, force=force)
     return source._connection._run(_transfer, work, source.name, os.fspath(file))
+
+
+def _back_up(source: Vdi | Snapshot, target: str, full: bool) -> sending.BackedUp:
+    from sheepfs.api.backups.sending import run
+
+    return source._connection._run(_at_target, target, partial(run, item=source.id, full=full))
+
+
+async def _at_target(
+    client: Client, target: str, work: Callable[[Client, Repository], Awaitable[_T]]
+) -> _T:
+    from sheepfs.api.backups import targets
+
+    vdis.check_text(target=target)
+    async with targets.opened(client, target) as repository:
+        return await work(client, repository)
 
 
 async def _transfer(client: Client, work: Callable[..., Awaitable[_T]], *names: str) -> _T:

@@ -28,6 +28,8 @@ class Site:
     def __init__(self, mounted: Mounted, folder: Path) -> None:
         self.mounted = mounted
         self.target = folder.name
+        self.etcd = mounted.cluster.options[mounted.cluster.options.index("--etcd") + 1]
+        self.api = sheepfs.connect(self.etcd)
         self.location = [str(folder / "target"), "--key-file", str(folder / "key")]
         self.ask("backup", "target", "add", self.target, *self.location)
 
@@ -42,25 +44,19 @@ class Site:
         assert done.returncode == 1, done
         return done.stderr
 
-    def connect(self) -> sheepfs.Connection:
-        options = self.mounted.cluster.options
-        return sheepfs.connect(options[options.index("--etcd") + 1])
-
     def write(self, name: str, *writes: tuple[int, bytes]) -> None:
-        with self.connect() as cluster, cluster.vdi(f"{name}.raw").open("r+b") as file:
+        with self.api.vdi(f"{name}.raw").open("r+b") as file:
             for offset, data in writes:
                 file.seek(offset)
                 file.write(data)
 
     def read(self, name: str) -> bytes:
-        with self.connect() as cluster:
-            find = cluster.snapshot if "@" in name else cluster.vdi
-            with find(f"{name}.raw").open("rb") as file:
-                return file.read()
+        find = self.api.snapshot if "@" in name else self.api.vdi
+        with find(f"{name}.raw").open("rb") as file:
+            return file.read()
 
     def tags(self, name: str) -> list[str]:
-        with self.connect() as cluster:
-            return [each.tag for each in cluster.snapshots(f"{name}.raw")]
+        return [each.tag for each in self.api.snapshots(f"{name}.raw")]
 
 
 @pytest.fixture(scope="module")
@@ -69,8 +65,10 @@ def other_cluster(new_cluster) -> Mounted:
 
 
 @pytest.fixture
-def sites(mounted: Mounted, other_cluster: Mounted, tmp_path: Path) -> tuple[Site, Site]:
-    return Site(mounted, tmp_path), Site(other_cluster, tmp_path)
+def sites(mounted: Mounted, other_cluster: Mounted, tmp_path: Path):
+    first, second = Site(mounted, tmp_path), Site(other_cluster, tmp_path)
+    with first.api, second.api:
+        yield first, second
 
 
 def test_another_cluster_restores_every_point_with_its_settings(sites, tmp_path: Path) -> None:
@@ -91,7 +89,7 @@ def test_another_cluster_restores_every_point_with_its_settings(sites, tmp_path:
     first.write("db", *((random.randrange(10240) * 4096, b"x" * 4096) for _ in range(20)))
     increment = back_up()
     assert increment["since"]
-    assert increment["data"] <= 20 * 4096
+    assert increment["data"] <= 21 * 4096  # With the last block, which had a piece to itself.
     run("fallocate", "--punch-hole", "--offset", "31M", "--length", "2M", path)
     for size in (34 * MIB + 100, 41 * MIB):
         os.truncate(path, size)
@@ -107,8 +105,7 @@ def test_another_cluster_restores_every_point_with_its_settings(sites, tmp_path:
         assert file.read_bytes() == data
     second.backup("restore", "--all")
     assert second.read("db") == data
-    with second.connect() as cluster:
-        disk = cluster.vdi("db.raw")
+    disk = second.api.vdi("db.raw")
     found = (disk.uid, disk.gid, disk.mode, disk.iops, disk.copies, disk.attributes)
     assert found == (4321, 99, 0o660, 777, 2, {"team": "billing"})
     assert second.backup("restore", "--all")["done"][0]["is_current"]
@@ -140,7 +137,7 @@ def test_changes_go_to_a_standby_and_back_unless_both_sites_have_some(sites) -> 
 
     second.write("vm", (2 * MIB, b"b" * 8192))
     second.ask("vdi", "resize", "vm", "9M")
-    assert carry(second, first) == 8192
+    assert carry(second, first) == 8192 + 4096  # And the block that had a piece to itself.
 
     first.write("vm", (0, b"first"))
     second.write("vm", (0, b"second"))
@@ -162,49 +159,42 @@ class Died(BaseException):
     """The process is gone, and cleans nothing up."""
 
 
-@pytest.mark.parametrize("steps", [1, 2, 3, 4])
-def test_an_update_that_dies_leaves_a_whole_disk_and_is_finished(
-    sites, monkeypatch: pytest.MonkeyPatch, steps: int
-) -> None:
+def test_an_update_that_dies_leaves_a_whole_disk_and_is_finished(sites) -> None:
     first, second = sites
-    name = f"dies{steps}"
-    first.ask("vdi", "create", name, "1M")
-    states = []
-    for letter in (b"a", b"b"):
-        states.append(letter * MIB)
-        first.write(name, (0, states[-1]))
-        first.backup("run", name)
-        if letter == b"a":
-            second.backup("restore", name, "--update")
-    left = [steps]
+    source = first.api.create_vdi("dies.raw", 4096)
+    left = 0
 
     def counted(step):
         async def counting(*arguments, **options):
-            if not left[0]:
+            nonlocal left
+            if not left:
                 raise Died
-            left[0] -= 1
+            left -= 1
             await step(*arguments, **options)
 
         return counting
 
-    async def update() -> None:
-        options = second.mounted.cluster.options
+    async def update(point: str) -> None:
         async with (
-            sheepfs.connect_async(options[options.index("--etcd") + 1]) as client,
+            sheepfs.connect_async(second.etcd) as client,
             targets.opened(client, second.target) as repository,
         ):
             with pytest.raises(Died):
-                await restoring.update(client, repository, (await repository.points())[-1])
+                await restoring.update(client, repository, await repository.point(point))
 
-    for step in ("clone", "snapshot", "rollback", "delete"):
-        monkeypatch.setattr(Access, step, counted(getattr(Access, step)))
-    trio.run(update)
-    monkeypatch.undo()
-
-    assert second.read(name) == states[steps >= 3]
-    second.backup("restore", name, "--update")
-    assert second.read(name) == states[1]
-    assert "incoming" not in json.dumps(second.ask("vdi", "list"))
+    second.api.restore_point(second.target, source.back_up(first.target).point.id)
+    for steps in range(1, 5):
+        before, after = second.read("dies"), bytes([steps]) * 4096
+        first.write("dies", (0, after))
+        point, left = source.back_up(first.target).point.id, steps
+        with pytest.MonkeyPatch.context() as patch:
+            for step in ("clone", "snapshot", "rollback", "delete"):
+                patch.setattr(Access, step, counted(getattr(Access, step)))
+            trio.run(update, point)
+        assert second.read("dies") == (after if steps >= 3 else before)
+        second.api.restore_point(second.target, point, update=True)
+        assert second.read("dies") == after
+        assert not [disk for disk in second.api.vdis() if "incoming" in disk.name]
 
 
 def test_a_disk_in_use_is_not_updated(sites) -> None:
@@ -218,5 +208,5 @@ def test_a_disk_in_use_is_not_updated(sites) -> None:
     wait_for(path.exists, 30, "the restored disk")
     with path.open("r+b", buffering=0) as file:
         file.write(b"\0")
-        assert "in use" in second.refused("restore", "used", "--overwrite")
+        assert "is attached by" in second.refused("restore", "used", "--overwrite")
     assert second.read("used") == bytes(MIB)

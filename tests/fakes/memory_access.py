@@ -15,6 +15,7 @@ import trio
 from fakes.memory_backend import MemoryNamespace, MemoryVdi, MemoryVolume
 from fakes.memory_objects import MemoryObjects
 from sheepfs.api.transfer.access import Access, ImageInfo
+from sheepfs.api.transfer.disk_settings import DiskSettings
 from sheepfs.core.errors import HeldElsewhereError, VdiExistsError, VdiNotFoundError
 from sheepfs.core.geometry import BLOCKS_PER_OBJECT, data_object, make_layer
 from sheepfs.core.names import check_tag, full_name
@@ -40,6 +41,7 @@ class MemoryAccess(Access):
         self._snapshots: dict[int, dict[str, _Snapshot]] = {}
         self._layers: dict[tuple[int, bytes], int] = {}
         self._copies: dict[int, int] = {}
+        self._settings: dict[int, DiskSettings] = {}
         self._serial = 0
 
     # -- for tests --------------------------------------------------------------------------
@@ -94,6 +96,12 @@ class MemoryAccess(Access):
     def _new_layer(self) -> int:
         self._serial += 1
         return make_layer(self._serial, 1, 3)
+
+    async def settings(self, found: ImageInfo) -> DiskSettings:
+        return self._settings.get(found.vdi, DiskSettings())
+
+    async def apply(self, name: str, settings: DiskSettings) -> None:
+        self._settings[(await self.find(name)).vdi] = settings
 
     async def create(self, name: str, size: int, copies: int) -> None:
         attributes = await self.namespace.create(name, 0o644, 0, 0)

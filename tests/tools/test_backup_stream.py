@@ -27,6 +27,7 @@ from sheepfs.api.transfer.backup_stream import (
     Zeros,
     pack,
 )
+from sheepfs.api.transfer.disk_settings import DiskSettings
 
 HEADER = BackupHeader("c0ffee", "vm1.raw", 2, "daily", 7, 1 << 40, 3, 1e9, "old", 5)
 
@@ -147,9 +148,9 @@ def test_anything_else_is_refused(junk: bytes) -> None:
 
 
 def test_a_newer_format_says_so() -> None:
-    prefix = struct.pack("<8sII", b"SHEEPBAK", 2, 10)
+    prefix = struct.pack("<8sII", b"SHEEPBAK", 3, 10)
     stream = prefix + struct.pack("<Q", xxh3_64_intdigest(prefix)) + bytes(50)
-    with pytest.raises(NewerFormatError, match=r"made by a newer version \(format 2\)"):
+    with pytest.raises(NewerFormatError, match=r"made by a newer version \(format 3\)"):
         read(stream)
 
 
@@ -219,4 +220,24 @@ GOLDEN = (
     "6160eb833e72266aa4020000000000000000100000000000000010000000000000b822ffe0e10bdef2030000"
     "0020000000020000000000000004000000000000000e9b90f68c668723001000000000000005010000000000"
     "001d175cbfd2937ea96c03eed7bf2fdaa1ee8fbf35dcf58f38"
+)
+
+
+def test_golden_bytes_with_settings() -> None:
+    settings = DiskSettings(0o660, 1, 2, 3, 4, {"a": "b"})
+    header = BackupHeader("c0", "v.raw", 2, "t", 3, 4096, 3, 1.5, "s", 1, settings, "c1/2/3")
+    assert b"".join(write([], header=header)).hex() == GOLDEN_2
+    assert next(BackupReader().feed(bytes.fromhex(GOLDEN_2))) == header
+
+
+GOLDEN_2 = (
+    "534845455042414b0200000014010000aa23fc27f4a68c217b22636c7573746572223a20226330222c20226e"
+    "616d65223a2022762e726177222c2022766469223a20322c2022746167223a202274222c2022736e61707368"
+    "6f74223a20332c202273697a65223a20343039362c2022636f70696573223a20332c20226372656174656422"
+    "3a20312e352c2022626173655f746167223a202273222c2022626173655f736e617073686f74223a20312c20"
+    "2273657474696e6773223a207b226d6f6465223a203433322c2022756964223a20312c2022676964223a2032"
+    "2c2022696f7073223a20332c202262616e647769647468223a20342c202261747472696275746573223a207b"
+    "2261223a202262227d7d2c2022626173655f6f726967696e223a202263312f322f33227dcbc40e8afa643cbb"
+    "030000002000000000000000000000000000000000000000881554f134e93a8f000000000000000034010000"
+    "00000000630e88553715ed224814496fa2bcab2f002b77902926b033"
 )

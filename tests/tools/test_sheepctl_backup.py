@@ -19,6 +19,7 @@ from sheepfs.api.feedback import SHOW_NOTE
 from sheepfs.api.transfer import files as transfer_files
 from sheepfs.api.transfer.backup import ORIGIN, backup, restore
 from sheepfs.api.transfer.backup_stream import AlteredError, BackupError, TruncatedError
+from sheepfs.api.transfer.disk_settings import DiskSettings
 from sheepfs.core.backend import Done
 from sheepfs.core.errors import (
     HeldElsewhereError,
@@ -322,3 +323,41 @@ async def test_what_cannot_be_backed_up_is_refused(
             await backup(source, "vm1@a", "-")
     assert file.read_bytes() == b"precious"
     assert ORIGIN == "sheepfs.origin"
+
+
+@pytest.mark.parametrize("data_only", [False, True])
+async def test_settings_are_restored_unless_left_out(tmp_path: Path, data_only: bool) -> None:
+    # The largest attributes, with the character that JSON spends most on.
+    settings = DiskSettings(0o660, 4321, 99, 777, 5000, {"notes": "\x01" * 80_000})
+    file = tmp_path / "full"
+    async with clusters() as (source, target):
+        await source.apply("vm1.raw", settings)
+        await backup(source, "vm1@a", str(file), data_only=data_only)
+        await restore(target, str(file), "vm1")
+        found = await target.settings(await target.find("vm1"))
+    assert (found, file.read_bytes()[8]) == ((DiskSettings(), 1) if data_only else (settings, 2))
+
+
+async def test_changes_at_a_second_site_go_back_as_an_increment(tmp_path: Path) -> None:
+    full, back = str(tmp_path / "full"), str(tmp_path / "back")
+    async with clusters() as (first, second):
+        await backup(first, "vm1@b", full)
+        await restore(second, full, "vm1")
+        second.vdi("vm1").put(0, b"work at the second site")
+        await second.snapshot("vm1.raw", "c", {})
+        await backup(second, "vm1@c", back, since="vm1@b")
+        assert (await restore(first, back, "vm1")).data == 4096
+        assert first.contents("vm1") == second.contents("vm1")
+
+
+async def test_an_origin_that_a_clone_inherited_is_not_believed(tmp_path: Path) -> None:
+    full, back = str(tmp_path / "full"), str(tmp_path / "back")
+    async with clusters() as (first, second):
+        await backup(first, "vm1@b", full)
+        await restore(second, full, "vm1")
+        await second.create("clone.raw", 14 * MIB, 3)
+        await second.snapshot("clone.raw", "x", (await second.find("vm1", "b")).attributes)
+        await second.snapshot("clone.raw", "y", {})
+        await backup(second, "clone@y", back, since="clone@x")
+        with pytest.raises(UsageError, match="restore that backup first"):
+            await restore(first, back, "vm1")

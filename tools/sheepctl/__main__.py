@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from contextlib import nullcontext, redirect_stderr, redirect_stdout
 from typing import NoReturn
 
-from sheepctl.commandline.parser import build_parser
+from sheepctl.commandline.parser import build_parser, parse
 from sheepfs.core.errors import (
     SheepError,
     SnapshotProtectedError,
@@ -41,11 +41,11 @@ def _parse(words: Sequence[str]) -> argparse.Namespace:
     """Parse the command line; with --json a wrong one is an error like any other."""
     parser = build_parser(words)
     if "--json" not in words:
-        return parser.parse_args(words)
+        return parse(parser, words)
     said = io.StringIO()
     try:
         with redirect_stderr(said):
-            return parser.parse_args(words)
+            return parse(parser, words)
     except SystemExit as ending:
         if ending.code:
             from sheepctl.json_errors import print_error

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import re
 import struct
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple, TypeAlias
@@ -96,7 +97,8 @@ class Compactor:
         for start, end in written:
             mark(wanted, start, end, 1)
         self._credit_blocks += wanted.count(1) / 8
-        live = {n: owners.count(n) for n in range(1, len(segment.pieces) + 1)}
+        counts = Counter(owners)
+        live = {n: counts[n] for n in range(1, len(segment.pieces) + 1)}
         worth = {n: live[n] / (segment.pieces[n - 1].blocks + _REQUEST_BLOCKS) for n in live}
         for number in sorted(live, key=worth.__getitem__):
             has_room = len(live) <= MAX_PIECES - SEGMENT_BLOCKS // PIECE_BLOCKS
@@ -104,8 +106,8 @@ class Compactor:
             if has_room and (worth[number] > 0.5 or not is_affordable):
                 break
             self._credit_blocks -= live.pop(number)
-            for found in re.finditer(re.escape(bytes((number,))) + b"+", owners):
-                mark(wanted, *found.span(), 1)
+            for start, end in runs_of(owners.translate(bytes(n == number for n in range(256)))):
+                mark(wanted, start, end, 1)
         renumbered = bytearray(256)
         for new, old in enumerate(live, 1):
             renumbered[old] = new
@@ -147,6 +149,8 @@ def difference(new: Segment, old: Segment | None) -> tuple[bytes, list[Run]]:
     """
     if old is None:
         return bytes(new.owners), []
+    if not new.pieces:
+        return bytes(new.owners), runs_of(old.owners)
     numbers = {piece: number for number, piece in enumerate(new.pieces, 1)}
     table = bytes((0, *(numbers.get(piece, _GONE) for piece in old.pieces))).ljust(256, b"\0")
     pairs = list(zip(new.owners, old.owners.translate(table), strict=True))

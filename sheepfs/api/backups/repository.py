@@ -245,7 +245,9 @@ class Repository:
         """Make a point appear, once all its data is stored."""
         await self.put_sealed(self.manifest_name(point.id, point.identity), point.encode())
         if not await self.is_listed(point.id):
-            raise SheepError(f"a prune took the backup of {point} for abandoned: run it again")
+            raise VdiNotFoundError(
+                f"the backup of {point} was pruned as it finished, as outdated or abandoned"
+            )
 
 
 async def _call(work: Callable[..., _T], *arguments: object) -> _T:

@@ -24,7 +24,6 @@ from sheepfs.api.client import Client
 from sheepfs.api.feedback import note, progress
 from sheepfs.api.text import command
 from sheepfs.api.transfer.access import (
-    ORIGIN,
     Access,
     ImageInfo,
     VolumeWriter,
@@ -40,6 +39,7 @@ from sheepfs.core.names import INTERNAL
 
 UPDATED = INTERNAL + "updated"
 """Attribute of a snapshot that `update` left, and that the next one removes."""
+_BY_UPDATE = {UPDATED: "1"}
 _CLEAN_UP_S = 30.0
 
 
@@ -99,8 +99,7 @@ async def restore(
         with suppress(VdiNotFoundError):
             disk = await access.find(name)
             for each in await access.snapshots(disk):
-                is_restored = each.attributes.get(ORIGIN) == point.identity
-                if is_restored and await _is_same(access, disk, each):
+                if access.identity(each) == point.identity and await _is_same(access, disk, each):
                     return Restored(point, name, 0, is_current=True)
         return await _create(access, repository, point, name, copies, {})
 
@@ -128,7 +127,7 @@ async def update(
         try:
             disk = await access.find(name)
         except VdiNotFoundError:
-            return await _create(access, repository, point, name, None, {UPDATED: "1"})
+            return await _create(access, repository, point, name, None, _BY_UPDATE)
         await _settle(access, disk)
         local = await access.snapshots(disk)
         if not overwrite and includes(versions_of(map(access.identity, local), {}), point.identity):
@@ -168,7 +167,7 @@ async def _create(
         async with access.open(temporary) as volume, access.unlinked(temporary, volume):
             data = await _fill(repository, point, volume, None)
         await access.apply(temporary, point.settings)
-        await access.snapshot(temporary, point.tag, {ORIGIN: point.identity, **marks})
+        await access.snapshot_restored(temporary, point.tag, point.identity, marks)
     return Restored(point, name, data)
 
 
@@ -229,7 +228,7 @@ async def _switch(access: Access, repository: Repository, disk: ImageInfo, point
             await volume.resize(point.size)
             data = await _fill(repository, point, volume, base)
         await access.apply(temporary, point.settings)
-        await access.snapshot(temporary, point.tag, {ORIGIN: point.identity, UPDATED: "1"})
+        await access.snapshot_restored(temporary, point.tag, point.identity)
         await access.rollback(disk.name, point.tag, of=temporary)
     except BaseException:
         with trio.move_on_after(_CLEAN_UP_S, shield=True), suppress(SheepError):
@@ -245,14 +244,14 @@ async def _settle(access: Access, disk: ImageInfo) -> None:
         temporary = await access.find(_workspace(disk))
     except VdiNotFoundError:
         return
-    for built in await access.snapshots(temporary):
-        if await access.parent(disk) == built.snapshot:
-            async with access.open(disk.name) as volume:
-                await volume.attach()
-                if await _is_same(access, disk, built):
-                    await access.apply(disk.name, await access.settings(temporary))
-                    tag = await _free_tag(access, disk, built.tag)
-                    await access.snapshot(disk.name, tag, built.attributes)
+    parent = await access.parent(disk)
+    for built in (each for each in await access.snapshots(temporary) if each.snapshot == parent):
+        async with access.open(disk.name) as volume:
+            await volume.attach()
+            if await _is_same(access, disk, built):
+                await access.apply(disk.name, await access.settings(temporary))
+                tag = await _free_tag(access, disk, built.tag)
+                await access.snapshot_restored(disk.name, tag, access.identity(built), _BY_UPDATE)
     await access.delete(temporary.name)
 
 

@@ -140,8 +140,8 @@ class _Writer:
         """Yield the pieces to store, and after those of each page that page."""
         compactor = index.Compactor()
         current: _NewPage | None = None
-        async with aclosing(self._changes()) as changes:
-            async for changed in _by_segment(changes):
+        async with aclosing(self._changes()) as changes, aclosing(_by_segment(changes)) as segments:
+            async for changed in segments:
                 number = changed.number // PAGE_SEGMENTS
                 if current is None or current.number != number:
                     if current is not None:
@@ -229,7 +229,7 @@ class _Writer:
         nursery.start_soon(upload)
 
 
-async def _by_segment(changes: AsyncIterator[Change]) -> AsyncIterator[_Changes]:
+async def _by_segment(changes: AsyncIterator[Change]) -> AsyncGenerator[_Changes]:
     current: _Changes | None = None
     async for change in changes:
         block, end = change.start // BLOCK_SIZE, -(-change.end // BLOCK_SIZE)

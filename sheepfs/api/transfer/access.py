@@ -46,6 +46,8 @@ IN_FLIGHT = 8
 """Chunks read ahead, and chunks being written."""
 ORIGIN = "sheepfs.origin"
 """Attribute of a restored snapshot: identifies the original snapshot and its cluster."""
+_RESTORED = "sheepfs.restored"
+"""The id of that snapshot's VDI. In 0.1.0, clones and their snapshots inherit all attributes."""
 _MIN_HOLE = 64 << 10
 """Shorter runs of zeros between data are written, to save a request."""
 _ZEROS = bytes(CHUNK)
@@ -126,7 +128,16 @@ class Access:
 
     def identity(self, found: ImageInfo) -> str:
         """Name a snapshot's contents across clusters: `cluster/vdi/snapshot` of the original."""
-        return found.attributes.get(ORIGIN) or f"{self.cluster}/{found.vdi}/{found.snapshot}"
+        if found.attributes.get(_RESTORED) == str(found.vdi):
+            return found.attributes[ORIGIN]
+        return f"{self.cluster}/{found.vdi}/{found.snapshot}"
+
+    async def snapshot_restored(
+        self, name: str, tag: str, identity: str, more: Mapping[str, str] | None = None
+    ) -> None:
+        """Snapshot a VDI whose contents are those of another snapshot, and record which."""
+        vdi = str((await self.find(name)).vdi)
+        await self.snapshot(name, tag, {ORIGIN: identity, _RESTORED: vdi, **(more or {})})
 
     async def settings(self, found: ImageInfo) -> DiskSettings:
         """Return the current settings of a VDI, or of a snapshot's VDI."""

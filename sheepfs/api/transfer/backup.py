@@ -11,7 +11,7 @@ from __future__ import annotations
 import os
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator
 from contextlib import aclosing, asynccontextmanager, contextmanager, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import trio
 
@@ -38,6 +38,7 @@ from sheepfs.api.transfer.backup_stream import (
     Zeros,
     pack,
 )
+from sheepfs.api.transfer.disk_settings import DiskSettings
 from sheepfs.api.transfer.file_copy import CHUNK
 from sheepfs.api.transfer.files import (
     STREAM,
@@ -98,8 +99,12 @@ async def backup(
     since: str | None = None,
     compress: bool = False,
     force: bool = False,
+    data_only: bool = False,
 ) -> BackedUp:
     """Write a snapshot (`NAME@TAG`), or what changed since another one, to a file or `-`.
+
+    Args:
+        data_only: leave out what releases up to 0.2.0 cannot read.
 
     Raises:
         VdiNotFoundError, UsageError, SheepError: no file was made.
@@ -108,18 +113,7 @@ async def backup(
     base = await _find_snapshot(access, since) if since is not None else None
     if base is not None and (base.vdi != found.vdi or base.snapshot == found.snapshot):
         raise UsageError(f"--since {base}: this is not another snapshot of {found.name}")
-    header = BackupHeader(
-        cluster=access.cluster,
-        name=found.name,
-        vdi=found.vdi,
-        tag=found.tag,
-        snapshot=found.snapshot,
-        size=found.size,
-        copies=found.copies,
-        created=found.created,
-        base_tag=base.tag if base else "",
-        base_snapshot=base.snapshot if base else 0,
-    )
+    header = await _header(access, found, base, data_only)
     image = await access.image(found)
     older = await access.image(base) if base else None
     total = found.allocated if older is None else None
@@ -150,6 +144,29 @@ async def backup(
     totals = writer.totals()
     base_name = str(base) if base else ""
     return BackedUp(str(found), base_name, file, totals.data, totals.zeros, length)
+
+
+async def _header(
+    access: Access, found: ImageInfo, base: ImageInfo | None, data_only: bool
+) -> BackupHeader:
+    header = BackupHeader(
+        cluster=access.cluster,
+        name=found.name,
+        vdi=found.vdi,
+        tag=found.tag,
+        snapshot=found.snapshot,
+        size=found.size,
+        copies=found.copies,
+        created=found.created,
+        base_tag=base.tag if base else "",
+        base_snapshot=base.snapshot if base else 0,
+    )
+    if data_only:
+        return header
+    if base and access.identity(base) != header.base_identity:
+        header = replace(header, base_origin=access.identity(base))
+    settings = await access.settings(found)
+    return replace(header, settings=None if settings == DiskSettings() else settings)
 
 
 async def _find_snapshot(access: Access, text: str) -> ImageInfo:
@@ -362,8 +379,14 @@ async def _restore_full(
     async with incoming(access, name, header.size, copies) as temporary:
         async with access.open(temporary) as volume, access.unlinked(temporary, volume):
             await stream.apply(volume, name)
-        await access.snapshot(temporary, header.tag, {ORIGIN: header.identity})
+        await _finish(access, temporary, header)
     return _outcome(stream, name, "")
+
+
+async def _finish(access: Access, name: str, header: BackupHeader) -> None:
+    if header.settings is not None:
+        await access.apply(name, header.settings)
+    await access.snapshot_restored(name, header.tag, header.identity)
 
 
 def _outcome(stream: _Verified, name: str, since: str) -> Restored:
@@ -392,7 +415,7 @@ async def _restore_increment(access: Access, stream: _Verified, name: str) -> Re
             if header.size != volume.size:
                 await volume.resize(header.size)
             await stream.apply(volume, found.name)
-            await access.snapshot(found.name, header.tag, {ORIGIN: header.identity})
+            await _finish(access, found.name, header)
     except BaseException as error:
         if began:
             with trio.CancelScope(shield=True):
@@ -425,15 +448,12 @@ async def _find_base(access: Access, found: ImageInfo, header: BackupHeader) -> 
     snapshots = await access.snapshots(found)
     if any(snapshot.tag == header.tag for snapshot in snapshots):
         raise UsageError(f"{found.name} has a snapshot {header.tag!r} already")
-    base = header.base_identity
+    bases = {header.base_identity, header.base_origin} - {""}
     fitting = [
         snapshot
         for snapshot in snapshots
-        if base
-        in (
-            f"{access.cluster}/{snapshot.vdi}/{snapshot.snapshot}",
-            snapshot.attributes.get(ORIGIN),
-        )
+        if f"{access.cluster}/{snapshot.vdi}/{snapshot.snapshot}" in bases
+        or snapshot.attributes.get(ORIGIN) in bases
     ]
     if not fitting:
         wanted = shown(f"{header.name}@{header.base_tag}", 255)

@@ -7,7 +7,9 @@ Always holds:
 - The stream ends with a trailer. Without one it is truncated; data after it is refused.
 - The checksums (xxh3) protect against accidents, not against forgery.
 - Golden bytes in tests/tools/test_backup_stream.py pin the layout; changing it needs a new
-  `FORMAT`. What `_PREFIX` holds stays in every format.
+  format number. What `_PREFIX` holds stays in every format.
+- Format 2 only adds `settings` and `base_origin` to the header. A stream without them has format
+  1, which earlier releases read.
 
 Layout, all numbers little-endian:
 - prefix: magic "SHEEPBAK", format (u32), length of the JSON (u32), checksum (u64) of these 16;
@@ -33,13 +35,18 @@ from typing import Any, TypeAlias
 from xxhash import xxh3_64_intdigest, xxh3_128
 
 from sheepfs.api.text import printable
-from sheepfs.core.errors import MALFORMED, ErrorCode, SheepError
+from sheepfs.api.transfer.disk_settings import DiskSettings
+from sheepfs.core.errors import MALFORMED, ErrorCode, SheepError, UsageError
 from sheepfs.core.geometry import MAX_VDI_SIZE, OBJECT_SIZE
 from sheepfs.core.wire import Buffer
 
 FORMAT = 1
+FORMAT_WITH_SETTINGS = 2
 MAGIC = b"SHEEPBAK"
 MAX_HEADER = 64 << 10
+_MAX_HEADERS = {FORMAT: MAX_HEADER, FORMAT_WITH_SETTINGS: 1 << 20}
+"""JSON takes up to six bytes for one of an attribute."""
+_ADDED = ("settings", "base_origin")
 MAX_DATA = OBJECT_SIZE
 """Maximum bytes in one data record, before and after compression."""
 
@@ -93,6 +100,10 @@ class BackupHeader:
     """When the snapshot was made, in seconds since 1970."""
     base_tag: str = ""
     base_snapshot: int = 0
+    settings: DiskSettings | None = None
+    """None: the disk has those of a new one, or the stream is of format 1."""
+    base_origin: str = ""
+    """If the base was itself restored from a backup: the identity of that one."""
 
     @property
     def identity(self) -> str:
@@ -155,10 +166,12 @@ class BackupWriter:
 
     def header(self) -> bytes:
         """Return the start of the stream."""
-        content = json.dumps(asdict(self._header)).encode()
-        if len(content) > MAX_HEADER:
+        raw = {name: v for name, v in asdict(self._header).items() if v or name not in _ADDED}
+        version = FORMAT_WITH_SETTINGS if raw.keys() & _ADDED else FORMAT
+        content = json.dumps(raw).encode()
+        if len(content) > _MAX_HEADERS[version]:
             raise ValueError(f"a header of {len(content)} bytes")
-        prefix = _PREFIX.pack(MAGIC, FORMAT, len(content))
+        prefix = _PREFIX.pack(MAGIC, version, len(content))
         first = xxh3_64_intdigest(prefix)
         self._chain = xxh3_64_intdigest(content, first)
         return self._count(prefix + _SUM.pack(first) + content + _SUM.pack(self._chain))
@@ -284,11 +297,12 @@ class BackupReader:
             return None
         first = self._sum(0, _PREFIX.size, 0, "its first bytes")
         _, found_format, length = _PREFIX.unpack_from(buffer)
-        if found_format != FORMAT:
+        if found_format not in _MAX_HEADERS:
             raise NewerFormatError(
-                f"made by a newer version (format {found_format}); this one knows {FORMAT}"
+                f"made by a newer version (format {found_format}); this one knows"
+                f" {max(_MAX_HEADERS)}"
             )
-        if length > MAX_HEADER:
+        if length > _MAX_HEADERS[found_format]:
             raise self._altered(f"a header of {length} bytes")
         if len(buffer) < start + length + _SUM.size:
             return None
@@ -374,13 +388,15 @@ def _parse_header(content: bytes) -> BackupHeader:
     kinds: dict[str, type | tuple[type, ...]] = {"int": int, "str": str, "float": (int, float)}
     try:
         raw: dict[str, Any] = json.loads(content)
+        settings = DiskSettings.parse(raw.pop("settings")) if "settings" in raw else None
         for field in fields(BackupHeader):
-            value = raw.get(field.name, "" if field.name == "base_tag" else 0)
-            if not isinstance(value, kinds[str(field.type)]) or isinstance(value, bool):
-                raise TypeError(f"{field.name} is {value!r}")
-        header = BackupHeader(**raw)
+            if field.name in raw:
+                value = raw[field.name]
+                if not isinstance(value, kinds[str(field.type)]) or isinstance(value, bool):
+                    raise TypeError(f"{field.name} is {value!r}")
+        header = BackupHeader(**raw, settings=settings)
         if not 0 <= header.size <= MAX_VDI_SIZE:
             raise ValueError(f"size {header.size}")
-    except MALFORMED as error:
+    except (*MALFORMED, UsageError) as error:
         raise BackupError(f"its header is not understood: {printable(str(error))[:100]}") from error
     return header

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import argparse
-from collections.abc import Container
+from collections.abc import Container, Sequence
 
 from sheepctl.commandline import (
     alert,
@@ -92,3 +92,14 @@ def build_parser(words: Container[str] = ()) -> argparse.ArgumentParser:
         else:
             area.add_to(commands)
     return parser
+
+
+def parse(parser: argparse.ArgumentParser, words: Sequence[str]) -> argparse.Namespace:
+    """Parse like `parse_args`, but let options stand before and between a command's `names`."""
+    arguments, rest = parser.parse_known_args(words)
+    takes_names = isinstance(getattr(arguments, "names", None), list)
+    if takes_names and not any(word.startswith("-") for word in rest):
+        arguments.names = [*arguments.names, *rest]
+    elif rest:
+        parser.error(f"unrecognized arguments: {' '.join(rest)}")
+    return arguments

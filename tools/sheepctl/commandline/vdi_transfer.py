@@ -78,6 +78,7 @@ COMMANDS = (
         NEW_FILE,
         Argument("--since", metavar="VDI@TAG", help="an older snapshot that the other side has"),
         flag("--compress", "compress the data a little"),
+        flag("--data-only", "without the disk's settings, so that 0.2.0 and older can restore it"),
         FORCE,
         EXACT,
         module="vdi_transfer",

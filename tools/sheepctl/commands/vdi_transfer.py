@@ -43,7 +43,8 @@ async def vdi_export(arguments: Namespace) -> int:
 
 async def vdi_backup(arguments: Namespace) -> int:
     how = {"compress": arguments.compress, "force": arguments.force}
-    work = partial(backup, since=arguments.since, **how)
+    data_only = getattr(arguments, "data_only", False)
+    work = partial(backup, since=arguments.since, data_only=data_only, **how)
     return await _run(arguments, work, arguments.name, arguments.file)
 
 
