@@ -1,0 +1,107 @@
+"""Runs that use a backup target, on a simulated cluster; the backup engine is a stand-in."""
+
+import time
+from contextlib import asynccontextmanager, contextmanager
+from types import SimpleNamespace
+
+import pytest
+import trio
+
+from api.test_operations import simulated
+from api.test_schedule_runs import add, ended, keys_of_problems, serving, tags, until
+from sheepfs.api.backups import pruning, restoring, sending, targets
+from sheepfs.api.backups.retention import Keep
+from sheepfs.api.backups.store import DeniedError
+from sheepfs.api.schedules import manage, running
+from sheepfs.core.errors import UnreachableError
+
+NEVER = 300 * 86400
+
+
+class Engine:
+    def __init__(self):
+        self.is_up = True
+        self.calls = []
+        self.point = SimpleNamespace(name="v1.raw", cluster="another", created=time.time() - 7200)
+        self.may_end = trio.Event()
+
+    async def get(self, client, name):
+        pass
+
+    @asynccontextmanager
+    async def opened(self, client, name):
+        if not self.is_up:
+            raise UnreachableError("no answer")
+        yield self
+
+    async def points(self):
+        return [self.point]
+
+    def newest(self, points):
+        return {point.name: point for point in points}
+
+    async def back_up(self, client, repository, snapshot, schedule):
+        self.calls.append(snapshot)
+
+    async def prune(self, repository, keep, **which):
+        raise DeniedError("append only")
+
+    async def update(self, client, repository, point):
+        self.calls.append("begin")
+        await self.may_end.wait()
+        self.calls.append("end")
+
+
+@contextmanager
+def fake_engine():
+    engine = Engine()
+    names = {
+        targets: "get opened",
+        sending: "back_up",
+        pruning: "prune",
+        restoring: "newest update",
+    }
+    with pytest.MonkeyPatch.context() as patch:
+        for module, functions in names.items():
+            for name in functions.split():
+                patch.setattr(module, name, getattr(engine, name))
+        yield engine
+
+
+@simulated
+async def test_the_base_of_the_next_backup_outlives_an_outage_of_the_target(client, two):
+    with fake_engine() as engine:
+        await add(client, every_s=NEVER, backup="offsite", keep=Keep(last=1))
+        good = await running.run_now(client, "s")
+        assert not good.errors
+        assert "cannot delete" in good.note
+        engine.is_up = False
+        for _ in range(2):
+            failed = await running.run_now(client, "s")
+        assert (failed.errors, failed.failures) == ({"target offsite": "no answer"}, 2)
+        assert await tags(client) == [good.tag, failed.tag]
+        engine.is_up = True
+        last = await running.run_now(client, "s")
+        assert await tags(client) == [last.tag]
+        assert len(engine.calls) == 2
+
+
+@simulated
+async def test_a_promotion_waits_for_a_running_update_and_ends_the_standby(client, two):
+    async def is_updating():
+        return engine.calls
+
+    with fake_engine() as engine:
+        await add(client, standby="offsite", max_lag_s=3600)
+        async with serving(client), trio.open_nursery() as nursery:
+            await until(is_updating)
+            nursery.start_soon(manage.promote, client, "s")
+            await trio.sleep(5)
+            assert engine.calls == ["begin"]
+            engine.may_end.set()
+            await trio.sleep(25)
+            assert engine.calls == ["begin", "end"] * 2
+            assert (await manage.get(client, "s")).state == "promoted"
+            await manage.resume(client, "s")
+            await ended(client)
+            assert await keys_of_problems(client) == ["schedule:s:lag"]
