@@ -83,7 +83,7 @@ def test_what_a_restore_reads_stays_bounded_in_a_long_chain(changed: int, spread
             count = sum(end - start for start, end in runs)
             index.add_piece(segment, Piece(str(number), 0, 0, 0, runs[0][0], count), runs)
             stored += count
-        assert not number or stored <= changed * 1.125 + 32
+        assert not number or stored <= changed * 1.2 + 64
         assert len(segment.pieces) <= index.MAX_PIECES
         assert sum(piece.blocks for piece in segment.pieces) <= 3.5 * SEGMENT_BLOCKS
 

@@ -100,14 +100,19 @@ class Compactor:
         counts = Counter(owners)
         live = {n: counts[n] for n in range(1, len(segment.pieces) + 1)}
         worth = {n: live[n] / (segment.pieces[n - 1].blocks + _REQUEST_BLOCKS) for n in live}
+        dropped = set()
         for number in sorted(live, key=worth.__getitem__):
-            has_room = len(live) <= MAX_PIECES - SEGMENT_BLOCKS // PIECE_BLOCKS
-            is_affordable = live[number] <= max(self._credit_blocks, 0)
-            if has_room and (worth[number] > 0.5 or not is_affordable):
+            if worth[number] > 0.5 or live[number] > max(self._credit_blocks, 0):
                 break
             self._credit_blocks -= live.pop(number)
-            for start, end in runs_of(owners.translate(bytes(n == number for n in range(256)))):
-                mark(wanted, start, end, 1)
+            dropped.add(number)
+        # With or without credit, there must be room for a whole segment of new pieces.
+        while len(live) > MAX_PIECES - SEGMENT_BLOCKS // PIECE_BLOCKS:
+            number = min(live, key=live.__getitem__)
+            self._credit_blocks -= live.pop(number)
+            dropped.add(number)
+        for start, end in runs_of(owners.translate(bytes(n in dropped for n in range(256)))):
+            mark(wanted, start, end, 1)
         renumbered = bytearray(256)
         for new, old in enumerate(live, 1):
             renumbered[old] = new
