@@ -5,6 +5,7 @@ Ids of the Amazon EBS API (`vol-0…`, `snap-0…`) work as names, too.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from contextlib import suppress
 
@@ -108,3 +109,9 @@ async def find_id(catalog: Catalog, text: str) -> int:
         f"there is no VDI {printable(full_name(text))!r}, and no snapshot of one:"
         " sheepctl snapshot list shows all"
     )
+
+
+def is_incoming(name: str) -> bool:
+    """Return whether an import or a restore is still filling this disk, or died doing so."""
+    pattern = r"incoming-(update-\d+\.raw|[0-9a-f]{8}(-.+|\.raw))"
+    return re.fullmatch(pattern, name.rpartition("/")[2]) is not None

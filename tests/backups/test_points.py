@@ -59,6 +59,14 @@ async def test_every_point_restores_whole_and_over_any_other(repository, seed: i
         assert await restored(repository, point, random.choice(history)) == image.blocks
 
 
+async def test_a_smaller_disk_keeps_a_piece_that_reaches_beyond_its_end(repository) -> None:
+    large = Blocks(200 * BLOCK, dict.fromkeys(range(200), b"a" * BLOCK))
+    point, image = await back_up(
+        repository, large.resized(150 * BLOCK), await back_up(repository, large)
+    )
+    assert await restored(repository, point) == image.blocks
+
+
 async def test_an_increment_costs_little_more_than_its_changes(repository) -> None:
     random, count = Random(1), 5000
     disk = Blocks(count * BLOCK, {number: random.randbytes(BLOCK) for number in range(count)})

@@ -185,6 +185,25 @@ async def test_a_base_that_was_pruned_just_before_is_not_built_on(repository) ->
         await back_up(repository, base.image, base)
 
 
+@pytest.mark.parametrize("lost", ["page-0", "pack-0"])
+async def test_a_good_point_is_not_forgotten_for_a_damaged_one(repository, lost: str) -> None:
+    good, bad = await back_up(repository, disk(b"a")), await back_up(repository, disk(b"b"))
+    repository.store.delete([f"data/{bad.point.id}/{lost}"])
+    with pytest.raises(DamagedError, match=bad.point.id):
+        await prune(repository, Keep(last=1))
+    assert await restored(repository, await repository.point(good.point.id)) == good.image.blocks
+
+
+async def test_other_files_and_a_half_copied_target_are_left_alone(repository) -> None:
+    store = repository.store
+    await back_up(repository, disk(b"a"))
+    for name in ("data/notes.txt", "data/site2/data/00000001-00000000/pack-0", "backups/x.point"):
+        store.put(name, b"not ours")
+    assert (await prune(repository, Keep())).objects == 0
+    store.delete([each.name for each in store.list("backups/")])
+    assert (await prune(repository, Keep())).objects == 0
+
+
 async def test_nothing_is_freed_while_an_index_is_damaged(repository) -> None:
     point, _ = await back_up(repository, disk(b"a"))
     repository.store.put(f"data/{point.id}/page-0", b"rotten")

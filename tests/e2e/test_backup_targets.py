@@ -188,7 +188,7 @@ def test_an_update_that_dies_leaves_a_whole_disk_and_is_finished(sites) -> None:
         first.write("dies", (0, after))
         point, left = source.back_up(first.target).point.id, steps
         with pytest.MonkeyPatch.context() as patch:
-            for step in ("clone", "snapshot", "rollback", "delete"):
+            for step in ("clone", "snapshot", "roll_to", "delete"):
                 patch.setattr(Access, step, counted(getattr(Access, step)))
             trio.run(update, point)
         assert second.read("dies") == (after if steps >= 3 else before)
@@ -210,3 +210,22 @@ def test_a_disk_in_use_is_not_updated(sites) -> None:
         file.write(b"\0")
         assert "is attached by" in second.refused("restore", "used", "--overwrite")
     assert second.read("used") == bytes(MIB)
+
+
+def test_an_update_follows_what_happened_to_the_disk_here(sites) -> None:
+    first, second = sites
+    source, points = first.api.create_vdi("moved.raw", 4096), []
+    for letter in b"abc":
+        first.write("moved", (0, bytes([letter])))
+        points.append(source.back_up(first.target).point.id)
+
+    def update(point: str) -> bytes:
+        second.api.restore_point(second.target, point, update=True)
+        return second.read("moved")[:1]
+
+    assert (update(points[1]), update(points[0])) == (b"b", b"b")
+    second.backup("restore", points[0], "--overwrite")
+    assert second.read("moved")[:1] == b"a"
+    assert update(points[1]) == b"b"
+    second.api.vdi("moved.raw").set_copies(2)
+    assert (update(points[2]), second.api.vdi("moved.raw").copies) == (b"c", 2)

@@ -64,7 +64,9 @@ class DirectoryStore:
         with _errors(path):
             try:
                 with os.scandir(path) as found:
-                    entries = {each.name + "/" * each.is_dir(): each for each in found}
+                    entries = {
+                        each.name + "/" * each.is_dir(follow_symlinks=False): each for each in found
+                    }
             except FileNotFoundError:
                 return
             for name in sorted(entries.keys() - {"lost+found/"}):

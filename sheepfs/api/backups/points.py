@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import json
+import sys
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, fields
 from typing import Self
 
+from sheepfs.api.feedback import note
 from sheepfs.api.names import candidates
 from sheepfs.api.text import moment
 from sheepfs.api.transfer.disk_settings import DiskSettings
@@ -59,7 +61,7 @@ class Point:
         """Parse authenticated bytes. Fields of a newer version are skipped."""
         raw = json.loads(data)
         raw["settings"] = DiskSettings.parse(raw["settings"])
-        raw["pages"] = {int(number): backup for number, backup in raw["pages"].items()}
+        raw["pages"] = {int(number): sys.intern(backup) for number, backup in raw["pages"].items()}
         return cls(**{each.name: raw[each.name] for each in fields(cls)})
 
 
@@ -130,4 +132,10 @@ def choose(points: Sequence[Point], texts: Sequence[str], until: float | None) -
         chosen.append(fitting[-1])
     if not early:
         raise VdiNotFoundError(f"there is no backup{when}")
-    return chosen or list(newest(early).values())
+    chosen = chosen or list(newest(early).values())
+    by_name = {point.name: point for point in chosen if point.id not in texts}
+    for other in (group[-1] for group in by_disk(early)):
+        point = by_name.get(other.name, other)
+        if point.cluster != other.cluster and not point.follows(other.identity):
+            note(f"another cluster's {other.name} is point {other.id}; taking {point.id}")
+    return chosen

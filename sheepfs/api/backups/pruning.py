@@ -5,12 +5,14 @@ Always holds, with any number of backups and prunes at once, and if any of them 
 - Marking goes on until a listing shows nothing new, so it includes every point and every running
   backup that could pass one of those objects on.
 - Nothing is swept while the index of a listed point cannot be read.
+- A disk's points are not forgotten while one that would stay lacks an object.
 """
 
 from __future__ import annotations
 
+import re
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -19,6 +21,7 @@ from sheepfs.api.backups.points import Point, by_disk
 from sheepfs.api.backups.repository import (
     BACKUPS,
     DATA,
+    ID,
     IN_FLIGHT,
     Listing,
     Repository,
@@ -36,6 +39,9 @@ from sheepfs.tasks import for_each
 ABANDONED_AFTER_S = 86400.0
 """A backup that has stored nothing for this long is taken for dead."""
 _DELETE_AT_ONCE = 1000
+_OURS = re.compile(
+    rf"{DATA}{ID}/(page|pack)-\d+(\.[0-9a-f]{{8}}\.part)?|{BACKUPS}{ID}\.[0-9a-f]{{16}}\.point"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +74,7 @@ async def prune(
 
     Raises:
         DeniedError: the credentials cannot delete.
-        DamagedError: the points are forgotten, but no space is freed.
+        DamagedError: a point that should stay is damaged; the disk's older ones are kept.
     """
     points = [
         point
@@ -77,16 +83,46 @@ async def prune(
         and cluster in (None, point.cluster)
         and (not names or point.name in names)
     ]
-    forgotten = tuple(
-        point
-        for group in by_disk(points)
-        for point in retention.surplus(group, keep, lambda point: point.created, period)
-    )
-    if dry_run:
-        return Pruned(forgotten, 0, 0)
-    await repository.delete([marker_name(point.id) for point in forgotten])
-    garbage = await _sweep(repository, abandoned_after_s)
-    return Pruned(forgotten, len(garbage), sum(each.size_bytes for each in garbage))
+    data = await repository.objects(DATA)
+    sizes = {each.name: each.size_bytes for each in data}
+    forgotten: list[Point] = []
+    damage = None
+    for group in by_disk(points):
+        old = retention.surplus(group, keep, lambda point: point.created, period)
+        try:
+            await _check_present(repository, [each for each in group if each not in old], sizes)
+            forgotten += old
+        except DamagedError as error:
+            damage = error
+    garbage = []
+    if not dry_run:
+        await repository.delete([marker_name(point.id) for point in forgotten])
+        garbage = await _sweep(repository, data, abandoned_after_s)
+    if damage is not None:
+        raise damage
+    return Pruned(tuple(forgotten), len(garbage), sum(each.size_bytes for each in garbage))
+
+
+async def _check_present(
+    repository: Repository, points: Sequence[Point], sizes: Mapping[str, int]
+) -> None:
+    """Raise DamagedError if a listed point lacks an object; an increment would not notice."""
+    checked: set[tuple[int, str]] = set()
+    for point in points:
+        try:
+            for number, backup in point.pages.items() - checked:
+                for segment in (await repository.page(point, number)).values():
+                    for piece in segment.pieces:
+                        name = pack_name(piece.backup, piece.pack)
+                        if sizes.get(name, 0) < piece.offset + piece.length:
+                            raise DamagedError(f"{name} is missing or cut off")
+                checked.add((number, backup))
+        except DamagedError as error:
+            if await repository.is_listed(point.id):
+                raise DamagedError(
+                    f"no point of {point.name} was forgotten, because {point.id} is damaged:"
+                    f" {error}. Run {command('sheepctl backup verify', repository.name)}"
+                ) from error
 
 
 async def forget(repository: Repository, backups: Sequence[str]) -> None:
@@ -102,9 +138,13 @@ async def forget(repository: Repository, backups: Sequence[str]) -> None:
     await repository.delete([marker_name(backup) for backup in backups])
 
 
-async def _sweep(repository: Repository, abandoned_after_s: float) -> list[Listed]:
-    data = await repository.objects(DATA)
-    await _forget_abandoned(repository, data, time.time() - abandoned_after_s)
+async def _sweep(
+    repository: Repository, data: list[Listed], abandoned_after_s: float
+) -> list[Listed]:
+    listing = await repository.listing()
+    if not listing.objects:
+        return []  # Nothing to free; or a copy of the target that has not got that far.
+    await _forget_abandoned(repository, listing, data, time.time() - abandoned_after_s)
     marks = _Marks(repository)
     known: set[str] = set()
     while True:
@@ -123,9 +163,10 @@ async def _sweep(repository: Repository, abandoned_after_s: float) -> list[Liste
     return garbage
 
 
-async def _forget_abandoned(repository: Repository, data: list[Listed], before: float) -> None:
+async def _forget_abandoned(
+    repository: Repository, listing: Listing, data: list[Listed], before: float
+) -> None:
     """Delete the markers of dead backups. One that lives after all notices it, and fails."""
-    listing = await repository.listing()
     lively = {_backup_of(each) for each in (*data, *listing.objects) if each.modified > before}
     dead = listing.started.keys() - listing.finished.keys() - lively
     await repository.delete([marker_name(backup) for backup in sorted(dead)])
@@ -145,10 +186,8 @@ class _Marks:
 
     def needs(self, found: Listed) -> bool:
         """Return whether an object must stay."""
-        if found.name in self._names or _backup_of(found) in self._running:
-            return True
-        # A marker that is still being written, or somebody else's file.
-        return found.name.startswith(BACKUPS) and not found.name.endswith(".point")
+        is_marked = found.name in self._names or _backup_of(found) in self._running
+        return is_marked or not _OURS.fullmatch(found.name)
 
     async def add(self, listing: Listing, known: Collection[str]) -> None:
         """Mark what the backups need whose marker or manifest is not among the known names."""

@@ -58,7 +58,7 @@ async def read_point(
         return [(start, min(end, point.size)) for start, end in spans if start < point.size]
 
     # Never cleared: only blocks that a piece has just covered are taken from it.
-    blocks = bytearray(min(SEGMENT_BYTES, point.size + BLOCK_SIZE))
+    blocks = bytearray(SEGMENT_BYTES)
     total = 0
     jobs = _plan(repository, point, since[0] if since else None)
     try:

@@ -36,7 +36,8 @@ DATA = "data/"
 IN_FLIGHT = 8
 """Small objects that are read at once."""
 
-_NAME = re.compile(BACKUPS + r"(\d{8}-[0-9a-f]{8})\.(?:start|([0-9a-f]{16})\.point)")
+ID = r"\d{8}-[0-9a-f]{8}"
+_NAME = re.compile(rf"{BACKUPS}({ID})\.(?:start|([0-9a-f]{{16}})\.point)")
 _T = TypeVar("_T")
 
 

@@ -20,6 +20,7 @@ from sheepfs.api.backups.points import Point, includes, versions_of
 from sheepfs.api.backups.points import newest as newest
 from sheepfs.api.backups.reading import read_point
 from sheepfs.api.backups.repository import Repository
+from sheepfs.api.backups.store import DamagedError
 from sheepfs.api.client import Client
 from sheepfs.api.feedback import note, progress
 from sheepfs.api.text import command
@@ -129,12 +130,12 @@ async def update(
         except VdiNotFoundError:
             return await _create(access, repository, point, name, None, _BY_UPDATE)
         await _settle(access, disk)
-        local = await access.snapshots(disk)
-        if not overwrite and includes(versions_of(map(access.identity, local), {}), point.identity):
+        if not overwrite and await _has_reached(access, disk, point):
             return Restored(point, name, 0, is_current=True)
         # Attached throughout, so that nobody writes between the check and the switch.
         async with access.open(name) as volume:
             await volume.attach()
+            disk, local = await access.find_again(disk), await access.snapshots(disk)
             if not await _is_behind(access, disk, local, point):
                 await _keep_or_refuse(access, repository, disk, point, overwrite)
             data = await _switch(access, repository, disk, point)
@@ -188,6 +189,16 @@ async def _fill(
     return data
 
 
+async def _has_reached(access: Access, disk: ImageInfo, point: Point) -> bool:
+    """Return whether the disk descends from the point, or from a later state of that disk."""
+    parent = (await access.find_again(disk)).parent
+    # A rollback leaves the snapshots after it behind, and a restore those before it.
+    earlier = [each for each in await access.snapshots(disk) if each.snapshot <= parent]
+    start = max((each.snapshot for each in earlier if each.is_restored), default=0)
+    lineage = [access.identity(each) for each in earlier if each.snapshot >= start]
+    return includes(versions_of(lineage, {}), point.identity)
+
+
 async def _is_behind(
     access: Access, disk: ImageInfo, local: Sequence[ImageInfo], point: Point
 ) -> bool:
@@ -217,8 +228,8 @@ async def _keep_or_refuse(
 
 
 async def _switch(access: Access, repository: Repository, disk: ImageInfo, point: Point) -> int:
-    """Build the point in a clone of one of the disk's snapshots, and roll the disk to it."""
-    source, base = await _find_base(access, repository, disk)
+    """Build the point in a clone of the disk or of one of its snapshots, and roll the disk to it."""
+    source, base = await _find_base(access, repository, disk, point)
     temporary = _workspace(disk)
     try:
         await access.clone(source, temporary)
@@ -229,7 +240,7 @@ async def _switch(access: Access, repository: Repository, disk: ImageInfo, point
             data = await _fill(repository, point, volume, base)
         await access.apply(temporary, point.settings)
         await access.snapshot_restored(temporary, point.tag, point.identity)
-        await access.rollback(disk.name, point.tag, of=temporary)
+        await access.roll_to(disk, temporary, point.tag)
     except BaseException:
         with trio.move_on_after(_CLEAN_UP_S, shield=True), suppress(SheepError):
             await _settle(access, disk)
@@ -244,15 +255,16 @@ async def _settle(access: Access, disk: ImageInfo) -> None:
         temporary = await access.find(_workspace(disk))
     except VdiNotFoundError:
         return
-    parent = await access.parent(disk)
-    for built in (each for each in await access.snapshots(temporary) if each.snapshot == parent):
-        async with access.open(disk.name) as volume:
-            await volume.attach()
-            if await _is_same(access, disk, built):
+    # Attaching also makes sure that no other process is still at work on it.
+    async with access.open((await access.find_again(disk)).name) as volume:
+        await volume.attach()
+        disk = await access.find_again(disk)
+        for built in await access.snapshots(temporary):
+            if built.snapshot == disk.parent and await _is_same(access, disk, built):
                 await access.apply(disk.name, await access.settings(temporary))
                 tag = await _free_tag(access, disk, built.tag)
                 await access.snapshot_restored(disk.name, tag, access.identity(built), _BY_UPDATE)
-    await access.delete(temporary.name)
+        await access.delete(temporary.name)
 
 
 def _workspace(disk: ImageInfo) -> str:
@@ -260,15 +272,20 @@ def _workspace(disk: ImageInfo) -> str:
 
 
 async def _find_base(
-    access: Access, repository: Repository, disk: ImageInfo
+    access: Access, repository: Repository, disk: ImageInfo, point: Point
 ) -> tuple[ImageInfo, Point | None]:
-    """Return the disk's last snapshot that the target has, with its point; else any, alone."""
+    """Return the disk's last snapshot that the target has, with its point; else the disk."""
     listing = await repository.listing()
-    local = sorted(await access.snapshots(disk), key=lambda each: -each.snapshot)
-    for snapshot in local:
-        if points := await repository.points_of(listing, access.identity(snapshot)):
-            return snapshot, points[-1]
-    return local[0], None
+    for snapshot in sorted(await access.snapshots(disk), key=lambda each: -each.snapshot):
+        # The disk gets the copies of what it is rolled to.
+        if (snapshot.family, snapshot.copies) != (disk.family, disk.copies):
+            continue
+        for base in await repository.points_of(listing, access.identity(snapshot)):
+            with suppress(DamagedError):
+                for number, _ in base.pages.items() - point.pages.items():
+                    await repository.page(base, number)
+                return snapshot, base
+    return disk, None
 
 
 async def _free_tag(access: Access, disk: ImageInfo, wanted: str) -> str:

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import re
 from dataclasses import dataclass, field, fields
 from fnmatch import fnmatchcase
 
 from sheepfs.api.backups.retention import Keep
+from sheepfs.api.names import is_incoming
 from sheepfs.api.schedules.calendar import Calendar, parse_days, parse_times, parse_zone
 from sheepfs.core.errors import UsageError
 from sheepfs.core.keys import Keys
@@ -14,8 +14,6 @@ from sheepfs.core.record_format import Record
 
 FIRST_RETRY_S = 60
 LAST_RETRY_S = 3600
-_INCOMING = re.compile(r"incoming-(update-\d+\.raw|[0-9a-f]{8}(-.+|\.raw))")
-"""What imports and restores are still filling. A snapshot would keep it, half filled."""
 
 
 class ScheduleKeys:
@@ -62,7 +60,7 @@ class ScheduleRecord(Record):
 
     def matches(self, disk: str) -> bool:
         """Return whether it covers a disk; `.raw` is optional, and `*` also matches `/`."""
-        if _INCOMING.fullmatch(disk.rpartition("/")[2]):
+        if is_incoming(disk):
             return False
         names = (disk, disk.removesuffix(".raw"))
         return any(fnmatchcase(name, each) for each in self.patterns.split("\n") for name in names)

@@ -37,6 +37,7 @@ from sheepfs.core.names import (
     size_of,
     user_attributes,
 )
+from sheepfs.core.records import VdiRecord
 from sheepfs.metadata.snapshot_records import Snapshot
 from sheepfs.replication.object_reader import ObjectReader
 from sheepfs.volume.stored_image import Image
@@ -67,6 +68,14 @@ class ImageInfo:
     allocated: int
     created: float
     attributes: Mapping[str, str] = field(default_factory=dict)
+    family: int = 0
+    parent: int = 0
+    """The snapshot that a VDI last took, or was rolled to."""
+
+    @property
+    def is_restored(self) -> bool:
+        """Whether it is a snapshot with the contents that its attribute `ORIGIN` names."""
+        return self.attributes.get(_RESTORED) == str(self.vdi)
 
     def __str__(self) -> str:
         return f"{self.name}@{self.tag}" if self.tag else self.name
@@ -98,10 +107,12 @@ class Access:
             record, _ = await self._catalog.vdis.get(name)
         else:
             name, record = await find_vdi(self._catalog, name)
-        return ImageInfo(
-            name, "", record.id, 0, record.size, record.copies, record.allocated, record.created,
-            record.attributes,
-        )  # fmt: skip
+        return _found_vdi(name, record)
+
+    async def find_again(self, found: ImageInfo) -> ImageInfo:
+        """Return a VDI as it is now, under whatever name. Raises VdiNotFoundError."""
+        name, record, _ = await self._catalog.vdis.find(found.vdi)
+        return _found_vdi(name, record)
 
     async def snapshots(self, found: ImageInfo) -> Sequence[ImageInfo]:
         """All snapshots of a VDI."""
@@ -128,7 +139,7 @@ class Access:
 
     def identity(self, found: ImageInfo) -> str:
         """Name a snapshot's contents across clusters: `cluster/vdi/snapshot` of the original."""
-        if found.attributes.get(_RESTORED) == str(found.vdi):
+        if found.is_restored:
             return found.attributes[ORIGIN]
         return f"{self.cluster}/{found.vdi}/{found.snapshot}"
 
@@ -152,14 +163,18 @@ class Access:
         """Replace the settings of a VDI that no mount holds."""
         await self._catalog.vdis.update((await self.find(name)).vdi, settings.applied_to)
 
-    async def parent(self, found: ImageInfo) -> int:
-        """Return the id of the snapshot that a VDI last took, or was rolled to."""
-        return (await self._catalog.vdis.find(found.vdi))[1].parent
-
     async def clone(self, source: ImageInfo, name: str) -> None:
-        """Make a VDI that begins as a snapshot. Raises VdiExistsError."""
+        """Make a VDI that begins as a VDI or a snapshot. Raises VdiExistsError."""
         self._cluster.names_changed()
-        await self._cluster.clone(source.snapshot, name)
+        await self._cluster.clone(source.snapshot or source.vdi, name)
+
+    async def roll_to(self, found: ImageInfo, name: str, tag: str) -> None:
+        """Roll a VDI to a snapshot of another VDI of its family."""
+        record = (await self._catalog.snapshots.get(name, tag)).record
+        # Reclaim would not see that a VDI of another family uses its objects.
+        if record.family != (await self.find_again(found)).family:
+            raise UsageError(f"{name}@{tag} is not related to {found.name}")
+        await self._cluster.rollback(found.vdi, record)
 
     async def create(self, name: str, size: int, copies: int) -> None:
         """Make an empty VDI. Raises VdiExistsError, UsageError."""
@@ -213,10 +228,10 @@ class Access:
         wanted = {**user_attributes(found.attributes), **attributes}
         await self._cluster.snapshot(found.vdi, tag, Birth(attributes=wanted))
 
-    async def rollback(self, name: str, tag: str, of: str = "") -> None:
-        """Roll a VDI that is not open back to a snapshot: its own, or one `of` its family."""
+    async def rollback(self, name: str, tag: str) -> None:
+        """Roll a VDI that is not open back to a snapshot."""
         found = await self.find(name)
-        record = (await self._catalog.snapshots.get(of or found.name, tag)).record
+        record = (await self._catalog.snapshots.get(found.name, tag)).record
         await self._cluster.rollback(found.vdi, record)
 
     @asynccontextmanager
@@ -237,7 +252,14 @@ def _found(snapshot: Snapshot) -> ImageInfo:
     record = snapshot.record
     return ImageInfo(
         snapshot.vdi_name, snapshot.tag, record.vdi, record.id, record.size, record.copies,
-        record.allocated, record.created, record.attributes,
+        record.allocated, record.created, record.attributes, record.family,
+    )  # fmt: skip
+
+
+def _found_vdi(name: str, record: VdiRecord) -> ImageInfo:
+    return ImageInfo(
+        name, "", record.id, 0, record.size, record.copies, record.allocated, record.created,
+        record.attributes, record.family, record.parent,
     )  # fmt: skip
 
 

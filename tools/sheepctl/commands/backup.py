@@ -18,7 +18,7 @@ from sheepfs.api.backups.repository import Repository
 from sheepfs.api.backups.retention import Keep
 from sheepfs.api.backups.store import S3Access
 from sheepfs.api.client import Client, open_client
-from sheepfs.api.names import mount_name
+from sheepfs.api.names import is_incoming, mount_name
 from sheepfs.api.text import command, moment, printable
 from sheepfs.api.units import format_size, parse_since
 from sheepfs.core.errors import SheepError, UsageError, VdiExistsError
@@ -95,7 +95,7 @@ async def backup_run(arguments: Namespace) -> int:
         found = [
             await (snapshots.resolve if "@" in text else vdis.resolve)(client, text)
             for text in arguments.names
-        ] or await vdis.list_all(client)
+        ] or [disk for disk in await vdis.list_all(client) if not is_incoming(disk.name)]
         async with _opened(arguments, client) as repository:
 
             async def work(item: int) -> tuple[str, dict[str, Any]]:
