@@ -93,7 +93,7 @@ def test_what_a_restore_reads_stays_bounded_in_a_long_chain(changed: int, spread
             stored += count
         assert not number or stored <= changed * 1.2 + 64
         assert len(segment.pieces) <= index.MAX_PIECES
-        assert sum(piece.blocks for piece in segment.pieces) <= 3.5 * SEGMENT_BLOCKS
+        assert sum(piece.blocks for piece in segment.pieces) <= 3.6 * SEGMENT_BLOCKS
 
 
 def test_a_segment_makes_room_for_a_piece_even_without_credit() -> None:

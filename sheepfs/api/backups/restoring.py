@@ -228,7 +228,7 @@ async def _keep_or_refuse(
 
 
 async def _switch(access: Access, repository: Repository, disk: ImageInfo, point: Point) -> int:
-    """Build the point in a clone of the disk or of one of its snapshots, and roll the disk to it."""
+    """Build the point in a clone of the disk or of a snapshot, and roll the disk to it."""
     source, base = await _find_base(access, repository, disk, point)
     temporary = _workspace(disk)
     try:
