@@ -82,8 +82,6 @@ class S3Server:
             _identity("appender", APPENDER, "Read", "Write", "List"),
         ]
         (data / "keys.json").write_text(json.dumps({"identities": identities}))
-        # One volume at a time is enough, and the second of several would wait for 15 s.
-        (data / "master.toml").write_text("[master.volume_growth]\ncopy_1 = 1\n")
         services = itertools.product(("master", "volume", "filer", "s3"), ("port", "port.grpc"))
         ports = dict(zip(map(".".join, services), _free_ports(8), strict=True))
         self._ports = list(ports.values())
