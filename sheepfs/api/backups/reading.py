@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
+from functools import partial
 from typing import NamedTuple, TypeAlias
+
+import trio
 
 from sheepfs.api.backups import index
 from sheepfs.api.backups.index import SEGMENT_BYTES, Piece, Run, Segment
@@ -13,9 +16,10 @@ from sheepfs.api.backups.store import DamagedError
 from sheepfs.api.transfer.access import chunks
 from sheepfs.core.errors import VdiNotFoundError
 from sheepfs.core.geometry import BLOCK_SIZE
-from sheepfs.tasks import in_order
+from sheepfs.tasks import gather, in_order
 
-_PIECES_IN_FLIGHT = 6
+_BATCHES_IN_FLIGHT = 4
+_REQUESTS_IN_FLIGHT = 16
 
 Write: TypeAlias = Callable[[int, bytes], Awaitable[None]]
 """Takes an offset and up to 4 MiB."""
@@ -24,8 +28,10 @@ Punch: TypeAlias = Callable[[int, int], Awaitable[None]]
 
 
 class _Fetch(NamedTuple):
+    """A batch of up to 4 MiB. Small pieces come together, or latency would set the pace."""
+
     segment: int
-    piece: Piece
+    pieces: list[Piece]
 
 
 class _Emit(NamedTuple):
@@ -49,31 +55,35 @@ async def read_point(
         VdiNotFoundError: the point was pruned meanwhile.
     """
 
-    async def fetch(job: _Fetch | _Emit) -> bytes | _Emit:
-        return job if isinstance(job, _Emit) else await repository.piece(*job)
+    requests = trio.Semaphore(_REQUESTS_IN_FLIGHT)
 
-    def places(number: int, runs: list[Run]) -> list[tuple[int, int]]:
-        at = number * SEGMENT_BYTES
-        spans = ((at + start * BLOCK_SIZE, at + end * BLOCK_SIZE) for start, end in runs)
-        return [(start, min(end, point.size)) for start, end in spans if start < point.size]
+    async def fetch_piece(segment: int, piece: Piece) -> bytes:
+        async with requests:
+            return await repository.piece(segment, piece)
+
+    async def fetch(job: _Fetch | _Emit) -> list[bytes] | _Emit:
+        if isinstance(job, _Emit):
+            return job
+        return [data for _, data in await gather(partial(fetch_piece, job.segment), job.pieces)]
 
     # Never cleared: only blocks that a piece has just covered are taken from it.
     blocks = bytearray(SEGMENT_BYTES)
     total = 0
     jobs = _plan(repository, point, since[0] if since else None)
     try:
-        async with in_order(fetch, jobs, _PIECES_IN_FLIGHT) as results:
+        async with in_order(fetch, jobs, _BATCHES_IN_FLIGHT) as results:
             async for result in results:
-                if isinstance(result, bytes):
-                    index.lay_over(blocks, result)
+                if isinstance(result, list):
+                    while result:
+                        index.lay_over(blocks, result.pop(0))
                     continue
-                for start, end in places(result.segment, result.written):
+                for start, end in _places(result.segment, result.written, point.size):
                     for first, last in chunks(start, end):
                         at = first % SEGMENT_BYTES
                         await write(first, bytes(memoryview(blocks)[at : at + last - first]))
                     total += end - start
                 if since:
-                    for start, end in places(result.segment, result.zeroed):
+                    for start, end in _places(result.segment, result.zeroed, point.size):
                         await since[1](start, end - start)
     except DamagedError as error:
         if not await repository.is_listed(point.id):
@@ -96,6 +106,25 @@ async def _plan(
             if segment == old.get(number):
                 continue
             owners, zeroed = index.difference(segment, old.get(number))
-            for owner in sorted(set(owners) - {0}):
-                yield _Fetch(number, segment.pieces[owner - 1])
+            for batch in _batches(segment.pieces[n - 1] for n in sorted(set(owners) - {0})):
+                yield _Fetch(number, batch)
             yield _Emit(number, index.runs_of(owners), zeroed)
+
+
+def _batches(pieces: Iterable[Piece]) -> list[list[Piece]]:
+    batches: list[list[Piece]] = []
+    room = 0
+    for piece in pieces:
+        if piece.blocks > room:
+            batches.append([])
+            room = index.PIECE_BLOCKS
+        batches[-1].append(piece)
+        room -= piece.blocks
+    return batches
+
+
+def _places(segment: int, runs: list[Run], size: int) -> list[tuple[int, int]]:
+    """Return runs as ranges of bytes, cut at the end of the disk."""
+    at = segment * SEGMENT_BYTES
+    spans = ((at + start * BLOCK_SIZE, at + end * BLOCK_SIZE) for start, end in runs)
+    return [(start, min(end, size)) for start, end in spans if start < size]

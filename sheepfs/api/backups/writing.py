@@ -28,11 +28,11 @@ from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.tasks import for_each, in_order, plain_errors
 from sheepfs.volume.stored_image import Change, Image
 
-PACK_BYTES = 8 << 20
-"""A pack is sent once it has this much."""
-_PIECES_IN_FLIGHT = 4
+PACK_BYTES = 7 << 20
+"""A pack is sent once it has this much: with two whole pieces, or more that compress."""
+_PIECES_IN_FLIGHT = 3
 _READS_IN_FLIGHT = 16
-_UPLOADS_IN_FLIGHT = 3
+_UPLOADS_IN_FLIGHT = 2
 _CLEAN_UP_S = 10.0
 
 
