@@ -9,6 +9,7 @@ import trio
 
 from api.test_operations import MIB, simulated
 from sheepfs.api import snapshots, vdis
+from sheepfs.api.backups import history
 from sheepfs.api.backups.retention import Keep
 from sheepfs.api.schedules import leases, manage, running, status, taking
 from sheepfs.api.schedules.guests import Hypervisor
@@ -205,9 +206,12 @@ async def test_a_paused_schedule_runs_once_when_it_is_resumed(client, two):
 async def test_metrics_show_the_last_success(client, two):
     await add(client, every_s=300 * 86400)
     run = await running.run_now(client, "s")
+    await history.note_failure(client, "offsite", (await vdis.get(client, "v1.raw")).id, "full")
     scheduler = Scheduler(client, Hypervisor())
     with trio.move_on_after(1):
         await scheduler.run()
     text = "".join(scheduler.metrics())
     assert f'last_success_timestamp_seconds{{schedule="s"}} {run.succeeded}\n' in text
     assert 'sheepfs_schedule_failures{schedule="s"} 0\n' in text
+    assert 'sheepfs_backup_failed{target="offsite",vdi="v1.raw"} 1\n' in text
+    assert "sheepfs_alerts_open 0\n" in text

@@ -16,6 +16,8 @@ from contextlib import suppress
 
 import trio
 
+from sheepfs.api.alerts.status import open_alerts
+from sheepfs.api.backups import history
 from sheepfs.api.client import Client
 from sheepfs.api.schedules import leases, planning, running, status
 from sheepfs.api.schedules.freezing import Freezer
@@ -32,6 +34,7 @@ from sheepfs.tasks import plain_errors, sleep_about
 log = logging.getLogger(__name__)
 
 POLL_S = 2.0
+METRICS_POLL_S = 30.0
 
 
 class Scheduler:
@@ -43,6 +46,8 @@ class Scheduler:
         self._id = secrets.token_hex(8)
         self._freezer = Freezer(client, self._id, hypervisor)
         self._statuses: list[Status] = []
+        self._backups: list[tuple[str, history.LastBackup]] = []
+        self._alerts = 0
         self._busy: set[str] = set()
         self._seen: dict[str, float] = {}
         """See `planning.is_due`."""
@@ -55,6 +60,7 @@ class Scheduler:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._announce)
                 nursery.start_soon(self._thaw)
+                nursery.start_soon(self._read_for_metrics)
                 requests = RequestServer(store, self._keys.requests, self._freezer.serve)
                 nursery.start_soon(requests.run)
                 while True:
@@ -86,6 +92,18 @@ class Scheduler:
                 await self._freezer.thaw_leftovers()
             await sleep_about(POLL_S)
 
+    async def _read_for_metrics(self) -> None:
+        while True:
+            with suppress(SheepError):
+                names = {disk.id: name for name, disk, _ in await self._client.catalog.vdis.all()}
+                self._backups = [
+                    (labels(target=last.target, vdi=names[last.vdi]), last)
+                    for last in await history.all_last(self._client)
+                    if last.vdi in names
+                ]
+                self._alerts = len(await open_alerts(self._client))
+            await sleep_about(METRICS_POLL_S)
+
     def _has_work(self, each: Status) -> bool:
         name, schedule, run, now = each.name, each.schedule, each.run, time.time()
         try:
@@ -116,7 +134,7 @@ class Scheduler:
             log.warning("%s: %s", what, error)
 
     def metrics(self) -> Iterator[str]:
-        """Yield the metrics of all schedules, whichever host has run them."""
+        """Yield the metrics of all schedules, backups and alerts, whichever host made them."""
         now = time.time()
         rows = [(labels(schedule=each.name), each) for each in self._statuses]
         yield from family(
@@ -136,6 +154,16 @@ class Scheduler:
             "sheepfs_schedule_lag_seconds", "gauge", "Age of the newest backup on a standby.",
             [(label, lag_s) for label, each in rows if (lag_s := each.lag_s(now)) is not None],
         )  # fmt: skip
+        yield from family(
+            "sheepfs_backup_last_success_timestamp_seconds", "gauge",
+            "When the snapshot of a disk's last good backup was taken; 0: never.",
+            [(label, last.created) for label, last in self._backups],
+        )  # fmt: skip
+        yield from family(
+            "sheepfs_backup_failed", "gauge", "1 if a backup of the disk has failed since then.",
+            [(label, int(bool(last.error))) for label, last in self._backups],
+        )  # fmt: skip
+        yield from family("sheepfs_alerts_open", "gauge", "Open alerts.", [("", self._alerts)])
 
 
 def _report(name: str, run: RunRecord) -> None:
