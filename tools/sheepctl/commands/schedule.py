@@ -23,7 +23,7 @@ from sheepfs.api.text import moment
 from sheepfs.api.units import format_duration, parse_duration
 from sheepfs.monitoring.exporter import Exporter
 from sheepfs.monitoring.logs import log_to_stderr
-from sheepfs.service import notify
+from sheepfs.service import notify, share_one_heap
 
 
 async def schedule_add(arguments: Namespace) -> int:
@@ -172,6 +172,7 @@ async def schedule_promote(arguments: Namespace) -> int:
 
 
 async def schedule_serve(arguments: Namespace) -> int:
+    share_one_heap()
     log_to_stderr("json" if arguments.json else "text", "info")
     SHOW_NOTE.set(logging.getLogger("sheepfs.api").info)
     SHOW_PROGRESS.set(None)
