@@ -5,6 +5,8 @@ results go to the leader, which decides (storaged.leader.ejection).
 
 Always holds:
 - While no node is suspected or sick, nothing is sent.
+- A mount tries a new connection before it blames a silent node: TCP's backoff keeps the old one
+  silent long after a fault of the mount's own link has ended.
 - Reports go to the suspect's probers, which pass them on: the leader may be the suspect.
 """
 
@@ -39,6 +41,9 @@ ECHO_BYTES = 10 << 10
 ECHOES = 7
 """Small exchanges in a prober's probe. TCP repairs most losses at once; the others stall it."""
 PROBE_TIMEOUT_S = 2.0
+REDIAL_TIMEOUT_S = 1.0
+REDIAL_PAUSE_S = 60.0
+"""A link that is silent again is congested, not in backoff: to resend all makes that worse."""
 SICK_PAUSE_S = 1.0
 """Between the probes that watch a node which is out already; that may go on for days."""
 
@@ -50,6 +55,7 @@ class _Peer:
         self.incarnation = incarnation
         self.heard = now
         self.suspected_until = 0.0
+        self.next_redial = 0.0
         self.requests: deque[float] = deque(maxlen=SAMPLES)
         self.probes: deque[float] = deque(maxlen=SAMPLES)
         self.work: deque[tuple[float, int]] = deque(maxlen=SAMPLES)
@@ -179,6 +185,19 @@ class Observer:
                 silent = [n for n, p in self._peers.items() if now - p.heard > outliers.SILENT_S]
                 for node, peers in suspects.items():
                     self._report(self._observation(node, peers, silent, now), peers)
+                if silent and self._writes() and outliers.hears_others(self._router.map, silent):
+                    for node in silent:
+                        nursery.start_soon(self._redial, node, self._peers[node])
+
+    async def _redial(self, node: int, peer: _Peer) -> None:
+        link = self._router.link(node)
+        if not link or self._router.map.sickness(node) or trio.current_time() < peer.next_redial:
+            return
+        with trio.move_on_after(REDIAL_TIMEOUT_S):
+            if await self._router.replace_if_stalled(link, ECHO_BYTES):
+                peer.next_redial = trio.current_time() + REDIAL_PAUSE_S
+                # It takes two looks to hear a new link.
+                peer.heard += 2 * LOOK_EVERY_S
 
     async def _probe_new_suspects(self, nursery: trio.Nursery) -> None:
         """Begin without waiting for the next look: a VM may be waiting."""

@@ -19,10 +19,10 @@ from uuid import uuid4
 import trio
 
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, endpoint
-from sheepfs.core.errors import ProtocolError, SheepError, UnreachableError
+from sheepfs.core.errors import ProtocolError, SheepError, UnreachableError, UsageError
 from sheepfs.core.wire import Buffer, Op
 from sheepfs.net.greeting import connect
-from sheepfs.net.link import Link, ignore_answer, next_request
+from sheepfs.net.link import Link, connect_node, ignore_answer, next_request
 from sheepfs.net.transport import TCP, Network
 from sheepfs.tasks import plain_errors, sleep_about
 
@@ -274,6 +274,29 @@ class Router:
                     if link.connection.received_bytes == received_bytes:
                         # Only if silent, not merely slow: this resends everything in flight.
                         link.give_up()
+
+    async def replace_if_stalled(self, link: Link, probe_bytes: int) -> bool:
+        """Replace a link that stays silent while a new connection carries a probe.
+
+        Return whether it was replaced. Cancellation leaves the link as it is.
+        """
+        node = self.map.nodes.get(link.node)
+        if node is None:
+            return False
+        received_bytes = link.connection.received_bytes
+        try:
+            async with connect_node(node.address, self.map.cluster, network=self._network) as new:
+                # An older version refuses it, but only once all of it has arrived.
+                with suppress(UsageError):
+                    await new.call(Op.PROBE, bytes(probe_bytes))
+        except SheepError:
+            return False
+        is_same_run = (new.node, new.incarnation) == (link.node, link.incarnation)
+        if link.lost or not is_same_run or link.connection.received_bytes != received_bytes:
+            return False
+        log.info("node %d answers only on a new connection", link.node)
+        link.give_up()
+        return True
 
     def report(self, node: Node) -> None:
         """Tell the leader, by way of everyone, that a node's incarnation cannot be reached."""

@@ -158,6 +158,41 @@ def test_a_very_bad_link_is_out_before_a_flush_of_many_round_trips_is_late(table
     with_vm(story)
 
 
+def test_a_connection_in_backoff_is_replaced_and_takes_no_node_out():
+    async def story(world, vm):
+        epoch, network = world.map().epoch, world.network
+        link = vm.cluster.router.link(1)
+        repeats_s = network.repeats_s
+
+        def lose_five_times(source, target, size):
+            if (source, target) != ("vm", world.map().nodes[1].address.partition(":")[0]):
+                return 0.0
+            network.repeats_s = repeats_s
+            return 6.2
+
+        network.repeats_s = lose_five_times
+        await trio.sleep(10)
+        assert link.lost
+        assert world.map().epoch == epoch
+        assert 2 < max(vm.times) < 3.5
+
+    with_vm(story)
+
+
+def test_a_link_that_carries_probes_but_no_writes_is_not_replaced_for_ever():
+    async def story(world, vm):
+        name = pick(world, "follower")
+        world.network.repeats_s = lambda *burst: (
+            20.0 * (burst[:2] == ("vm", name) and burst[2] > 15000)
+        )
+        await until(lambda: vm.sick == {name}, 2 * LONGEST_WAIT_S)
+        assert await vm.is_fast()
+        assert max(vm.times) < LONGEST_WAIT_S
+        del world.network.repeats_s
+
+    with_vm(story)
+
+
 @pytest.mark.parametrize("role", ["leader", "follower"])
 @pytest.mark.parametrize("spell", ["pause", "slow disk", "slow link"])
 def test_a_short_spell_takes_no_node_out(spell, role):
