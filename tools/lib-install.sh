@@ -118,6 +118,7 @@ want_test_tools() {
     want shellcheck has_command shellcheck
     want groff-base has_command groff
     want rsync has_command rsync
+    want libisal2 has_package libisal2
     want attr has_command setfattr
     want xz-utils has_command xz
     want bzip2 has_command bzip2

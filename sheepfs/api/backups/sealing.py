@@ -16,8 +16,8 @@ import pyrage
 from pyrage.x25519 import Identity
 
 from sheepfs.api.backups.store import DamagedError
-from sheepfs.api.transfer.compression import zstd_module
 from sheepfs.core.errors import UsageError
+from sheepfs.core.zstd import zstd_module
 
 _LEVEL = 1
 """Of zstd. Higher levels save a few percent, at half the speed."""

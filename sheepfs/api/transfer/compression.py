@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import bz2
 import lzma
-import sys
 import zlib
 from collections.abc import Iterator
 from typing import Any, Protocol
@@ -17,6 +16,7 @@ from sheepfs.api.transfer.image_formats import ImageError, shown
 from sheepfs.api.transfer.sources import Source
 from sheepfs.api.units import format_size
 from sheepfs.core.wire import Buffer
+from sheepfs.core.zstd import zstd_module
 
 MAX_WINDOW_BYTES = 256 << 20
 """Of one decompressor: enough for `xz -9` and `zstd --ultra -22`."""
@@ -33,15 +33,6 @@ class Compressor(Protocol):
 
     def flush(self) -> bytes:
         """Return the rest of the stream."""
-
-
-def zstd_module() -> Any:
-    """Return the zstd module: part of Python since 3.14, a backport before."""
-    if sys.version_info >= (3, 14):
-        from compression import zstd
-    else:
-        from backports import zstd
-    return zstd
 
 
 def _lz4() -> Any:

@@ -1,0 +1,1 @@
+"""Cold data: immutable, compressed, erasure-coded packs (docs/internals/packs.md)."""

@@ -1,0 +1,205 @@
+"""The bytes of a shard file: a header that describes the whole pack, then this shard's payload.
+
+Always holds:
+- A header is a function of the pack, the slot and the payload, so a repair makes the same bytes.
+- Lengths are checked before they are used, and nothing is returned before the checksum (I11).
+- Golden bytes in tests/cold/test_packs.py pin the layout; a change needs a new `FORMAT`.
+"""
+
+from __future__ import annotations
+
+import struct
+from dataclasses import dataclass
+from enum import IntEnum
+from typing import NamedTuple
+
+from xxhash import xxh3_64_intdigest
+
+from sheepfs.core.checksums import block_digests
+from sheepfs.core.clustermap import MAX_COPIES
+from sheepfs.core.errors import CorruptError, UsageError
+from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, OBJECT_SIZE
+from sheepfs.core.stripes import COLD_POOLS, MAX_DATA, MAX_PARITY, Code
+
+FORMAT = 1
+MAGIC = b"SHEEPSHD"
+CHUNK_BLOCKS = 4
+CHUNK_SIZE = CHUNK_BLOCKS * BLOCK_SIZE
+CHUNKS = OBJECT_SIZE // CHUNK_SIZE
+RANDOM_BITS = 53
+_POOL_SHIFT = 56
+
+_FIXED = struct.Struct("<8sIBBBBQQQQI4x")
+"""magic, format, k, m, codec, slot, cluster hash, pack id, oid, version, lineage."""
+_LENGTHS = struct.Struct(f"<{CHUNKS}H")
+_SUM = struct.Struct("<Q")
+_SUMS_OFFSET = _FIXED.size + _LENGTHS.size
+
+
+def _whole_blocks(size: int) -> int:
+    return -(-size // BLOCK_SIZE)
+
+
+def _checked_size(shards: int, payload_size: int) -> int:
+    """Return how much of a header precedes its checksum."""
+    return _SUMS_OFFSET + _SUM.size * (BLOCKS_PER_OBJECT + shards + _whole_blocks(payload_size))
+
+
+def _header_size(shards: int, payload_size: int) -> int:
+    return BLOCK_SIZE * _whole_blocks(_checked_size(shards, payload_size) + _SUM.size)
+
+
+MAX_HEADER_SIZE = _header_size(MAX_DATA + MAX_PARITY, OBJECT_SIZE)
+
+
+def pack_id(pool: int, copies: int, random_bits: int) -> int:
+    """Return the id of a pack in a cold pool, of an object with so many copies.
+
+    No layer has such an id. With the stripe's number it names the object's placement group (C4).
+    """
+    if not (pool in COLD_POOLS and 1 <= copies <= MAX_COPIES and not random_bits >> RANDOM_BITS):
+        raise ValueError(f"no pack has pool {pool}, {copies} copies and number {random_bits:#x}")
+    return pool << _POOL_SHIFT | copies << RANDOM_BITS | random_bits
+
+
+def pool_of_pack(pack: int) -> int:
+    """Return the cold pool in a pack's id."""
+    return pack >> _POOL_SHIFT
+
+
+class Codec(IntEnum):
+    """How those chunks are stored that are shorter than their blocks."""
+
+    NONE = 0
+    ZSTD = 1
+
+
+class Origin(NamedTuple):
+    """The state of the object whose blocks were packed; `cluster` is the hash of its id."""
+
+    cluster: int
+    oid: int
+    version: int
+    lineage: int
+
+
+class Extent(NamedTuple):
+    """A range of one shard's payload."""
+
+    slot: int
+    start: int
+    end: int
+
+
+@dataclass(frozen=True, slots=True)
+class Pack:
+    """What all shards of a pack say alike.
+
+    Attributes:
+        lengths: of each chunk as it is stored.
+        sums: each block's entry in the object's table; 0: it is not in the pack.
+        digests: of each shard's payload.
+    """
+
+    id: int
+    origin: Origin
+    code: Code
+    codec: Codec
+    lengths: tuple[int, ...]
+    sums: tuple[int, ...]
+    digests: tuple[int, ...]
+
+    def blocks_of(self, chunk: int) -> list[int]:
+        """Return the numbers of the blocks that a chunk has."""
+        first = chunk * CHUNK_BLOCKS
+        return [block for block in range(first, first + CHUNK_BLOCKS) if self.sums[block]]
+
+    def locate(self, chunk: int) -> Extent:
+        """Return where a chunk is stored."""
+        slot = chunk % self.code.data
+        start = sum(self.lengths[slot : chunk : self.code.data])
+        return Extent(slot, start, start + self.lengths[chunk])
+
+    def payload_size(self, slot: int) -> int:
+        """Return the bytes of a shard behind its header."""
+        return _payload_size(self.code, self.lengths, slot)
+
+    def header_size(self, slot: int) -> int:
+        """Return the offset of a shard's payload in its file."""
+        return _header_size(self.code.shards, self.payload_size(slot))
+
+
+def _payload_size(code: Code, lengths: tuple[int, ...], slot: int) -> int:
+    covered = [slot] if slot < code.data else range(code.data)
+    return max(sum(lengths[each :: code.data]) for each in covered)
+
+
+class ShardHeader(NamedTuple):
+    """A verified header. `page_sums` has the checksum of each 4 KiB of the payload."""
+
+    pack: Pack
+    slot: int
+    page_sums: tuple[int, ...]
+
+    def check(self, first_page: int, count: int, data: bytes) -> None:
+        """Check whole pages of the payload, of which the last may be short (CorruptError)."""
+        expected = self.page_sums[first_page : first_page + count]
+        if len(data) > OBJECT_SIZE or tuple(block_digests(memoryview(data))) != expected:
+            raise damaged(self.pack.id, f"a checksum of shard {self.slot} does not match")
+
+
+def damaged(pack: int, why: str) -> CorruptError:
+    """Return the error for a damaged part of a pack."""
+    return CorruptError(f"pack {pack:016x}: {why}")
+
+
+def encode_shard(pack: Pack, slot: int, payload: bytes) -> bytes:
+    """Return a shard's file. Raises CorruptError if the pack has another payload there."""
+    if xxh3_64_intdigest(payload) != pack.digests[slot]:
+        raise damaged(pack.id, f"shard {slot} does not have its digest")
+    code, (cluster, *state) = pack.code, pack.origin
+    sums = (*pack.sums, *pack.digests, *block_digests(memoryview(payload)))
+    header = (
+        _FIXED.pack(
+            MAGIC, FORMAT, code.data, code.parity, pack.codec, slot, cluster, pack.id, *state
+        )
+        + _LENGTHS.pack(*pack.lengths)
+        + struct.pack(f"<{len(sums)}Q", *sums)
+    )
+    header += _SUM.pack(xxh3_64_intdigest(header))
+    return header.ljust(pack.header_size(slot), b"\0") + payload
+
+
+def decode_header(cluster: int, pack: int, slot: int, data: bytes) -> ShardHeader:
+    """Check and decode the first `MAX_HEADER_SIZE` bytes of a shard's file, or all that it has.
+
+    Raises CorruptError: they are not the header of this shard of this cluster.
+    """
+    try:
+        magic, edition, k, m, codec, *names, oid, version, lineage = _FIXED.unpack_from(data)
+        if (magic, edition) != (MAGIC, FORMAT):
+            raise ValueError(f"it is not of format {FORMAT}")
+        code, lengths = Code(k, m), _LENGTHS.unpack_from(data, _FIXED.size)
+        if max(lengths) > CHUNK_SIZE or slot >= code.shards:
+            raise ValueError("a length or the slot is out of range")
+        size = _checked_size(code.shards, _payload_size(code, lengths, slot))
+        if _SUM.unpack_from(data, size)[0] != xxh3_64_intdigest(data[:size]):
+            raise ValueError("its checksum does not match")
+        if names != [slot, cluster, pack]:
+            raise ValueError("it is that of another shard or cluster")
+        sums = struct.unpack_from(f"<{(size - _SUMS_OFFSET) // _SUM.size}Q", data, _SUMS_OFFSET)
+        origin, pages = Origin(cluster, oid, version, lineage), BLOCKS_PER_OBJECT + code.shards
+        blocks, digests = sums[:BLOCKS_PER_OBJECT], sums[BLOCKS_PER_OBJECT:pages]
+        found = Pack(pack, origin, code, Codec(codec), lengths, blocks, digests)
+    except (ValueError, struct.error, UsageError) as error:
+        raise damaged(pack, f"the header of shard {slot} is unusable: {error}") from error
+    return ShardHeader(found, slot, sums[pages:])
+
+
+def decode_shard(cluster: int, pack: int, slot: int, data: bytes) -> tuple[ShardHeader, bytes]:
+    """Check a shard's whole file; return its header and payload. Raises CorruptError."""
+    header = decode_header(cluster, pack, slot, data)
+    payload = data[header.pack.header_size(slot) :]
+    if encode_shard(header.pack, slot, payload) != data:
+        raise damaged(pack, f"the header of shard {slot} does not match its payload")
+    return header, payload
