@@ -33,6 +33,7 @@ from sheepfs.metadata.store import Store
 from sheepfs.net.link import Link
 from sheepfs.net.router import Router
 from sheepfs.net.transport import Network
+from storaged.cold.shard_recovery import ShardRecovery
 from storaged.control import Control
 from storaged.diskwatch import DiskWatch
 from storaged.headroom import headroom
@@ -117,6 +118,7 @@ class Services:
         families = FamilyReading(catalog, MapReading(replica))
         self._make_peering(partial(NamedObjects, catalog, families))
         self.recovery = Recovery(replica, self._tell_joined, self.divergence.examine)
+        self.shards = ShardRecovery(replica, self._tell_joined)
         self.rooms = Rooms(node, objects.room, self.router, lambda: self.leader.is_leader)
         self.leader = self._make_leader(
             config, partial(ping_by_link, router=self.router, network=network)
@@ -137,7 +139,7 @@ class Services:
             replica, catalog, families, self.leftovers, self.quarantine_setting, self._check_expiry
         )
         scrubbing = Setting(store, keys.setting("scrub"), ScrubRecord())
-        self.scrubber = Scrubber(replica, catalog, scrubbing)
+        self.scrubber = Scrubber(replica, catalog, scrubbing, self.shards)
         self.control = self._make_control()
         self.server = self._make_server(config.cluster)
 
@@ -147,7 +149,7 @@ class Services:
         for part in (
             *(self.router, self.recovery, self.follower, self.leader, self.rooms),
             *(self.hearsay, self.curves, self.notes, self.divergence, self.observing),
-            *(self.reclaimer, self.leftovers, self.quarantine, self.scrubber),
+            *(self.reclaimer, self.leftovers, self.quarantine, self.scrubber, self.shards),
             *(self.disk_watch, self.disk_patience, self.security),
             *(self.recovery_setting, self.quarantine_setting),
         ):
@@ -179,7 +181,7 @@ class Services:
             lambda: self.replica.gate.map,
             self._hear_of_map,
             self._hear_joined,
-            self.replica.local.joins.resynced_groups,
+            lambda: self.replica.local.joins.resynced_groups() + self.shards.filled(),
             self._status,
             self._client,
             self.observing.take,
@@ -204,6 +206,7 @@ class Services:
         return {
             **dict.fromkeys(self.replica.handlers, self.replica.handle),
             **self.control.handlers,
+            **self.shards.server.handlers,
             Op.READS: self._reads.handle,
             **dict.fromkeys((Op.RECLAIM, Op.RECLAIM_PART), self.removal.handle),
             Op.USAGE: self.removal.usage,
@@ -303,6 +306,7 @@ class Services:
         self._note_hold(cluster_map.nodes.get(node))
         self.replica.local.set_map(cluster_map)
         self.peering.map_changed()
+        self.shards.map_changed()
         self.epochs.note(cluster_map.epoch)
         self.router.take_map(cluster_map)
         self.server.publish(cluster_map)
@@ -381,7 +385,10 @@ class Services:
             "laundered_objects": counters["unverified_objects"],  # Its former name.
             "unrepaired_blocks": self.replica.local.unrepaired_blocks(),
             "suspects": len(self._objects.suspects),
-            "stalled": [*self.peering.waits(), *self.replica.resyncer.last_copy.waits()],
+            "stalled": [
+                *(*self.peering.waits(), *self.replica.resyncer.last_copy.waits()),
+                *self.shards.waits(),
+            ],
             "diverged": len(self.notes.diverged),
             "joining": progress["groups_left"],
             "recovery": progress,

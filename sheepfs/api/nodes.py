@@ -27,6 +27,7 @@ from sheepfs.api.session import Answers, Session
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState
 from sheepfs.core.errors import ErrorCode, TerminalError, UnreachableError, UsageError
 from sheepfs.core.records import BY_CAPACITY, MAX_WEIGHT, NodeWish
+from sheepfs.core.stripes import COLD_POOLS
 from sheepfs.metadata.transactions import Draft
 
 POLL_S = 0.3
@@ -239,8 +240,11 @@ async def check_stop(session: Session, nodes: Sequence[int], *, wait: bool) -> S
 
 def say_without(after: Stopping) -> str:
     """Say which placement groups stop."""
-    groups = " and ".join(f"{n} groups of {c} copies" for c, n in after.stopped.items())
-    return f"{groups} take no writes, and disks there stand still"
+    hot = [f"{n} groups of {c} copies" for c, n in after.stopped.items() if c not in COLD_POOLS]
+    cold = sum(n for pool, n in after.stopped.items() if pool in COLD_POOLS)
+    parts = [f"{' and '.join(hot)} take no writes"] if hot else []
+    parts += [f"{cold} stripes of cold data cannot be read"] if cold else []
+    return f"{', '.join(parts)}, and disks there stand still"
 
 
 async def look_without(session: Session, nodes: Sequence[int]) -> Stopping:

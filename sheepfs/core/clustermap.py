@@ -17,8 +17,9 @@ from enum import StrEnum
 from functools import cached_property
 from typing import Any, NamedTuple
 
-from sheepfs.core.errors import MALFORMED, ProtocolError
+from sheepfs.core.errors import MALFORMED, ProtocolError, UsageError
 from sheepfs.core.geometry import pg_of, pool_of
+from sheepfs.core.stripes import ColdPool
 
 MAX_COPIES = 5
 
@@ -117,6 +118,7 @@ class ClusterMap:
         pools: number of copies -> its placement groups.
         unknown: fields of a newer version, by name, as they were read.
         sick: nodes that run, but are slow or cannot be reached by a mount.
+        cold: number of a cold pool -> its stripes.
     """
 
     epoch: int
@@ -125,6 +127,7 @@ class ClusterMap:
     pools: Mapping[int, tuple[PlacementGroup, ...]] = field(default_factory=dict)
     unknown: Mapping[str, Any] = field(default_factory=dict)
     sick: Mapping[int, Sickness] = field(default_factory=dict)
+    cold: Mapping[int, ColdPool] = field(default_factory=dict)
 
     def sickness(self, node: int) -> str:
         """Return why the current run of a node counts as sick; empty if it does not."""
@@ -184,6 +187,7 @@ class ClusterMap:
                 str(copies): [_row(group) for group in pgs] for copies, pgs in self.pools.items()
             },
             **({"sick": self.sick} if self.sick else {}),
+            **({"cold": {n: pool.as_json() for n, pool in self.cold.items()}} if self.cold else {}),
         }
 
     @classmethod
@@ -201,8 +205,9 @@ class ClusterMap:
             pools = {int(copies): tuple(map(_group, pgs)) for copies, pgs in raw["pools"].items()}
             unknown = {name: raw[name] for name in raw.keys() - _FIELDS}
             sick = {int(n): Sickness(int(r[0]), str(r[1])) for n, r in raw.get("sick", {}).items()}
-            return cls(int(raw["epoch"]), str(raw["cluster"]), nodes, pools, unknown, sick)
-        except MALFORMED as error:
+            cold = {int(n): ColdPool.from_json(pool) for n, pool in raw.get("cold", {}).items()}
+            return cls(int(raw["epoch"]), str(raw["cluster"]), nodes, pools, unknown, sick, cold)
+        except (*MALFORMED, UsageError) as error:
             raise ProtocolError(f"not a cluster map: {error}") from error
 
     def with_changes(
@@ -219,7 +224,7 @@ class ClusterMap:
         )
 
 
-_FIELDS = {"format", "epoch", "cluster", "nodes", "pools", "sick"}
+_FIELDS = {"format", "epoch", "cluster", "nodes", "pools", "sick", "cold"}
 
 
 def _row(group: PlacementGroup) -> list[Any]:

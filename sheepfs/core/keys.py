@@ -21,6 +21,7 @@ class Keys:
         self.alive = self.root + "alive/"
         self.ended = self.root + "ended/"
         self.pools = self.root + "pools/"
+        self.cold_pools = self.root + "cold-pools/"
         self.vdis = self.root + "vdis/"
         self.vdi_names = self.root + "vdi-names/"
         self.entries = self.root + "entries/"

@@ -121,6 +121,9 @@ class Op(IntEnum):
     QUARANTINE = 32
     PROBE = 33
     READS = 34
+    SHARD_PUT = 35
+    SHARD_READ = 36
+    SHARD_LIST = 37
 
 
 class Header(NamedTuple):

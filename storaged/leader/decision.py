@@ -37,6 +37,9 @@ from typing import NamedTuple
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup, Sickness, endpoint
 from sheepfs.core.placement import Candidate, place
 from sheepfs.core.records import AcceptedLoss, AliveRecord, Patience
+from sheepfs.core.stripe_placement import Filled, Nodes, NodeStatus
+from sheepfs.core.stripes import Code
+from storaged.leader.cold_decision import named_by_stripes, next_cold_pools
 from storaged.leader.ejection import ejected
 from storaged.leader.flapping import held_out
 from storaged.leader.moves import Move, to_begin
@@ -128,6 +131,7 @@ def decide(
     ended: Collection[Run] = (),
     empty: Collection[int] = (),
     sick: Mapping[int, Sickness] | None = None,
+    cold_wanted: Mapping[int, Code] | None = None,
 ) -> ClusterMap | None:
     """Return the next map, or None when there is nothing to change.
 
@@ -147,6 +151,7 @@ def decide(
         ended: former runs that stopped cleanly, and all of whose changes their nodes have.
         empty: pools without data: they are recreated on the running nodes.
         sick: the nodes to do without (storaged.leader.ejection).
+        cold_wanted: the cold pools that operators ask for.
     """
     wishes = wishes or {}
     # One that is switched off is merely down.
@@ -166,11 +171,38 @@ def decide(
     pools = dict(sorted(pools.items()))
     nodes = _with_activity(nodes, pools)
     named = {n for groups in pools.values() for g in groups for n in (*g.members, *g.away)}
-    nodes = without_removed(nodes, wishes, named)
+    holders = _shard_holders(nodes, live, view)
+    filled = _filled(current, view, joined)
+    cold = next_cold_pools(current, cold_wanted or {}, pg_count, holders, filled)
+    nodes = without_removed(nodes, wishes, named | named_by_stripes(cold, holders))
     sick = {n: s for n, s in sick.items() if n in nodes and nodes[n].incarnation == s.incarnation}
-    if nodes == current.nodes and pools == current.pools and sick == current.sick:
+    if (nodes, pools, sick, cold) == (current.nodes, current.pools, current.sick, current.cold):
         return None
-    return replace(current.with_changes(nodes, pools), sick=sick)
+    return replace(current.with_changes(nodes, pools), sick=sick, cold=cold)
+
+
+def _shard_holders(
+    nodes: Mapping[int, Node], live: Mapping[int, AliveRecord], view: _View
+) -> Nodes:
+    """Return the nodes that have not been given up; draining ones have weight 0."""
+    up = view.live - view.aside
+    return {
+        n: NodeStatus(node.zone, node.weight * node.share, n in up)
+        for n, node in nodes.items()
+        if n in up or not _given_up(node, live, view.overdue)
+    }
+
+
+def _filled(
+    current: ClusterMap, view: _View, joined: Collection[Joined]
+) -> list[tuple[int, Filled]]:
+    """Return the reports about stripes, of the runs that the map names."""
+    return [
+        (report.pool, Filled(report.node, report.pg, report.changed))
+        for report in joined
+        if report.pool in current.cold and report.node in view.same
+        if report.incarnation == current.nodes[report.node].incarnation
+    ]
 
 
 def _let_in(

@@ -5,8 +5,8 @@ Always holds:
   them to look.
 - A mount that writes can have a node taken out that it does not reach, but only one zone, and only
   while its probes of other nodes are fast.
-- No node is taken out that a group needs in order to take writes, and it is back as soon as one
-  does.
+- No node is taken out that a group needs in order to take writes, or a stripe to be read, and it
+  is back as soon as one does.
 - A sick node returns after a probation without complaints, which grows with each relapse.
 """
 
@@ -17,6 +17,7 @@ from collections.abc import Collection, Mapping, Sequence
 from sheepfs.core.clustermap import ClusterMap, NodeState, Sickness
 from sheepfs.core.outliers import CUT_S, Observation, probers
 from sheepfs.core.records import AliveRecord, Patience
+from sheepfs.core.stripe_placement import unreadable
 
 CUT_FOR_S = 0.9
 SLOW_FOR_S = 5.0
@@ -170,11 +171,16 @@ def ejected(
     # Those that are out already come first, so that two sick nodes do not take turns.
     for node in sorted(candidates, key=lambda node: (node in members, node)):
         others = staying - {node}
-        if others and all(
-            len(others.intersection(group.sync)) >= current.needed(copies)
-            for copies, group in groups
-            # A group that is short of nodes would take this one, even if it has given it up.
-            if node in (places := group.members + group.away) or len(places) < copies
+        has_shards = any(node in stripe.nodes for _, stripe in unreadable(current, others))
+        if (
+            others
+            and not has_shards
+            and all(
+                len(others.intersection(group.sync)) >= current.needed(copies)
+                for copies, group in groups
+                # A group that is short of nodes would take this one, even if it has given it up.
+                if node in (places := group.members + group.away) or len(places) < copies
+            )
         ):
             out.add(node)
             staying = others

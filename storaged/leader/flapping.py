@@ -16,6 +16,7 @@ from dataclasses import replace
 
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState
 from sheepfs.core.records import AliveRecord, Patience
+from sheepfs.core.stripe_placement import unreadable
 
 FIRST_HOLD_S = 5.0
 CALM_AFTER_S = 300.0
@@ -78,4 +79,6 @@ def _needed(current: ClusterMap, held: Collection[int], staying: Collection[int]
         for group in groups:
             if sum(node in staying for node in group.sync) < enough:
                 needed.update(n for n in (*group.sync, *group.joining, *group.away) if n in held)
+    for _, stripe in unreadable(current, staying):
+        needed.update(stripe.nodes.intersection(held))
     return needed

@@ -206,7 +206,7 @@ class Leader:
         try:
             async with trio.open_nursery() as nursery:
                 keys = self._keys
-                wanted = keys.pools, keys.wishes, keys.accepted_loss, keys.settings
+                wanted = keys.pools, keys.cold_pools, keys.wishes, keys.accepted_loss, keys.settings
                 nursery.start_soon(self._hint, LEAD_POLL_S, keys.leader, keys.alive, *wanted)
                 await nursery.start(self._liveness.run)
                 nursery.start_soon(self._ping_reported)
@@ -289,6 +289,7 @@ class Leader:
             seen.ended,
             empty.pools if empty else (),
             sick,
+            seen.cold_pools,
         )
         is_news = following is not None or seen.accepted_revision
         if is_news and not await self._commit(seen, following, empty):

@@ -10,10 +10,11 @@ from dataclasses import dataclass, field
 from typing import TypeVar
 
 from sheepfs.core.clustermap import ClusterMap
-from sheepfs.core.errors import ProtocolError, SheepError
+from sheepfs.core.errors import ProtocolError, SheepError, UsageError
 from sheepfs.core.keys import Keys
 from sheepfs.core.kv import KeyValue
-from sheepfs.core.records import AcceptedLoss, AliveRecord, NodeWish, Patience
+from sheepfs.core.records import AcceptedLoss, AliveRecord, ColdPoolRecord, NodeWish, Patience
+from sheepfs.core.stripes import COLD_POOLS, Code
 from sheepfs.metadata.store import Store
 from storaged.leader.decision import DEFAULT_PATIENCE
 from storaged.leader.reachability import Run
@@ -46,6 +47,7 @@ class EtcdState:
     accepted_revision: int = 0
     patience: Patience = DEFAULT_PATIENCE
     ended: frozenset[Run] = frozenset()
+    cold_pools: Mapping[int, Code] = field(default_factory=dict)
 
 
 async def look(
@@ -61,7 +63,7 @@ async def look(
             not in etcd.
     """
     single = (keys.leader, keys.accepted_loss, keys.setting("patience"), keys.map, keys.config)
-    groups = (keys.alive, keys.ended, keys.wishes, keys.pools)
+    groups = (keys.alive, keys.ended, keys.wishes, keys.pools, keys.cold_pools)
     # One call for everything: an idle cluster is polled as often as a busy one.
     reading = await store.read(single, groups, 0)
     there = {kv.key: kv for kv in reading.found}
@@ -105,7 +107,21 @@ async def look(
         accepted_revision=word.mod_revision if word else 0,
         patience=patience,
         ended=_runs(keys.ended, below(keys.ended)),
+        cold_pools=_codes(below(keys.cold_pools), complain),
     )
+
+
+def _codes(found: list[KeyValue], complain: Complain) -> dict[int, Code]:
+    codes = {}
+    for kv in found:
+        try:
+            record = ColdPoolRecord.decode(kv.value)
+            if record.id not in COLD_POOLS:
+                raise UsageError(f"{record.id} is not the number of a cold pool")
+            codes[record.id] = Code.parse(record.code)
+        except (ProtocolError, UsageError) as error:
+            complain("cannot read a cold pool: %s", error)
+    return codes
 
 
 def _runs(prefix: str, found: list[KeyValue]) -> frozenset[Run]:

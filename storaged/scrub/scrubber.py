@@ -13,16 +13,19 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 import trio
 
 from sheepfs.core.errors import DiskError, NoSpaceError, ProtocolError, UsageError
 from sheepfs.core.records import ScrubRecord
+from sheepfs.core.stripes import COLD_POOLS
 from sheepfs.core.wire import Buffer, Header
 from sheepfs.metadata.catalog import Catalog
+from storaged.cold.shard_recovery import ShardRecovery
 from storaged.replica.replica import Replica
 from storaged.scrub.agreement import Agreement
 from storaged.scrub.findings import UNEQUAL, Findings, decode, encode
@@ -64,8 +67,15 @@ class _Skipped:
 class Scrubber:
     """All scrubbing of one daemon."""
 
-    def __init__(self, replica: Replica, catalog: Catalog, setting: Setting[ScrubRecord]) -> None:
+    def __init__(
+        self,
+        replica: Replica,
+        catalog: Catalog,
+        setting: Setting[ScrubRecord],
+        shards: ShardRecovery | None = None,
+    ) -> None:
         self._replica = replica
+        self._shards = shards
         self._setting = setting
         self._findings = Findings()
         self._schedule = Schedule.fresh(replica.gate.node, trio.current_time(), self._policy())
@@ -152,9 +162,9 @@ class Scrubber:
         for pool, pg in work.left_of(self._groups(self._selfcheck.is_mine)):
             here = work.position
             done = here.oid if here is not None and here[:2] == (pool, pg) else -1
-            copies = await self._replica.local.list_group(pool, pg, done + 1)
-            for oid in [copy.oid for copy in copies]:
-                await self._pace(await self._selfcheck.check(oid))
+            oids, check = await self._to_check(pool, pg, done + 1)
+            for oid in oids:
+                await self._pace(await check(oid))
                 work.advance(number, Position(pool, pg, oid))
                 await self._save_now_and_then()
                 if self._is_interrupted(Kind.DEEP, number):
@@ -164,6 +174,15 @@ class Scrubber:
         await trio.to_thread.run_sync(self._replica.store.directory.repair_tokens)
         self._finish(Kind.DEEP, number)
 
+    async def _to_check(
+        self, pool: int, pg: int, least: int
+    ) -> tuple[list[int], Callable[[int], Awaitable[int]]]:
+        """Return a group's objects or packs from an id on, and what checks one of them."""
+        if self._shards and pool in COLD_POOLS:
+            return await self._shards.packs(pool, pg, least), partial(self._shards.check, pg)
+        copies = await self._replica.local.list_group(pool, pg, least)
+        return [copy.oid for copy in copies], self._selfcheck.check
+
     async def _compare(self, work: Pass) -> None:
         """Continue a light pass."""
         number = work.number
@@ -172,6 +191,8 @@ class Scrubber:
         left_out, left_to_holders = self._skipped.groups, self._skipped.objects
 
         async def compare(group: tuple[int, int]) -> bool:
+            if self._shards and group[0] in COLD_POOLS:
+                return await self._shards.settle(*group)
             result = await self._agreement.compare(*group)
             left_to_holders.update(result.left_to_holders)
             return result.is_complete
@@ -183,7 +204,8 @@ class Scrubber:
             await self._save_now_and_then()
             if self._is_interrupted(Kind.LIGHT, number):
                 return
-        left_out = [g for g in left_out if self._agreement.is_mine(*g) and not await compare(g)]
+        mine = set(self._groups(self._agreement.is_mine))
+        left_out = [g for g in left_out if g in mine and not await compare(g)]
         self._findings.left_out = len(left_out)
         self._findings.left_to_holders = len(left_to_holders)
         self._finish(Kind.LIGHT, number)
@@ -194,7 +216,8 @@ class Scrubber:
 
     def _groups(self, is_mine: Callable[[int, int], bool]) -> Groups:
         pools = self._replica.gate.map.pools
-        return [(c, n) for c in sorted(pools) for n in range(len(pools[c])) if is_mine(c, n)]
+        groups = [(c, n) for c in sorted(pools) for n in range(len(pools[c])) if is_mine(c, n)]
+        return groups + (self._shards.groups() if self._shards else [])
 
     async def _pace(self, read_bytes: int) -> None:
         """Sleep to keep to the allowed rate; the time spent reading counts."""

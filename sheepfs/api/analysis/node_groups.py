@@ -7,10 +7,13 @@ from collections.abc import Collection, Iterator
 from typing import NamedTuple
 
 from sheepfs.core.clustermap import ClusterMap, NodeState, PlacementGroup
+from sheepfs.core.placement import Candidate
+from sheepfs.core.stripe_layouts import shortfall
+from sheepfs.core.stripe_placement import unreadable
 
 
 class Holding(NamedTuple):
-    """How many groups a node belongs to.
+    """How many groups a node belongs to; the stripes of cold pools count, too.
 
     Attributes:
         waiting: groups whose data is on nodes that are down, this one included: nothing is
@@ -40,6 +43,10 @@ def waits(cluster_map: ClusterMap, group: PlacementGroup) -> bool:
     return all(cluster_map.nodes[n].state is NodeState.DOWN for n in group.sync)
 
 
+def _up(cluster_map: ClusterMap) -> set[int]:
+    return {n.id for n in cluster_map.nodes.values() if n.state is not NodeState.DOWN}
+
+
 def holding(cluster_map: ClusterMap, node: int) -> Holding:
     """Count the groups that name a node."""
     sync = joining = away = waiting = 0
@@ -48,6 +55,12 @@ def holding(cluster_map: ClusterMap, node: int) -> Holding:
         joining += node in group.joining
         away += node in group.away
         waiting += node in group.sync and waits(cluster_map, group)
+    is_down = node not in _up(cluster_map)
+    for slot in (s for p in cluster_map.cold.values() for row in p.stripes for s in row.slots):
+        # A former node that is down has been given up, or the move goes on without it.
+        sync += slot.holder == node and (slot.is_filled or not is_down)
+        joining += slot.node == node and not slot.is_filled
+    waiting += sum(node in stripe.nodes for _, stripe in unreadable(cluster_map, _up(cluster_map)))
     return Holding(sync, joining, away, waiting)
 
 
@@ -55,7 +68,8 @@ class Stopping(NamedTuple):
     """What happens to placement groups when nodes stop.
 
     Attributes:
-        stopped: groups that would take no more writes; pool -> how many.
+        stopped: groups that would take no more writes, or stripes that could not be read; pool ->
+            how many.
         single: replicated groups that would be left with one good copy.
         may_change: waiting may help: other nodes resync, or will, a group that would stop.
     """
@@ -90,6 +104,12 @@ def without(
             stopped[copies] += 1
             late = {*group.joining, *group.away, *(set(group.sync) & set(silent))}
             may_change |= not late <= set(leaving)
+    running = _up(cluster_map) - {*leaving, *silent}
+    for pool, stripe in unreadable(cluster_map, running):
+        if any(slot.holder in leaving for slot in stripe.slots):
+            stopped[pool] += 1
+            late = {s.node for s in stripe.slots if s.node is not None and s.holder not in running}
+            may_change |= not late <= set(leaving)
     return Stopping(dict(stopped), single, may_change)
 
 
@@ -115,13 +135,18 @@ def removal_problem(cluster_map: ClusterMap, node: int) -> str:
 
 def nowhere_to_go(cluster_map: ClusterMap, leaving: Collection[int]) -> str:
     """Return why these nodes cannot be drained; empty if they can."""
-    places = sum(
-        node.id not in leaving
-        and node.weight > 0
-        and node.state not in (NodeState.DOWN, NodeState.DRAINING)
+    others = {
+        node.id: Candidate(node.zone, node.weight)
         for node in cluster_map.nodes.values()
-    )
-    nodes = set(leaving)
+        if node.id not in leaving and node.weight > 0
+        if node.state not in (NodeState.DOWN, NodeState.DRAINING)
+    }
+    places, nodes = len(others), set(leaving)
+    for pool in cluster_map.cold.values():
+        if any(nodes & each.nodes for each in pool.stripes) and (
+            why := shortfall(pool.code, others)
+        ):
+            return f"cold data has nowhere to go: {why}"
     stuck = [
         f"{count} groups of {copies}"
         for copies, groups in sorted(cluster_map.pools.items())

@@ -127,7 +127,9 @@ async def _look(session: Session, lease: int) -> tuple[list[str], bool]:
     ]
     is_last_of_etcd = me.keeps_metadata and bool(etcd_without(members, me))
     # Without etcd no node can be voted out, so each one that stops would stall all its groups.
-    return await _in_use(session, found.pools if is_last_of_etcd else pools), is_last_of_etcd
+    # Any disk may read cold data.
+    stalls_all = is_last_of_etcd or not found.cold.keys().isdisjoint(pools)
+    return await _in_use(session, found.pools if stalls_all else pools), is_last_of_etcd
 
 
 def _this_one(hosts: Collection[Host]) -> Host | None:

@@ -1,0 +1,246 @@
+"""Stripes: which node holds each shard of a cold pool's packs, and how that changes.
+
+Pure. Always holds, for stripes made here from stripes made here:
+- A stripe has k+m slots, and a slot keeps its position. Without a legal node it is empty.
+- No node is in a stripe twice, as a slot's node or its former one. No zone is given more than m
+  slots; one that moves counts in both zones, because the move may end either way.
+- A slot's `holder` has its shard of every named pack, since packs are written only while all slots
+  are filled (C2). A holder is forgotten only when its successor has reported (I4), so one that was
+  given up and returns is used again.
+- Nothing is rebuilt while more than m holders are given up. It could not be decoded, and the slots
+  would count as filled without it.
+- Rebuilds are never held back. A move begins only in a stripe whose nodes are all up and filled,
+  and unless it drains a node, it does not spread the stripe less evenly over zones.
+- `changed` is the epoch in which a slot last got another node. Filling a slot leaves it alone, so
+  that the reports for other slots stay valid.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from functools import lru_cache
+from typing import NamedTuple
+
+from xxhash import xxh3_64_intdigest
+
+from sheepfs.core.clustermap import ClusterMap, NodeState
+from sheepfs.core.placement import Candidate, place
+from sheepfs.core.stripe_layouts import capacity
+from sheepfs.core.stripes import Code, Slot, Stripe
+
+MOVES_PER_NODE = 4
+"""Few at a time: a stripe takes no packs while it moves. Rebuilds count, so moves wait for them."""
+
+
+class NodeStatus(NamedTuple):
+    """A node that has not been given up.
+
+    Attributes:
+        is_up: if not, it keeps its slots and gets no new ones.
+        is_draining: its shards are copied to other nodes, as with weight 0. This is also how a node
+            of the wrong class is passed: left out, it would count as given up.
+    """
+
+    zone: str
+    weight: float
+    is_up: bool = True
+    is_draining: bool = False
+
+
+Nodes = Mapping[int, NodeStatus]
+
+
+class Filled(NamedTuple):
+    """A node's report that it has all shards of its slot, as of the stripe's `changed`."""
+
+    node: int
+    pg: int
+    changed: int
+
+
+def next_stripes(
+    stripes: Sequence[Stripe], code: Code, nodes: Nodes, filled: Collection[Filled], epoch: int
+) -> tuple[Stripe, ...]:
+    """Return a cold pool's stripes for the next map; equal ones if there is nothing to change.
+
+    Args:
+        nodes: all that may hold shards now; any other counts as given up.
+        filled: reports; those of another `changed`, or of a node that is not up, are ignored.
+        epoch: that of the next map.
+    """
+    reports = {report for report in filled if _is_up(report.node, nodes)}
+    rows = []
+    for pg, stripe in enumerate(stripes):
+        row = [
+            Slot(slot.node, is_filled=True) if (slot.node, pg, stripe.changed) in reports else slot
+            for slot in stripe.slots
+        ]
+        rows.append(_settled(row, code, nodes))
+    candidates = {
+        n: Candidate(node.zone, node.weight)
+        for n, node in sorted(nodes.items())
+        if node.weight > 0 and not node.is_draining
+    }
+    previous = tuple(tuple(sorted(s.node for s in row if s.node is not None)) for row in rows)
+    targets = _targets(code, tuple(candidates.items()), previous)
+    for pg, row in enumerate(rows):
+        if not _is_lost(row, code, nodes):
+            _rebuild(row, pg, code, nodes, targets[pg], candidates)
+        if not stripes[pg].changed:
+            # No pack can exist yet, so there is nothing to wait for.
+            fits = all(slot.node is not None for slot in row)
+            row[:] = [Slot(slot.node, is_filled=True) if fits else Slot() for slot in row]
+    filling = [s for row in rows for s in row if not s.is_filled and _is_up(s.node, nodes)]
+    busy = Counter(n for slot in filling for n in (slot.node, slot.former))
+    for row, target in zip(rows, targets, strict=True):
+        for index, node in _moves(row, code, nodes, target, candidates):
+            former = row[index].node
+            if max(busy[node], busy[former]) < MOVES_PER_NODE:
+                busy.update((node, former))
+                row[index] = Slot(node, former)
+                break
+    return tuple(_stamped(stripe, row, epoch) for stripe, row in zip(stripes, rows, strict=True))
+
+
+def nodes_in(cluster_map: ClusterMap) -> Nodes:
+    """Return a map's nodes. It does not say which were given up: these count as down."""
+    return {
+        node.id: NodeStatus(node.zone, node.weight, node.state is not NodeState.DOWN)
+        for node in cluster_map.nodes.values()
+    }
+
+
+def unreadable(cluster_map: ClusterMap, running: Collection[int]) -> Iterator[tuple[int, Stripe]]:
+    """Yield (pool, stripe) of the stripes whose packs cannot be read from only these nodes."""
+    nodes = dict.fromkeys(running, NodeStatus("", 0.0))
+    for number, pool in cluster_map.cold.items():
+        for stripe in pool.stripes:
+            if not is_readable(stripe, pool.code, nodes):
+                yield number, stripe
+
+
+def is_writable(stripe: Stripe, code: Code, nodes: Nodes) -> bool:
+    """Return whether a new pack may be written to the stripe (C2)."""
+    return (
+        all(slot.is_filled and _is_up(slot.node, nodes) for slot in stripe.slots)
+        # A node may have restarted in another zone.
+        and max(_zones(stripe.slots, nodes).values()) <= code.parity
+    )
+
+
+def is_readable(stripe: Stripe, code: Code, nodes: Nodes, without: Collection[int] = ()) -> bool:
+    """Return whether all packs of the stripe can be read if the nodes `without` stop too."""
+    there = sum(_is_up(s.holder, nodes) and s.holder not in without for s in stripe.slots)
+    return there >= code.data or not stripe.changed
+
+
+def needed_nodes(stripe: Stripe, code: Code, nodes: Nodes) -> set[int]:
+    """Return the nodes that must not be removed; given-up ones only if it cannot do without."""
+    is_lost = _is_lost(stripe.slots, code, nodes)
+    return {n for n in _named(stripe.slots) if n in nodes or is_lost}
+
+
+def _settled(row: Sequence[Slot], code: Code, nodes: Nodes) -> list[Slot]:
+    """Empty the slots of nodes that were given up, and hand empty slots back to their holders."""
+    is_lost = _is_lost(row, code, nodes)
+    row = [
+        Slot(former=slot.holder)
+        if slot.node not in nodes or (is_lost and slot.holder not in nodes)
+        else slot
+        for slot in row
+    ]
+    for index, slot in enumerate(row):
+        if slot.node is None and slot.former is not None and slot.former in nodes:
+            # While it was given up, its zone may have got other slots.
+            zones = _zones([Slot(other.node) for other in row], nodes)
+            if zones[nodes[slot.former].zone] < code.parity:
+                row[index] = Slot(slot.former, is_filled=True)
+    return row
+
+
+def _rebuild(
+    row: list[Slot],
+    pg: int,
+    code: Code,
+    nodes: Nodes,
+    target: Collection[int],
+    candidates: Collection[int],
+) -> None:
+    """Give nodes to empty slots; outside `target` if need be: safety comes before balance."""
+    for index, slot in enumerate(row):
+        if slot.node is not None:
+            continue
+        zones = _zones(row[:index] + row[index + 1 :], nodes)
+        named = _named(row)
+        # By hash, or the lowest ids would get all data shards, and with them all reads.
+        ranked = [
+            (n not in target, zones[nodes[n].zone], xxh3_64_intdigest(b"%d" % n, pg), n)
+            for n in candidates
+            if nodes[n].is_up and n not in named and zones[nodes[n].zone] < code.parity
+        ]
+        if ranked:
+            row[index] = Slot(min(ranked)[-1], slot.former)
+
+
+def _moves(
+    row: Sequence[Slot],
+    code: Code,
+    nodes: Nodes,
+    target: Collection[int],
+    candidates: Collection[int],
+) -> list[tuple[int, int]]:
+    """Return (slot, new node) of the best moves towards `target`, of which one may begin."""
+    members = {slot.node: index for index, slot in enumerate(row) if slot.node is not None}
+    entering = set(target) - _named(row)
+    if (
+        not entering
+        or not all(row[index].is_filled for index in members.values())
+        or not all(nodes[n].is_up for n in (*members, *entering))
+    ):
+        return []
+    ranks = {}
+    for old in members.keys() - target:
+        index = members[old]
+        zones = _zones([*row[:index], *row[index + 1 :]], nodes)
+        for new in entering:
+            crowding = zones[nodes[new].zone] - zones[nodes[old].zone]
+            if zones[nodes[new].zone] < code.parity and (crowding <= 0 or old not in candidates):
+                ranks[index, new] = (old in candidates, crowding)
+    best = min(ranks.values(), default=None)
+    return sorted(move for move, rank in ranks.items() if rank == best)
+
+
+def _stamped(stripe: Stripe, row: Sequence[Slot], epoch: int) -> Stripe:
+    is_same = [slot.node for slot in row] == [slot.node for slot in stripe.slots]
+    return Stripe(stripe.changed if is_same else epoch, tuple(row))
+
+
+def _is_up(node: int | None, nodes: Nodes) -> bool:
+    return node is not None and node in nodes and nodes[node].is_up
+
+
+def _is_lost(row: Iterable[Slot], code: Code, nodes: Nodes) -> bool:
+    """Return whether more than m holders were given up."""
+    return sum(slot.holder is not None and slot.holder not in nodes for slot in row) > code.parity
+
+
+def _named(row: Iterable[Slot]) -> set[int]:
+    return {n for slot in row for n in (slot.node, slot.former) if n is not None}
+
+
+def _zones(row: Iterable[Slot], nodes: Nodes) -> Counter[str]:
+    """Return how many slots are in each zone, or may end up there."""
+    return Counter(z for s in row for z in {nodes[n].zone for n in _named([s]) if n in nodes})
+
+
+@lru_cache(maxsize=16)
+def _targets(
+    code: Code,
+    candidates: tuple[tuple[int, Candidate], ...],
+    previous: tuple[tuple[int, ...], ...],
+) -> Sequence[tuple[int, ...]]:
+    """Return the set of nodes that each stripe should have. Cached for an idle cluster (I16)."""
+    nodes = dict(candidates)
+    # Asked for more than the zones can take, `place` would put over m in one.
+    return place(nodes, capacity(code, nodes), len(previous), previous)

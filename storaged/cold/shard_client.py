@@ -1,0 +1,80 @@
+"""Storing, listing and fetching shards on the nodes of a stripe, this one included.
+
+Always holds: `store_pack` returns only when all k+m shards are durable, on different nodes, and at
+most m in one zone (C2). What a failed one leaves is garbage that nothing names.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import trio
+
+from sheepfs.core.errors import MALFORMED, ProtocolError, RetryableError
+from sheepfs.core.stripe_placement import is_writable, nodes_in
+from sheepfs.core.wire import Op
+from sheepfs.tasks import plain_errors
+from storaged.cold.pack_format import pool_of_pack
+from storaged.cold.shard_server import ShardServer
+from storaged.cold.shards import ShardName
+from storaged.replica.local import Local
+
+TIMEOUT_S = 10.0
+
+
+class ShardClient:
+    """All methods raise SheepError. A DiskError is always of this node's disk."""
+
+    def __init__(self, local: Local, own: ShardServer) -> None:
+        self._gate = local.gate
+        self._peers = local.peers
+        self._own = own
+
+    async def store_pack(self, pg: int, pack: int, files: Sequence[bytes]) -> None:
+        """Store the shards of a new pack. RetryableError: its stripe takes none now."""
+        cluster_map = self._gate.map
+        pool = cluster_map.cold[pool_of_pack(pack)]
+        stripe = pool.stripes[pg]
+        if not is_writable(stripe, pool.code, nodes_in(cluster_map)):
+            raise RetryableError(f"stripe {pg} does not have all its {pool.code.shards} nodes")
+        with plain_errors():
+            async with trio.open_nursery() as nursery:
+                for index, (slot, data) in enumerate(zip(stripe.slots, files, strict=True)):
+                    assert slot.node is not None
+                    name = ShardName(pg, pack, index)
+                    nursery.start_soon(self._put, slot.node, name, data, cluster_map.epoch)
+
+    async def _put(self, node: int, name: ShardName, data: bytes, epoch: int) -> None:
+        if node == self._gate.node:
+            await self._own.put(name, data, epoch)
+        else:
+            link = self._peers.link(node)
+            await link.call(Op.SHARD_PUT, data, timeout_s=TIMEOUT_S, epoch=epoch, **_fields(name))
+
+    async def read(self, node: int, name: ShardName) -> bytes:
+        """Return a shard's file from another node."""
+        _, data = await self._peers.link(node).call(
+            Op.SHARD_READ, b"", timeout_s=TIMEOUT_S, **_fields(name)
+        )
+        return data
+
+    async def names(self, node: int, pool: int, pg: int, epoch: int) -> set[ShardName]:
+        """Return another node's shards of a stripe; it stores no more by older epochs."""
+        link, found = self._peers.link(node), set[ShardName]()
+        last = ShardName(pg, 0, 0)
+        while rows := await link.call_json(
+            Op.SHARD_LIST, timeout_s=TIMEOUT_S, epoch=epoch, **_fields(last) | {"pool": pool}
+        ):
+            try:
+                names = [ShardName(pg, int(pack), int(slot)) for pack, slot in rows]
+            except MALFORMED as error:
+                raise ProtocolError(f"node {node} sent no list of shards: {error}") from error
+            if min(names) <= last:
+                raise ProtocolError(f"node {node} repeats its list of shards")
+            found.update(names)
+            last = max(names)
+        return found
+
+
+def _fields(name: ShardName) -> dict[str, int]:
+    return {"pool": pool_of_pack(name.pack), "pg": name.pg, "oid": name.pack, "offset": name.slot}

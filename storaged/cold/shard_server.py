@@ -1,0 +1,103 @@
+"""SHARD_PUT, SHARD_READ and SHARD_LIST: this node's shards, for its peers and for itself.
+
+Always holds:
+- A shard of a new pack is stored only in this node's filled slot, and only if the stripe has not
+  changed since the sender's epoch. A list is given only once this node knows the sender's epoch.
+  So a node that takes a slot over is told of every pack that can still be named (C2).
+- Shards never change, so any node that has one gives it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from sheepfs.core.errors import (
+    CorruptError,
+    NotMemberError,
+    RetryableError,
+    StaleEpochError,
+    UsageError,
+)
+from sheepfs.core.geometry import OBJECT_SIZE
+from sheepfs.core.stripes import Stripe
+from sheepfs.core.wire import Buffer, Header, Op
+from storaged.cold.pack_format import pool_of_pack
+from storaged.cold.shards import ShardName, ShardStore
+from storaged.replica.replica import Replica
+from storaged.server import Client, Handler
+from storaged.store.format import cluster_hash
+
+LISTED = 10_000
+"""The most shards in one reply."""
+
+
+class ShardServer:
+    """`on_damage` is called with each shard that turns out to be damaged."""
+
+    def __init__(self, replica: Replica) -> None:
+        directory = replica.store.directory
+        self.cluster = cluster_hash(directory.superblock.cluster)
+        self.store = ShardStore(directory.disk, directory.health, directory.space, self.cluster)
+        self.on_damage: Callable[[ShardName], None] = lambda name: None
+        self._gate = replica.gate
+        self._disk = replica.local.disk
+        self._requests = replica.requests
+        self.handlers: dict[int, Handler] = dict.fromkeys(
+            (Op.SHARD_PUT, Op.SHARD_READ, Op.SHARD_LIST), self._handle
+        )
+
+    async def put(self, name: ShardName, data: bytes, epoch: int) -> None:
+        """Store a shard of a new pack durably. Raises RetryableError, or as `ShardStore.put`."""
+        check = partial(self._check_slot, name, epoch)
+        check()
+        await self._disk.write(self.store.put, name, data, check)
+
+    async def read(self, name: ShardName) -> bytes:
+        """Return a shard's checked file. Raises as `ShardStore.whole`."""
+        try:
+            return await self._disk.read(self.store.whole, name)
+        except CorruptError:
+            self.on_damage(name)
+            raise
+
+    async def names(self, pool: int, pg: int, epoch: int) -> list[ShardName]:
+        """Return this node's shards of a stripe, sorted. Raises RetryableError, DiskError."""
+        self._stripe(pool, pg, epoch)
+        return await self._disk.read(self.store.names, pool, pg)
+
+    def _stripe(self, pool: int, pg: int, epoch: int) -> Stripe:
+        cluster_map = self._gate.map
+        if not self._gate.is_known or epoch > cluster_map.epoch:
+            raise RetryableError(f"this node does not serve epoch {epoch} yet")
+        if pool not in cluster_map.cold or pg >= len(cluster_map.cold[pool].stripes):
+            raise UsageError(f"there is no stripe {pg} in pool {pool}")
+        return cluster_map.cold[pool].stripes[pg]
+
+    def _check_slot(self, name: ShardName, epoch: int) -> None:
+        """Also runs in a thread; maps never change, so it needs no lock."""
+        stripe = self._stripe(pool_of_pack(name.pack), name.pg, epoch)
+        if epoch < stripe.changed:
+            raise StaleEpochError(f"stripe {name.pg} changed in epoch {stripe.changed}")
+        slots = stripe.slots[name.slot : name.slot + 1]
+        if not any(slot.is_filled and slot.node == self._gate.node for slot in slots):
+            raise NotMemberError(f"this node does not have slot {name.slot} of stripe {name.pg}")
+
+    def _handle(self, client: Client, header: Header, payload: Buffer) -> None:
+        client.hold(OBJECT_SIZE)
+        self._requests.answer(client, header, self._answer, bytes(payload))
+
+    async def _answer(self, client: Client, header: Header, payload: bytes) -> None:
+        name = ShardName(header.pg, header.oid, header.offset)
+        try:
+            if header.op == Op.SHARD_PUT:
+                await self.put(name, payload, header.epoch)
+                client.reply(header)
+            elif header.op == Op.SHARD_READ:
+                client.reply(header, await self.read(name))
+            else:
+                names = await self.names(header.pool, header.pg, header.epoch)
+                rows = [[each.pack, each.slot] for each in names if each > name]
+                client.reply_json(header, rows[:LISTED])
+        finally:
+            client.hold(-OBJECT_SIZE)

@@ -1,0 +1,41 @@
+"""The cold pools' part of the leader's decision. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import replace
+
+from sheepfs.core.clustermap import ClusterMap
+from sheepfs.core.stripe_placement import Filled, Nodes, needed_nodes, next_stripes
+from sheepfs.core.stripes import Code, ColdPool, Stripe
+
+
+def next_cold_pools(
+    current: ClusterMap,
+    wanted: Mapping[int, Code],
+    pg_count: int,
+    nodes: Nodes,
+    filled: Collection[tuple[int, Filled]],
+) -> dict[int, ColdPool]:
+    """Return the next map's cold pools. One that exists keeps its code.
+
+    Args:
+        filled: the reports of nodes, each with its pool.
+    """
+    new = {pool: ColdPool(code, (Stripe.new(code),) * pg_count) for pool, code in wanted.items()}
+    following = {}
+    for number, pool in sorted({**new, **current.cold}.items()):
+        reports = [report for each, report in filled if each == number]
+        stripes = next_stripes(pool.stripes, pool.code, nodes, reports, current.epoch + 1)
+        following[number] = replace(pool, stripes=stripes)
+    return following
+
+
+def named_by_stripes(pools: Mapping[int, ColdPool], nodes: Nodes) -> set[int]:
+    """Return the nodes that must stay in the map, even if an operator has removed them."""
+    return {
+        node
+        for pool in pools.values()
+        for stripe in pool.stripes
+        for node in needed_nodes(stripe, pool.code, nodes)
+    }
