@@ -37,15 +37,20 @@ class NodeStatus(NamedTuple):
     """A node that has not been given up.
 
     Attributes:
+        weight: with 0 it is drained: its shards are copied to other nodes.
         is_up: if not, it keeps its slots and gets no new ones.
-        is_draining: its shards are copied to other nodes, as with weight 0. This is also how a node
-            of the wrong class is passed: left out, it would count as given up.
+        is_full: it keeps its filled slots, and gets no new ones.
     """
 
     zone: str
     weight: float
     is_up: bool = True
-    is_draining: bool = False
+    is_full: bool = False
+
+    @property
+    def takes_shards(self) -> bool:
+        """Whether it can fill a slot, once it is up."""
+        return self.weight > 0 and not self.is_full
 
 
 Nodes = Mapping[int, NodeStatus]
@@ -78,9 +83,7 @@ def next_stripes(
         ]
         rows.append(_settled(row, code, nodes))
     candidates = {
-        n: Candidate(node.zone, node.weight)
-        for n, node in sorted(nodes.items())
-        if node.weight > 0 and not node.is_draining
+        n: Candidate(node.zone, node.weight) for n, node in sorted(nodes.items()) if node.weight > 0
     }
     previous = tuple(tuple(sorted(s.node for s in row if s.node is not None)) for row in rows)
     targets = _targets(code, tuple(candidates.items()), previous)
@@ -129,9 +132,9 @@ def is_writable(stripe: Stripe, code: Code, nodes: Nodes) -> bool:
     )
 
 
-def is_readable(stripe: Stripe, code: Code, nodes: Nodes, without: Collection[int] = ()) -> bool:
-    """Return whether all packs of the stripe can be read if the nodes `without` stop too."""
-    there = sum(_is_up(s.holder, nodes) and s.holder not in without for s in stripe.slots)
+def is_readable(stripe: Stripe, code: Code, nodes: Nodes) -> bool:
+    """Return whether all packs of the stripe can be read."""
+    there = sum(_is_up(slot.holder, nodes) for slot in stripe.slots)
     return there >= code.data or not stripe.changed
 
 
@@ -142,11 +145,13 @@ def needed_nodes(stripe: Stripe, code: Code, nodes: Nodes) -> set[int]:
 
 
 def _settled(row: Sequence[Slot], code: Code, nodes: Nodes) -> list[Slot]:
-    """Empty the slots of nodes that were given up, and hand empty slots back to their holders."""
+    """Empty the slots of nodes that are gone or cannot fill them; hand those back to holders."""
     is_lost = _is_lost(row, code, nodes)
     row = [
         Slot(former=slot.holder)
-        if slot.node not in nodes or (is_lost and slot.holder not in nodes)
+        if slot.node not in nodes
+        or (is_lost and slot.holder not in nodes)
+        or not (slot.is_filled or nodes[slot.node].takes_shards)
         else slot
         for slot in row
     ]
@@ -177,7 +182,8 @@ def _rebuild(
         ranked = [
             (n not in target, zones[nodes[n].zone], xxh3_64_intdigest(b"%d" % n, pg), n)
             for n in candidates
-            if nodes[n].is_up and n not in named and zones[nodes[n].zone] < code.parity
+            if nodes[n].is_up and nodes[n].takes_shards
+            if n not in named and zones[nodes[n].zone] < code.parity
         ]
         if ranked:
             row[index] = Slot(min(ranked)[-1], slot.former)
@@ -192,7 +198,7 @@ def _moves(
 ) -> list[tuple[int, int]]:
     """Return (slot, new node) of the best moves towards `target`, of which one may begin."""
     members = {slot.node: index for index, slot in enumerate(row) if slot.node is not None}
-    entering = set(target) - _named(row)
+    entering = {n for n in set(target) - _named(row) if nodes[n].takes_shards}
     if (
         not entering
         or not all(row[index].is_filled for index in members.values())

@@ -12,6 +12,7 @@ import trio
 
 from sheepfs.core.errors import MALFORMED, ProtocolError, RetryableError
 from sheepfs.core.stripe_placement import is_writable, nodes_in
+from sheepfs.core.stripes import MAX_DATA, MAX_PARITY
 from sheepfs.core.wire import Op
 from sheepfs.tasks import plain_errors
 from storaged.cold.pack_format import pool_of_pack
@@ -69,11 +70,15 @@ class ShardClient:
                 names = [ShardName(pg, int(pack), int(slot)) for pack, slot in rows]
             except MALFORMED as error:
                 raise ProtocolError(f"node {node} sent no list of shards: {error}") from error
-            if min(names) <= last:
-                raise ProtocolError(f"node {node} repeats its list of shards")
+            if min(names) <= last or not all(_is_of(pool, name) for name in names):
+                raise ProtocolError(f"node {node} lists shards that were not asked for")
             found.update(names)
             last = max(names)
         return found
+
+
+def _is_of(pool: int, name: ShardName) -> bool:
+    return pool_of_pack(name.pack) == pool and 0 <= name.slot < MAX_DATA + MAX_PARITY
 
 
 def _fields(name: ShardName) -> dict[str, int]:

@@ -4,7 +4,9 @@ Always holds:
 - A slot is reported as filled only after its former node or k holders have listed their shards as
   of the stripe's epoch, and each of those packs has its shard here or is beyond recovery.
 - Out of reach is not lost (C6): a pack is beyond recovery only if every filled slot has answered.
-  Such a pack never blocks a slot, since a packer that was killed leaves the like.
+  With fewer than k shards it then blocks no slot, since a packer that was killed leaves the like.
+  With k or more, of which too few are good, it waits for former nodes, until they are removed.
+- What a node finds in a slot that it is given counts only once it is verified.
 - A shard is deleted only if its slot is filled, and that slot's node lists it (I4).
 - A node with no cold pool, or with unchanged stripes, does nothing (I16).
 """
@@ -29,6 +31,7 @@ from sheepfs.core.errors import (
 )
 from sheepfs.core.geometry import OBJECT_SIZE
 from sheepfs.core.stripes import Code, Stripe
+from sheepfs.turns import Turn
 from storaged.cold.isal import fastest_coder
 from storaged.cold.pack_format import decode_shard, pool_of_pack
 from storaged.cold.packing import rebuild
@@ -65,6 +68,8 @@ class ShardRecovery:
         """Each stripe as it was when this node last had nothing left to do for it."""
         self._waits: dict[tuple[int, int], str] = {}
         self._damaged: set[ShardName] = set()
+        self._verified: dict[tuple[int, int], set[ShardName]] = defaultdict(set)
+        """Of stripes that are not settled: what the next attempt need not read again."""
         self._settling: dict[tuple[int, int], trio.Lock] = defaultdict(trio.Lock)
         self._wake = trio.Event()
 
@@ -154,6 +159,7 @@ class ShardRecovery:
                     self._waits[pool, pg] = str(error)
                 self._settled.pop((pool, pg), None)
                 return False
+            self._verified.pop((pool, pg), None)
             if self._damaged <= damaged:
                 self._settled[pool, pg] = stripe
             return True
@@ -165,15 +171,25 @@ class ShardRecovery:
         if not (here or mine):
             return
         lists = await self._lists(pool, pg, stripe, epoch)
-        for name in sorted(here):
+        turn = Turn()
+        for name in here:
+            await turn.give_way()
             for slot in stripe.slots[name.slot : name.slot + 1]:
                 if slot.is_filled and slot.node is not None and name in lists.get(slot.node, ()):
                     await self._local.disk.write(self.server.store.drop, name)
                     self._damaged.discard(name)
+                elif slot.node == me and not slot.is_filled:
+                    await self._verify(name)
         for index in mine:
             await self._fill(pg, index, code, stripe, lists, here - self._damaged)
         if any(name.slot not in mine for name in here):
-            self._check_all_answered(stripe, lists)
+            self._check_answered(_filled_by(stripe), lists)
+
+    async def _verify(self, name: ShardName) -> None:
+        if name not in self._verified[_group(name)]:
+            with suppress(CorruptError):
+                await self.server.read(name)
+            self._verified[_group(name)].add(name)
 
     async def _lists(self, pool: int, pg: int, stripe: Stripe, epoch: int) -> Lists:
         """Return the shards of the stripe's other nodes that answer."""
@@ -190,10 +206,9 @@ class ShardRecovery:
                     nursery.start_soon(ask, node)
         return lists
 
-    def _check_all_answered(self, stripe: Stripe, lists: Lists) -> None:
-        for slot in stripe.slots:
-            if slot.is_filled and slot.node != self._gate.node and slot.node not in lists:
-                raise RetryableError(f"node {slot.node} does not answer")
+    def _check_answered(self, nodes: set[int], lists: Lists) -> None:
+        if silent := (nodes & self._gate.map.nodes.keys()) - {self._gate.node, *lists}:
+            raise RetryableError(f"node {min(silent)} does not answer")
 
     async def _fill(
         self, pg: int, index: int, code: Code, stripe: Stripe, lists: Lists, good: set[ShardName]
@@ -203,15 +218,19 @@ class ShardRecovery:
         if slot.former not in lists and holders < code.data:
             raise RetryableError("too few of their nodes answer")
         sources: dict[int, dict[int, int]] = defaultdict(dict)
+        turn = Turn()
         for node, names in sorted(lists.items()):
             for name in names:
+                await turn.give_way()
                 sources[name.pack][name.slot] = node
         waiting: SheepError | None = None
-        for pack in sorted(sources):
+        for pack, listed in sources.items():
+            await turn.give_way()
             name = ShardName(pg, pack, index)
             try:
-                if name not in good and not await self._restore(name, code, sources[pack]):
-                    self._check_all_answered(stripe, lists)
+                if name not in good and not await self._restore(name, code, listed):
+                    was_whole = len(listed) >= code.data
+                    self._check_answered(stripe.nodes if was_whole else _filled_by(stripe), lists)
             except RetryableError as error:
                 waiting = error  # Other packs must not wait for this one.
         if waiting:
@@ -245,20 +264,24 @@ class ShardRecovery:
             log.error("%s cannot be rebuilt: fewer than %d shards are good", name.path, code.data)
             return False
         try:
-            data = await trio.to_thread.run_sync(self._shard_from, name, files)
+            data = await trio.to_thread.run_sync(self._shard_from, name, code, files)
             await self._local.disk.write(self.server.store.put, name, data)
         except CorruptError as error:
             log.error("%s cannot be rebuilt: %s", name.path, error)
             return False
         self._damaged.discard(name)
+        self._verified[_group(name)].add(name)
         return True
 
-    def _shard_from(self, name: ShardName, files: dict[int, bytes]) -> bytes:
+    def _shard_from(self, name: ShardName, code: Code, files: dict[int, bytes]) -> bytes:
         if name.slot in files:
             return files[name.slot]
-        payloads = {}
+        packs, payloads = set(), {}
         for slot, data in files.items():
             header, payloads[slot] = decode_shard(self.server.cluster, name.pack, slot, data)
+            packs.add(header.pack)
+        if len(packs) > 1 or header.pack.code != code:
+            raise CorruptError(f"its shards are not those of one pack of {code}")
         return rebuild(header.pack, name.slot, payloads, fastest_coder())
 
     async def packs(self, pool: int, pg: int, least: int) -> list[int]:
@@ -280,3 +303,7 @@ class ShardRecovery:
 
 def _group(name: ShardName) -> tuple[int, int]:
     return pool_of_pack(name.pack), name.pg
+
+
+def _filled_by(stripe: Stripe) -> set[int]:
+    return {slot.node for slot in stripe.slots if slot.is_filled and slot.node is not None}

@@ -9,6 +9,7 @@ Always holds:
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Callable
 from functools import partial
 
@@ -22,13 +23,13 @@ from sheepfs.core.errors import (
 from sheepfs.core.geometry import OBJECT_SIZE
 from sheepfs.core.stripes import Stripe
 from sheepfs.core.wire import Buffer, Header, Op
-from storaged.cold.pack_format import pool_of_pack
+from storaged.cold.pack_format import decode_header, pool_of_pack
 from storaged.cold.shards import ShardName, ShardStore
 from storaged.replica.replica import Replica
 from storaged.server import Client, Handler
 from storaged.store.format import cluster_hash
 
-LISTED = 10_000
+LISTED = 2_000
 """The most shards in one reply."""
 
 
@@ -51,6 +52,9 @@ class ShardServer:
         """Store a shard of a new pack durably. Raises RetryableError, or as `ShardStore.put`."""
         check = partial(self._check_slot, name, epoch)
         check()
+        code = self._gate.map.cold[pool_of_pack(name.pack)].code
+        if decode_header(self.cluster, name.pack, name.slot, data).pack.code != code:
+            raise UsageError(f"the packs of this pool have the code {code}")
         await self._disk.write(self.store.put, name, data, check)
 
     async def read(self, name: ShardName) -> bytes:
@@ -97,7 +101,8 @@ class ShardServer:
                 client.reply(header, await self.read(name))
             else:
                 names = await self.names(header.pool, header.pg, header.epoch)
-                rows = [[each.pack, each.slot] for each in names if each > name]
-                client.reply_json(header, rows[:LISTED])
+                first = bisect_right(names, name)
+                page = names[first : first + LISTED]
+                client.reply_json(header, [[each.pack, each.slot] for each in page])
         finally:
             client.hold(-OBJECT_SIZE)

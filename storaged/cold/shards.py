@@ -28,7 +28,7 @@ from storaged.cold.pack_format import (
 from storaged.store.disk import Disk, DiskHealth, make_directory, read_around, read_error, write_all
 from storaged.store.reserve import SpaceGuard
 
-_FILE_NAME = re.compile(r"([89a-f][0-9a-f]{15})\.(0|[1-9][0-9]?)")
+_FILE_NAME = re.compile(r"([89a-f][0-9a-f]{15})\.([0-9]|10)")
 
 
 class ShardName(NamedTuple):

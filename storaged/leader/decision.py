@@ -187,7 +187,7 @@ def _shard_holders(
     """Return the nodes that have not been given up; draining ones have weight 0."""
     up = view.live - view.aside
     return {
-        n: NodeStatus(node.zone, node.weight * node.share, n in up)
+        n: NodeStatus(node.zone, node.weight * node.share, n in up, node.is_full)
         for n, node in nodes.items()
         if n in up or not _given_up(node, live, view.overdue)
     }

@@ -26,7 +26,7 @@ CODE = Code(2, 2)
 def cluster(zones: str, *, down=(), draining=(), given_up=()) -> dict[int, NodeStatus]:
     """Return nodes 1, 2, ... with one letter each as their zone."""
     return {
-        n: NodeStatus(zone, 1.0, n not in down, n in draining)
+        n: NodeStatus(zone, float(n not in draining), n not in down)
         for n, zone in enumerate(zones, 1)
         if n not in given_up
     }
@@ -40,6 +40,24 @@ def stripe(*slots: int | tuple[int | None, int | None], changed: int = 1) -> Str
 
 def after(current: Stripe, nodes, *reports: Filled, code: Code = CODE) -> Stripe:
     return next_stripes([current], code, nodes, reports, 9)[0]
+
+
+def without(nodes, *stopped):
+    return {n: node._replace(is_up=False) if n in stopped else node for n, node in nodes.items()}
+
+
+@pytest.mark.parametrize("change", [{"weight": 0.0}, {"is_full": True}])
+def test_a_slot_leaves_a_node_that_cannot_fill_it(change):
+    nodes = cluster("abcdef", given_up=[4])
+    nodes[5] = nodes[5]._replace(**change)
+    assert after(stripe(1, 2, 3, (5, 4)), nodes) == stripe(1, 2, 3, (6, 4), changed=9)
+
+
+def test_a_full_node_keeps_its_filled_slot_and_gets_no_other():
+    nodes = cluster("abcde", draining=[1])
+    for full in 2, 5:
+        nodes[full] = nodes[full]._replace(is_full=True)
+    assert after(stripe(1, 2, 3, 4), nodes) == stripe(1, 2, 3, 4)
 
 
 def test_a_new_stripe_gets_all_its_nodes_at_once_or_none():
@@ -91,7 +109,7 @@ def test_a_slot_without_a_legal_node_is_empty_until_its_holder_returns():
 def test_a_holder_that_returns_to_a_full_zone_is_read_but_gets_no_slot():
     current, nodes = stripe(1, 2, (None, 3), 4), cluster("aaab")
     assert after(current, nodes) == current
-    assert is_readable(current, CODE, nodes, without={1, 2})
+    assert is_readable(current, CODE, without(nodes, 1, 2))
 
 
 def test_a_rebuild_does_not_wait_for_a_node_that_is_down():
@@ -100,7 +118,7 @@ def test_a_rebuild_does_not_wait_for_a_node_that_is_down():
         assert after(stripe(1, 2, 3, 4), nodes).slots[3] == Slot(up, 4)
 
 
-@pytest.mark.parametrize("change", [{"is_draining": True}, {"weight": 0.0}])
+@pytest.mark.parametrize("change", [{"weight": 0.0}, {"weight": 0.0, "is_full": True}])
 def test_a_drained_node_is_needed_until_its_slot_is_filled(change):
     nodes = cluster("abcde")
     nodes[2] = nodes[2]._replace(**change)
@@ -161,8 +179,8 @@ def test_a_stripe_that_a_change_of_zone_made_illegal_takes_no_packs_and_moves():
 
 def test_only_holders_that_are_up_count_for_reading():
     moving, nodes = stripe(1, (5, 2), 3, 4), cluster("abcde", down=[4])
-    assert is_readable(moving, CODE, nodes, without={1, 5})
-    assert not is_readable(moving, CODE, nodes, without={1, 2})
+    assert is_readable(moving, CODE, without(nodes, 1, 5))
+    assert not is_readable(moving, CODE, without(nodes, 1, 2))
 
 
 class World:
@@ -204,12 +222,12 @@ class World:
                 continue
             self.moved += 1
             assert self.is_up(slot.node)
-            assert not self.nodes[slot.node].is_draining
+            assert self.nodes[slot.node].takes_shards
             zone = self.nodes[slot.node].zone
             others = [n for n in holders if n in self.nodes and n != slot.former]
             assert sum(self.nodes[n].zone == zone for n in others) < self.code.parity
             is_whole = all(other.is_filled for other in new.slots if other is not slot)
-            if is_whole and self.is_up(slot.former) and not self.nodes[slot.former].is_draining:
+            if is_whole and self.is_up(slot.former) and self.nodes[slot.former].weight:
                 assert self.spread(s.node for s in new.slots) <= self.spread(holders)
 
     def spread(self, members) -> list[int]:
@@ -265,7 +283,7 @@ def disturb(world: World, given_up: dict[int, NodeStatus], rng: random.Random) -
         return
     node = rng.choice(sorted(nodes))
     if event == "drain":
-        nodes[node] = nodes[node]._replace(is_draining=not nodes[node].is_draining)
+        nodes[node] = nodes[node]._replace(weight=float(not nodes[node].weight))
     elif event == "down":
         nodes[node] = nodes[node]._replace(is_up=False)
     elif event == "up":
@@ -293,7 +311,7 @@ def random_history(seed: int) -> None:
     world.settle()
     world.nodes = {n: s._replace(is_up=True) for n, s in (world.nodes | given_up).items()}
     world.settle()
-    staying = {n: Candidate(s.zone, s.weight) for n, s in world.nodes.items() if not s.is_draining}
+    staying = {n: Candidate(s.zone, s.weight) for n, s in world.nodes.items() if s.weight}
     promised = tolerance(code, staying)
     for one in world.stripes:
         members = [slot.node for slot in one.slots]

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from e2e.soak import SOAK
-from sheepfs.core.errors import RetryableError
+from sheepfs.core.errors import RetryableError, UsageError
 from sheepfs.core.records import RecoveryRecord
 from sheepfs.core.wire import Op
 from sim.cold_pool import OUT_AFTER_S, POOL, with_cold_pool
@@ -116,6 +116,47 @@ def test_a_rebuild_waits_for_a_node_that_may_have_the_missing_shard():
             await cold.until(lambda: cold.is_whole() and not cold.lacking())
 
     with_cold_pool(story, "2+2", 5)
+
+
+def test_a_move_waits_for_its_former_node_if_only_that_can_complete_a_pack():
+    async def story(world, cold):
+        first, *others = await store_some(world, cold)
+        leaving, spare = cold.in_slot(0), cold.spare()
+        cold.rot(cold.in_slot(1), ShardName(0, first, 1))
+        with down(leaving):
+            await leaving.kill(power=False)
+            cold.wish(leaving, draining=True)
+            await cold.until(lambda: all(cold.has(spare, ShardName(0, p, 0)) for p in others))
+            await trio.sleep(3)
+            assert "does not answer" in cold.services[spare.name].shards.waits()[0]
+        await cold.settled()
+
+    with_cold_pool(story)
+
+
+def test_old_files_in_a_slot_that_comes_back_are_verified():
+    async def story(world, cold):
+        name = ShardName(0, (await store_some(world, cold))[0], 0)
+        first = cold.in_slot(0)
+        with down(first):
+            await first.kill(power=False)
+            await cold.until(cold.is_whole)
+            cold.rot(first, name)
+            cold.rotten.clear()
+            cold.wish(cold.in_slot(0), draining=True)
+        await cold.until(lambda: cold.in_slot(0) is first)
+        await cold.settled()
+
+    with_cold_pool(story)
+
+
+def test_a_pack_of_another_code_is_refused():
+    async def story(world, cold):
+        cold.code = "1+2"
+        with pytest.raises(UsageError, match=r"code 2\+1"):
+            await cold.store(world.nodes[0])
+
+    with_cold_pool(story)
 
 
 def test_with_more_than_m_nodes_gone_nothing_counts_as_rebuilt():
