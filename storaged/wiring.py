@@ -39,7 +39,6 @@ from storaged.diskwatch import DiskWatch
 from storaged.headroom import headroom
 from storaged.leader.curve_keeper import CurveKeeper
 from storaged.leader.leader import Leader
-from storaged.leader.liveness import Ping
 from storaged.leader.ping import ping_by_link
 from storaged.leader.rooms import Rooms
 from storaged.membership.epoch_memory import EpochMemory, refuse_restored, seen_by
@@ -120,9 +119,7 @@ class Services:
         self.recovery = Recovery(replica, self._tell_joined, self.divergence.examine)
         self.shards = ShardRecovery(replica, self._tell_joined)
         self.rooms = Rooms(node, objects.room, self.router, lambda: self.leader.is_leader)
-        self.leader = self._make_leader(
-            config, partial(ping_by_link, router=self.router, network=network)
-        )
+        self.leader = self._make_leader(config)
         self.router.on_lost.append(lambda link: self.leader.report(link.node, link.incarnation))
         self.observing = Observing(node, self.router, self.leader)
         self.removal = Removal(replica)
@@ -187,13 +184,13 @@ class Services:
             self.observing.take,
         )
 
-    def _make_leader(self, config: ClusterConfig, ping: Ping) -> Leader:
+    def _make_leader(self, config: ClusterConfig) -> Leader:
         return Leader(
             self._store,
             self._keys,
             config,
             self._announcer,
-            ping,
+            partial(ping_by_link, router=self.router, network=self._network),
             self.follower.take,
             out_after_s=lambda: self.recovery_setting.value.out_after_s,
             has_company=lambda: self.server.has_company(),

@@ -149,7 +149,8 @@ def _settled(row: Sequence[Slot], code: Code, nodes: Nodes) -> list[Slot]:
     is_lost = _is_lost(row, code, nodes)
     row = [
         Slot(former=slot.holder)
-        if slot.node not in nodes
+        if slot.node is None
+        or slot.node not in nodes
         or (is_lost and slot.holder not in nodes)
         or not (slot.is_filled or nodes[slot.node].takes_shards)
         else slot

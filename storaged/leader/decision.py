@@ -38,7 +38,7 @@ from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup,
 from sheepfs.core.placement import Candidate, place
 from sheepfs.core.records import AcceptedLoss, AliveRecord, Patience
 from sheepfs.core.stripe_placement import Filled, Nodes, NodeStatus
-from sheepfs.core.stripes import Code
+from sheepfs.core.stripes import Code, ColdPool
 from storaged.leader.cold_decision import named_by_stripes, next_cold_pools
 from storaged.leader.ejection import ejected
 from storaged.leader.flapping import held_out
@@ -168,13 +168,21 @@ def decide(
     for copies in sorted({*current.pools, *pools_wanted} - pools.keys()):
         if live:
             pools[copies] = _new_groups(copies, pg_count, view.of_pool(copies))
-    pools = dict(sorted(pools.items()))
-    nodes = _with_activity(nodes, pools)
-    named = {n for groups in pools.values() for g in groups for n in (*g.members, *g.away)}
-    holders = _shard_holders(nodes, live, view)
-    filled = _filled(current, view, joined)
+    holders, filled = _shard_holders(nodes, live, view), _filled(current, view, joined)
     cold = next_cold_pools(current, cold_wanted or {}, pg_count, holders, filled)
-    nodes = without_removed(nodes, wishes, named | named_by_stripes(cold, holders))
+    named = {n for groups in pools.values() for g in groups for n in (*g.members, *g.away)}
+    named |= named_by_stripes(cold, holders)
+    nodes = without_removed(_with_activity(nodes, pools), wishes, named)
+    return _if_changed(current, nodes, dict(sorted(pools.items())), sick, cold)
+
+
+def _if_changed(
+    current: ClusterMap,
+    nodes: Mapping[int, Node],
+    pools: Mapping[int, Groups],
+    sick: Mapping[int, Sickness],
+    cold: Mapping[int, ColdPool],
+) -> ClusterMap | None:
     sick = {n: s for n, s in sick.items() if n in nodes and nodes[n].incarnation == s.incarnation}
     if (nodes, pools, sick, cold) == (current.nodes, current.pools, current.sick, current.cold):
         return None
