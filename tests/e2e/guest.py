@@ -40,7 +40,8 @@ INIT = r"""#!/bin/busybox sh
 /bin/busybox --install -s /bin
 mount -t proc none /proc; mount -t sysfs none /sys; mount -t devtmpfs none /dev
 for module in $(cat /modules/order); do insmod /modules/$module; done
-fail() { echo "GUEST-FAILED: $*"; poweroff -f; }
+# stty waits until the console has sent all of the line.
+fail() { echo "GUEST-FAILED: $*"; stty -F /dev/console echo; poweroff -f; }
 # What row n holds, in SQL: its number, with up to 3,200 zeros before it.
 payload="printf('%0*d', 200 + n * 37 % 3000, n)"
 # One commit after the other into database $1, in journal mode $1 with `synchronous` $2; each is
@@ -184,8 +185,10 @@ class Guest:
 
 def assert_alive(text: str) -> None:
     """Raise AssertionError, with the end of the console's text, if the guest gave up or crashed."""
+    # Whole lines only: callers tell failures apart by the rest of the line.
+    lines = text.rpartition("\n")[0]
     for sign in ("GUEST-FAILED", "Kernel panic"):
-        assert sign not in text, f"{sign}: {text[-5000:]}"
+        assert sign not in lines, f"{sign}: {text[-5000:]}"
 
 
 def control(socket_path: Path, command: str, **arguments: Any) -> Any:
