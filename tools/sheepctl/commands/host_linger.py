@@ -26,6 +26,7 @@ from sheepfs.api.units import format_duration, parse_duration
 from sheepfs.core.errors import UnreachableError, UsageError, VdiNotFoundError
 from sheepfs.core.kv import Put, Transaction
 from sheepfs.core.records import Purpose
+from sheepfs.core.stripes import COLD_POOLS
 from sheepfs.metadata.store import NO_ANSWER, LeaseGoneError, leased
 
 LONGEST_S = 900.0
@@ -128,7 +129,7 @@ async def _look(session: Session, lease: int) -> tuple[list[str], bool]:
     is_last_of_etcd = me.keeps_metadata and bool(etcd_without(members, me))
     # Without etcd no node can be voted out, so each one that stops would stall all its groups.
     # Any disk may read cold data.
-    stalls_all = is_last_of_etcd or not found.cold.keys().isdisjoint(pools)
+    stalls_all = is_last_of_etcd or any(pool in COLD_POOLS for pool in pools)
     return await _in_use(session, found.pools if stalls_all else pools), is_last_of_etcd
 
 
