@@ -337,7 +337,8 @@ def _share(
             last = middle - 1
     # Between this point and the next, the sum grows by the weights of those within bounds.
     factor = points[first]
-    free = {k for k, w in weights.items() if low[k] <= w * factor < high[k]}
+    # The same quotients as in `points`: w * (high / w) can be rounded to less than high.
+    free = {k for k, w in weights.items() if low[k] / w <= factor < high[k] / w}
     fixed = {k: min(max(w * factor, low[k]), high[k]) for k, w in weights.items() if k not in free}
     rest, weight = total - math.fsum(fixed.values()), math.fsum(weights[k] for k in free)
     return {

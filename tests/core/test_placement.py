@@ -81,6 +81,13 @@ def test_any_change_ends_spread_and_a_second_look_moves_nothing(
     assert moved(after, place(later, copies, pg_count, after)) == 0
 
 
+def test_what_a_node_in_every_group_cannot_take_stays_in_its_zone() -> None:
+    weights = [("a", 0.5), ("a", 1.0), ("a", 1.0), ("b", 1.0), ("b", 3.7)]
+    nodes = {n: Candidate(*each) for n, each in enumerate(weights, 1)}
+    load = loads(place(nodes, 3, 30))
+    assert (load[5], load[4] in (28, 29), load[1] in (6, 7)) == (30, True, True)
+
+
 @given(
     st.lists(st.floats(1.0, 2.0), min_size=6, max_size=20),
     st.integers(1, 3),
