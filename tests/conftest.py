@@ -21,8 +21,10 @@ from storaged.replica import local
 if TYPE_CHECKING:
     from fakes.s3_server import S3Server
 
-# Each run draws other examples. How long one takes only tells how busy the machine is.
-settings.register_profile("sheepfs", max_examples=1000 if SOAK else 30, deadline=None)
+# Only a soak draws new examples. How long one takes only tells how busy the machine is.
+settings.register_profile(
+    "sheepfs", max_examples=1000 if SOAK else 30, deadline=None, derandomize=not SOAK
+)
 settings.load_profile("sheepfs")
 
 
