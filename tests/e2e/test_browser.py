@@ -275,6 +275,7 @@ def test_news_come_by_themselves_and_disturb_nobody(visitor: Visitor, mounted: M
     assert "another.raw" in visitor.text()
 
 
+@pytest.mark.alone
 def test_the_page_tells_of_a_dead_node_and_of_a_dead_host(
     visitor: Visitor, mounted: Mounted
 ) -> None:
