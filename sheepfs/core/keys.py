@@ -22,6 +22,7 @@ class Keys:
         self.ended = self.root + "ended/"
         self.pools = self.root + "pools/"
         self.cold_pools = self.root + "cold-pools/"
+        self.cold_policies = self.root + "cold-policies/"
         self.vdis = self.root + "vdis/"
         self.vdi_names = self.root + "vdi-names/"
         self.entries = self.root + "entries/"
@@ -87,6 +88,14 @@ class Keys:
     def pool(self, copies: int) -> str:
         """Key that asks the leader for a pool of `copies`."""
         return f"{self.pools}{copies}"
+
+    def cold_pool(self, pool: int) -> str:
+        """Key that asks the leader for a cold pool."""
+        return f"{self.cold_pools}{pool}"
+
+    def cold_policy(self, vdi: int) -> str:
+        """Key of a VDI's policy for cold data."""
+        return f"{self.cold_policies}{vdi}"
 
     def vdi(self, name: str) -> str:
         """Key of a VDI's record."""

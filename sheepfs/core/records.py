@@ -91,14 +91,6 @@ class NodeWish(Record):
 
 
 @dataclass(frozen=True, slots=True)
-class ColdPoolRecord(Record):
-    """`cold-pools/<id>`: asks the leader for a cold pool with a code like `4+2`."""
-
-    id: int
-    code: str
-
-
-@dataclass(frozen=True, slots=True)
 class Patience(Record):
     """`settings/patience`: tolerance for flapping and sick nodes."""
 

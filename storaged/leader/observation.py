@@ -10,10 +10,11 @@ from dataclasses import dataclass, field
 from typing import TypeVar
 
 from sheepfs.core.clustermap import ClusterMap
+from sheepfs.core.cold_records import ColdPoolRecord
 from sheepfs.core.errors import ProtocolError, SheepError, UsageError
 from sheepfs.core.keys import Keys
 from sheepfs.core.kv import KeyValue
-from sheepfs.core.records import AcceptedLoss, AliveRecord, ColdPoolRecord, NodeWish, Patience
+from sheepfs.core.records import AcceptedLoss, AliveRecord, NodeWish, Patience
 from sheepfs.core.stripes import COLD_POOLS, Code
 from sheepfs.metadata.store import Store
 from storaged.leader.decision import DEFAULT_PATIENCE

@@ -11,10 +11,10 @@ from cold.samples import noise, opened, packed
 from e2e.mounted_cluster import QuickCluster
 from sheepctl.quickstart.processes import wait_for
 from sheepfs.core.clustermap import ClusterMap
+from sheepfs.core.cold_records import ColdPoolRecord
 from sheepfs.core.geometry import BLOCKS_PER_OBJECT
 from sheepfs.core.keys import Keys
 from sheepfs.core.kv import Put, Transaction
-from sheepfs.core.records import ColdPoolRecord
 from sheepfs.core.wire import Op
 from sheepfs.metadata.etcd import Etcd
 from sheepfs.net.link import connect_node

@@ -11,9 +11,10 @@ import pytest
 import trio
 from cold.samples import opened, packed, text
 
+from sheepfs.core.cold_records import ColdPoolRecord
 from sheepfs.core.errors import SheepError
 from sheepfs.core.kv import Put, Transaction
-from sheepfs.core.records import ColdPoolRecord, NodeWish, RecoveryRecord
+from sheepfs.core.records import NodeWish, RecoveryRecord
 from sheepfs.core.stripe_placement import is_writable, nodes_in
 from sim.machine import HOST, KilledError
 from sim.network import SimClock
