@@ -58,10 +58,10 @@ class Setting(Generic[RecordType]):
             self.changed = trio.Event()
 
 
-async def follow(store: Store, key: str, read: Callable[[], Awaitable[None]]) -> None:
-    """Call `read` now and whenever a key of etcd may have changed, until cancelled."""
+async def follow(store: Store, key: str, read: Callable[[], Awaitable[None]], *more: str) -> None:
+    """Call `read` now and whenever a key of etcd, or `more`, may have changed, until cancelled."""
     complaint = Complaint()
-    async with store.watch(key, poll_s=POLL_S) as hints:
+    async with store.watch(key, *more, poll_s=POLL_S) as hints:
         retry_s = math.inf
         while True:
             with trio.move_on_after(retry_s):

@@ -34,6 +34,7 @@ from sheepfs.net.link import Link
 from sheepfs.net.router import Router
 from sheepfs.net.transport import Network
 from storaged.cold.shard_recovery import ShardRecovery
+from storaged.cold.tiering import Tiering
 from storaged.control import Control
 from storaged.diskwatch import DiskWatch
 from storaged.headroom import headroom
@@ -118,6 +119,7 @@ class Services:
         self._make_peering(partial(NamedObjects, catalog, families))
         self.recovery = Recovery(replica, self._tell_joined, self.divergence.examine)
         self.shards = ShardRecovery(replica, self._tell_joined)
+        self.tiering = Tiering(replica, self.shards.client, catalog.records)
         self.rooms = Rooms(node, objects.room, self.router, lambda: self.leader.is_leader)
         self.leader = self._make_leader(config)
         self.router.on_lost.append(lambda link: self.leader.report(link.node, link.incarnation))
@@ -143,6 +145,7 @@ class Services:
     def start(self, nursery: trio.Nursery) -> None:
         """Start the parts that need this run's incarnation."""
         self.peering.map_changed()
+        self.tiering.map_changed()
         for part in (
             *(self.router, self.recovery, self.follower, self.leader, self.rooms),
             *(self.hearsay, self.curves, self.notes, self.divergence, self.observing),
@@ -204,6 +207,7 @@ class Services:
             **dict.fromkeys(self.replica.handlers, self.replica.handle),
             **self.control.handlers,
             **self.shards.server.handlers,
+            **self.tiering.handlers,
             Op.READS: self._reads.handle,
             **dict.fromkeys((Op.RECLAIM, Op.RECLAIM_PART), self.removal.handle),
             Op.USAGE: self.removal.usage,
@@ -304,6 +308,7 @@ class Services:
         self.replica.local.set_map(cluster_map)
         self.peering.map_changed()
         self.shards.map_changed()
+        self.tiering.map_changed()
         self.epochs.note(cluster_map.epoch)
         self.router.take_map(cluster_map)
         self.server.publish(cluster_map)
@@ -384,12 +389,13 @@ class Services:
             "suspects": len(self._objects.suspects),
             "stalled": [
                 *(*self.peering.waits(), *self.replica.resyncer.last_copy.waits()),
-                *self.shards.waits(),
+                *(*self.shards.waits(), *self.tiering.reader.waits()),
             ],
             "diverged": len(self.notes.diverged),
             "joining": progress["groups_left"],
             "recovery": progress,
             "scrub": self.scrubber.status(),
+            **({"packing": self.tiering.status()} if self.replica.gate.map.cold else {}),
             "served": self.control.mounts.work._asdict(),
             "version": __version__,
             **self.server.statistics(),

@@ -12,11 +12,18 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from sheepfs.core.errors import UsageError
+from sheepfs.core.geometry import pool_of
 
 COLD_POOLS = range(129, 256)
+POOL_SHIFT = 56
 MAX_DATA = 8
 MAX_PARITY = 3
 _LIMITS = f"a code is k+m, like 4+2: 1 to {MAX_DATA} data and 1 to {MAX_PARITY} parity shards"
+
+
+def is_pack(number: int) -> bool:
+    """Return whether a number is the id of a pack, and so of no layer and no object."""
+    return number >> POOL_SHIFT in COLD_POOLS and not pool_of(number)
 
 
 @dataclass(frozen=True, slots=True)

@@ -77,6 +77,10 @@ FLAG_FORWARD = 1
 """REPAIR: a copy that is newer than the source's stays as it is."""
 FLAG_DISK = 1
 """PROBE: write, sync and read a block before replying."""
+FLAG_PACKS = 1
+"""LAYOUT, LIST: the reply names packs."""
+FLAG_SLICE = 1
+"""SHARD_READ: only what covers some chunks, instead of the whole file."""
 RANGE = struct.Struct("<II")
 """RECLAIM's payload: index ranges [start, end) of the layer's data objects that are in use."""
 MAX_RANGES = MAX_PAYLOAD // RANGE.size
@@ -124,6 +128,9 @@ class Op(IntEnum):
     SHARD_PUT = 35
     SHARD_READ = 36
     SHARD_LIST = 37
+    SHARD_DROP = 38
+    ALIGN = 39
+    CENSUS = 40
 
 
 class Header(NamedTuple):

@@ -15,7 +15,7 @@ from typing import NamedTuple
 from sheepfs.core.errors import MALFORMED, ProtocolError
 from sheepfs.core.fence_table import FenceTable, digest
 from sheepfs.core.geometry import layer_of
-from sheepfs.core.wire import Op
+from sheepfs.core.wire import FLAG_PACKS, Op
 from sheepfs.net.link import Link
 
 PIECE = 250
@@ -31,6 +31,7 @@ class Listed(NamedTuple):
     Attributes:
         suspect: the copy is a suspect, or damaged.
         allocated: bytes in the object's own file.
+        packs: those that this copy names.
     """
 
     oid: int
@@ -38,6 +39,7 @@ class Listed(NamedTuple):
     lineage: int
     suspect: bool
     allocated: int = 0
+    packs: tuple[int, ...] = ()
 
 
 async def list_piece(
@@ -57,10 +59,13 @@ async def list_piece(
     """
     answer = await link.call_json(
         Op.LIST, pool=pool, pg=pg, epoch=epoch, version=layer, prev=least, span=PIECE,
-        timeout_s=TIMEOUT_S,
+        flags=FLAG_PACKS, timeout_s=TIMEOUT_S,
     )  # fmt: skip
     try:
-        rows = [Listed(int(o), int(v), int(li), bool(s), int(size)) for o, v, li, s, size in answer]
+        rows = [
+            Listed(int(o), int(v), int(li), bool(s), int(size), tuple(map(int, packs)))
+            for o, v, li, s, size, *packs in answer
+        ]
     except MALFORMED as error:
         raise ProtocolError(f"node {link.node} sent a bad list: {error}") from error
     # Older versions send everything each time, in any order.

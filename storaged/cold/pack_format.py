@@ -18,8 +18,8 @@ from xxhash import xxh3_64_intdigest
 from sheepfs.core.checksums import block_digests
 from sheepfs.core.clustermap import MAX_COPIES
 from sheepfs.core.errors import CorruptError, UsageError
-from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, OBJECT_SIZE
-from sheepfs.core.stripes import COLD_POOLS, MAX_DATA, MAX_PARITY, Code
+from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, OBJECT_SIZE, data_object
+from sheepfs.core.stripes import COLD_POOLS, MAX_DATA, MAX_PARITY, POOL_SHIFT, Code
 
 FORMAT = 1
 MAGIC = b"SHEEPSHD"
@@ -27,7 +27,8 @@ CHUNK_BLOCKS = 4
 CHUNK_SIZE = CHUNK_BLOCKS * BLOCK_SIZE
 CHUNKS = OBJECT_SIZE // CHUNK_SIZE
 RANDOM_BITS = 53
-_POOL_SHIFT = 56
+_COPIES_OF_AN_OID = data_object(7, 0)
+"""These bits are never all 0 in an object's id, and always in a pack's."""
 
 _FIXED = struct.Struct("<8sIBBBBQQQQI4x")
 """magic, format, k, m, codec, slot, cluster hash, pack id, oid, version, lineage."""
@@ -55,16 +56,21 @@ MAX_HEADER_SIZE = _header_size(MAX_DATA + MAX_PARITY, OBJECT_SIZE)
 def pack_id(pool: int, copies: int, random_bits: int) -> int:
     """Return the id of a pack in a cold pool, of an object with so many copies.
 
-    No layer has such an id. With the stripe's number it names the object's placement group (C4).
+    With the stripe's number it names the object's placement group (C4).
     """
     if not (pool in COLD_POOLS and 1 <= copies <= MAX_COPIES and not random_bits >> RANDOM_BITS):
         raise ValueError(f"no pack has pool {pool}, {copies} copies and number {random_bits:#x}")
-    return pool << _POOL_SHIFT | copies << RANDOM_BITS | random_bits
+    return pool << POOL_SHIFT | copies << RANDOM_BITS | random_bits & ~_COPIES_OF_AN_OID
 
 
 def pool_of_pack(pack: int) -> int:
     """Return the cold pool in a pack's id."""
-    return pack >> _POOL_SHIFT
+    return pack >> POOL_SHIFT
+
+
+def copies_of_pack(pack: int) -> int:
+    """Return the replicated pool of the objects that may name a pack."""
+    return pack >> RANDOM_BITS & 7
 
 
 class Codec(IntEnum):

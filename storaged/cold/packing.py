@@ -96,16 +96,22 @@ def unpack(pack: Pack, chunk: int, stored: bytes) -> dict[int, bytes]:
 
     Raises CorruptError, with the chunk's blocks.
     """
-    blocks = pack.blocks_of(chunk)
+    first = chunk * CHUNK_BLOCKS
+    return unpack_chunk(chunk, pack.sums[first : first + CHUNK_BLOCKS], stored)
+
+
+def unpack_chunk(chunk: int, sums: Sequence[int], stored: bytes) -> dict[int, bytes]:
+    """Like `unpack`, with the pack's checksums of just this chunk's blocks."""
+    blocks = [block for block, each in enumerate(sums, chunk * CHUNK_BLOCKS) if each]
     size, data = len(blocks) * BLOCK_SIZE, stored
-    if pack.lengths[chunk] < size:
+    if len(stored) < size:
         zstd = zstd_module()
         try:
             data = zstd.ZstdDecompressor().decompress(stored, max_length=size)
         except zstd.ZstdError:
             data = b""
-    if len(data) != size or block_sums(memoryview(data)) != [pack.sums[b] for b in blocks]:
-        raise CorruptError(str(damaged(pack.id, f"chunk {chunk} is damaged")), blocks)
+    if len(data) != size or block_sums(memoryview(data)) != list(filter(None, sums)):
+        raise CorruptError(f"chunk {chunk} of a pack is damaged", blocks)
     return {block: data[i * BLOCK_SIZE : (i + 1) * BLOCK_SIZE] for i, block in enumerate(blocks)}
 
 

@@ -1,4 +1,4 @@
-"""Storing, listing and fetching shards on the nodes of a stripe, this one included.
+"""Storing, listing, fetching and removing shards on the nodes of a stripe, this one included.
 
 Always holds: `store_pack` returns only when all k+m shards are durable, on different nodes, and at
 most m in one zone (C2). What a failed one leaves is garbage that nothing names.
@@ -12,12 +12,13 @@ import trio
 
 from sheepfs.core.errors import MALFORMED, ProtocolError, RetryableError
 from sheepfs.core.stripe_placement import is_writable, nodes_in
-from sheepfs.core.stripes import MAX_DATA, MAX_PARITY
-from sheepfs.core.wire import Op
+from sheepfs.core.stripes import MAX_DATA, MAX_PARITY, Stripe
+from sheepfs.core.wire import FLAG_SLICE, Op
 from sheepfs.tasks import plain_errors
 from storaged.cold.pack_format import pool_of_pack
 from storaged.cold.shard_server import ShardServer
 from storaged.cold.shards import ShardName
+from storaged.cold.slices import Slice, Span
 from storaged.replica.local import Local
 
 TIMEOUT_S = 10.0
@@ -59,8 +60,27 @@ class ShardClient:
         )
         return data
 
+    async def slice(self, node: int, name: ShardName, span: Span, stripe: Stripe) -> Slice:
+        """Return a part of a shard. ObjectNotFoundError: it lacks, and the stripe is as given."""
+        if node == self._gate.node:
+            return await self._own.slice(name, span, stripe.changed)
+        _, body = await self._peers.link(node).call(
+            Op.SHARD_READ, b"", timeout_s=TIMEOUT_S, flags=FLAG_SLICE, epoch=stripe.changed,
+            span=span.slot, prev=span.first, version=span.end, **_fields(name),
+        )  # fmt: skip
+        return Slice.decode(span, body)
+
+    async def drop(self, node: int, names: Sequence[ShardName]) -> None:
+        """Remove shards that a census has found unnamed."""
+        if node == self._gate.node:
+            await self._own.drop(names)
+        else:
+            await self._peers.link(node).call_json(Op.SHARD_DROP, names, timeout_s=TIMEOUT_S)
+
     async def names(self, node: int, pool: int, pg: int, epoch: int) -> set[ShardName]:
-        """Return another node's shards of a stripe; it stores no more by older epochs."""
+        """Return a node's shards of a stripe; it stores no more by older epochs."""
+        if node == self._gate.node:
+            return set(await self._own.names(pool, pg, epoch))
         link, found = self._peers.link(node), set[ShardName]()
         last = ShardName(pg, 0, 0)
         while rows := await link.call_json(

@@ -68,6 +68,7 @@ class ShardRecovery:
         """Each stripe as it was when this node last had nothing left to do for it."""
         self._waits: dict[tuple[int, int], str] = {}
         self._damaged: set[ShardName] = set()
+        self.server.on_drop = self._damaged.discard
         self._verified: dict[tuple[int, int], set[ShardName]] = defaultdict(set)
         """Of stripes that are not settled: what the next attempt need not read again."""
         self._settling: dict[tuple[int, int], trio.Lock] = defaultdict(trio.Lock)

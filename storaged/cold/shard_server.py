@@ -1,4 +1,4 @@
-"""SHARD_PUT, SHARD_READ and SHARD_LIST: this node's shards, for its peers and for itself.
+"""The SHARD operations: this node's shards, for its peers and for itself.
 
 Always holds:
 - A shard of a new pack is stored only in this node's filled slot, and only if the stripe has not
@@ -9,22 +9,26 @@ Always holds:
 
 from __future__ import annotations
 
+import json
 from bisect import bisect_right
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 
 from sheepfs.core.errors import (
+    MALFORMED,
     CorruptError,
     NotMemberError,
+    ObjectNotFoundError,
     RetryableError,
     StaleEpochError,
     UsageError,
 )
 from sheepfs.core.geometry import OBJECT_SIZE
 from sheepfs.core.stripes import Stripe
-from sheepfs.core.wire import Buffer, Header, Op
-from storaged.cold.pack_format import decode_header, pool_of_pack
+from sheepfs.core.wire import FLAG_SLICE, Buffer, Header, Op
+from storaged.cold.pack_format import CHUNK_SIZE, CHUNKS, decode_header, pool_of_pack
 from storaged.cold.shards import ShardName, ShardStore
+from storaged.cold.slices import Slice, Span
 from storaged.replica.replica import Replica
 from storaged.server import Client, Handler
 from storaged.store.format import cluster_hash
@@ -34,18 +38,19 @@ LISTED = 2_000
 
 
 class ShardServer:
-    """`on_damage` is called with each shard that turns out to be damaged."""
+    """`on_damage` is called with each shard that turns out to be damaged; likewise `on_drop`."""
 
     def __init__(self, replica: Replica) -> None:
         directory = replica.store.directory
         self.cluster = cluster_hash(directory.superblock.cluster)
         self.store = ShardStore(directory.disk, directory.health, directory.space, self.cluster)
         self.on_damage: Callable[[ShardName], None] = lambda name: None
+        self.on_drop: Callable[[ShardName], None] = lambda name: None
         self._gate = replica.gate
         self._disk = replica.local.disk
         self._requests = replica.requests
         self.handlers: dict[int, Handler] = dict.fromkeys(
-            (Op.SHARD_PUT, Op.SHARD_READ, Op.SHARD_LIST), self._handle
+            (Op.SHARD_PUT, Op.SHARD_READ, Op.SHARD_LIST, Op.SHARD_DROP), self._handle
         )
 
     async def put(self, name: ShardName, data: bytes, epoch: int) -> None:
@@ -64,6 +69,29 @@ class ShardServer:
         except CorruptError:
             self.on_damage(name)
             raise
+
+    async def slice(self, name: ShardName, span: Span, changed: int) -> Slice:
+        """Return a checked part of a shard; `changed`: of the stripe, as the reader knows it.
+
+        Raises RetryableError: it may have moved since; else as `ShardStore.slice`.
+        """
+        if not 0 <= span.first < span.end <= CHUNKS:
+            raise UsageError(f"there are no chunks {span.first} to {span.end}")
+        try:
+            return await self._disk.read(self.store.slice, name, span)
+        except CorruptError:
+            self.on_damage(name)
+            raise
+        except ObjectNotFoundError:
+            if self._stripe(pool_of_pack(name.pack), name.pg, changed).changed != changed:
+                raise RetryableError(f"stripe {name.pg} has changed") from None
+            raise
+
+    async def drop(self, names: Sequence[ShardName]) -> None:
+        """Remove shards; after a power cut they may be back. Raises DiskError."""
+        for name in names:
+            await self._disk.write(self.store.drop, name)
+            self.on_drop(name)
 
     async def names(self, pool: int, pg: int, epoch: int) -> list[ShardName]:
         """Return this node's shards of a stripe, sorted. Raises RetryableError, DiskError."""
@@ -88,7 +116,7 @@ class ShardServer:
             raise NotMemberError(f"this node does not have slot {name.slot} of stripe {name.pg}")
 
     def _handle(self, client: Client, header: Header, payload: Buffer) -> None:
-        client.hold(OBJECT_SIZE)
+        client.hold(_size(header))
         self._requests.answer(client, header, self._answer, bytes(payload))
 
     async def _answer(self, client: Client, header: Header, payload: bytes) -> None:
@@ -97,6 +125,12 @@ class ShardServer:
             if header.op == Op.SHARD_PUT:
                 await self.put(name, payload, header.epoch)
                 client.reply(header)
+            elif header.op == Op.SHARD_DROP:
+                await self.drop(_names(payload))
+                client.reply(header)
+            elif header.op == Op.SHARD_READ and header.flags & FLAG_SLICE:
+                span = Span(header.span, header.prev, header.version)
+                client.reply(header, (await self.slice(name, span, header.epoch)).encode())
             elif header.op == Op.SHARD_READ:
                 client.reply(header, await self.read(name))
             else:
@@ -105,4 +139,18 @@ class ShardServer:
                 page = names[first : first + LISTED]
                 client.reply_json(header, [[each.pack, each.slot] for each in page])
         finally:
-            client.hold(-OBJECT_SIZE)
+            client.hold(-_size(header))
+
+
+def _size(header: Header) -> int:
+    """Return about how much memory a request takes at most."""
+    if header.op == Op.SHARD_READ and header.flags & FLAG_SLICE:
+        return min(abs(header.version - header.prev), CHUNKS) * CHUNK_SIZE
+    return OBJECT_SIZE
+
+
+def _names(payload: bytes) -> list[ShardName]:
+    try:
+        return [ShardName(int(pg), int(pack), int(slot)) for pg, pack, slot in json.loads(payload)]
+    except MALFORMED as error:
+        raise UsageError(f"not a list of shards: {error}") from error

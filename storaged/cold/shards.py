@@ -25,6 +25,7 @@ from storaged.cold.pack_format import (
     decode_shard,
     pool_of_pack,
 )
+from storaged.cold.slices import Slice, Span
 from storaged.store.disk import Disk, DiskHealth, make_directory, read_around, read_error, write_all
 from storaged.store.reserve import SpaceGuard
 
@@ -169,6 +170,11 @@ class ShardStore:
             data = self._read(fd, pages * BLOCK_SIZE, offset)
         header.check(first, pages, data)
         return data[skipped : skipped + end - start]
+
+    def slice(self, name: ShardName, span: Span) -> Slice:
+        """Return what a shard has of a span. Raises as `header`."""
+        header = self.header(name)
+        return Slice.of(header.pack, span, self.read(name, header, *span.extent(header.pack)))
 
     def whole(self, name: ShardName) -> bytes:
         """Return a shard's file, to copy or to scrub it. Raises as `header`."""

@@ -52,10 +52,6 @@ class ReadOnlyDisk(FileDisk):
             raise
         return fd
 
-    def changed(self, fd: int) -> float:
-        """When a file was changed last, in seconds since 1970."""
-        return os.fstat(fd).st_mtime
-
     def close_if_open(self, fd: int) -> None:
         """Close a descriptor, unless it is -1."""
         if fd >= 0:

@@ -22,7 +22,7 @@ from sheepfs.core.errors import (
     RetryableError,
     UsageError,
 )
-from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, describe_oid
+from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, OBJECT_SIZE, describe_oid
 from sheepfs.core.wire import Buffer, Header, Op
 from sheepfs.monitoring.logs import fields
 from storaged.peering.divergence import Divergence
@@ -30,6 +30,7 @@ from storaged.peering.peering_notes import Notes
 from storaged.replica.replica import Replica
 from storaged.server import Client, json_object
 from storaged.store.disk import read_around, read_error
+from storaged.store.entry import open_overlay
 from storaged.store.format import (
     EMPTY_TABLE,
     META_OFFSET,
@@ -93,13 +94,16 @@ class Restoring:
         client.reply(header)
 
     async def _send(self, client: Client, header: Header, name: str) -> None:
-        client.reply(header, await self._local.disk.read(self._read, name))
+        client.reply(header, await self._content(name))
 
-    def _read(self, name: str) -> bytes:
-        """Return a file in quarantine, as the reply to a PULL of an absent object. Blocks."""
+    async def _content(self, name: str) -> bytes:
+        """Return a file in quarantine, as the reply to a PULL of an absent object."""
         item = quarantined(name)
         if item is None:
             raise UsageError("not the name of a file in quarantine")
+        return await self._local.packs.read(self._read, *item, name)
+
+    def _read(self, oid: int, version: int, name: str) -> bytes:
         directory = self._local.store.directory
         try:
             fd = directory.disk.open(f"quarantine/{name}")
@@ -112,13 +116,16 @@ class Restoring:
             raise ObjectNotFoundError(f"{name} is not in quarantine") from None
         except OSError as error:
             raise read_error(error, name) from error
-        _, table, sources = decode_meta(item[0], cluster_hash(directory.superblock.cluster), meta)
-        kept = self._notes.diverged.get(item)
+        _, table, sources = decode_meta(oid, cluster_hash(directory.superblock.cluster), meta)
+        kept = self._notes.diverged.get((oid, version))
+        packed = directory.reader.packed_blocks(
+            open_overlay(oid, sources), range(BLOCKS_PER_OBJECT)
+        )
         may_differ = kept is not None and kept.was_suspect and not unreadable
         good, damaged = {}, {}
         for i, flushed in enumerate(SUMS[OBJECT_SIZE // BLOCK_SIZE].unpack(table)):
             if flushed:
-                block = data[i * BLOCK_SIZE : (i + 1) * BLOCK_SIZE]
+                block = packed.get(i) or data[i * BLOCK_SIZE : (i + 1) * BLOCK_SIZE]
                 found = block_sum(block)
                 is_own = sources is None or not sources.sources[i]
                 if found == flushed or (may_differ and found and is_own):
@@ -155,7 +162,7 @@ class Restoring:
         for node, name in copies:
             with suppress(CorruptError):
                 if node == self._local.gate.node:
-                    body = await self._local.disk.read(self._read, name)
+                    body = await self._content(name)
                 else:
                     peers, request = self._local.peers, json.dumps({"read": name}).encode()
                     _, body = await peers.ask(peers.link(node), Op.QUARANTINE, header.oid, request)

@@ -35,7 +35,7 @@ from sheepfs.core.geometry import OBJECT_SIZE, describe_oid
 from sheepfs.core.wire import FLAG_YIELD, Header
 from sheepfs.monitoring.logs import fields
 from sheepfs.net.link import Link
-from sheepfs.net.object_lists import learn_fences, list_piece
+from sheepfs.net.object_lists import Listed, learn_fences, list_piece
 from sheepfs.turns import Turn
 from storaged.recovery.progress import Progress
 from storaged.replica.joining import Join, JoinedGroup, Plan, plan, waves
@@ -356,7 +356,7 @@ class Recovery:
             if not self._joins.is_current(join):
                 raise RecoveringError("the group changed meanwhile")
             missed = [o for o in join.missed if o >= start and (least is None or o < least)]
-            found = plan(ours, theirs, join.in_sync, missed)
+            found = plan(ours, theirs, join.in_sync, missed + self._with_other_packs(theirs))
             # Before the next await: a client's change could make them differ again.
             join.in_sync.update(found.equal)
             for whole, part in zip(todo, found, strict=True):
@@ -365,6 +365,11 @@ class Recovery:
         size_bytes = sum(sizes.get(oid, 0) for oid in todo.resync)
         self.progress.found(join.group, len(todo.resync), size_bytes)
         return sizes, todo
+
+    def _with_other_packs(self, theirs: list[Listed]) -> list[int]:
+        """Return the objects that name a pack here but not at the source: it may be gone (C4)."""
+        packs_of = self._replica.store.packs_of
+        return [copy.oid for copy in theirs if not set(packs_of(copy.oid)).issubset(copy.packs)]
 
     async def _resync_group(self, join: Join) -> None:
         began = trio.current_time()

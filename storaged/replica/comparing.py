@@ -10,13 +10,13 @@ from xxhash import xxh3_128_hexdigest
 
 from sheepfs.core.errors import SheepError, Status
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, describe_oid
-from sheepfs.core.wire import FLAG_FORWARD, FLAG_SALVAGE, FLAG_YIELD, Buffer, Header, Op
+from sheepfs.core.wire import FLAG_FORWARD, FLAG_PACKS, FLAG_SALVAGE, FLAG_YIELD, Buffer, Header, Op
 from storaged.replica.fences import Fences
 from storaged.replica.gate import Refusal, check_token
+from storaged.replica.layouts import Layout
 from storaged.replica.local import Local
 from storaged.replica.pacing import Pacer
 from storaged.replica.requests import Requests
-from storaged.replica.resync_from_peer import encode_layout
 from storaged.replica.trust import Trust
 from storaged.server import Client
 from storaged.store.doubts import Doubts
@@ -92,7 +92,7 @@ class Comparing:
 
     async def _stat_with_digest(self, client: Client, header: Header) -> None:
         """Reply with a digest of the data on disk, not of the table."""
-        digests = await self._local.disk.read(self._store.digests, header.oid)
+        digests = await self._local.packs.read(self._store.digests, header.oid)
         entry = self._store.get(header.oid)
         version, lineage = (entry.version, entry.lineage) if entry else (0, 0)
         body = json.dumps({"digest": xxh3_128_hexdigest(digests), "lineage": lineage}).encode()
@@ -110,7 +110,8 @@ class Comparing:
             self._requests.after(client, header, payload, self._local.load, oid)
         else:
             if header.op == Op.LAYOUT:
-                body = encode_layout(self._store.layout(oid))
+                layout = Layout(self._store.layout(oid), self._store.sums(oid))
+                body = layout.encode(with_packs=bool(header.flags & FLAG_PACKS))
             else:
                 body = self._store.sums(oid) if header.op == Op.SUMS else self._store.extents(oid)
             client.reply(header, body, version=entry.version, span=entry.lineage)
@@ -145,11 +146,11 @@ class Comparing:
         end = first + (header.span or OBJECT_SIZE) // BLOCK_SIZE
         salvage = bool(header.flags & FLAG_SALVAGE)
 
-        def export() -> tuple[int, int, bytes]:
-            found = self._store.difference(header.oid, hashes, first, end, salvage=salvage)
+        def export(oid: int) -> tuple[int, int, bytes]:
+            found = self._store.difference(oid, hashes, first, end, salvage=salvage)
             return found.version, found.lineage, found.encode()
 
-        version, lineage, body = await self._local.disk.read(export)
+        version, lineage, body = await self._local.packs.read(export, header.oid)
         client.reply(header, body, version=version, span=lineage)
         return len(body)
 
@@ -178,7 +179,7 @@ class Comparing:
         self._requests.answer(client, header, self._vouch_for, doubts)
 
     async def _vouch_for(self, client: Client, header: Header, doubts: Doubts) -> None:
-        found = await self._local.disk.read(self._store.vouch, header.oid, doubts)
+        found = await self._local.packs.read(self._store.vouch, header.oid, doubts)
         client.reply(header, found.encode(), version=found.version, span=found.lineage)
 
     def repair(self, client: Client, header: Header, payload: Buffer) -> None:
@@ -225,4 +226,6 @@ class Comparing:
                 [o.oid, o.version, o.lineage, int(o.suspect or o.damaged), o.allocated]
                 for o in found
             ]
+            for row in rows if header.flags & FLAG_PACKS else ():
+                row += self._store.packs_of(row[0])
             client.reply(header, json.dumps(rows, separators=(",", ":")).encode())

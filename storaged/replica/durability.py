@@ -189,10 +189,17 @@ class Durability:
         Durability: all of it, on return. Cancellation: only before it begins.
         Raises DiskError, for good: the node must leave (I5).
         """
+        await self._flush(partial(self._store.begin_flush, *layers))
+
+    async def flush_objects(self, *oids: int) -> None:
+        """Like `flush`, for some objects and their bases."""
+        await self._flush(partial(self._store.begin_objects, *oids))
+
+    async def _flush(self, begin: Callable[[], FlushJob | None]) -> None:
         await trio.lowlevel.checkpoint_if_cancelled()
         try:
             with trio.CancelScope(shield=True):
-                job = self._store.begin_flush(*layers)
+                job = begin()
                 while job is not None:
                     await self._disk.write(job.run)
                     job = self._store.end_flush(job)

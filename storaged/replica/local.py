@@ -24,6 +24,7 @@ from sheepfs.net.router import Router
 from storaged.replica.diskwork import DiskWork
 from storaged.replica.gate import Gate
 from storaged.replica.joining import Joins
+from storaged.replica.pack_access import PackAccess
 from storaged.store.entry import ObjectInfo
 from storaged.store.objects import ObjectStore
 from storaged.store.patch import Patch
@@ -122,6 +123,7 @@ class Local:
         self.gate = Gate(node, incarnation)
         self.peers = Peers(router, self.gate)
         self.joins = Joins(self.gate)
+        self.packs = PackAccess(store, self.disk, self.gate)
         self.counters = Counters()
         self._damage: dict[int, int] = {}
         """Object -> the corrupt blocks found in it, until it is seen to be whole or gone."""

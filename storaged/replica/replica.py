@@ -142,7 +142,8 @@ class Replica:
     def handle(self, client: Client, header: Header, payload: Buffer) -> None:
         """Carry out one request, now or when its object is free; always ends in one reply."""
         if header.oid in self._waiting and header.op not in (Op.READ, Op.VOUCH, Op.ADOPT):
-            problem = self.trust.why_not_wait(header.oid) if header.op == Op.PULL else None
+            is_resync = header.op == Op.PULL or (header.op == Op.LAYOUT and header.flags)
+            problem = self.trust.why_not_wait(header.oid) if is_resync else None
             if problem is None:
                 self.requests.wait(client, header, payload)
             else:

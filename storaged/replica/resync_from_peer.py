@@ -5,6 +5,7 @@ Always holds:
   had what (I8). Only a `sync` member that has lost data adopts the copy of another node.
 - A copy is patched block by block until it equals the source's at one version of it.
 - A copy is in sync only if it has every change that this node acknowledged (`Join.missed`).
+- It goes on naming only those packs that the source names, too: the others may be gone (C4).
 - A block of the last copy that differs from its last flush is accepted only after asking every node
   that may have a better one: all members of the group, and those that are expected back.
 """
@@ -12,7 +13,6 @@ Always holds:
 from __future__ import annotations
 
 import logging
-import struct
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -25,7 +25,6 @@ from sheepfs.core.errors import (
     InDoubtError,
     NoSpaceError,
     ObjectNotFoundError,
-    ProtocolError,
     RecoveringError,
     RetryableError,
     SheepError,
@@ -33,14 +32,17 @@ from sheepfs.core.errors import (
     UsageError,
 )
 from sheepfs.core.geometry import BLOCKS_PER_OBJECT, describe_oid
-from sheepfs.core.wire import FLAG_SALVAGE, Buffer, Header, Op
+from sheepfs.core.wire import FLAG_PACKS, FLAG_SALVAGE, Header, Op
 from sheepfs.monitoring.logs import fields
 from sheepfs.net.link import Link
+from storaged.replica.layouts import Layout
+from storaged.replica.layouts import decode_layout as decode_layout
+from storaged.replica.layouts import encode_layout as encode_layout
 from storaged.replica.local import PATIENCE_S, RETRY_DELAY_S, Local
 from storaged.replica.requests import Requests
 from storaged.store.doubts import Doubts
-from storaged.store.entry import CORRUPT, SUSPECT, StoredObject, sibling
-from storaged.store.format import EMPTY_TABLE, SUMS, Sources, SourcesLostError
+from storaged.store.entry import CORRUPT, SUSPECT, Place, StoredObject, base_named
+from storaged.store.format import EMPTY_TABLE, SUMS, SourcesLostError
 from storaged.store.patch import Patch, PatchBuilder
 
 log = logging.getLogger(__name__)
@@ -51,7 +53,6 @@ SMALL = 512 << 10
 """Replies up to this size are processed in the loop: a thread would take longer."""
 ASKED_S = 10.0
 """An object that was not requested within this time no longer counts as waited for."""
-_COUNT = struct.Struct("<H")
 
 
 class FirstInDoubtError(InDoubtError):
@@ -188,7 +189,7 @@ class Resyncer:
         Raises ObjectNotFoundError: that node has none; other SheepErrors as `Link.call`.
         """
         local = self._local
-        builder = PatchBuilder(await local.disk.read(local.store.digests, oid))
+        builder = PatchBuilder(await local.packs.read(local.store.digests, oid))
         header, body = await self._peers.ask(
             self._peers.link(node), Op.ADOPT, oid, builder.digests, version=version, flags=flags
         )
@@ -256,7 +257,7 @@ class Resyncer:
         Raises CorruptError, DiskError.
         """
         local = self._local
-        await local.disk.read(local.store.accept_unverified, oid, self._gate.map.epoch, better)
+        await local.packs.read(local.store.accept_unverified, oid, self._gate.map.epoch, better)
         if better is None:
             local.counters.unverified_objects += 1
             log.info(
@@ -326,7 +327,7 @@ class LastCopy:
             DiskError: it cannot be read.
         """
         store = self._local.store
-        doubts = await self._local.disk.read(store.doubts, oid)
+        doubts = await self._local.packs.read(store.doubts, oid)
         entry = store.get(oid)
         if doubts is None or entry is None:
             return None
@@ -432,6 +433,7 @@ class Transfer:
         self._peers = local.peers
         self._children = children
         self._builder = PatchBuilder(EMPTY_TABLE)
+        self._changed = local.gate.group_of(oid).changed
         self._made: StoredObject | None = None
         """The object here, if `share_blocks` made it."""
 
@@ -440,20 +442,26 @@ class Transfer:
 
         It shares them as the peer's copy does, so that it takes no more space here than there.
         """
+        if self._store.get(self.oid) is None:
+            # PULL will get the same error, and it is handled there.
+            with (
+                self._local.packs.arriving(self._local.gate.place_of(self.oid)),
+                suppress(ObjectNotFoundError),
+            ):
+                await self._inherit(await self._layout())
+
+    async def _layout(self) -> Layout:
+        _, body = await self._peers.ask(self.link, Op.LAYOUT, self.oid, flags=FLAG_PACKS)
+        return Layout.decode(body)
+
+    async def _inherit(self, layout: Layout) -> None:
         oid, store, disk = self.oid, self._store, self._local.disk
-        if store.get(oid) is not None:
-            return
-        try:
-            _, body = await self._peers.ask(self.link, Op.LAYOUT, oid)
-        except ObjectNotFoundError:
-            return  # PULL will get the same error, and it is handled there.
-        layout = decode_layout(body)
-        parents = [sibling(oid, layer) for layer in layout.layers]
+        parents = [base_named(oid, layer) for layer in layout.sources.layers]
         # A layout may name a layer that does not exist, and so has no group (lost_sources.py).
         equal = {each for each in parents if store.get(each) and self._local.is_in_sync(each)}
-        if not equal or store.get(oid) is not None:
+        if not (equal or layout.table) or store.get(oid) is not None:
             return
-        copy = await disk.read(store.compose, oid, layout, equal)
+        copy = await disk.read(store.compose, oid, layout.sources, equal, layout.table)
         if copy.overlay is None:
             return
         await disk.write(store.mark, [oid])
@@ -463,8 +471,14 @@ class Transfer:
 
     async def begin(self) -> None:
         """Read the checksums of the local copy, if there is one."""
-        if self._store.get(self.oid) is not None:
-            self._builder = PatchBuilder(await self._local.disk.read(self._store.digests, self.oid))
+        if self._store.get(self.oid) is None:
+            return
+        packed: dict[int, Place] = {}
+        if self._store.packs_of(self.oid):
+            with suppress(ObjectNotFoundError, CorruptError):  # PULL tells, too.
+                packed = (await self._layout()).packed()
+        digests = await self._local.disk.read(self._store.digests, self.oid, packed)
+        self._builder = PatchBuilder(digests)
 
     async def ask(self, flags: int = 0, **part: int) -> tuple[Header, int]:
         """Pull the blocks that differ from the local copy plus the earlier replies.
@@ -499,6 +513,8 @@ class Transfer:
         join = local.joins.of(oid)
         own = self._store.get(oid)
         is_good = own is not None and not own.suspect and local.is_in_sync(oid)
+        if self._store.packs_of(oid) and local.gate.group_of(oid).changed != self._changed:
+            raise RecoveringError("the group changed meanwhile")
         if not exact:
             # Never go back: the peer has yet to get a write that this node acknowledged.
             needed = own.version if own is not None and is_good else 0
@@ -552,22 +568,3 @@ class Children:
                 continue
             async with self._requests.holding(child):
                 await self._disk.read(unshare, child)
-
-
-def encode_layout(layout: Sources) -> bytes:
-    """Return the bytes of a reply."""
-    count = len(layout.layers)
-    return _COUNT.pack(count) + struct.pack(f"<{count}Q", *layout.layers) + layout.sources
-
-
-def decode_layout(body: Buffer) -> Sources:
-    """Read a reply (ProtocolError)."""
-    try:
-        (count,) = _COUNT.unpack_from(body)
-        layers = struct.unpack_from(f"<{count}Q", body, _COUNT.size)
-    except struct.error as error:
-        raise ProtocolError(f"not a layout: {error}") from error
-    sources = bytes(memoryview(body)[_COUNT.size + 8 * count :])
-    if len(sources) != BLOCKS_PER_OBJECT or max(sources) > count:
-        raise ProtocolError("a layout whose sources are not its parents")
-    return Sources(sources, layers)

@@ -21,12 +21,14 @@ from storaged.replica.durability import Durability
 from storaged.replica.gate import Refusal
 from storaged.replica.joining import Join
 from storaged.replica.local import Local
+from storaged.replica.packed_requests import PackedRequests
 from storaged.replica.requests import Requests
 from storaged.replica.resync_from_peer import FirstInDoubtError, Resyncer
 from storaged.server import Client
 from storaged.store.entry import SUSPECT, sibling
 from storaged.store.format import blocks_in
 from storaged.store.objects import ObjectStore
+from storaged.store.packed import PackLostError, PacksNeededError
 
 log = logging.getLogger(__name__)
 
@@ -38,6 +40,7 @@ class Trust:
         self.resyncer = resyncer
         self._local = local
         self._requests = requests
+        self._packed = PackedRequests(local, requests, self.refuse_or_repair)
         self._repairing: set[int] = set()
         """Held objects whose damage is being repaired from a peer."""
 
@@ -56,15 +59,19 @@ class Trust:
     def refuse_or_repair(
         self, client: Client, header: Header, payload: Buffer, error: SheepError
     ) -> None:
-        """Answer a request with an error, unless the damage can be repaired first.
+        """Answer a request with an error, unless blocks can be fetched or repaired first.
 
         A reader can go to another member, and this copy is repaired meanwhile (I11). If this is the
         last copy there is no other member, but those that join, or are expected back, may have what
         is damaged here: then the request waits for the repair.
         """
+        if isinstance(error, PacksNeededError):
+            self._packed.fetch_first(client, header, payload, error.needs)
+            return
         is_copy = header.op != Op.READ and header.flags & FLAG_COPY
         if (
             isinstance(error, CorruptError)
+            and not isinstance(error, PackLostError)
             and header.op in (Op.READ, Op.WRITE, Op.PUNCH)
             and not is_copy
         ):

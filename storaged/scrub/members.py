@@ -135,7 +135,7 @@ class Members:
     async def _read_here(self, oid: int) -> tuple[int, str]:
         """Return the version of this node's copy and the digest of its data, at one moment."""
         async with self._replica.requests.holding(oid):
-            digests = await trio.to_thread.run_sync(self._replica.store.digests, oid)
+            digests = await self._replica.local.packs.read(self._replica.store.digests, oid)
             return self._replica.local.version(oid), xxh3_128_hexdigest(digests)
 
     async def repair(self, group: Group, oid: int, node: int, source: int) -> None:

@@ -191,7 +191,7 @@ class DataDirectory:
             startup.sync_leftovers(self.disk, marked)
             replay.apply(marked)
             headers_read = startup.complete(self.disk, cluster, self.catalog, marked)
-        startup.assume_bases(self.disk, cluster, self.catalog)
+        startup.assume_bases(self.disk, cluster, self.catalog, has_packs=self.superblock.has_packs)
         if marked is None:
             log.error("dirty.log is damaged: every object is compared with its peers")
             marked = {oid for oids in self.catalog.ids() for oid in oids}
@@ -255,6 +255,15 @@ class DataDirectory:
             self._record(epoch=epoch)
         except OSError as error:
             raise self.health.refuse(error, superblock.NAME) from error
+
+    def allow_packs(self) -> None:
+        """Record durably that objects may name packs. Blocks. Raises NoSpaceError, DiskError."""
+        if not self.superblock.has_packs:
+            self.health.check()
+            try:
+                self._record(has_packs=True)
+            except OSError as error:
+                raise self.health.refuse(error, superblock.NAME) from error
 
     def note(self, name: str) -> bytes:
         """Return the last note of a name; empty if none can be read. Blocks. Raises DiskError."""

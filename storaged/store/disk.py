@@ -112,6 +112,9 @@ class Disk(Protocol):
     def truncate(self, fd: int, size: int, /) -> None:
         """Cut or grow the file to `size` bytes."""
 
+    def changed(self, fd: int, /) -> float:
+        """Return when a file was last written or punched, in seconds since 1970."""
+
     def fdatasync(self, fd: int, /) -> None:
         """Make a file's content and size durable."""
 
@@ -216,6 +219,9 @@ class FileDisk:
         if number != errno.EOPNOTSUPP:
             raise OSError(number, os.strerror(number))
         write_all(self, fd, bytes(length), offset)
+
+    def changed(self, fd: int, /) -> float:
+        return os.fstat(fd).st_mtime
 
     def write_out(self, fd: int, /) -> None:
         if self._libc.sync_file_range(fd, ctypes.c_int64(0), ctypes.c_int64(0), _WRITE_AND_WAIT):

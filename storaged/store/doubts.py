@@ -104,7 +104,7 @@ class Doubter:
         """Find the blocks that differ from the object's last flush; None if none do. Blocks.
 
         Also None if it became a suspect in this run. Without a good table all blocks are in doubt.
-        Raises ObjectNotFoundError, RecoveringError, CorruptError, DiskError.
+        Raises ObjectNotFoundError, RecoveringError, PacksNeededError, CorruptError, DiskError.
         """
         entry = self._catalog.get(oid)
         if entry is None:
@@ -112,10 +112,12 @@ class Doubter:
         if entry.state == SUSPECT and entry.changed:
             return None  # It became a suspect in this run, whose writes are known.
         file, has_table = self._opened(entry)
+        packed = self._reader.packed_sums(entry, file.overlay)
         try:
             found = self._reader.disk_sums(file.fd, file.overlay, 0, BLOCKS_PER_OBJECT)
         except OSError as error:
             raise self._reader.failed(oid, error) from error
+        found = [packed.get(i, now) for i, now in enumerate(found)]
         digests = _ALL.pack(*(UNKNOWN_SUM if now == MISSING else now for now in found))
         if not has_table:
             # The version may still be known: from the index, or because only the table is damaged.
@@ -150,7 +152,7 @@ class Doubter:
 
         Works in any state of the object. A block qualifies if it matches the peer's last flush, a
         local flush that is no older, or another disk. For the rest only checksums are returned.
-        Raises ObjectNotFoundError, CorruptError, DiskError.
+        Raises ObjectNotFoundError, PacksNeededError, CorruptError, DiskError.
         """
         entry = self._catalog.get(oid)
         if entry is None:
@@ -165,12 +167,13 @@ class Doubter:
         if is_behind and doubts.flushed != _UNKNOWN:
             del tables[1:]
         knows_zeros = has_table and not is_behind
+        packed = self._reader.packed_blocks(file.overlay, doubts.blocks)
         good: dict[int, Buffer] = {}
         zeros = []
         others = {}
         try:
             for i in sorted(doubts.blocks):
-                (block,) = self._reader.raw(file.fd, file.overlay, i, 1)
+                block = packed.get(i) or self._reader.raw(file.fd, file.overlay, i, 1)[0]
                 if block is None:
                     continue
                 found = block_sum(block)

@@ -5,12 +5,13 @@ Always holds of an overlay (an object that inherits blocks from others):
   then it names the base (`Overlay.pending`). So whatever mix of old and new header sectors a power
   cut leaves, each block is found where it was flushed to.
 - Before an object's first flush that is not needed: no map that names it is durable.
+- A base is an older object, or a pack (packed.py).
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from sheepfs.core.geometry import (
@@ -23,6 +24,7 @@ from sheepfs.core.geometry import (
     map_object,
     object_path,
 )
+from sheepfs.core.stripes import is_pack
 from storaged.store.format import Sources
 
 OK = 0
@@ -48,20 +50,29 @@ class ObjectInfo(NamedTuple):
     allocated: int
 
 
+class Place(NamedTuple):
+    """Where a block with this checksum lies: in a base, or with 0 in the object's own file."""
+
+    base: int
+    checksum: int
+
+
 @dataclass(slots=True, eq=False)
 class Overlay:
     """Where the blocks of an open overlay lie.
 
     Attributes:
         sources: a byte for each block: 0 is the own file (or a hole), k is `bases[k - 1]`.
-        bases: ids of objects; a base keeps its number as long as the overlay is open.
-        pending: blocks in its own file that the header on disk must not claim yet, with their
-            former sources. None before the first flush, when nothing needs to be held back.
+        bases: ids of objects and packs; a base keeps its number as long as the overlay is open.
+        pending: blocks whose source the header on disk must not have yet, with their former
+            ones. None before the first flush, when nothing needs to be held back.
+        released: former sources that the header on disk may name until a running flush ends.
     """
 
     sources: bytearray
     bases: list[int]
     pending: dict[int, int] | None
+    released: set[int] = field(default_factory=set)
 
     def own(self, first: int, sums: Sequence[int]) -> None:
         """Record that blocks from `first` on were written to the own file, or are holes now."""
@@ -69,13 +80,30 @@ class Overlay:
         for i, entry in enumerate(sums, first):
             if sources[i]:
                 if entry and pending is not None:
-                    pending[i] = sources[i]
+                    pending.setdefault(i, sources[i])
                 sources[i] = 0
 
+    def former(self) -> set[int]:
+        """Return the numbers of bases that the header on disk may name for blocks that moved."""
+        # In this order: a flush adds to `released` before it removes from `pending`.
+        return {*list((self.pending or {}).values()), *list(self.released)} - {0}
+
     def used(self) -> tuple[int, ...]:
-        """Return the bases that a block is inherited from, in memory or on disk."""
-        numbers = {*self.sources, *(self.pending or {}).values()} - {0}
+        """Return the bases that a block is inherited from, in memory or on disk.
+
+        Of packs only those in memory: the others may be gone, and peers trust these names (C4).
+        """
+        former = (n for n in self.former() if not is_pack(self.bases[n - 1]))
+        numbers = {*self.sources, *former} - {0}
         return tuple(self.bases[number - 1] for number in sorted(numbers))
+
+    def packed(self, blocks: Iterable[int] = range(BLOCKS_PER_OBJECT)) -> dict[int, int]:
+        """Return block -> pack, for those of some blocks that lie in one."""
+        packs = {number: base for number, base in enumerate(self.bases, 1) if is_pack(base)}
+        if not packs:
+            return {}
+        sources = bytes(self.sources)
+        return {i: packs[sources[i]] for i in blocks if sources[i] in packs}
 
     def on_disk(self) -> Sources | None:
         """Return what the header may say; None if the object inherits nothing."""
@@ -86,9 +114,9 @@ class Overlay:
             sources = sources.copy()
             for i, number in pending:
                 sources[i] = number
-        elif sources.count(0) == BLOCKS_PER_OBJECT:
+        elif sources.count(0) == BLOCKS_PER_OBJECT and not any(map(is_pack, self.bases)):
             return None
-        return Sources(bytes(sources), tuple(layer_of(oid) for oid in self.bases))
+        return Sources(bytes(sources), tuple(map(name_of, self.bases)))
 
 
 @dataclass(slots=True, eq=False, weakref_slot=True)
@@ -122,7 +150,7 @@ class StoredObject:
     Attributes:
         state: OK, SUSPECT or CORRUPT.
         blocks: allocated blocks in its own file.
-        bases: ids of the objects it inherits blocks from, perhaps more; set by the catalog.
+        bases: objects and packs that it inherits blocks from, perhaps more; set by the catalog.
         linked: it has bases, or is one.
         changed: the header and table in memory are newer than the file's.
         synced: it is unclean, but its file may be closed: it was synced since the last change, or
@@ -182,9 +210,19 @@ def sibling(oid: int, layer: int) -> int:
     return map_object(layer, index) if is_map_object(oid) else data_object(layer, index)
 
 
+def name_of(base: int) -> int:
+    """Return what stands for a base in headers: an object's layer, or a pack's id."""
+    return base if is_pack(base) else layer_of(base)
+
+
+def base_named(oid: int, name: int) -> int:
+    """Return the base of an object that `name_of` gave this name."""
+    return name if is_pack(name) else sibling(oid, name)
+
+
 def open_overlay(oid: int, sources: Sources | None) -> Overlay | None:
     """Return the overlay that the header of `oid` describes, if any."""
     if sources is None or sources.sources.count(0) == BLOCKS_PER_OBJECT:
         return None
-    bases = [sibling(oid, layer) for layer in sources.layers]
+    bases = [base_named(oid, name) for name in sources.layers]
     return Overlay(bytearray(sources.sources), bases, {})

@@ -238,6 +238,13 @@ class FlushTracker:
         # Entries that other flushes have queued may be of these layers, too.
         return self._begin(found, covered, appended=self._log.count)
 
+    def begin_objects(self, *oids: int) -> FlushJob | None:
+        """Like `begin`, for some objects: the other files of their layers are not synced."""
+        self._health.check()
+        with self._marks.lock:
+            entries = [self._layers.get(layer_of(oid), {}).get(oid) for oid in oids]
+        return self._begin({entry.oid: entry for entry in entries if entry is not None}, [])
+
     def _begin(
         self,
         found: dict[int, StoredObject],
@@ -391,9 +398,11 @@ class FlushTracker:
         """Record what a job has synced; return the second one, if overlays need it."""
         again = []
         for entry, pending, blocks in job.pending:
+            file = entry.file
+            if file is not None and file.overlay is not None and file.overlay.pending is pending:
+                file.overlay.released.update(pending.get(block, 0) for block in blocks)
             for block in blocks:
                 pending.pop(block, None)
-            file = entry.file
             if file is None or file.overlay is None:
                 continue
             # A thread that has taken over `pending` may not have synced the header yet.
@@ -435,6 +444,8 @@ class FlushTracker:
         if objects is not None and objects.get(entry.oid) is entry:
             del objects[entry.oid]
             self._changes.pop(entry.oid, None)
+            if (file := entry.file) is not None and file.overlay is not None:
+                file.overlay.released = set()
             self.held.forget(entry)
             self.unlogged.forget(entry, not objects)
             if not objects:

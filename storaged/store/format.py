@@ -85,7 +85,8 @@ class Sources(NamedTuple):
 
     Attributes:
         sources: a byte for each block: 0 is the own file (or a hole), k is `layers[k - 1]`.
-        layers: of the objects of the same kind and index that blocks are inherited from.
+        layers: of the objects of the same kind and index that blocks are inherited from, and
+            the ids of packs.
     """
 
     sources: bytes
@@ -119,7 +120,9 @@ def with_first_sector(meta: bytes, header: Header, bases: int, check: int) -> by
 
 def encode_meta(header: Header, table: Buffer, sources: Sources | None = None) -> bytes:
     """Return header and table as stored at `META_OFFSET`."""
-    bases = 0 if sources is None else len(sources.layers)
+    # While no block is inherited, the first sector does not rely on the others being written.
+    is_plain = sources is None or sources.sources.count(0) == BLOCKS_PER_OBJECT
+    bases = 0 if sources is None or is_plain else len(sources.layers)
     start = _first_sector(header, bases, xxh3_64_intdigest(table))
     if sources is None:
         return b"".join((start, bytes(HEADER_SIZE - len(start)), table))

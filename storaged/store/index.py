@@ -26,10 +26,9 @@ from operator import ge, itemgetter
 from xxhash import xxh3_64, xxh3_64_intdigest
 
 from sheepfs.core.errors import NoSpaceError
-from sheepfs.core.geometry import layer_of
 from sheepfs.core.wire import Buffer
 from storaged.store.disk import Disk, DiskHealth, read_if_good, replacing, write_all
-from storaged.store.entry import sibling
+from storaged.store.entry import base_named, name_of
 from storaged.store.object_catalog import ObjectCatalog
 from storaged.store.recordlog import RecordLog
 from storaged.store.shelves import RECORD
@@ -159,7 +158,7 @@ class Index:
             waiting = bytearray()
             for records, bases in self._catalog.records():
                 count += len(records) // RECORD.size
-                layers += map(layer_of, bases)
+                layers += map(name_of, bases)
                 waiting += records
                 if len(waiting) >= _PIECE:
                     write(waiting)
@@ -190,7 +189,7 @@ def _read(disk: Disk, path: str) -> tuple[array[int], Buffer, Iterable[tuple[int
     oids = array("Q", map(itemgetter(0), RECORD.iter_unpack(records)))
     layers = (layer for (layer,) in _LAYER.iter_unpack(body[len(records) :]))
     bases = (
-        (fields[0], sibling(fields[0], layer))
+        (fields[0], base_named(fields[0], layer))
         for fields in RECORD.iter_unpack(records)
         if fields[-1]
         for layer in islice(layers, fields[-1])

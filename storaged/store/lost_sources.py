@@ -2,7 +2,7 @@
 
 Without its header an overlay looks like a plain object, with holes where it inherited blocks. The
 table lies in other sectors and still has the checksum of each block, and a base can only be an
-older object of the same kind, family and index.
+older object of the same kind, family and index, or a pack. Packs are not searched.
 
 Always holds: a block that may have been inherited and is not found is damaged, never zeros (I3).
 """
@@ -19,6 +19,7 @@ from sheepfs.core.geometry import (
     object_path,
     tag_of,
 )
+from sheepfs.core.stripes import is_pack
 from storaged.store.disk import Disk, read_around
 from storaged.store.entry import StoredObject, sibling
 from storaged.store.format import MAX_BASES, UNKNOWN_SUM, Sources, block_sums
@@ -50,6 +51,9 @@ def find_sources(
     for base in sorted(bases, reverse=True):
         if not wanted:
             break
+        if is_pack(base):
+            inheritable |= wanted
+            continue
         sums = _sums_of(disk, object_path(base, entry.pool, entry.pg))
         inheritable.update(i for i in wanted if sums[i])
         found = {i for i in wanted if sums[i] == table[i] != UNKNOWN_SUM}

@@ -31,6 +31,7 @@ from sheepfs.core.geometry import (
     layer_of,
     map_object,
 )
+from sheepfs.core.stripes import is_pack
 from sheepfs.core.wire import Buffer
 from storaged.store.disk import DiskHealth
 from storaged.store.entry import CORRUPT, OK, SUSPECT, ObjectInfo, StoredObject
@@ -61,6 +62,9 @@ class ObjectCatalog:
         self._groups: dict[tuple[int, int], array[int]] = {}
         self._bases = Links()
         self._dependents = Links()
+        self._packs: dict[tuple[int, int], array[int]] = {}
+        """Group -> the packs that its objects name, in order, once for each object."""
+        self._released: set[tuple[int, int]] = set()
         self._lock = threading.Lock()
         # Threads and the loop both change the sum; appending is atomic where `+=` is not.
         self._growth: deque[int] = deque()
@@ -104,7 +108,10 @@ class ObjectCatalog:
         self.last_layer = self._shelves.last_layer
         for oid, base in bases:
             self._bases.add(oid, base)
-            self._dependents.add(base, oid)
+            if not is_pack(base):
+                self._dependents.add(base, oid)
+            elif record := self._shelves.get(oid):
+                insort(self._packs.setdefault((record[5], record[4]), array("Q")), base)
 
     def add(self, entry: StoredObject) -> None:
         """Add an object, in place of one with the same id."""
@@ -144,6 +151,21 @@ class ObjectCatalog:
         """Return the objects that one inherits blocks from, perhaps more."""
         with self._lock:
             return self._bases.of(oid)
+
+    def packs_of(self, oid: int) -> tuple[int, ...]:
+        """Return the packs that an object names; it may have overwritten all that one has."""
+        return tuple(filter(is_pack, self.bases(oid))) if self._packs else ()
+
+    def packs_of_group(self, pool: int, pg: int) -> array[int]:
+        """Return the packs that a group's objects name, all at one instant."""
+        with self._lock:
+            return self._packs.get((pool, pg), array("Q"))[:]
+
+    def take_released(self) -> set[tuple[int, int]]:
+        """Return the groups in which an object has stopped naming a pack since the last call."""
+        with self._lock:
+            released, self._released = self._released, set()
+            return released
 
     def dependents(self, oid: int) -> list[int]:
         """Return the objects that may inherit blocks from `oid`, which need not be there."""
@@ -347,14 +369,22 @@ class ObjectCatalog:
             return
         for base in set(entry.bases).difference(bases):
             self._bases.remove(entry.oid, base)
-            self._dependents.remove(base, entry.oid)
-            self._relink(base)
+            if is_pack(base):
+                packs = self._packs[entry.pool, entry.pg]
+                del packs[bisect_left(packs, base)]
+                self._released.add((entry.pool, entry.pg))
+            else:
+                self._dependents.remove(base, entry.oid)
+                self._relink(base)
         added = set(bases).difference(entry.bases)
         entry.bases = bases
         for base in added:
             self._bases.add(entry.oid, base)
-            self._dependents.add(base, entry.oid)
-            self._relink(base)
+            if is_pack(base):
+                insort(self._packs.setdefault((entry.pool, entry.pg), array("Q")), base)
+            else:
+                self._dependents.add(base, entry.oid)
+                self._relink(base)
         entry.linked = bool(bases or self._dependents.of(entry.oid))
 
     def _relink(self, oid: int) -> None:

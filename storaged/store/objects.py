@@ -15,7 +15,7 @@ an `unshare` or `accept_unverified` of it runs.
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -30,11 +30,13 @@ from sheepfs.core.geometry import BLOCK_SIZE, format_oid, layer_of, pg_of
 from sheepfs.core.room import Room
 from storaged.store import startup
 from storaged.store.directory import DataDirectory
-from storaged.store.disk import disk_error
+from storaged.store.disk import disk_error, read_around, read_error
 from storaged.store.doubts import Doubter
-from storaged.store.entry import OK, ObjectInfo, StoredObject
+from storaged.store.entry import OK, ObjectInfo, StoredObject, open_overlay
+from storaged.store.format import META_OFFSET, META_SIZE, cluster_hash, decode_header
 from storaged.store.patch import Patch
 from storaged.store.patcher import Patcher
+from storaged.store.rebasing import Rebasing
 from storaged.store.sharing import Sharing
 from storaged.store.startup import quarantined
 from storaged.store.writer import Writer
@@ -113,6 +115,11 @@ class ObjectStore:
         self.vouch = doubter.vouch
         self.check = self._reader.check
 
+        self.packed = self._reader.packed
+        self.packs_of = self._catalog.packs_of
+        self.rebasing = Rebasing(directory, self._sharing)
+
+        self.begin_objects = self._tracker.begin_objects
         self.begin_flush = self._tracker.begin
         self.begin_commit = self._tracker.begin_commit
         self.begin_deletions = self._tracker.begin_deletions
@@ -218,7 +225,7 @@ class ObjectStore:
         """Move an object to quarantine, if it exists; durable after a full flush.
 
         If it shares blocks with bases or heirs, these are copied first. The call blocks for
-        that, and to sync unflushed data.
+        that, and to sync unflushed data. It goes on naming its packs.
 
         Raises DiskError: the disk failed; the store is out of use.
         """
@@ -253,6 +260,37 @@ class ObjectStore:
             raise disk_error(error, "quarantine") from error
         self._quarantined = len(names)
         return [PutAside(name, *parsed) for name in names if (parsed := quarantined(name))]
+
+    def packs_put_aside(self, is_wanted: Callable[[int], bool]) -> set[int]:
+        """Return the packs that some objects in quarantine name. Blocks. Raises SheepError."""
+        packs: set[int] = set()
+        cluster = cluster_hash(self.directory.superblock.cluster)
+        for item in (each for each in self.put_aside() if is_wanted(each.oid)):
+            try:
+                # Without its header it cannot be restored.
+                with suppress(FileNotFoundError, CorruptError):
+                    fd = self._disk.open(f"quarantine/{item.name}")
+                    try:
+                        meta, _ = read_around(self._disk, fd, META_SIZE, META_OFFSET)
+                    finally:
+                        self._disk.close(fd)
+                    overlay = open_overlay(item.oid, decode_header(item.oid, cluster, meta)[1])
+                    packs.update(overlay.packed().values() if overlay else ())
+            except OSError as error:
+                raise read_error(error, item.name) from error
+        return packs
+
+    def changed_at(self, oids: Sequence[int]) -> dict[int, float]:
+        """Return when objects last changed, in seconds since 1970, as far as is known. Blocks."""
+        times = {}
+        for entry in filter(None, map(self._catalog.get, oids)):
+            with suppress(OSError):
+                fd = self._disk.open(entry.path)
+                try:
+                    times[entry.oid] = self._disk.changed(fd)
+                finally:
+                    self._disk.close(fd)
+        return times
 
     def remove_put_aside(self, item: PutAside) -> None:
         """Remove an object from quarantine for good, if it is there. Raises DiskError."""

@@ -12,7 +12,7 @@ Always holds:
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
 from sheepfs.core.errors import CorruptError, RetryableError
@@ -21,7 +21,7 @@ from sheepfs.core.runs import runs
 from sheepfs.core.wire import Buffer
 from storaged.store.directory import DataDirectory
 from storaged.store.disk import Disk, DiskHealth, closed_on_error, read_error, write_all
-from storaged.store.entry import CORRUPT, OK, SUSPECT, OpenFile, Overlay, StoredObject
+from storaged.store.entry import CORRUPT, OK, SUSPECT, OpenFile, Overlay, Place, StoredObject
 from storaged.store.format import (
     EMPTY_TABLE,
     META_SIZE,
@@ -100,11 +100,15 @@ class Patcher:
         self._writer = writer
         self._synced_groups: set[tuple[int, int]] = set()
 
-    def digests(self, oid: int) -> bytes:
+    def digests(self, oid: int, trusted: Mapping[int, Place] | None = None) -> bytes:
         """Return 8 KiB: the checksum of each block as it is on disk, 0 for zeros. Blocks.
 
         All are 0 for an absent object. An unreadable block has `UNKNOWN_SUM`.
-        Raises CorruptError, DiskError.
+
+        Args:
+            trusted: a peer's packed blocks; one that is in another pack here counts as unreadable.
+
+        Raises CorruptError, DiskError; PacksNeededError for a suspect, unless `trusted` is given.
         """
         entry = self._catalog.get(oid)
         if entry is None:
@@ -116,7 +120,13 @@ class Patcher:
         except OSError as error:
             raise read_error(error, f"object {format_oid(oid)}") from error
         try:
-            return bytes(self._reader.disk_table(fd, self._files.overlay_of(entry, fd)))
+            overlay = self._files.overlay_of(entry, fd)
+            if trusted is None:
+                packed = self._reader.packed_sums(entry, overlay)
+            else:
+                named = overlay.packed(trusted) if overlay else {}
+                packed = {i: p.checksum for i, p in trusted.items() if named.get(i) == p.base}
+            return bytes(self._reader.disk_table(fd, overlay, packed))
         except SourcesLostError:
             return EMPTY_TABLE
         except OSError as error:
@@ -151,6 +161,7 @@ class Patcher:
             theirs = sums.unpack_from(digests, first * 8)
             differs = [i for i, a, b in zip(range(first, end), mine, theirs, strict=True) if a != b]
             wanted = [a if a != b else 0 for a, b in zip(mine, theirs, strict=True)]
+            self._reader.packed_blocks(file.overlay, differs)  # All at once, if they are needed.
             blocks: list[Buffer] = []
             damaged: dict[int, int] = {}
             for at, stop, is_data in runs(wanted, bool):
@@ -280,7 +291,7 @@ class Patcher:
         """Accept an object's data on disk as correct, under a new lineage. Blocks.
 
         The patch `better` is applied first. Durable on return. Raises ObjectNotFoundError,
-        DiskError, and CorruptError if it inherits blocks and their sources are unreadable.
+        PacksNeededError, DiskError, and CorruptError if its sources are unreadable.
         """
         self._health.check()
         entry = self._catalog.get(oid)
@@ -293,16 +304,18 @@ class Patcher:
             fd = self._disk.open(entry.path)
             with closed_on_error(self._disk, fd):
                 overlay = self._files.overlay_of(entry, fd)
+                packed = self._reader.packed_sums(entry, overlay)
         except OSError as error:
             raise read_error(error, f"object {format_oid(oid)}") from error
         if better is not None:
             with closed_on_error(self._disk, fd):
                 self._put(entry, fd, overlay, better)
             entry.version = better.version
+            packed = {i: value for i, value in packed.items() if i not in better.differs}
         self._files.drop(entry)
         file = self._files.adopt(entry, fd, bytearray(TABLE_SIZE), overlay)
         try:
-            file.table[:] = self._reader.disk_table(fd, overlay)
+            file.table[:] = self._reader.disk_table(fd, overlay, packed)
         except OSError as error:
             self._files.drop(entry)
             raise read_error(error, f"read of object {format_oid(oid)}") from error

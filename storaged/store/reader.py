@@ -6,6 +6,7 @@ Always holds:
 - A hole is zeros because the table says so; the disk is not read.
 - An inherited block is checked against the heir's table, not the base's. If its base is gone it is
   damaged, never zeros (I3).
+- So is a packed block, which must have been fetched (packed.py). `check` skips it.
 - An unreadable block is treated like a checksum mismatch.
 - `check` bypasses the page cache, except for unflushed data. It leaves a cold object cold: neither
   its file nor its pages evict those that clients use.
@@ -14,7 +15,8 @@ Always holds:
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from typing import NamedTuple
 
 from xxhash import xxh3_64_intdigest
@@ -22,20 +24,23 @@ from xxhash import xxh3_64_intdigest
 from sheepfs.core.errors import (
     CorruptError,
     ObjectNotFoundError,
+    RecoveringError,
     RetryableError,
     SheepError,
     UsageError,
 )
-from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, OBJECT_SIZE, format_oid, layer_of
+from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, OBJECT_SIZE, format_oid
 from sheepfs.core.runs import runs
+from sheepfs.core.stripes import is_pack
 from sheepfs.core.wire import Buffer
 from storaged.store.disk import Disk, DiskHealth, read_around, read_error
-from storaged.store.entry import OpenFile, Overlay, StoredObject
+from storaged.store.entry import OpenFile, Overlay, StoredObject, name_of
 from storaged.store.format import (
     META_SIZE,
     SUMS,
     TABLE_SIZE,
     UNKNOWN_SUM,
+    ZERO_BLOCK,
     Sources,
     bitmap_of,
     block_sum,
@@ -44,6 +49,7 @@ from storaged.store.format import (
 )
 from storaged.store.object_catalog import ObjectCatalog
 from storaged.store.open_files import OpenFiles
+from storaged.store.packed import PackedBlocks, PackLostError
 
 log = logging.getLogger(__name__)
 _NOTHING = bytes(OBJECT_SIZE)
@@ -89,6 +95,7 @@ class Reader:
         self._health = health
         self._catalog = catalog
         self._files = files
+        self.packed = PackedBlocks()
 
     def read(self, oid: int, offset: int, length: int, *, wait: bool) -> list[Buffer] | None:
         """Read a range of an object, checked.
@@ -106,6 +113,7 @@ class Reader:
             CorruptError: checksums do not match, or the disk cannot read it (`blocks` says which; a
                 peer has them).
             DiskError: the disk has failed.
+            PacksNeededError: blocks must be fetched first.
             RetryableError: every attempt raced with a write.
             UsageError: the range is empty or not within 4 MiB.
         """
@@ -225,7 +233,25 @@ class Reader:
         overlay = self._good(oid).overlay
         if overlay is None:
             return Sources(bytes(BLOCKS_PER_OBJECT), ())
-        return Sources(bytes(overlay.sources), tuple(map(layer_of, overlay.bases)))
+        return Sources(bytes(overlay.sources), tuple(map(name_of, overlay.bases)))
+
+    def packed_blocks(
+        self, overlay: Overlay | None, blocks: Iterable[int]
+    ) -> dict[int, Buffer | None]:
+        """Return those of some blocks that are packed, unchecked. Raises PacksNeededError."""
+        return {} if overlay is None else self.packed.blocks(overlay.packed(blocks))
+
+    def packed_sums(self, entry: StoredObject, overlay: Overlay | None) -> dict[int, int]:
+        """Return the checksum of each packed block. Blocks. Raises PacksNeededError.
+
+        A suspect's table does not tell: it may have the checksum of a write that was lost.
+        """
+        packed = {} if overlay is None else overlay.packed()
+        if packed and not entry.state:
+            with suppress(CorruptError, RecoveringError):
+                table = SUMS[BLOCKS_PER_OBJECT].unpack(self._files.peek(entry).table)
+                return {i: table[i] for i in packed}
+        return self.packed.sums(packed)
 
     def _good(self, oid: int) -> OpenFile:
         entry = self._catalog.good(oid)
@@ -267,9 +293,16 @@ class Reader:
         places = [source if entry else HOLE for source, entry in zip(sources, sums, strict=True)]
         pieces: list[Buffer] = []
         wrong: list[int] = []
+        packed: Mapping[int, Buffer | None] = {}
         for start, end, place in runs(places):
             if place == HOLE:
                 pieces.append(_ZEROS[: (end - start) * BLOCK_SIZE])
+                continue
+            if place and is_pack(overlay.bases[place - 1]):
+                packed = packed or self.packed_blocks(overlay, range(first, first + len(sums)))
+                blocks = (packed.get(first + i) or ZERO_BLOCK for i in range(start, end))
+                pieces.append(joined := memoryview(b"".join(blocks)))
+                wrong += [first + start + i for i in mismatches(joined, sums[start:end])]
                 continue
             holder = file if not place else self.base_file(overlay.bases[place - 1], wait)
             if holder is None:
@@ -311,7 +344,7 @@ class Reader:
     def raw(self, fd: int, overlay: Overlay | None, first: int, count: int) -> list[Buffer | None]:
         """Read own or inherited blocks, unchecked; None for each that is unavailable.
 
-        Its base is gone, or the disk cannot read it. Blocks. Raises OSError.
+        It is packed, its base is gone, or the disk cannot read it. Blocks. Raises OSError.
         """
         places = bytes(count) if overlay is None else overlay.sources[first : first + count]
         result: list[Buffer | None] = []
@@ -334,7 +367,7 @@ class Reader:
     def disk_sums(self, fd: int, overlay: Overlay | None, first: int, count: int) -> list[int]:
         """Return the table entries that the data on disk should have; `MISSING` if it is not there.
 
-        Its base is gone, or the disk cannot read it. Blocks. Raises OSError.
+        It is packed, its base is gone, or the disk cannot read it. Blocks. Raises OSError.
         """
         if overlay is None:
             data, bad = self._read_around(fd, first, count)
@@ -347,10 +380,12 @@ class Reader:
         blocks = self.raw(fd, overlay, first, count)
         return [MISSING if block is None else block_sum(block) for block in blocks]
 
-    def disk_table(self, fd: int, overlay: Overlay | None) -> bytearray:
+    def disk_table(
+        self, fd: int, overlay: Overlay | None, packed: Mapping[int, int] | None = None
+    ) -> bytearray:
         """Return the table that the data on disk should have, with `UNKNOWN_SUM` for `MISSING`.
 
-        Blocks. Raises OSError.
+        `packed`: the checksums of packed blocks. Blocks. Raises OSError.
         """
         table = bytearray(TABLE_SIZE)
         for first in range(0, BLOCKS_PER_OBJECT, _CHUNK):
@@ -358,6 +393,8 @@ class Reader:
             if MISSING in sums:
                 sums = [UNKNOWN_SUM if found == MISSING else found for found in sums]
             SUMS[_CHUNK].pack_into(table, first * 8, *sums)
+        for i, checksum in (packed or {}).items():
+            SUMS[1].pack_into(table, i * 8, checksum)
         return table
 
     # -- checking ---------------------------------------------------------------------------
@@ -400,6 +437,7 @@ class Reader:
         if blocks is None:
             return None
         data = BLOCKS_PER_OBJECT - SUMS[BLOCKS_PER_OBJECT].unpack(file.table).count(0)
+        data -= len(file.overlay.packed()) if file.overlay else 0
         return Checked(tuple(blocks), is_header_bad, data * BLOCK_SIZE + META_SIZE)
 
     def _bad_blocks(self, file: OpenFile, settled: Callable[[int], bool]) -> list[int] | None:
@@ -411,6 +449,8 @@ class Reader:
                 sums = SUMS[_CHUNK].unpack_from(file.table, first * 8)
                 found = self.disk_sums(file.fd, file.overlay, first, _CHUNK)
                 wrong = [first + i for i in range(_CHUNK) if found[i] != sums[i]]
+                packed = file.overlay.packed(wrong) if file.overlay else {}
+                wrong = [i for i in wrong if i not in packed]
                 if not wrong or settled(sequence):
                     break
             else:
@@ -453,8 +493,11 @@ class Reader:
 
     def _corrupt(self, entry: StoredObject, bad: Sequence[int]) -> CorruptError:
         oid = entry.oid
-        entry.damaged = True
         text = ", ".join(map(str, bad[:8])) + (", …" if len(bad) > 8 else "")
+        file = entry.file
+        if file is not None and file.overlay and len(file.overlay.packed(bad)) == len(bad):
+            return PackLostError(f"object {format_oid(oid)}: the pack of block {text} is lost", bad)
+        entry.damaged = True
         log.error("object %s: checksum mismatch in block %s", format_oid(oid), text)
         return CorruptError(f"object {format_oid(oid)}: checksum mismatch in block {text}", bad)
 

@@ -18,15 +18,17 @@ import threading
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
+from itertools import filterfalse
 from typing import NamedTuple
 
 from sheepfs.core.errors import CorruptError, ObjectNotFoundError, RecoveringError, SheepError
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, format_oid
 from sheepfs.core.runs import ranges
+from sheepfs.core.stripes import is_pack
 from sheepfs.core.wire import Buffer
 from storaged.store.directory import DataDirectory
 from storaged.store.disk import read_error, write_all
-from storaged.store.entry import OpenFile, Overlay, StoredObject, sibling
+from storaged.store.entry import OpenFile, Overlay, StoredObject, base_named
 from storaged.store.format import EMPTY_TABLE, MAX_BASES, SUMS, Sources
 
 log = logging.getLogger(__name__)
@@ -61,6 +63,7 @@ class Sharing:
         self._reader = directory.reader
         self._tracker = directory.tracker
         self._marks = directory.marks
+        self._allow_packs = directory.allow_packs
         # The loop may unshare the same object as a thread, when it cannot wait for the thread.
         self._lock = threading.Lock()
 
@@ -88,11 +91,12 @@ class Sharing:
         except OSError as error:
             raise read_error(error, f"read of object {format_oid(base)}") from error
 
-    def compose(self, oid: int, wanted: Sources, trusted: Iterable[int]) -> Copy:
+    def compose(self, oid: int, wanted: Sources, trusted: Iterable[int], sums: bytes = b"") -> Copy:
         """Find the blocks of a peer's object that local objects have, for `inherit`. Blocks.
 
         `wanted` is the peer's `layout`. Blocks are inherited only from `trusted` objects, which
-        equal the peer's. Raises DiskError.
+        equal the peer's, and from packs, with the checksums in the peer's table `sums`.
+        Raises NoSpaceError, DiskError.
         """
         allowed = set(trusted)
         table = bytearray(EMPTY_TABLE)
@@ -100,25 +104,24 @@ class Sharing:
         bases: list[int] = []
         places: dict[int, int] = {}
         for number, layer in enumerate(wanted.layers, 1):
-            base = sibling(oid, layer)
-            entry = self._catalog.get(base)
-            if base not in allowed or base == oid or entry is None or entry.state:
+            base = base_named(oid, layer)
+            known: Buffer = sums
+            overlay = None
+            if is_pack(base):
+                self._allow_packs()
+            elif base in allowed and base != oid and (file := self._good(base)):
+                known, overlay = file.table, file.overlay
+            else:
                 continue
-            try:
-                file = entry.file or self._files.acquire(entry)
-            except SheepError as error:
-                log.info("nothing is inherited from %s: %s", format_oid(base), error)
-                continue
-            overlay = file.overlay
             for i, source in enumerate(wanted.sources):
                 if source != number:
                     continue
                 holder = base
                 if overlay is not None and overlay.sources[i]:
                     holder = overlay.bases[overlay.sources[i] - 1]
-                if file.table[i * 8 : i * 8 + 8] == bytes(8) or holder == oid:
+                if known[i * 8 : i * 8 + 8] == bytes(8) or holder == oid:
                     continue
-                table[i * 8 : i * 8 + 8] = file.table[i * 8 : i * 8 + 8]
+                table[i * 8 : i * 8 + 8] = known[i * 8 : i * 8 + 8]
                 if holder not in places:
                     bases.append(holder)
                     places[holder] = len(bases)
@@ -128,13 +131,24 @@ class Sharing:
         except OSError as error:
             raise read_error(error, f"read of what {format_oid(oid)} inherits") from error
 
+    def _good(self, base: int) -> OpenFile | None:
+        entry = self._catalog.get(base)
+        if entry is None or entry.state:
+            return None
+        try:
+            return entry.file or self._files.acquire(entry)
+        except SheepError as error:
+            log.info("nothing is inherited from %s: %s", format_oid(base), error)
+            return None
+
     def _made_of(self, table: bytearray, numbers: Sequence[int], bases: Sequence[int]) -> Copy:
         """Drop unused bases, and the least used ones if there are too many (OSError)."""
         uses = Counter(numbers)
         uses.pop(0, None)
         if not uses:
             return Copy(table, None, [])
-        kept = [number for number, _ in uses.most_common(MAX_BASES)]
+        # Packs stay: a copy must not need their shards (C7).
+        kept = sorted(uses, key=lambda n: (not is_pack(bases[n - 1]), -uses[n]))[:MAX_BASES]
         rename = {number: place for place, number in enumerate(sorted(kept), 1)}
         own: list[tuple[int, Buffer]] = []
         if len(uses) > MAX_BASES:
@@ -186,8 +200,8 @@ class Sharing:
                     self._files.acquire(entry)
 
     def on_its_own(self, entry: StoredObject) -> None:
-        """Give an object its own copy of all that it inherits. As `before_change`."""
-        for base in entry.bases:
+        """Give an object its own copy of all that it inherits from objects. As `before_change`."""
+        for base in filterfalse(is_pack, entry.bases):
             self._marks.mark([entry.oid])
             self.unshare(entry.oid, base)
 
@@ -229,7 +243,7 @@ class Sharing:
             if overlay.sources[i] == number
         ]
         # Before the first flush the header on disk may name any base.
-        if wanted or overlay.pending is None or number in list(overlay.pending.values()):
+        if wanted or overlay.pending is None or number in overlay.former():
             # Only an unclean object's file stays open.
             self._tracker.changing(entry)
             file = self._open(entry)
@@ -294,6 +308,7 @@ class Sharing:
             self._catalog.grow(entry, len(copied))
             self._files.write_meta(entry, file)
             self._health.sync(self._disk.fdatasync, file.fd)
+            overlay.released = set()
         except OSError as error:
             failed = self._health.fail if written else self._health.refuse
             raise failed(error, f"copy of blocks to {format_oid(entry.oid)}") from error
@@ -325,6 +340,6 @@ def _inherits(overlay: Overlay, base: int, blocks: Sequence[int], stored: Sequen
         return False
     number = overlay.bases.index(base) + 1
     pending = overlay.pending
-    if pending is None or any(pending.get(i) == number for i in stored):
+    if pending is None or number in overlay.released or number in map(pending.get, stored):
         return True
     return any(overlay.sources[i] == number for i in blocks)

@@ -16,7 +16,7 @@ from functools import partial
 from itertools import islice
 
 from sheepfs.core.errors import CorruptError
-from sheepfs.core.geometry import format_oid
+from sheepfs.core.geometry import format_oid, is_map_object
 from storaged.store import index, superblock, token_log
 from storaged.store.disk import Disk, read_around, trusts_syncfs
 from storaged.store.entry import CORRUPT, StoredObject, open_overlay
@@ -30,6 +30,7 @@ from storaged.store.format import (
 )
 from storaged.store.lost_sources import possible_bases
 from storaged.store.object_catalog import ObjectCatalog
+from storaged.store.packed import UNKNOWN_PACK
 from storaged.store.removed import is_removed
 
 log = logging.getLogger(__name__)
@@ -69,7 +70,9 @@ def _sync_file(disk: Disk, path: str) -> None:
         disk.close(fd)
 
 
-def assume_bases(disk: Disk, cluster: int, catalog: ObjectCatalog) -> None:
+def assume_bases(
+    disk: Disk, cluster: int, catalog: ObjectCatalog, *, has_packs: bool = False
+) -> None:
     """Make each object with unreadable sources an heir of all that it could inherit from.
 
     So none of these changes or goes before the object has its blocks (lost_sources.py). Blocks.
@@ -77,7 +80,9 @@ def assume_bases(disk: Disk, cluster: int, catalog: ObjectCatalog) -> None:
     for oid in list(catalog.troubled):
         entry = catalog.get(oid)
         if entry is not None and not entry.bases and _has_lost_sources(disk, cluster, entry):
-            catalog.set_bases(entry, possible_bases(oid, catalog.members(entry.pool, entry.pg)))
+            older = possible_bases(oid, catalog.members(entry.pool, entry.pg))
+            packs = (UNKNOWN_PACK,) if has_packs and not is_map_object(oid) else ()
+            catalog.set_bases(entry, older + packs)
 
 
 def _has_lost_sources(disk: Disk, cluster: int, entry: StoredObject) -> bool:

@@ -8,6 +8,8 @@ Always holds:
   versions empty at startup: they do not update it, so it must not survive them.
 - While there is an intent log it has format 3, which older versions refuse: they would lose what
   the log holds.
+- From before an object first names a pack it has format 4, for good: older versions would take
+  packed blocks for damaged ones.
 """
 
 from __future__ import annotations
@@ -30,6 +32,8 @@ SECOND = "tmp/superblock.second"
 LOCK = "lock"
 WITH_LOG = 3
 """The format of a directory that is as `FORMAT` says, and has an intent log."""
+WITH_PACKS = 4
+"""The format of a directory whose objects may name packs, with or without an intent log."""
 _DIRECTORIES = ("objects", "quarantine", "tmp")
 _SKELETON = {*_DIRECTORIES, LOCK, "dirty.log", "tokens.log", "lost+found"}
 
@@ -45,6 +49,7 @@ class Superblock:
         ended: the last consecutive runs (incarnations) that stopped cleanly; valid only while the
             index of the last stop exists.
         log: the nonce of the intent log; 0: there is none.
+        has_packs: objects may name packs.
     """
 
     cluster: str
@@ -53,11 +58,12 @@ class Superblock:
     epoch: int = 0
     ended: tuple[int, ...] = ()
     log: int = 0
+    has_packs: bool = False
 
     @property
     def format(self) -> int:
         """The directory's format number."""
-        return WITH_LOG if self.log else FORMAT
+        return WITH_PACKS if self.has_packs else WITH_LOG if self.log else FORMAT
 
 
 def _checksum(fields: dict[str, object]) -> str:
@@ -66,6 +72,7 @@ def _checksum(fields: dict[str, object]) -> str:
 
 def _encode(superblock: Superblock) -> bytes:
     fields: dict[str, object] = {"format": superblock.format, **asdict(superblock)}
+    del fields["has_packs"]
     if not superblock.log:
         del fields["log"]
     fields["check"] = _checksum(fields)
@@ -122,12 +129,12 @@ def _decode(data: bytes) -> Superblock:
         found = int(fields["format"])
         # Another format may have another checksum, but one flipped bit also makes a 3 of a 2.
         check = fields.pop("check", None)
-        others = {FORMAT, WITH_LOG} - {found}
+        others = {FORMAT, WITH_LOG, WITH_PACKS} - {found}
         if any(check == _checksum(fields | {"format": other}) for other in others):
             raise CorruptError(f"{NAME}: the checksum does not match format {found}")
-        if found > WITH_LOG:
+        if found > WITH_PACKS:
             raise WrongClusterError(
-                f"the data directory has format {found}; this version knows up to {WITH_LOG}"
+                f"the data directory has format {found}; this version knows up to {WITH_PACKS}"
             )
         if found < FORMAT:
             raise WrongClusterError(
@@ -143,7 +150,8 @@ def _decode(data: bytes) -> Superblock:
             None if node is None else int(node),
             int(fields.get("epoch", 0)),
             tuple(int(run) for run in fields.get("ended", ())),
-            int(fields["log"]) if found == WITH_LOG else 0,
+            int(fields["log"] if found == WITH_LOG else fields.get("log", 0)),
+            found == WITH_PACKS,
         )
     except MALFORMED as error:
         raise CorruptError(f"{NAME} is damaged: {cause(error)}") from error

@@ -75,6 +75,7 @@ class Writer:
         Raises:
             RetryableError: the object is not marked (any more); `mark` and try again.
             ObjectNotFoundError, RecoveringError, CorruptError: as `read`; not with `create`.
+            PacksNeededError: an edge of the range is inside a packed block.
             NoSpaceError: only the reserve is left. Nothing has changed, unless the system ran
                 out of space itself half-way: the object is a suspect then.
             DiskError: the disk failed; the store is out of use.
@@ -95,6 +96,7 @@ class Writer:
         first = offset // BLOCK_SIZE
         overlay = None
         if entry.linked:
+            self._need_edges(oid, offset, end)
             self._sharing.before_change(entry, range(first, -(-end // BLOCK_SIZE)))
             file = self._files.acquire(entry)  # Opening others may have closed it.
             offset, data = self._widened(entry, file, offset, data)
@@ -179,6 +181,7 @@ class Writer:
         end = offset + length
         if not 0 <= offset < end <= OBJECT_SIZE:
             raise UsageError(f"range {offset}+{length} is not within an object")
+        self._need_edges(oid if base is None else base, offset, end)
         if base is not None:
             with self._making(oid, version, pool, pg, base, 2 * BLOCK_SIZE) as (copy, file):
                 self._zero(copy, file, offset, length, version)
@@ -253,6 +256,8 @@ class Writer:
         end = offset + len(data)
         if not 0 <= offset <= end <= OBJECT_SIZE:
             raise UsageError(f"range {offset}+{len(data)} is not within an object")
+        if base is not None:
+            self._need_edges(base, offset, end)
         covered = -(-end // BLOCK_SIZE) * BLOCK_SIZE - offset // BLOCK_SIZE * BLOCK_SIZE
         with self._making(oid, version, pool, pg, base, covered) as (entry, file):
             if data:
@@ -427,6 +432,12 @@ class Writer:
     def _open(self, entry: StoredObject) -> OpenFile:
         self._files.evict()
         return self._files.acquire(entry)
+
+    def _need_edges(self, oid: int, offset: int, end: int) -> None:
+        """Raise PacksNeededError for both edges of a ragged range, before anything changes."""
+        if (offset | end) % BLOCK_SIZE and self._catalog.packs_of(oid):
+            edges = [at // BLOCK_SIZE for at in (offset, end) if at % BLOCK_SIZE]
+            self._reader.packed_blocks(self._files.acquire(self._catalog.good(oid)).overlay, edges)
 
     def _widened(
         self, entry: StoredObject, file: OpenFile, offset: int, data: Buffer

@@ -12,6 +12,7 @@ import itertools
 import os
 import random
 import threading
+import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, TypeAlias, TypeVar
@@ -31,6 +32,7 @@ class _File:
     size: int = 0
     durable_blocks: dict[int, bytes] = field(default_factory=dict)
     durable_size: int = 0
+    changed: float = 0.0
     unwritten: dict[int, tuple[bytes | None, bytes | None]] = field(default_factory=dict)
     """Block -> what memory and the platter have, where the kernel takes them for the same."""
 
@@ -153,12 +155,13 @@ class FaultyDisk:
             old = file.blocks.get(number, bytes(BLOCK))
             file.blocks[number] = old[:skip] + bytes(piece) + old[skip + len(piece) :]
             done += len(piece)
-        file.size = max(file.size, offset + done)
+        file.size, file.changed = max(file.size, offset + done), time.time()
         return done
 
     @_locked
     def punch(self, fd: int, offset: int, length: int, /) -> None:
         file = self._file(fd)
+        file.changed = time.time()
         for number in [n for n in file.blocks if offset - BLOCK < n * BLOCK < offset + length]:
             start = max(offset - number * BLOCK, 0)
             end = min(offset + length - number * BLOCK, BLOCK)
@@ -176,6 +179,10 @@ class FaultyDisk:
         if number in file.blocks:
             file.blocks[number] = file.blocks[number][:keep] + bytes(BLOCK - keep)
         file.size = size
+
+    @_locked
+    def changed(self, fd: int, /) -> float:
+        return self._file(fd).changed
 
     @_locked
     def fdatasync(self, fd: int, /) -> None:
@@ -326,6 +333,22 @@ class FaultyDisk:
         file = parent.names[name]
         assert isinstance(file, _File)
         return [n for n, block in file.blocks.items() if file.durable_blocks.get(n) is block]
+
+    def after_power_cut(self, path: str, number: int) -> list[bytes | None]:
+        """Return the old and the new content that a block may have then; None: there is no file."""
+        parent, name = self._parent(path)
+        found: list[bytes | None] = []
+        for file in {parent.names.get(name), parent.durable.get(name)}:
+            if isinstance(file, _File):
+                found += [file.durable_blocks.get(number, _HOLE), file.blocks.get(number, _HOLE)]
+            else:
+                found.append(None)
+        return found
+
+    def names_after_power_cut(self, path: str) -> set[str]:
+        """Return all names that a directory may have then."""
+        directory = self._directory(path)
+        return directory.names.keys() | directory.durable.keys()
 
     def fill(self, left_bytes: int) -> None:
         """Leave room for so much more."""

@@ -10,7 +10,13 @@ import time
 import uuid
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Collection, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
+from contextlib import (
+    AbstractContextManager,
+    asynccontextmanager,
+    contextmanager,
+    nullcontext,
+    suppress,
+)
 from functools import partial
 from itertools import count
 from pathlib import Path
@@ -310,6 +316,9 @@ class World:
         """Told when a node has lost what was not synced, and lives."""
         self.died: Callable[[SimNode], None] = lambda node: None
         """Told of a node that ends without having flushed."""
+        self.also_lacks: Callable[[], list[str]] = list
+        self.lend: Callable[[ObjectStore], AbstractContextManager[object]] = nullcontext
+        """Gives a store without a daemon the packed blocks that it names."""
         self.has_write_cache = True
         """False: mounts run as with `--cache writethrough`."""
         self.harsh = harsh
@@ -405,7 +414,7 @@ class World:
         lacks += [f"node {node} is sick" for node in found.sick if node not in self.gone]
         if len(found.nodes.keys() - self.gone) != self._node_count:
             lacks.append(f"there are {len(found.nodes)} nodes, {len(self.gone)} gone for good")
-        return "; ".join(lacks)
+        return "; ".join(lacks + self.also_lacks())
 
     def is_whole(self) -> bool:
         """Return whether nothing lacks."""
@@ -466,7 +475,8 @@ class World:
                         f" node {other} has {sorted(objects)}"
                     )
                     sides = (stores[first], stores[other])
-                    bad = [oid for oid in sorted(objects) if differ(oid, sides, damaged)]
+                    with self.lend(sides[0]), self.lend(sides[1]):
+                        bad = [oid for oid in sorted(objects) if differ(oid, sides, damaged)]
                     assert not bad, f"nodes {first} and {other} differ in {bad}"
 
     async def wait_whole(self) -> None:

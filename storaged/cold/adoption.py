@@ -1,0 +1,165 @@
+"""Adoption and unpacking: moving the blocks of this node's objects into packs, and back.
+
+Always holds:
+- Only a `sync` member adopts, and only in the `changed` of the group in which it learned of the
+  pack: from making it, or from another `sync` member (C4).
+- A member's word is not enough to give up blocks: its directory may be an old copy, whose packs
+  are gone. So all shards must be seen first.
+- Heirs adopt before their base, so that they need no copy of its blocks, and an adoption that is
+  interrupted is simply repeated.
+- Each state is a valid one (C3). A crash just before the punch leaves the blocks allocated, until
+  the object is adopted again or deleted.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import contextmanager
+
+import trio
+
+from sheepfs.core.errors import (
+    CorruptError,
+    NoSpaceError,
+    ObjectNotFoundError,
+    RecoveringError,
+    RetryableError,
+)
+from sheepfs.core.geometry import BLOCKS_PER_OBJECT, describe_oid
+from sheepfs.core.room import NEARLY_FULL
+from sheepfs.core.stripes import is_pack
+from sheepfs.core.wire import FLAG_PACKS, Buffer, Header, Op
+from storaged.cold.pack_reader import PackReader
+from storaged.replica.layouts import Layout
+from storaged.replica.replica import Replica
+from storaged.server import Client
+from storaged.store.entry import Place, sibling
+from storaged.store.format import SUMS, UNKNOWN_SUM
+from storaged.store.patch import Difference, Patch, PatchBuilder
+
+log = logging.getLogger(__name__)
+
+Check = Callable[[], None]
+"""Raises RecoveringError once the group has changed."""
+Places = Mapping[int, Place]
+
+
+class Adoption:
+    """All methods raise SheepError, and may then be repeated."""
+
+    def __init__(self, replica: Replica, reader: PackReader) -> None:
+        self._reader = reader
+        self._local = replica.local
+        self._store = replica.store
+        self._gate = replica.gate
+        self._requests = replica.requests
+        self._flush = replica.durability.flush_objects
+
+    @contextmanager
+    def learning(self, oid: int) -> Iterator[Check]:
+        """Enclose all from before this node learns of a pack until its objects name it."""
+        gate, group = self._gate, self._gate.place_of(oid)
+        changed = gate.group_of(oid).changed
+
+        def check() -> None:
+            if gate.node not in gate.sync_members(*group) or gate.group_of(oid).changed != changed:
+                raise RecoveringError("the group changed meanwhile")
+
+        check()
+        with self._local.packs.arriving(group):
+            yield check
+
+    async def places(self, oid: int) -> dict[int, Place]:
+        """Return where each block of a good object lies."""
+        return await self._local.disk.read(self._store.rebasing.places, oid)
+
+    async def adopt(self, oid: int, wanted: Places, check: Check) -> None:
+        """Move those of an object's blocks that have the wanted checksums, and free their space.
+
+        Durability: all of it, on return. Ordering: each object is held while it is changed.
+        """
+        for heir in self._store.dependents(oid) if wanted else ():
+            try:
+                inherited = [
+                    i for i, place in (await self.places(heir)).items() if place.base == oid
+                ]
+                if moves := {i: wanted[i] for i in inherited if i in wanted}:
+                    async with self._requests.holding(heir):
+                        await self._rebase(heir, moves, check)
+            except (RetryableError, CorruptError, ObjectNotFoundError) as error:
+                log.info("%s gets a copy of its base's blocks: %s", describe_oid(heir), error)
+        async with self._requests.holding(oid):
+            await self._rebase(oid, wanted, check)
+            # A heir that is being patched must not be given copies meanwhile.
+            while held := list(filter(self._requests.is_held, self._store.dependents(oid))):
+                await self._requests.until_free(held[0])
+            self._store.rebasing.shed(oid)
+
+    async def _rebase(self, oid: int, wanted: Places, check: Check) -> None:
+        objects = {place.base for place in wanted.values() if not is_pack(place.base)}
+        await self._flush(oid, *objects)
+        await self._local.disk.read(self._store.rebasing.prepare, oid, objects)
+        check()
+        self._store.rebasing.rebase(oid, wanted)
+        await self._flush(oid)
+
+    async def copy_out(self, oid: int, blocks: Collection[int]) -> tuple[bytes, Difference]:
+        """Read some blocks of an object; return them, and its table without them.
+
+        Blocks that are written meanwhile are among them.
+        """
+        sums = SUMS[BLOCKS_PER_OBJECT].unpack(await self._local.disk.read(self._store.sums, oid))
+        others = (UNKNOWN_SUM if i in blocks else each for i, each in enumerate(sums))
+        digests = SUMS[BLOCKS_PER_OBJECT].pack(*others)
+        return digests, await self._local.packs.read(self._store.difference, oid, digests)
+
+    async def unpack(self, oid: int, packs: Collection[int]) -> None:
+        """Give an object its own copy of what it has in some packs, durably."""
+        if self._store.room().used > NEARLY_FULL:
+            raise NoSpaceError(f"node {self._gate.node} is too full to unpack")
+        async with self._requests.holding(oid):
+            blocks = {i for i, place in (await self.places(oid)).items() if place.base in packs}
+            patch = await trio.to_thread.run_sync(_patch_of, *await self.copy_out(oid, blocks))
+            await self._local.patch(oid, patch)
+            await self._flush(oid)
+
+    async def layout_at(self, node: int, oid: int) -> Layout:
+        """Return where another `sync` member has an object's blocks; only within `learning`.
+
+        Raises RetryableError: it names a pack that is new here, and is not whole.
+        """
+        peers = self._local.peers
+        _, body = await peers.ask(peers.link(node), Op.LAYOUT, oid, flags=FLAG_PACKS)
+        layout = Layout.decode(body)
+        packs = {place.base for place in layout.packed().values()}
+        for pack in sorted(packs.difference(self._store.packs_of(oid))):
+            await self._reader.check_whole(self._gate.place_of(oid)[1], pack)
+        return layout
+
+    def handle(self, client: Client, header: Header, payload: Buffer) -> None:
+        """ALIGN: make an object name the packs that it names at node `span`, and no others."""
+        self._requests.answer(client, header, self._align)
+
+    async def _align(self, client: Client, header: Header) -> None:
+        oid = header.oid
+        self._gate.check_sync(header)
+        self._gate.check_object(header)
+        with self.learning(oid) as check:
+            theirs, mine = await self.layout_at(header.span, oid), await self.places(oid)
+            sources, names = theirs.sources
+            wanted = theirs.packed()
+            for i, place in mine.items():
+                if is_pack(place.base) and sources[i] and i not in wanted:
+                    wanted[i] = Place(sibling(oid, names[sources[i] - 1]), place.checksum)
+            await self.adopt(oid, wanted, check)
+        kept = {place.base for place in wanted.values()}
+        if others := set(self._store.packs_of(oid)) - kept:
+            await self.unpack(oid, others)
+        client.reply(header)
+
+
+def _patch_of(digests: bytes, found: Difference) -> Patch:
+    builder = PatchBuilder(digests)
+    builder.add(found.encode())
+    return builder.patch(found.version, found.lineage)

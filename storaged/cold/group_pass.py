@@ -1,0 +1,256 @@
+"""One pass of a group's first `sync` member over its objects: what is packed, repacked, unpacked.
+
+Always holds:
+- It changes its own copies, and then has the others follow. Nothing is remembered for that: each
+  pass compares the packs that the members name.
+- What another member has packed is adopted rather than packed again.
+- The oldest object that names a pack decides about it.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from array import array
+from bisect import bisect_left
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, field, replace
+from math import inf
+
+from sheepfs.core.cold_records import NO_POOL, ColdPolicy, ColdPoolRecord
+from sheepfs.core.errors import (
+    CorruptError,
+    DiskError,
+    ObjectNotFoundError,
+    RetryableError,
+    SheepError,
+)
+from sheepfs.core.geometry import describe_oid, is_map_object, layer_of
+from sheepfs.core.stripe_placement import is_writable, nodes_in
+from sheepfs.core.wire import Op
+from sheepfs.net.object_lists import list_objects
+from sheepfs.tasks import gather
+from sheepfs.turns import Turn
+from storaged.cold.adoption import Adoption
+from storaged.cold.pack_format import pool_of_pack
+from storaged.cold.packer import Packer
+from storaged.cold.policies import Policies
+from storaged.replica.replica import Replica
+from storaged.store.entry import ObjectInfo
+from storaged.store.packed import PackLostError
+
+log = logging.getLogger(__name__)
+
+LEAST_BLOCKS = 64
+"""Fewer are not worth the headers of a pack's shards."""
+LEAST_USED = 0.75
+"""A pack of which no more is used is made anew."""
+BATCH = 32
+"""Packs made or unpacked in one pass; then the members follow, and other groups get their turn."""
+PRESSED = 0.75
+PRESSED_AFTER_S = 600.0
+"""On a disk that is fuller than `PRESSED`, objects are packed at this age at the latest."""
+ALIGN_TIMEOUT_S = 60.0
+
+
+@dataclass(slots=True)
+class Outcome:
+    """What a pass has left.
+
+    Attributes:
+        changes: packs that it tried to make or unpack.
+        due: when the next object is old enough, in seconds since 1970.
+        waits: why something could not be done.
+        sound: in order, a hash of each well-used pack with the versions of its objects.
+    """
+
+    changes: int = 0
+    due: float = inf
+    waits: str = ""
+    sound: array[int] = field(default_factory=lambda: array("q"))
+
+
+class GroupPass:
+    """`sound`: of the last pass. Raises DiskError, and SheepError if it cannot begin."""
+
+    def __init__(
+        self,
+        replica: Replica,
+        policies: Policies,
+        packer: Packer,
+        adoption: Adoption,
+        group: tuple[int, int],
+        sound: Sequence[int],
+    ) -> None:
+        self._replica = replica
+        self._store = replica.store
+        self._policies = policies
+        self._packer = packer
+        self._adoption = adoption
+        self._group = group
+        self._sound = sound
+        self._outcome = Outcome()
+        self._failed: set[int] = set()
+        self._theirs: dict[int, dict[int, set[int]]] = {}
+        """Other member -> object -> its packs there."""
+
+    async def run(self) -> Outcome:
+        """Do what is due, up to `BATCH`."""
+        gate, turn = self._replica.gate, Turn()
+        for node in gate.sync_members(*self._group)[1:]:
+            rows = await list_objects(self._replica.peers.link(node), *self._group, gate.map.epoch)
+            self._theirs[node] = {row.oid: set(row.packs) for row in rows}
+        listed = await self._replica.local.list_group(*self._group)
+        objects = [info for info in listed if not is_map_object(info.oid)]
+        users: dict[int, list[ObjectInfo]] = defaultdict(list)
+        for info in objects:
+            await turn.give_way()
+            await self._try(self._tend_object, info)
+            for pack in self._store.packs_of(info.oid):
+                users[pack].append(info)
+        for pack, infos in users.items():
+            await turn.give_way()
+            await self._try(self._tend_pack, *infos, pack=pack)
+        for info in objects:
+            await turn.give_way()
+            if info.oid not in self._failed:
+                await self._try(self._align_others, info)
+        self._outcome.sound = array("q", sorted(self._outcome.sound))
+        return self._outcome
+
+    async def _try(
+        self, step: Callable[..., Awaitable[None]], *infos: ObjectInfo, **more: int
+    ) -> None:
+        try:
+            for info in (each for each in infos if each.suspect):
+                await self._replica.trust.resolve(info.oid)
+            await step(*infos, **more)
+        except ObjectNotFoundError:
+            self._failed.update(info.oid for info in infos)
+        except SheepError as error:
+            if isinstance(error, DiskError) and self._store.health.failed is not None:
+                raise
+            if type(error) is CorruptError and error.blocks:
+                self._replica.trust.repair_soon(infos[0].oid, error)
+            log.debug("%s: %s", describe_oid(infos[0].oid), error)
+            self._failed.update(info.oid for info in infos)
+            self._outcome.waits = str(error)
+
+    async def _tend_object(self, info: ObjectInfo) -> None:
+        """Pack an object's own blocks, if they are many and old enough."""
+        oid, entry = info.oid, self._store.get(info.oid)
+        if entry is None or not entry.blocks:
+            return
+        policy = await self._policies.of_layer(layer_of(oid))
+        if policy is not None and policy.pool == NO_POOL:
+            return
+        for node, theirs in self._theirs.items():
+            if theirs.get(oid, set()).difference(self._store.packs_of(oid)):
+                await self._learn(node, oid)
+        if policy is None or entry.blocks < LEAST_BLOCKS or not await self._is_due(policy, oid):
+            return
+        if pool := self._may_change(policy.pool):
+            own = [i for i, place in (await self._adoption.places(oid)).items() if not place.base]
+            if own:
+                await self._packer.pack({oid: own}, pool)
+
+    async def _learn(self, node: int, oid: int) -> None:
+        """Adopt a member's packs for the blocks that are not packed here."""
+        with self._adoption.learning(oid) as check:
+            packed = (await self._adoption.layout_at(node, oid)).packed()
+            mine = await self._adoption.places(oid)
+            if wanted := {i: p for i, p in packed.items() if mine.get(i) == (0, p.checksum)}:
+                await self._adoption.adopt(oid, wanted, check)
+
+    async def _tend_pack(self, *infos: ObjectInfo, pack: int) -> None:
+        """Replace a pack that is in the wrong pool or little used."""
+        policy = await self._policies.of_layer(layer_of(infos[0].oid))
+        policy = policy or ColdPolicy(pool_of_pack(pack))
+        is_placed = policy.pool == pool_of_pack(pack)
+        state = hash((pack, *(info[:3] for info in infos)))
+        at = bisect_left(self._sound, state)
+        if is_placed and state in self._sound[at : at + 1]:
+            self._outcome.sound.append(state)
+            return
+        if self._outcome.changes >= BATCH:
+            return
+        users = await self._users(pack, infos)
+        used = len(set[int]().union(*users.values()))
+        if not used:
+            return
+        if not (size := await self._blocks_in(pack)):
+            await self._replace_lost(pack, list(users))
+        elif is_placed and used > LEAST_USED * size:
+            self._outcome.sound.append(state)
+        elif not is_placed or await self._is_due(policy, *users):
+            if policy.pool == NO_POOL or (used < LEAST_BLOCKS and len(users) == 1):
+                self._outcome.changes += 1
+                await self._packer.unpack(users, pack)
+            elif pool := self._may_change(policy.pool):
+                await self._packer.pack(users, pool)
+                self._packer.totals.repacked += 1
+
+    async def _users(self, pack: int, infos: Sequence[ObjectInfo]) -> dict[int, list[int]]:
+        """Return each object's blocks in a pack; one that has none left stops naming it."""
+        users = {}
+        for oid in (info.oid for info in infos):
+            places = await self._adoption.places(oid)
+            if blocks := [i for i, place in places.items() if place.base == pack]:
+                users[oid] = blocks
+            elif pack in self._store.packs_of(oid):
+                with self._adoption.learning(oid) as check:
+                    await self._adoption.adopt(oid, {}, check)
+        return users
+
+    async def _replace_lost(self, pack: int, oids: Sequence[int]) -> None:
+        """Take the blocks of a pack that is gone from members that have them elsewhere."""
+        for oid in oids:
+            others = [
+                n for n, theirs in self._theirs.items() if pack not in theirs.get(oid, {pack})
+            ]
+            if not others:
+                raise PackLostError(f"pack {pack:016x} is lost")
+            await self._replica.trust.repair(oid, others[0])
+
+    async def _blocks_in(self, pack: int) -> int:
+        (found,) = await self._replica.local.packs.fetch(self._group[1], {pack: ()})
+        return sum(map(bool, found.sums))
+
+    async def _is_due(self, policy: ColdPolicy, *oids: int) -> bool:
+        """Return whether objects are old enough; if not, note when they will be."""
+        if self._outcome.changes >= BATCH:
+            return False
+        if policy.after_s > PRESSED_AFTER_S and self._store.room().used > PRESSED:
+            policy = replace(policy, after_s=PRESSED_AFTER_S)
+        times = await self._replica.local.disk.read(self._store.changed_at, oids)
+        due = policy.due(max(times.values(), default=time.time()))
+        if due > time.time():
+            self._outcome.due = min(self._outcome.due, due)
+        return due <= time.time()
+
+    def _may_change(self, number: int) -> ColdPoolRecord | None:
+        """Return the pool for one more pack, if it is for this group. Raises RetryableError."""
+        cluster_map, (copies, pg) = self._replica.gate.map, self._group
+        pool, record = cluster_map.cold.get(number), self._policies.pools.get(number)
+        # Headers and tables stay replicated, and must survive as much as the pack.
+        if pool is None or record is None or copies <= pool.code.parity:
+            return None
+        if not is_writable(pool.stripes[pg], pool.code, nodes_in(cluster_map)):
+            raise RetryableError(f"pool {record.name or number} lacks a node")
+        self._outcome.changes += 1
+        return record
+
+    async def _align_others(self, info: ObjectInfo) -> None:
+        oid, gate, peers = info.oid, self._replica.gate, self._replica.peers
+        mine = set(self._store.packs_of(oid))
+
+        async def align(node: int) -> None:
+            await peers.ask(
+                peers.link(node), Op.ALIGN, oid, span=gate.node, timeout_s=ALIGN_TIMEOUT_S
+            )
+
+        if nodes := [
+            node for node, theirs in self._theirs.items() if theirs.get(oid, mine) != mine
+        ]:
+            await gather(align, nodes)

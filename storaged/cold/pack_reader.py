@@ -1,0 +1,200 @@
+"""Fetching blocks of packs: from the data shard that has them, or decoded from k others.
+
+Always holds:
+- A block is lost only if more than m shards are known to be bad: absent or damaged at each node
+  that should have them, or on nodes that were removed. Out of reach is not lost (C6).
+- A fetch ends within `PATIENCE_S`, and says what it waits for (I12).
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from functools import partial
+
+import trio
+
+from sheepfs.core.errors import (
+    CorruptError,
+    DiskError,
+    ObjectNotFoundError,
+    RetryableError,
+    SheepError,
+)
+from sheepfs.core.geometry import BLOCKS_PER_OBJECT
+from sheepfs.core.stripes import Code, ColdPool, Stripe
+from sheepfs.tasks import gather
+from storaged.cold.isal import fastest_coder
+from storaged.cold.pack_format import CHUNK_BLOCKS, pool_of_pack
+from storaged.cold.shard_client import ShardClient
+from storaged.cold.shards import ShardName
+from storaged.cold.slices import NO_DATA, Slice, Span, blocks_in, reconstruct
+from storaged.replica.local import RETRY_DELAY_S, Local
+from storaged.store.packed import Fetched, Needs
+
+log = logging.getLogger(__name__)
+
+HEDGE_S = 0.2
+"""If the data shard's node is silent for so long, the others are asked too."""
+PATIENCE_S = 2.0
+WAITED_S = 10.0
+"""How long a fetch that gave up is reported."""
+IN_LOOP = 64 << 10
+"""Slices up to this size are decompressed in the loop: a thread would take longer."""
+
+
+@dataclass(slots=True)
+class _Search:
+    """The slices of one span, by slot; `needed` of them do, or the data shard's."""
+
+    pg: int
+    pack: int
+    span: Span
+    needed: int
+    found: dict[int, Slice] = field(default_factory=dict)
+    bad: set[int] = field(default_factory=set)
+
+    @property
+    def is_done(self) -> bool:
+        return self.span.slot in self.found or len(self.found) >= self.needed
+
+
+class PackReader:
+    """Reads packs for one node. `degraded` counts the spans that lacked their data shard."""
+
+    def __init__(self, local: Local, client: ShardClient) -> None:
+        self.degraded = 0
+        self._local = local
+        self._gate = local.gate
+        self._client = client
+        self._waited: tuple[float, str] = (-WAITED_S, "")
+
+    def waits(self) -> list[str]:
+        """Say why packed blocks cannot be read (I12)."""
+        at, why = self._waited
+        return [why] if why and trio.current_time() < at + WAITED_S else []
+
+    async def fetch(self, pg: int, needs: Needs) -> list[Fetched]:
+        """Return what an operation needs. Raises RetryableError: too few shards answer."""
+        if len(needs) == 1:
+            return [await self._fetch(pg, pack, blocks) for pack, blocks in needs.items()]
+        found = await gather(lambda pack: self._fetch(pg, pack, needs[pack]), list(needs))
+        return [fetched for _, fetched in found]
+
+    async def check_whole(self, pg: int, pack: int) -> None:
+        """Raise RetryableError unless all shards of a pack are there now."""
+        stripe = self._pool(pack).stripes[pg]
+        search = _Search(pg, pack, Span(NO_DATA, 0, 1), len(stripe.slots))
+        await gather(partial(self._ask, search, stripe), list(range(len(stripe.slots))))
+        if not search.is_done:
+            raise RetryableError(f"pack {pack:016x} lacks shards")
+
+    def _pool(self, pack: int) -> ColdPool:
+        pool = self._gate.map.cold.get(pool_of_pack(pack))
+        if pool is None:
+            raise RetryableError(f"this node knows no cold pool {pool_of_pack(pack)}")
+        return pool
+
+    async def _fetch(self, pg: int, pack: int, blocks: Sequence[int]) -> Fetched:
+        pool = self._pool(pack)
+        if not blocks:
+            slices = await self._search(_Search(pg, pack, Span(NO_DATA), 1))
+            return Fetched(
+                pack, {}, slices[min(slices)].sums if slices else [0] * BLOCKS_PER_OBJECT
+            )
+        code, spans = pool.code, _spans(pool.code, blocks)
+        found: dict[int, bytes | None] = dict.fromkeys(blocks)
+
+        async def read(span: Span) -> None:
+            found.update(await self._blocks(code, _Search(pg, pack, span, code.data)))
+
+        if len(spans) == 1:
+            await read(spans[0])
+        else:
+            await gather(read, spans)
+        return Fetched(pack, found)
+
+    async def _blocks(self, code: Code, search: _Search) -> dict[int, bytes]:
+        span, slices = search.span, await self._search(search)
+        if not slices:
+            return {}
+        own = slices.get(span.slot)
+        if own is not None and len(own.data) <= IN_LOOP and span.end - span.first <= 16:
+            return blocks_in(code, span, own)
+        self.degraded += own is None and code.data > 1
+        return await trio.to_thread.run_sync(
+            lambda: blocks_in(code, span, own or reconstruct(code, span, slices, fastest_coder()))
+        )
+
+    async def _search(self, search: _Search) -> dict[int, Slice]:
+        """Return enough slices; none if they are lost. Raises RetryableError."""
+        with trio.move_on_after(PATIENCE_S):
+            while True:
+                stripe = self._pool(search.pack).stripes[search.pg]
+                await self._ask_all(search, stripe)
+                if search.is_done:
+                    return search.found
+                if len(stripe.slots) - len(search.bad) < search.needed:
+                    log.error("pack %016x: shards %s are lost", search.pack, sorted(search.bad))
+                    return {}
+                search.bad.clear()
+                await trio.sleep(RETRY_DELAY_S)
+        silent = {slot.holder for n, slot in enumerate(stripe.slots) if n not in search.found}
+        why = (
+            f"node {self._gate.node} cannot read cold data: it waits for shards of node"
+            f" {', '.join(map(str, sorted(filter(None, silent))))}"
+        )
+        self._waited = trio.current_time(), why
+        raise RetryableError(why)
+
+    async def _ask_all(self, search: _Search, stripe: Stripe) -> None:
+        """Ask the best slot, and all others once that has failed or is late."""
+        slots = [n for n in range(len(stripe.slots)) if n not in search.found]
+        own = [n for n in slots if stripe.slots[n].holder == self._gate.node and search.needed == 1]
+        best = own[0] if own else search.span.slot if search.span.slot in slots else slots[0]
+        has_failed = trio.Event()
+
+        async def ask(slot: int, is_first: bool = False) -> None:
+            await self._ask(search, stripe, slot)
+            if search.is_done:
+                nursery.cancel_scope.cancel()
+            elif is_first:
+                has_failed.set()
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(ask, best, True)
+            with trio.move_on_after(HEDGE_S):
+                await has_failed.wait()
+            for slot in slots:
+                if slot != best:
+                    nursery.start_soon(ask, slot)
+
+    async def _ask(self, search: _Search, stripe: Stripe, index: int) -> None:
+        """Get one slot's slice, or find that it is bad, or neither."""
+        slot, name = stripe.slots[index], ShardName(search.pg, search.pack, index)
+        is_bad = True
+        # The former node first: it deletes a shard only once the new one has it.
+        for node in (slot.former, slot.node):
+            if node is None or node not in self._gate.map.nodes:
+                continue
+            try:
+                search.found[index] = await self._client.slice(node, name, search.span, stripe)
+                return
+            except (CorruptError, ObjectNotFoundError):
+                continue
+            except SheepError as error:
+                if isinstance(error, DiskError):
+                    self._local.disk.failed(error)
+                is_bad = False
+        if is_bad:
+            search.bad.add(index)
+
+
+def _spans(code: Code, blocks: Sequence[int]) -> list[Span]:
+    """Return a span for each data shard that has some of these blocks, which are in order."""
+    spans: dict[int, Span] = {}
+    for chunk in (block // CHUNK_BLOCKS for block in blocks):
+        slot = chunk % code.data
+        spans[slot] = Span(slot, spans[slot].first if slot in spans else chunk, chunk + 1)
+    return list(spans.values())

@@ -1,0 +1,116 @@
+"""Making packs: of an object's own blocks, or of what is still used of an older pack.
+
+Always holds:
+- A pack is adopted only once all its shards are durable (C2).
+- Nothing is held while a pack is made. Blocks that are written meanwhile stay where they are.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+
+import trio
+
+from sheepfs.core.cold_records import ColdPoolRecord
+from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, OBJECT_SIZE
+from sheepfs.core.runs import ranges
+from sheepfs.core.stripes import Code
+from storaged.cold.adoption import Adoption
+from storaged.cold.isal import fastest_coder
+from storaged.cold.pack_format import RANDOM_BITS, Codec, Origin, pack_id
+from storaged.cold.packing import build
+from storaged.cold.shard_client import ShardClient
+from storaged.replica.replica import Replica
+from storaged.store.entry import Place
+from storaged.store.format import block_sums, cluster_hash
+from storaged.store.patch import Difference
+
+Users = Mapping[int, Collection[int]]
+"""Object -> some of its blocks, the oldest object first."""
+
+
+@dataclass(slots=True)
+class Totals:
+    """Since the start, shown in STATUS."""
+
+    packs: int = 0
+    packed_bytes: int = 0
+    stored_bytes: int = 0
+    """In the shards of those packs."""
+    repacked: int = 0
+    unpacked: int = 0
+
+
+class Packer:
+    """Changes this node's copies only. All methods raise SheepError, and may then be repeated."""
+
+    def __init__(self, replica: Replica, client: ShardClient, adoption: Adoption) -> None:
+        self.totals = Totals()
+        self._gate = replica.gate
+        self._pacer = replica.pacer
+        self._cluster = cluster_hash(replica.store.directory.superblock.cluster)
+        self._client = client
+        self._adoption = adoption
+
+    async def pack(self, users: Users, pool: ColdPoolRecord) -> None:
+        """Move blocks into a new pack. Objects that share a block have the same bytes there."""
+        first = next(iter(users))
+        copies, pg = self._gate.place_of(first)
+        code, codec = self._gate.map.cold[pool.id].code, Codec.ZSTD if pool.compress else Codec.NONE
+        await self._pacer.turn(BLOCK_SIZE * len(set[int]().union(*users.values())))
+        with self._adoption.learning(first) as check:
+            parts: list[Difference] = []
+            have: set[int] = set()
+            for oid, blocks in users.items():
+                if more := set(blocks) - have:
+                    parts.append((await self._adoption.copy_out(oid, more))[1])
+                    have |= more
+            pack = pack_id(pool.id, copies, secrets.randbits(RANDOM_BITS))
+            origin = Origin(self._cluster, first, parts[0].version, parts[0].lineage)
+            sums, files = await trio.to_thread.run_sync(
+                _build, pack, origin, code, codec, parts, have
+            )
+            await self._client.store_pack(pg, pack, files)
+            for oid, blocks in users.items():
+                wanted = {i: Place(pack, sums[i]) for i in blocks if sums[i]}
+                await self._adoption.adopt(oid, wanted, check)
+        self.totals.packs += 1
+        self.totals.packed_bytes += BLOCK_SIZE * len(have)
+        self.totals.stored_bytes += sum(map(len, files))
+
+    async def unpack(self, users: Users, pack: int) -> None:
+        """Give the oldest user of each block of a pack its own copy, which the others inherit."""
+        await self._pacer.turn(BLOCK_SIZE * len(set[int]().union(*users.values())))
+        holders: dict[int, int] = {}
+        for oid, blocks in users.items():
+            places = await self._adoption.places(oid)
+            shared = (i for i in blocks if i in holders and i in places)
+            if wanted := {i: Place(holders[i], places[i].checksum) for i in shared}:
+                with self._adoption.learning(oid) as check:
+                    await self._adoption.adopt(oid, wanted, check)
+            await self._adoption.unpack(oid, [pack])
+            holders = dict.fromkeys(blocks, oid) | holders
+        self.totals.unpacked += 1
+
+
+def _build(
+    pack: int,
+    origin: Origin,
+    code: Code,
+    codec: Codec,
+    parts: Sequence[Difference],
+    wanted: set[int],
+) -> tuple[list[int], list[bytes]]:
+    """Return the checksums of a new pack's blocks, and its shards."""
+    data = bytearray(OBJECT_SIZE)
+    for part in reversed(parts):
+        found, at = memoryview(b"".join(part.blocks)), 0
+        for start, end in ranges(sorted(set(part.differs).difference(part.zero))):
+            size = (end - start) * BLOCK_SIZE
+            data[start * BLOCK_SIZE : end * BLOCK_SIZE] = found[at : at + size]
+            at += size
+    found_sums = block_sums(memoryview(data))
+    sums = [found_sums[i] if i in wanted else 0 for i in range(BLOCKS_PER_OBJECT)]
+    return sums, build(pack, origin, code, codec, bytes(data), sums, fastest_coder())

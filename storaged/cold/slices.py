@@ -1,0 +1,90 @@
+"""Slices: what one shard has of some chunks of one data shard. Pure.
+
+Each shard's header describes the whole pack. So any shard can tell which range of it covers those
+chunks, and a reader needs no directory: the data shard's slice has them, and so have any k others.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import NamedTuple
+
+from sheepfs.core.errors import CorruptError, ProtocolError
+from sheepfs.core.stripes import Code
+from storaged.cold.galois import Multiply
+from storaged.cold.pack_format import CHUNK_BLOCKS, CHUNKS, Pack
+from storaged.cold.packing import unpack_chunk
+from storaged.cold.reed_solomon import derive
+
+NO_DATA = 255
+"""In place of a data shard: only lengths and checksums are wanted."""
+
+
+class Span(NamedTuple):
+    """Those of the chunks from `first` to before `end` that lie in one data shard."""
+
+    slot: int
+    first: int = 0
+    end: int = CHUNKS
+
+    def chunks(self, code: Code) -> list[int]:
+        """Return their numbers."""
+        return [chunk for chunk in range(self.first, self.end) if chunk % code.data == self.slot]
+
+    def extent(self, pack: Pack) -> tuple[int, int]:
+        """Return their range in the payload of each shard."""
+        chunks = self.chunks(pack.code)
+        return (pack.locate(chunks[0]).start, pack.locate(chunks[-1]).end) if chunks else (0, 0)
+
+
+class Slice(NamedTuple):
+    """`lengths` and `sums` are of all chunks from a span's first to its end."""
+
+    lengths: tuple[int, ...]
+    sums: tuple[int, ...]
+    data: bytes
+
+    @classmethod
+    def of(cls, pack: Pack, span: Span, data: bytes) -> Slice:
+        """Return the slice of a shard that has `data` in the span's extent."""
+        sums = pack.sums[span.first * CHUNK_BLOCKS : span.end * CHUNK_BLOCKS]
+        return cls(pack.lengths[span.first : span.end], sums, data)
+
+    def encode(self) -> bytes:
+        """Return the payload of a reply."""
+        numbers = struct.pack(f"<{len(self.lengths)}H{len(self.sums)}Q", *self.lengths, *self.sums)
+        return numbers + self.data
+
+    @classmethod
+    def decode(cls, span: Span, body: bytes) -> Slice:
+        """Parse `encode`'s bytes (ProtocolError)."""
+        count = span.end - span.first
+        layout = f"<{count}H{count * CHUNK_BLOCKS}Q"
+        try:
+            numbers = struct.unpack_from(layout, body)
+        except struct.error as error:
+            raise ProtocolError(f"not a slice of a shard: {error}") from error
+        return cls(numbers[:count], numbers[count:], body[struct.calcsize(layout) :])
+
+
+def reconstruct(code: Code, span: Span, others: Mapping[int, Slice], multiply: Multiply) -> Slice:
+    """Return the data shard's slice, from k others. It is unchecked until `blocks_in`."""
+    known = {slot: others[slot].data for slot in sorted(others)[: code.data]}
+    (data,) = derive(code, known, [span.slot], multiply)
+    return others[min(others)]._replace(data=data)
+
+
+def blocks_in(code: Code, span: Span, found: Slice) -> dict[int, bytes]:
+    """Return number -> bytes of the blocks in the data shard's slice that have their checksums."""
+    blocks: dict[int, bytes] = {}
+    start = 0
+    for chunk in span.chunks(code):
+        at = chunk - span.first
+        length = found.lengths[at]
+        stored = found.data[start : start + length].ljust(length, b"\0")
+        start += length
+        with suppress(CorruptError):
+            blocks |= unpack_chunk(chunk, found.sums[at * CHUNK_BLOCKS :][:CHUNK_BLOCKS], stored)
+    return blocks

@@ -1,0 +1,224 @@
+"""The cold side of one daemon: its parts, and when each of its groups gets a pass or a census.
+
+Always holds:
+- Nothing runs, and no record is read, until the map has a cold pool.
+- Recovery comes first: a group gets a pass only while none of its members is missing. A census
+  does not wait for that, since deleting must free a full node (I14).
+- Without clients, changes or objects that come of age, a group is looked at once a day (I16).
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Hashable, Sequence
+from dataclasses import asdict, dataclass
+from math import inf
+from typing import Any
+
+import trio
+
+from sheepfs.core.clustermap import NodeState
+from sheepfs.core.errors import DiskError, SheepError
+from sheepfs.core.wire import Op
+from sheepfs.metadata.transactions import Records
+from sheepfs.tasks import sleep_about
+from storaged.cold.adoption import Adoption
+from storaged.cold.census import Census, Group
+from storaged.cold.group_pass import BATCH, PRESSED_AFTER_S, GroupPass
+from storaged.cold.pack_reader import PackReader
+from storaged.cold.packer import Packer
+from storaged.cold.policies import Policies
+from storaged.cold.shard_client import ShardClient
+from storaged.replica.replica import Replica
+from storaged.server import Handler
+
+log = logging.getLogger(__name__)
+
+TICK_S = 1.0
+LONGEST_RETRY_S = 300.0
+IDLE_S = 86_400.0
+
+
+@dataclass(slots=True)
+class _Chore:
+    """When something is to be done next, in monotonic seconds, and why it failed last time."""
+
+    due: float = -inf
+    retry_s: float = 0.0
+    waits: str = ""
+
+    def wake(self) -> None:
+        self.due, self.retry_s = -inf, 0.0
+
+    def begin(self) -> None:
+        """From here on, `wake` counts for the next time."""
+        self.due = trio.current_time() + IDLE_S
+
+    def end(self, waits: str = "", *, is_done: bool = True) -> None:
+        self.waits = waits
+        if is_done and not waits:
+            self.retry_s = 0.0
+        else:
+            self.retry_s = min(max(2 * self.retry_s, TICK_S), LONGEST_RETRY_S)
+            self.due = min(self.due, trio.current_time() + self.retry_s)
+
+
+@dataclass(slots=True)
+class _Tended:
+    """A group that this node is the first `sync` member of."""
+
+    packing: _Chore
+    census: _Chore
+    surroundings: Hashable = None
+    passed: float = -inf
+    requests: int = 0
+    """When its last pass began, and the clients' requests until then."""
+    sound: Sequence[int] = ()
+
+
+class Tiering:
+    """Reads packs for the replica, answers peers, and tends this node's groups."""
+
+    def __init__(self, replica: Replica, client: ShardClient, records: Records) -> None:
+        self.reader = PackReader(replica.local, client)
+        self.adoption = Adoption(replica, self.reader)
+        self.packer = Packer(replica, client, self.adoption)
+        self.census = Census(replica, client)
+        self.policies = Policies(records, self._wake_passes)
+        self.handlers: dict[int, Handler] = {
+            Op.ALIGN: self.adoption.handle,
+            Op.CENSUS: self.census.handle,
+        }
+        replica.local.packs.fetch = self.reader.fetch
+        self._replica = replica
+        self._gate = replica.gate
+        self._groups: dict[Group, _Tended] = {}
+        self._epoch = 0
+        self._is_running = False
+
+    def map_changed(self) -> None:
+        """Begin to work once there is a cold pool."""
+        if self._gate.map.cold and self._gate.is_known and not self._is_running:
+            self._is_running = True
+            for part in (self.policies.run, self._run):
+                self._replica.requests.nursery.start_soon(part)
+
+    def status(self) -> dict[str, Any]:
+        """Return this node's part of packing, for STATUS."""
+        now, groups = trio.current_time(), self._groups
+        passes = [tended.packing for tended in groups.values()]
+        censuses = [tended.census for tended in groups.values()]
+        return {
+            **asdict(self.packer.totals),
+            "dropped": self.census.dropped,
+            "degraded_reads": self.reader.degraded,
+            "lost_packs": sum(self.census.lost.get(group, 0) for group in groups),
+            "groups_due": sum(chore.due <= now for chore in passes),
+            "packing_waits": sorted({chore.waits for chore in passes} - {""})[:3],
+            "removal_waits": sorted({chore.waits for chore in censuses} - {""})[:3],
+        }
+
+    def _wake_passes(self) -> None:
+        for tended in self._groups.values():
+            tended.packing.wake()
+
+    async def _run(self) -> None:
+        try:
+            while True:
+                if not await self._round():
+                    await sleep_about(TICK_S)
+        except DiskError as error:
+            self._replica.local.disk.failed(error)
+
+    async def _round(self) -> bool:
+        """Do what is due in each group; return whether one has more to do at once."""
+        self._follow_map()
+        for group in self._replica.store.directory.catalog.take_released() & self._groups.keys():
+            self._groups[group].census.wake()
+            # What is left of a deleted object's pack may be worth repacking.
+            self._groups[group].requests = -1
+        has_more = False
+        # What clients wrote is seen well before it is due, and no more often than needed for that.
+        look_s = max(TICK_S, min(self.policies.shortest_s, PRESSED_AFTER_S) / 2)
+        for group, tended in self._groups.items():
+            if self._gate.sync_members(*group)[:1] != (self._gate.node,):
+                continue
+            now, is_used = trio.current_time(), tended.requests != self._requests
+            if tended.packing.due <= now or (is_used and tended.passed + look_s <= now):
+                has_more |= await self._pass(group, tended, look_s)
+            if tended.census.due <= now:
+                await self._take_census(group, tended.census)
+        return has_more
+
+    @property
+    def _requests(self) -> int:
+        return self._replica.counters.client_requests
+
+    def _follow_map(self) -> None:
+        cluster_map, gate = self._gate.map, self._gate
+        if cluster_map.epoch == self._epoch:
+            return
+        self._epoch = cluster_map.epoch
+        nodes = cluster_map.nodes.values()
+        runs = frozenset(node.incarnation for node in nodes if node.state is not NodeState.DOWN)
+        former, self._groups = self._groups, {}
+        for copies, groups in cluster_map.pools.items():
+            for pg, members in enumerate(groups):
+                if members.sync[:1] != (gate.node,):
+                    continue
+                tended = former.get((copies, pg)) or _Tended(_Chore(), _Chore())
+                self._groups[copies, pg] = tended
+                stripes = tuple(pool.stripes[pg] for pool in cluster_map.cold.values())
+                surroundings = (
+                    members.changed,
+                    members.sync,
+                    members.away,
+                    stripes,
+                    runs,
+                    len(nodes),
+                )
+                if surroundings != tended.surroundings:
+                    tended.surroundings = surroundings
+                    tended.packing.wake()
+                    tended.census.wake()
+
+    async def _pass(self, group: Group, tended: _Tended, look_s: float) -> bool:
+        """Give a group its pass; return whether it has more to do."""
+        chore, members = tended.packing, self._gate.map.pools[group[0]][group[1]]
+        tended.passed, tended.requests = trio.current_time(), self._requests
+        chore.begin()
+        if self.policies.setting.paused or not self._replica.store.has_group(*group):
+            chore.end()
+            return False
+        if members.joining or members.away:
+            chore.end("a group lacks a member")
+            return False
+        parts = self.policies, self.packer, self.adoption
+        try:
+            outcome = await GroupPass(self._replica, *parts, group, tended.sound).run()
+        except SheepError as error:
+            self._raise_if_final(error)
+            chore.end(str(error))
+            return False
+        tended.sound = outcome.sound
+        chore.end(outcome.waits)
+        chore.due = min(chore.due, trio.current_time() + max(outcome.due - time.time(), look_s))
+        if outcome.changes:
+            tended.census.wake()  # A pack that was not adopted leaves shards.
+        if has_more := outcome.changes >= BATCH and not outcome.waits:
+            chore.wake()
+        return has_more
+
+    async def _take_census(self, group: Group, chore: _Chore) -> None:
+        chore.begin()
+        try:
+            chore.end(is_done=await self.census.take(group))
+        except SheepError as error:
+            self._raise_if_final(error)
+            log.debug("no census of group %s: %s", group, error)
+            chore.end(str(error))
+
+    def _raise_if_final(self, error: SheepError) -> None:
+        if isinstance(error, DiskError) and self._replica.store.health.failed is not None:
+            raise error

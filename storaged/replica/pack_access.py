@@ -1,0 +1,80 @@
+"""All that a replica knows of cold pools: how to get packed blocks, and when it learns of a pack.
+
+Always holds:
+- Shards are awaited in the event loop, never in a disk thread (C7).
+- A pack's name reaches this node only within `arriving`, so a census can tell (C5).
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from typing import TypeVar, TypeVarTuple
+
+from sheepfs.core.errors import RetryableError
+from sheepfs.core.geometry import describe_oid
+from storaged.replica.diskwork import DiskWork
+from storaged.replica.gate import Gate
+from storaged.store.objects import ObjectStore
+from storaged.store.packed import Fetched, Needs, PacksNeededError
+
+_Result = TypeVar("_Result")
+_Arguments = TypeVarTuple("_Arguments")
+
+FETCHES = 4
+"""For one operation: its object may get other packs meanwhile."""
+
+Fetch = Callable[[int, Needs], Awaitable[Sequence[Fetched]]]
+"""Takes the number of a placement group. Raises RetryableError: the shards are out of reach."""
+
+
+async def _no_cold_pools(pg: int, needs: Needs) -> Sequence[Fetched]:
+    raise RetryableError("this node cannot read cold pools")
+
+
+class PackAccess:
+    """One node's use of packs.
+
+    Attributes:
+        fetch: set by whoever can read shards.
+        begun, under_way: group -> how often `arriving` was entered, and is not left yet.
+    """
+
+    def __init__(self, store: ObjectStore, disk: DiskWork, gate: Gate) -> None:
+        self.fetch: Fetch = _no_cold_pools
+        self.begun = Counter[tuple[int, int]]()
+        self.under_way = Counter[tuple[int, int]]()
+        self._store = store
+        self._disk = disk
+        self._gate = gate
+
+    @contextmanager
+    def arriving(self, group: tuple[int, int]) -> Iterator[None]:
+        """Enclose asking a peer for names of packs, or making a pack, until objects name them."""
+        self.begun[group] += 1
+        self.under_way[group] += 1
+        try:
+            yield
+        finally:
+            self.under_way[group] -= 1
+
+    @asynccontextmanager
+    async def fetched(self, oid: int, needs: Needs) -> AsyncIterator[None]:
+        """Let the store have parts of an object's packs in the block. Raises RetryableError."""
+        parts = await self.fetch(self._gate.place_of(oid)[1], needs)
+        with self._store.packed.lent(parts):
+            yield
+
+    async def read(
+        self, work: Callable[[int, *_Arguments], _Result], oid: int, *arguments: *_Arguments
+    ) -> _Result:
+        """Like `DiskWork.read`, for work on an object that may need its packs."""
+        async with AsyncExitStack() as loans:
+            for _ in range(FETCHES):
+                try:
+                    return await self._disk.read(work, oid, *arguments)
+                except PacksNeededError as error:
+                    needs = error.needs
+                await loans.enter_async_context(self.fetched(oid, needs))
+        raise RetryableError(f"{describe_oid(oid)} changes too fast to be read")
