@@ -15,6 +15,7 @@ _PUBLIC = {
     "sheepfs.api.blocking": ("connect", "Connection", "Vdi", "Snapshot"),
     "sheepfs.api.connection": ("connect_async",),
     "sheepfs.api.health": ("Health",),
+    "sheepfs.api.classes": ("HotClass",),
     "sheepfs.api.nodes": ("NodeStatus",),
     "sheepfs.api.records": (
         *("VdiInfo", "SnapshotInfo", "TrashItem"),

@@ -2,6 +2,7 @@ from sheepfs.api.blocking import Connection as Connection
 from sheepfs.api.blocking import Snapshot as Snapshot
 from sheepfs.api.blocking import Vdi as Vdi
 from sheepfs.api.blocking import connect as connect
+from sheepfs.api.classes import HotClass as HotClass
 from sheepfs.api.connection import connect_async as connect_async
 from sheepfs.api.health import Health as Health
 from sheepfs.api.nodes import NodeStatus as NodeStatus

@@ -14,6 +14,7 @@ import trio
 from sheepfs import __version__, kernels, poller
 from sheepfs.api.units import parse_count, parse_number, parse_size
 from sheepfs.core.addresses import socket_address
+from sheepfs.core.clustermap import DEVICE_CLASSES
 from sheepfs.core.errors import DiskError, SheepError, UsageError
 from sheepfs.core.names import check_cluster_name
 from sheepfs.core.quoting import excerpt, message
@@ -100,6 +101,14 @@ def build_parser() -> argparse.ArgumentParser:
         type=argument_type(_advertised),
         help="address for others (default: the listen address, or the one that routes to etcd)",
     )
+    _add_placement_options(parser)
+    add_metrics_option(parser)
+    add_log_options(parser)
+    add_version(parser)
+    return parser
+
+
+def _add_placement_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--zone",
         metavar="NAME",
@@ -113,6 +122,12 @@ def build_parser() -> argparse.ArgumentParser:
         help="share of data relative to other nodes (default: the disk's size in GiB)",
     )
     parser.add_argument(
+        "--class",
+        dest="device_class",
+        choices=DEVICE_CLASSES,
+        help="kind of drive (default: hdd if the kernel says that it rotates, else ssd)",
+    )
+    parser.add_argument(
         "--pgs",
         metavar="N",
         type=argument_type(lambda text: parse_count(text, "number", 1, 65536)),
@@ -120,10 +135,6 @@ def build_parser() -> argparse.ArgumentParser:
         help="placement groups of each pool, fixed when the first daemon creates the cluster. 7 per"
         " planned node keep the data balanced within 5 %% (default 256: up to 38 nodes)",
     )
-    add_metrics_option(parser)
-    add_log_options(parser)
-    add_version(parser)
-    return parser
 
 
 async def _main(daemon: Daemon, standstill: Standstill) -> None:
@@ -173,7 +184,7 @@ def main() -> None:
         TCP.use_identity(find_identity(args.identity))
         options = Options(
             args.data_dir, etcd, cluster, args.listen, args.advertise, args.zone,
-            args.weight, args.pgs, args.metrics,
+            args.weight, args.pgs, args.metrics, args.device_class,
         )  # fmt: skip
         become_io_flusher()
         poller.run(_main, Daemon(options), Standstill(args.data_dir))

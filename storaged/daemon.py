@@ -17,7 +17,7 @@ from pathlib import Path
 
 import trio
 
-from sheepfs.core.clustermap import SECURE
+from sheepfs.core.clustermap import SECURE, SSD
 from sheepfs.core.errors import SheepError, UsageError
 from sheepfs.core.keys import Keys
 from sheepfs.core.records import ClusterConfig
@@ -31,6 +31,7 @@ from sheepfs.monitoring.logs import fields, watch_slow
 from sheepfs.net.transport import TCP, Network
 from sheepfs.tasks import sleep_about
 from storaged.leader.ping import ping
+from storaged.membership.device_class import detect_class
 from storaged.membership.epoch_memory import refuse_restored
 from storaged.membership.membership import (
     REMOVED,
@@ -79,6 +80,8 @@ class Options:
     pg_count: int
     metrics: str | None = None
     """Where metrics are served (ADDR:PORT), if they are."""
+    device_class: str | None = None
+    """None: as the kernel says."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -190,6 +193,7 @@ class Daemon:
         announcer = Announcer(
             *(store, keys, config.cluster, node, address, zone, weight),
             ended=objects.directory.ended,
+            device_class=self._device_class(),
         )
         announcer.claim = lambda: self._claim(alone(announcer.incarnation))
         async with trio.open_nursery() as nursery:
@@ -221,6 +225,11 @@ class Daemon:
             if self._disk_error is None:
                 await self._leave(parts, announcer)
             nursery.cancel_scope.cancel()
+
+    def _device_class(self) -> str:
+        if self._options.device_class:
+            return self._options.device_class
+        return detect_class(self._options.data_dir) if self._machine.disk is None else SSD
 
     async def _claim(self, alone: Awaitable[int]) -> int:
         """Stop if another daemon has become this node: it started at the same time, say."""

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field, fields
 from functools import partial
 from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Self, TypeAlias, TypeVar
 
-from sheepfs.api import health, nodes, snapshots, trash, vdis
+from sheepfs.api import classes, health, nodes, snapshots, trash, vdis
 from sheepfs.api.client import Client
 from sheepfs.api.connection import connect_async
 from sheepfs.api.loop_thread import Entered, LoopThread
@@ -264,6 +264,19 @@ class Connection:
     def nodes(self) -> list[nodes.NodeStatus]:
         """Return the storage nodes."""
         return self._run(lambda client: nodes.list_nodes(client.session))
+
+    def set_node_class(self, node: int, device_class: str) -> str:
+        """Set a node's class: `ssd`, `hdd` or `auto`. Returns the one that it has then."""
+        vdis.check_whole(node=node)
+        return self._run(lambda client: classes.set_node_class(client.session, node, device_class))
+
+    def hot_class(self) -> classes.HotClass:
+        """Return the device class of all replicated data."""
+        return self._run(lambda client: classes.get_hot_class(client.session))
+
+    def set_hot_class(self, device_class: str) -> classes.HotClass:
+        """Have all replicated data moved to `ssd` or `hdd` nodes, or to `any`."""
+        return self._run(lambda client: classes.set_hot_class(client.session, device_class))
 
 
 @dataclass(frozen=True, slots=True)

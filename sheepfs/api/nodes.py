@@ -12,6 +12,7 @@ from typing import Any
 
 import trio
 
+from sheepfs.api.analysis.classes import class_without, leaving_problem
 from sheepfs.api.analysis.health import held_until, sickness
 from sheepfs.api.analysis.node_groups import (
     Holding,
@@ -24,7 +25,7 @@ from sheepfs.api.analysis.node_groups import (
 from sheepfs.api.analysis.shortages import etcd_alarms
 from sheepfs.api.feedback import note, steps
 from sheepfs.api.session import Answers, Session
-from sheepfs.core.clustermap import ClusterMap, Node, NodeState
+from sheepfs.core.clustermap import SSD, ClusterMap, Node, NodeState
 from sheepfs.core.errors import ErrorCode, TerminalError, UnreachableError, UsageError
 from sheepfs.core.records import BY_CAPACITY, MAX_WEIGHT, NodeWish
 from sheepfs.core.stripes import COLD_POOLS
@@ -60,6 +61,7 @@ class NodeStatus:
         used: bytes, as are `free` and `total`.
         joining: placement groups that it is resyncing.
         suspects: objects whose replicas are yet to be compared.
+        device_class: `ssd` or `hdd`.
     """
 
     node: int
@@ -88,6 +90,7 @@ class NodeStatus:
     connections: int | None
     version: str | None
     disk_hangs_s: float | None
+    device_class: str = SSD
 
 
 @dataclass(frozen=True, slots=True)
@@ -164,6 +167,7 @@ def node_statuses(cluster_map: ClusterMap, statuses: Answers) -> list[NodeStatus
                 address=node.address,
                 zone=node.zone,
                 weight=node.weight,
+                device_class=node.device_class,
                 returns=node.returns,
                 held_until=held_until(node) or None,
                 sick=sickness(cluster_map, node, status) or None,
@@ -277,12 +281,24 @@ async def drain(session: Session, ids: Iterable[int], *, wait: bool = False) -> 
 
     Args:
         wait: until they are empty, or cannot become so.
+
+    Raises:
+        TerminalError: the hot class would be too small without them; nothing is drained.
     """
     nodes, found = await known_nodes(session, ids)
+    _keep_hot_class(found, nodes)
     for node in nodes:
         await wish(session, node, draining=True)
     problem = await _wait_empty(session, nodes) if wait else nowhere_to_go(found, nodes)
     return Drain(await _groups_on(session, nodes), problem)
+
+
+def _keep_hot_class(found: ClusterMap, leaving: Sequence[int]) -> None:
+    # Such a drain cannot be left in force: the leader would finish it with stand-ins.
+    if problem := leaving_problem(found, leaving):
+        raise TerminalError(problem)
+    if warning := class_without(found, leaving):
+        note(warning)
 
 
 async def undrain(session: Session, ids: Iterable[int]) -> Drain:
@@ -299,10 +315,17 @@ async def _groups_on(session: Session, nodes: Sequence[int]) -> dict[int, int]:
 
 
 async def set_weight(session: Session, node: int, weight: float | None) -> None:
-    """Set a node's share of the data; None: by the size of its disk (UsageError)."""
+    """Set a node's share of the data; None: by the size of its disk.
+
+    Raises:
+        UsageError: there is no such node or weight.
+        TerminalError: with weight 0, the hot class would be too small.
+    """
     if weight is not None and not 0 <= weight < MAX_WEIGHT:
         raise UsageError(f"weight {weight:g}: give a number from 0 on, below {MAX_WEIGHT:g}")
-    await known_nodes(session, [node])
+    _, found = await known_nodes(session, [node])
+    if weight == 0:
+        _keep_hot_class(found, [node])
     await wish(session, node, weight=BY_CAPACITY if weight is None else weight)
 
 
@@ -312,6 +335,7 @@ async def empty(session: Session, found: ClusterMap, nodes: Sequence[int]) -> No
     Raises TerminalError: the data has nowhere to go.
     """
     up = [n for n in nodes if found.nodes[n].state is not NodeState.DOWN]
+    _keep_hot_class(found, up)
     for node in up:
         await wish(session, node, draining=True)
     if problem := await _wait_empty(session, up):
@@ -334,7 +358,10 @@ async def remove(session: Session, node: int) -> None:
                 raise TerminalError(problem)
             draft.put(session.keys.wish(node), NodeWish(node, removed=True))
 
+    before = await session.cluster_map()
     await session.catalog.records.commit(decide)
+    if warning := class_without(before, [node]):
+        note(warning)
     with trio.move_on_after(LEADER_ACTS_S):
         async with session.store.watch(session.keys.map) as hints:
             async for _ in hints:

@@ -175,4 +175,4 @@ async def writable_bytes(client: Client, copies: int | None) -> int:
     copies = copies or DEFAULT_COPIES
     found = await health.get_health(client.session)
     pools = {pool.copies: pool.writable for pool in found.pools}
-    return pools.get(copies, found.free_bytes // copies)
+    return pools.get(copies, found.hot_free_bytes // copies)

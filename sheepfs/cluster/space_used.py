@@ -17,7 +17,7 @@ from sheepfs.core.backend import Capacity
 from sheepfs.core.errors import MALFORMED, SheepError
 from sheepfs.core.geometry import BLOCK_SIZE, MAP_ENTRIES_PER_BLOCK, data_object, map_object
 from sheepfs.core.map_page import PAGES_PER_OBJECT, owned, parse_pages
-from sheepfs.core.room import Room, room_of, writable
+from sheepfs.core.room import Room, hot_rooms, room_of, writable
 from sheepfs.core.runs import bit_ranges, set_bits
 from sheepfs.core.wire import Op
 from sheepfs.metadata.roots import Roots
@@ -51,9 +51,10 @@ async def capacity_of(router: Router, copies: int) -> Capacity:
         for node in router.map.nodes:
             nursery.start_soon(ask, node)
     kept = max(1, min(copies, len(router.map.nodes)))
+    hot = hot_rooms(router.map, rooms).values()
     return Capacity(
-        sum(room.total for room in rooms.values()) // kept,
-        sum(room.free for room in rooms.values()) // kept,
+        sum(room.total for room in hot) // kept,
+        sum(room.free for room in hot) // kept,
         writable(router.map, copies, rooms),
     )
 

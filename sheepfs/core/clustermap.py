@@ -22,6 +22,11 @@ from sheepfs.core.geometry import pg_of, pool_of
 from sheepfs.core.stripes import ColdPool
 
 MAX_COPIES = 5
+SSD = "ssd"
+HDD = "hdd"
+DEVICE_CLASSES = (SSD, HDD)
+HOT = "hot"
+"""In `ClusterMap.class_rules`: all replicated pools."""
 
 
 class NodeState(StrEnum):
@@ -60,6 +65,9 @@ class Node:
         is_full: it refuses writes though others have room: until it has some, it stays a `sync`
             member only of groups that need it.
         unknown: fields of a newer version, as they were read.
+        device_class: `ssd` or `hdd`.
+        features: what its daemon announced (sheepfs.core.features), ...
+        features_of: ... in this incarnation: an older leader keeps those of former runs.
     """
 
     id: int
@@ -75,6 +83,17 @@ class Node:
     share: float = 1.0
     is_full: bool = False
     unknown: tuple[Any, ...] = ()
+    device_class: str = SSD
+    features: str = ""
+    features_of: int = 0
+
+    def is_of(self, device_class: str) -> bool:
+        """Return whether it has this class; all have the empty one."""
+        return device_class in ("", self.device_class)
+
+    def supports(self, feature: str) -> bool:
+        """Return whether its current or last run is known to have a feature."""
+        return self.features_of == self.incarnation and feature in self.features.split()
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,6 +138,7 @@ class ClusterMap:
         unknown: fields of a newer version, by name, as they were read.
         sick: nodes that run, but are slow or cannot be reached by a mount.
         cold: number of a cold pool -> its stripes.
+        class_rules: `HOT`, or the number of a cold pool -> the device class of its nodes.
     """
 
     epoch: int
@@ -128,6 +148,20 @@ class ClusterMap:
     unknown: Mapping[str, Any] = field(default_factory=dict)
     sick: Mapping[int, Sickness] = field(default_factory=dict)
     cold: Mapping[int, ColdPool] = field(default_factory=dict)
+    class_rules: Mapping[str, str] = field(default_factory=dict)
+
+    @property
+    def hot_class(self) -> str:
+        """The device class of all replicated pools; empty: any."""
+        return self.class_rules.get(HOT, "")
+
+    def cold_class(self, pool: int) -> str:
+        """Return the device class of a cold pool; empty: any."""
+        return self.class_rules.get(str(pool), "")
+
+    def of_class(self, device_class: str) -> set[int]:
+        """Return the nodes of a device class, whatever their state; of the empty one, all."""
+        return {node.id for node in self.nodes.values() if node.is_of(device_class)}
 
     def sickness(self, node: int) -> str:
         """Return why the current run of a node counts as sick; empty if it does not."""
@@ -178,8 +212,7 @@ class ClusterMap:
                 [
                     *(n.id, n.state, n.address, n.incarnation, n.zone, n.weight, n.down_since),
                     *(n.returns, n.up_since, n.held_until),
-                    *((n.share, int(n.is_full)) if n.share != 1 or n.is_full or n.unknown else ()),
-                    *n.unknown,
+                    *_later_fields(n),
                 ]
                 for n in self.nodes.values()
             ],
@@ -188,6 +221,7 @@ class ClusterMap:
             },
             **({"sick": self.sick} if self.sick else {}),
             **({"cold": {n: pool.as_json() for n, pool in self.cold.items()}} if self.cold else {}),
+            **({"classes": self.class_rules} if self.class_rules else {}),
         }
 
     @classmethod
@@ -206,7 +240,9 @@ class ClusterMap:
             unknown = {name: raw[name] for name in raw.keys() - _FIELDS}
             sick = {int(n): Sickness(int(r[0]), str(r[1])) for n, r in raw.get("sick", {}).items()}
             cold = {int(n): ColdPool.from_json(pool) for n, pool in raw.get("cold", {}).items()}
-            return cls(int(raw["epoch"]), str(raw["cluster"]), nodes, pools, unknown, sick, cold)
+            rules = {pool: str(name) for pool, name in raw.get("classes", {}).items()}
+            epoch, cluster = int(raw["epoch"]), str(raw["cluster"])
+            return cls(epoch, cluster, nodes, pools, unknown, sick, cold, rules)
         except (*MALFORMED, UsageError) as error:
             raise ProtocolError(f"not a cluster map: {error}") from error
 
@@ -224,7 +260,16 @@ class ClusterMap:
         )
 
 
-_FIELDS = {"format", "epoch", "cluster", "nodes", "pools", "sick", "cold"}
+_FIELDS = {"format", "epoch", "cluster", "nodes", "pools", "sick", "cold", "classes"}
+
+
+def _later_fields(node: Node) -> tuple[Any, ...]:
+    """Return the end of a node's row, as far as it differs from the defaults."""
+    room = (node.share, int(node.is_full))
+    announced = (node.device_class, node.features, node.features_of)
+    if node.unknown or announced != (SSD, "", 0):
+        return (*room, *announced, *node.unknown)
+    return room if room != (1, 0) else ()
 
 
 def _row(group: PlacementGroup) -> list[Any]:
@@ -258,5 +303,6 @@ def _node(row: list[Any]) -> Node:
         int(returns),
         float(up_since),
         float(held_until),
-        *((float(row[10]), bool(row[11]), tuple(row[12:])) if len(row) > 11 else ()),
+        *((float(row[10]), bool(row[11]), tuple(row[15:])) if len(row) > 11 else ()),
+        *((str(row[12]), str(row[13]), int(row[14])) if len(row) > 14 else ()),
     )

@@ -53,6 +53,10 @@ class AliveRecord(Record):
     address: str
     zone: str
     weight: float
+    device_class: str = field(default="", metadata=LATER)
+    """Empty, from an older version, counts as `ssd`."""
+    features: str = field(default="", metadata=LATER)
+    """Names from sheepfs.core.features, separated by spaces."""
 
 
 MAX_WEIGHT = 1e9
@@ -74,6 +78,8 @@ class NodeWish(Record):
     """The node is not given up until it has been down for this long, ..."""
     maintenance_of: int = field(default=0, metadata=LATER)
     """... provided that this incarnation was its last: a restart ends the maintenance."""
+    device_class: str = field(default="", metadata=LATER)
+    """Empty: what the node announces."""
 
     @property
     def has_weight(self) -> bool:
@@ -101,6 +107,14 @@ class Patience(Record):
     slow_s: float = field(default=SLOW_S, metadata=LATER)
     """How much slower than its peers a node may be (sheepfs.core.outliers); 0: sick nodes are only
     reported, never taken out."""
+
+
+@dataclass(frozen=True, slots=True)
+class ClassesRecord(Record):
+    """`settings/classes`: where replicated data goes."""
+
+    hot: str = ""
+    """The device class of all replicated pools; empty: any."""
 
 
 @dataclass(frozen=True, slots=True)

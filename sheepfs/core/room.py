@@ -38,11 +38,53 @@ def average_used(rooms: Iterable[Room]) -> float:
     return Room(sum(room.total for room in found), sum(room.free for room in found)).used
 
 
+def rooms_of_class(
+    cluster_map: ClusterMap, device_class: str, rooms: Mapping[int, Room]
+) -> dict[int, Room]:
+    """Return the rooms of the nodes of a device class; of the empty one, all."""
+    own = cluster_map.of_class(device_class)
+    return {n: room for n, room in rooms.items() if n in own or not device_class}
+
+
+def rooms_by_class(cluster_map: ClusterMap, rooms: Mapping[int, Room]) -> list[Mapping[int, Room]]:
+    """Split the rooms into sets that can relieve each other: with a hot class, by class."""
+    if not cluster_map.hot_class:
+        return [rooms]
+    names = sorted({node.device_class for node in cluster_map.nodes.values()})
+    return [rooms_of_class(cluster_map, name, rooms) for name in names]
+
+
+def hot_rooms(cluster_map: ClusterMap, rooms: Mapping[int, Room]) -> Mapping[int, Room]:
+    """Return the rooms for replicated data: of the hot class, and of others that have some."""
+    if not cluster_map.hot_class:
+        return rooms
+    used = {n for groups in cluster_map.pools.values() for group in groups for n in group.members}
+    used |= cluster_map.of_class(cluster_map.hot_class)
+    return {n: room for n, room in rooms.items() if n in used} or rooms
+
+
 def can_relieve(cluster_map: ClusterMap, node: int, rooms: Mapping[int, Room]) -> bool:
-    """Return whether a group of a node could move to another one that has room."""
+    """Return whether a group or stripe of a node could move to another one that has room."""
+    roomy = _roomy(cluster_map, rooms_of_class(cluster_map, cluster_map.hot_class, rooms) or rooms)
+    if any(
+        node in group.members and not roomy.issubset(group.members)
+        for groups in cluster_map.pools.values()
+        for group in groups
+    ):
+        return True
+    for number, pool in cluster_map.cold.items():
+        own = rooms_of_class(cluster_map, cluster_map.cold_class(number), rooms)
+        roomy = _roomy(cluster_map, own)
+        if any(node in stripe.nodes and not roomy <= stripe.nodes for stripe in pool.stripes):
+            return True
+    return False
+
+
+def _roomy(cluster_map: ClusterMap, rooms: Mapping[int, Room]) -> set[int]:
+    """Return the nodes that can take data from others."""
     if average_used(rooms.values()) > ALL_FULL:
-        return False
-    roomy = {
+        return set()
+    return {
         n
         for n, room in rooms.items()
         if room.used < ALL_FULL
@@ -50,11 +92,6 @@ def can_relieve(cluster_map: ClusterMap, node: int, rooms: Mapping[int, Room]) -
         and cluster_map.nodes[n].state in (NodeState.ACTIVE, NodeState.RECOVERING)
         and cluster_map.nodes[n].weight > 0
     }
-    return any(
-        node in group.members and not roomy.issubset(group.members)
-        for groups in cluster_map.pools.values()
-        for group in groups
-    )
 
 
 def writable(cluster_map: ClusterMap, copies: int, rooms: Mapping[int, Room]) -> int:
@@ -65,6 +102,7 @@ def writable(cluster_map: ClusterMap, copies: int, rooms: Mapping[int, Room]) ->
     """
     groups = cluster_map.pools.get(copies, ())
     if not groups:
+        rooms = hot_rooms(cluster_map, rooms)
         return sum(room.free for room in rooms.values()) // max(1, min(copies, len(rooms)))
     shares = dict.fromkeys(rooms, 0)
     for group in groups:

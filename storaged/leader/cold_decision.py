@@ -20,13 +20,17 @@ def next_cold_pools(
     """Return the next map's cold pools. One that exists keeps its code.
 
     Args:
+        current: the map to follow, with the nodes and class rules of the next one.
         filled: the reports of nodes, each with its pool.
     """
     new = {pool: ColdPool(code, (Stripe.new(code),) * pg_count) for pool, code in wanted.items()}
     following = {}
     for number, pool in sorted({**new, **current.cold}.items()):
         reports = [report for each, report in filled if each == number]
-        stripes = next_stripes(pool.stripes, pool.code, nodes, reports, current.epoch + 1)
+        own = current.of_class(current.cold_class(number))
+        # The others are drained, not given up: they keep their shards until these have moved.
+        holders = {n: node if n in own else node._replace(weight=0.0) for n, node in nodes.items()}
+        stripes = next_stripes(pool.stripes, pool.code, holders, reports, current.epoch + 1)
         following[number] = replace(pool, stripes=stripes)
     return following
 

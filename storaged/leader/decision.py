@@ -24,6 +24,8 @@ Pure. Always holds, for every map made here from a map made here:
   of some, it stays up for these, and leaves the others.
 - A group continues without any of its copies only if an operator accepts the loss (I8), and only
   while none of those nodes is back.
+- A device class only narrows the candidates (sheepfs.core.device_classes): the other nodes are
+  emptied like draining ones. A node that is down counts for its class until it is given up.
 """
 
 from __future__ import annotations
@@ -35,6 +37,7 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup, Sickness, endpoint
+from sheepfs.core.device_classes import with_stand_ins
 from sheepfs.core.placement import Candidate, place
 from sheepfs.core.records import AcceptedLoss, AliveRecord, Patience
 from sheepfs.core.stripe_placement import Filled, Nodes, NodeStatus
@@ -84,6 +87,8 @@ class _View:
     aside: AbstractSet[int] = frozenset()
     """Sick nodes that are live only for the pool of one copy."""
     overdue: AbstractSet[int] = frozenset()
+    hot: AbstractSet[int] = frozenset()
+    """Nodes of the hot class; all, if there is none."""
 
     def of_pool(self, copies: int) -> _View:
         """Return what applies to the groups of one pool."""
@@ -94,6 +99,10 @@ class _View:
         candidates = {n: c for n, c in self.candidates.items() if n not in given_up}
         live, same, intact = self.live - out, self.same - out, self.intact - out
         return replace(self, live=live, same=same, intact=intact, candidates=candidates)
+
+    def in_hot_class(self, copies: int) -> _View:
+        """Return the view with only the candidates that the hot class leaves to a pool."""
+        return replace(self, candidates=with_stand_ins(self.candidates, self.hot, copies))
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,6 +141,7 @@ def decide(
     empty: Collection[int] = (),
     sick: Mapping[int, Sickness] | None = None,
     cold_wanted: Mapping[int, Code] | None = None,
+    classes: Mapping[str, str] | None = None,
 ) -> ClusterMap | None:
     """Return the next map, or None when there is nothing to change.
 
@@ -152,6 +162,7 @@ def decide(
         empty: pools without data: they are recreated on the running nodes.
         sick: the nodes to do without (storaged.leader.ejection).
         cold_wanted: the cold pools that operators ask for.
+        classes: changes to the map's `class_rules`; an empty class ends a rule.
     """
     wishes = wishes or {}
     # One that is switched off is merely down.
@@ -161,19 +172,29 @@ def decide(
     )
     nodes = next_nodes(current.nodes, live, wishes, now, patience)
     nodes |= {n: replace(nodes[n], **changes) for n, changes in relief.items() if n in nodes}
-    view = replace(_view(current, live, nodes, wishes, ended, overdue), aside=aside)
+    ruled = _with_rules(replace(current, nodes=nodes), classes or {})
+    view = _view(current, live, nodes, wishes, ended, overdue)
+    view = replace(view, aside=aside, hot=ruled.of_class(ruled.hot_class))
     used = {copies: groups for copies, groups in current.pools.items() if copies not in empty}
     kept = replace(current, pools=used) if live else current
     pools = _next_pools(kept, view, joined, _words(kept, live, accepted))
-    for copies in sorted({*current.pools, *pools_wanted} - pools.keys()):
-        if live:
-            pools[copies] = _new_groups(copies, pg_count, view.of_pool(copies))
+    for copies in sorted({*current.pools, *pools_wanted} - pools.keys()) if live else ():
+        pools[copies] = _new_groups(copies, pg_count, view.of_pool(copies))
     holders, filled = _shard_holders(nodes, live, view), _filled(current, view, joined)
-    cold = next_cold_pools(current, cold_wanted or {}, pg_count, holders, filled)
+    cold = next_cold_pools(ruled, cold_wanted or {}, pg_count, holders, filled)
+    nodes = without_removed(_with_activity(nodes, pools), wishes, _named(pools, cold, holders))
+    return _if_changed(current, nodes, dict(sorted(pools.items())), sick, cold, ruled.class_rules)
+
+
+def _with_rules(current: ClusterMap, classes: Mapping[str, str]) -> ClusterMap:
+    # A rule whose record cannot be read stays: dropping it would move data there and back.
+    rules = {pool: name for pool, name in {**current.class_rules, **classes}.items() if name}
+    return replace(current, class_rules=rules)
+
+
+def _named(pools: Mapping[int, Groups], cold: Mapping[int, ColdPool], holders: Nodes) -> set[int]:
     named = {n for groups in pools.values() for g in groups for n in (*g.members, *g.away)}
-    named |= named_by_stripes(cold, holders)
-    nodes = without_removed(_with_activity(nodes, pools), wishes, named)
-    return _if_changed(current, nodes, dict(sorted(pools.items())), sick, cold)
+    return named | named_by_stripes(cold, holders)
 
 
 def _if_changed(
@@ -182,11 +203,13 @@ def _if_changed(
     pools: Mapping[int, Groups],
     sick: Mapping[int, Sickness],
     cold: Mapping[int, ColdPool],
+    rules: Mapping[str, str],
 ) -> ClusterMap | None:
     sick = {n: s for n, s in sick.items() if n in nodes and nodes[n].incarnation == s.incarnation}
-    if (nodes, pools, sick, cold) == (current.nodes, current.pools, current.sick, current.cold):
+    before = (current.nodes, current.pools, current.sick, current.cold, current.class_rules)
+    if (nodes, pools, sick, cold, rules) == before:
         return None
-    return replace(current.with_changes(nodes, pools), sick=sick, cold=cold)
+    return replace(current.with_changes(nodes, pools), sick=sick, cold=cold, class_rules=rules)
 
 
 def _shard_holders(
@@ -263,7 +286,11 @@ def _view(
 def as_in_map(cluster_map: ClusterMap) -> dict[int, AliveRecord]:
     """Return the records that the map's nodes would have if all of them still ran."""
     return {
-        node.id: AliveRecord(node.id, node.incarnation, node.address, node.zone, node.weight)
+        node.id: AliveRecord(
+            *(node.id, node.incarnation, node.address, node.zone, node.weight),
+            device_class=node.device_class,
+            features=node.features if node.features_of == node.incarnation else "",
+        )
         for node in cluster_map.nodes.values()
         if node.state is not NodeState.DOWN
     }
@@ -317,6 +344,7 @@ def _with_activity(nodes: Mapping[int, Node], pools: Mapping[int, Groups]) -> di
 def _new_groups(copies: int, pg_count: int, view: _View) -> Groups:
     """Make a pool. No object of it can exist yet, so its members start with everything."""
     usable = {n: c for n, c in view.candidates.items() if n in view.live}
+    usable = dict(with_stand_ins(usable, view.hot, copies))
     # With nothing but draining nodes a VDI can still be made; it moves when others come.
     usable = usable or {n: Candidate("", 1.0) for n in view.live}
     return tuple(
@@ -334,7 +362,7 @@ def _next_pools(
     standings: dict[int, list[_Standing]] = {}
     pending = []
     under_way = []
-    views = {copies: whole_view.of_pool(copies) for copies in current.pools}
+    views = {copies: whole_view.of_pool(copies).in_hot_class(copies) for copies in current.pools}
     for copies, groups in current.pools.items():
         view = views[copies]
         complete = _complete(current, copies, view, joined)

@@ -36,6 +36,7 @@ def log_changes(before: ClusterMap, after: ClusterMap) -> None:
                 extra=fields(event="share", epoch=epoch, node=node.id, share=round(node.share, 2)),
             )  # fmt: skip
     _log_sickness(before, after)
+    _log_classes(before, after)
     for gone in before.nodes.keys() - after.nodes.keys():
         log.info(
             "epoch %d: node %d is removed", epoch, gone,
@@ -48,6 +49,22 @@ def log_changes(before: ClusterMap, after: ClusterMap) -> None:
                 "epoch %d: groups of %d copies", epoch, copies,
                 extra=fields(event="groups", epoch=epoch, copies=copies, **counts),
             )  # fmt: skip
+
+
+def _log_classes(before: ClusterMap, after: ClusterMap) -> None:
+    epoch = after.epoch
+    for n, node in after.nodes.items():
+        if n in before.nodes and before.nodes[n].device_class != node.device_class:
+            log.info(
+                "epoch %d: node %d has class %s", epoch, n, node.device_class,
+                extra=fields(event="class", epoch=epoch, node=n, device_class=node.device_class),
+            )  # fmt: skip
+    if before.hot_class != after.hot_class:
+        name = after.hot_class or "any"
+        log.info(
+            "epoch %d: the hot class is %s", epoch, name,
+            extra=fields(event="class", epoch=epoch, device_class=name),
+        )  # fmt: skip
 
 
 def _log_sickness(before: ClusterMap, after: ClusterMap) -> None:

@@ -290,6 +290,7 @@ class Leader:
             empty.pools if empty else (),
             sick,
             seen.cold_pools,
+            seen.classes,
         )
         is_news = following is not None or seen.accepted_revision
         if is_news and not await self._commit(seen, following, empty):

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 
-from sheepfs.core.clustermap import ClusterMap, Node, NodeState
+from sheepfs.core.clustermap import SSD, ClusterMap, Node, NodeState
 from sheepfs.core.records import AliveRecord, NodeWish, Patience
 from storaged.leader.flapping import gone
 
@@ -53,6 +53,8 @@ def next_nodes(
                 node = gone(node, now, patience)
             if wish.has_weight:
                 node = replace(node, weight=wish.weight)
+            if wish.device_class:
+                node = replace(node, device_class=wish.device_class)
         # In the map it stays 0 when the node goes down, so that it isn't given data then.
         nodes[node_id] = replace(node, weight=0.0) if wish.leaves else node
     return nodes
@@ -82,6 +84,9 @@ def _live_node(
         weight=weight,
         returns=returns,
         up_since=up_since,
+        device_class=wish.device_class or record.device_class or SSD,
+        features=record.features,
+        features_of=record.incarnation if record.features else 0,
     )
     if known is None:
         return node

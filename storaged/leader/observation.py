@@ -6,15 +6,16 @@ Always holds: an unreadable record is logged and skipped; it does not block the 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TypeVar
 
-from sheepfs.core.clustermap import ClusterMap
+from sheepfs.core.clustermap import HOT, ClusterMap
 from sheepfs.core.cold_records import ColdPoolRecord
 from sheepfs.core.errors import ProtocolError, SheepError, UsageError
 from sheepfs.core.keys import Keys
 from sheepfs.core.kv import KeyValue
-from sheepfs.core.records import AcceptedLoss, AliveRecord, NodeWish, Patience
+from sheepfs.core.records import AcceptedLoss, AliveRecord, ClassesRecord, NodeWish, Patience
 from sheepfs.core.stripes import COLD_POOLS, Code
 from sheepfs.metadata.store import Store
 from storaged.leader.decision import DEFAULT_PATIENCE
@@ -36,7 +37,8 @@ class EtcdState:
     """What etcd held.
 
     `accepted_revision`: revision of the accepted-loss record; 0: there is none. `ended`: earlier
-    runs that lost nothing: the node's current run has all their changes.
+    runs that lost nothing: the node's current run has all their changes. `classes`: the class
+    rules that could be read, with the keys of `ClusterMap.class_rules`.
     """
 
     map: ClusterMap
@@ -49,6 +51,7 @@ class EtcdState:
     patience: Patience = DEFAULT_PATIENCE
     ended: frozenset[Run] = frozenset()
     cold_pools: Mapping[int, Code] = field(default_factory=dict)
+    classes: Mapping[str, str] = field(default_factory=dict)
 
 
 async def look(
@@ -66,7 +69,7 @@ async def look(
     single = (keys.leader, keys.accepted_loss, keys.setting("patience"), keys.map, keys.config)
     groups = (keys.alive, keys.ended, keys.wishes, keys.pools, keys.cold_pools)
     # One call for everything: an idle cluster is polled as often as a busy one.
-    reading = await store.read(single, groups, 0)
+    reading = await store.read((*single, keys.setting("classes")), groups, 0)
     there = {kv.key: kv for kv in reading.found}
 
     def below(prefix: str) -> list[KeyValue]:
@@ -87,17 +90,7 @@ async def look(
             patience = Patience.decode(setting.value)
     except ProtocolError as error:
         complain("cannot read operator settings: %s", error)
-    found = there.get(keys.map)
-    revision = found.mod_revision if found else 0
-    if found is None:
-        if keys.config not in there:
-            # A map made from scratch would call members `sync` that do not have the data.
-            raise ProtocolError("the cluster is not in etcd any more: was etcd's data lost?")
-        current = ClusterMap(0, known.map.cluster)
-    elif revision == known.map_revision:
-        current = known.map
-    else:
-        current = ClusterMap.decode(found.value)
+    current, revision = _map(there, keys, known)
     return EtcdState(
         map=current,
         map_revision=revision,
@@ -109,7 +102,33 @@ async def look(
         patience=patience,
         ended=_runs(keys.ended, below(keys.ended)),
         cold_pools=_codes(below(keys.cold_pools), complain),
+        classes=_classes(there.get(keys.setting("classes")), below(keys.cold_pools), complain),
     )
+
+
+def _map(there: Mapping[str, KeyValue], keys: Keys, known: EtcdState) -> tuple[ClusterMap, int]:
+    """Return the map and its revision (ProtocolError)."""
+    found = there.get(keys.map)
+    if found is None:
+        if keys.config not in there:
+            # A map made from scratch would call members `sync` that do not have the data.
+            raise ProtocolError("the cluster is not in etcd any more: was etcd's data lost?")
+        return ClusterMap(0, known.map.cluster), 0
+    is_known = found.mod_revision == known.map_revision
+    return known.map if is_known else ClusterMap.decode(found.value), found.mod_revision
+
+
+def _classes(setting: KeyValue | None, pools: list[KeyValue], complain: Complain) -> dict[str, str]:
+    classes = {}
+    try:
+        classes[HOT] = ClassesRecord.decode(setting.value).hot if setting else ""
+    except ProtocolError as error:
+        complain("cannot read the hot class: %s", error)
+    for kv in pools:
+        with suppress(ProtocolError):  # `_codes` complains.
+            record = ColdPoolRecord.decode(kv.value)
+            classes[str(record.id)] = record.device_class
+    return classes
 
 
 def _codes(found: list[KeyValue], complain: Complain) -> dict[int, Code]:

@@ -10,6 +10,7 @@ Always holds:
   change. The exception is a full node that has had no relief yet.
 - Nothing changes when the disks are nearly full on average: no node is filled beyond the limit to
   relieve another, and no copy is given up if there is no room for its replacement.
+- With a hot class, each device class is judged alone: room on the other is of no use.
 """
 
 from __future__ import annotations
@@ -18,7 +19,15 @@ from collections.abc import Mapping
 from typing import Any, TypeAlias
 
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState
-from sheepfs.core.room import ALL_FULL, FULL, NEARLY_FULL, Room, average_used, can_relieve
+from sheepfs.core.room import (
+    ALL_FULL,
+    FULL,
+    NEARLY_FULL,
+    Room,
+    average_used,
+    can_relieve,
+    rooms_by_class,
+)
 
 APART = 0.2
 """A reduced share grows again when the node's usage is this far below the average."""
@@ -97,10 +106,13 @@ class Relief:
         self._next = now + LOOK_EVERY_S
         shares: dict[int, float] = {}
         is_settled = now >= self._since + SETTLED_S and not _is_moving(cluster_map)
-        if is_settled or _is_urgent(cluster_map, rooms):
-            shares = new_shares(cluster_map, rooms)
+        full: dict[int, bool] = {}
+        for peers in rooms_by_class(cluster_map, rooms):
+            if is_settled or _is_urgent(cluster_map, peers):
+                shares |= new_shares(cluster_map, peers)
+            full |= full_nodes(cluster_map, peers, shares)
         changes: dict[int, dict[str, Any]] = {n: {"share": share} for n, share in shares.items()}
-        for n, is_full in full_nodes(cluster_map, rooms, shares).items():
+        for n, is_full in full.items():
             changes.setdefault(n, {})["is_full"] = is_full
         return changes
 

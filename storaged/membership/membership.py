@@ -24,6 +24,7 @@ import trio
 
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import SheepError, UnreachableError, UsageError, WrongClusterError
+from sheepfs.core.features import FEATURES
 from sheepfs.core.keys import Keys
 from sheepfs.core.kv import Put, Transaction, Unchanged
 from sheepfs.core.records import AliveRecord, ClusterConfig, NodeRecord, NodeWish
@@ -145,6 +146,7 @@ class Announcer:
         zone: failure domain.
         weight: share of data relative to other nodes.
         ended: former runs of the node that lost nothing, and all of whose changes it has.
+        device_class: of its drive.
     """
 
     def __init__(
@@ -158,6 +160,7 @@ class Announcer:
         weight: float,
         ttl_s: int = ALIVE_TTL_S,
         ended: Iterable[int] = (),
+        device_class: str = "",
     ) -> None:
         self.node = node
         self.incarnation = 0
@@ -173,6 +176,7 @@ class Announcer:
         self._key = keys.alive_node(node)
         self._ended = [keys.ended_run(node, run) for run in ended]
         self._zone = zone
+        self._device_class = device_class
         self._weight = weight
         self._ttl_s = ttl_s
         self._keeper: LeaseKeeper | None = None
@@ -190,7 +194,11 @@ class Announcer:
     @property
     def record(self) -> AliveRecord:
         """What is announced."""
-        return AliveRecord(self.node, self.incarnation, self.address, self._zone, self._weight)
+        return AliveRecord(
+            *(self.node, self.incarnation, self.address, self._zone, self._weight),
+            device_class=self._device_class,
+            features=FEATURES,
+        )
 
     def change_weight(self, weight: float) -> None:
         """Announce another weight."""

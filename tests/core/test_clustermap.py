@@ -99,7 +99,7 @@ def test_a_map_of_a_version_without_returns_is_read() -> None:
 
 def test_what_a_newer_version_added_is_kept() -> None:
     content = json.loads(map_of(1, PlacementGroup(1, (1,))).encoded)
-    content["nodes"][0] += [1.0, 0, {"rack": 7}]
+    content["nodes"][0] += [1.0, 0, "ssd", "", 0, {"rack": 7}]
     content["pools"]["3"][0] += [[], 0, [5], 0]
     content["newer"] = {"more": 1}
     following = ClusterMap.decode(json.dumps(content).encode()).with_changes()

@@ -250,6 +250,7 @@ async def test_hosts_are_shown_with_their_nodes_and_scrubbing(console: MemoryCon
     text = (await (await console.user()).get("/hosts")).text
     assert "host1 10.0.0.1, keeps metadata Node 1 active" in text
     assert "600 MiB free of 1000 MiB, 1,234 objects" in text
+    assert "Class: ssd" in text
     assert "3 found, 2 repaired" in text
     assert "1 replicas cannot be repaired" in text
     assert "Node 2 no answer refused" in text

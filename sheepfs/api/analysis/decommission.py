@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
 
 from sheepfs.api.analysis.hosts import Host, is_at
 from sheepfs.api.analysis.node_groups import holding, nowhere_to_go
 from sheepfs.api.session import Answers
 from sheepfs.api.units import format_size
 from sheepfs.core.clustermap import ClusterMap, NodeState
-from sheepfs.core.room import NEARLY_FULL, Room, room_of
+from sheepfs.core.room import NEARLY_FULL, Room, room_of, rooms_by_class
 from sheepfs.metadata.etcd_identity import EtcdMember
 
 SAFE = 3
@@ -46,6 +47,13 @@ def _about_data(leaving: Host, cluster_map: ClusterMap, statuses: Answers) -> It
     if problem := nowhere_to_go(cluster_map, nodes):
         yield problem
     known = {node: status for node, status in statuses.items() if not isinstance(status, str)}
+    rooms = {node: room_of(status) for node, status in known.items()}
+    # With a hot class, data moves only to nodes of the class that it is on.
+    for peers in rooms_by_class(cluster_map, rooms):
+        yield from _about_room(nodes, {node: known[node] for node in peers})
+
+
+def _about_room(nodes: Sequence[int], known: Mapping[int, Mapping[str, Any]]) -> Iterator[str]:
     data = sum(int(known[node].get("used") or 0) for node in nodes if node in known)
     rooms = [room_of(status) for node, status in known.items() if node not in nodes]
     left = Room(sum(room.total for room in rooms), sum(room.free for room in rooms))

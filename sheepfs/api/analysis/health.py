@@ -8,12 +8,13 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from sheepfs.api.analysis.classes import class_advice, class_reasons
 from sheepfs.api.analysis.recovery import node_recoveries, sentence, whole_recovery
 from sheepfs.api.analysis.shortages import etcd_alarms, etcd_shortages, node_shortages
 from sheepfs.api.analysis.zones import zone_advice, zone_reasons
 from sheepfs.api.units import format_duration
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState
-from sheepfs.core.room import FULL, NEARLY_FULL, Room, can_relieve, room_of, writable
+from sheepfs.core.room import FULL, NEARLY_FULL, Room, can_relieve, hot_rooms, room_of, writable
 from sheepfs.metadata.etcd_identity import EtcdMember
 
 NO_ANSWER = "no answer"
@@ -60,6 +61,10 @@ class Health:
     free_bytes: int
     advice: tuple[str, ...] = ()
     """What to do about absent nodes, unfinished operations, and a single zone."""
+    hot_class: str = "any"
+    """The device class of all replicated pools."""
+    hot_free_bytes: int = 0
+    """The part of `free_bytes` that replicated data can use."""
 
 
 def pool_health(cluster_map: ClusterMap, copies: int, rooms: Mapping[int, Room]) -> PoolHealth:
@@ -112,7 +117,7 @@ def assess(
         reasons += _pool_reasons(pool, len(cluster_map.nodes))
     if (recovery := whole_recovery(node_recoveries(statuses))) is not None:
         reasons.append(sentence(recovery))
-    reasons += zone_reasons(cluster_map)
+    reasons += zone_reasons(cluster_map) + class_reasons(cluster_map)
     reasons += _certificate_reasons(answers)
     reasons += _authority_reasons(answers)
     reasons += _damage_reasons(answers)
@@ -128,6 +133,8 @@ def assess(
         _sum(answers, "total"),
         _sum(answers, "free"),
         _all_advice(cluster_map, statuses, answers),
+        cluster_map.hot_class or "any",
+        sum(room.free for room in hot_rooms(cluster_map, rooms).values()),
     )
 
 
@@ -160,6 +167,7 @@ def _all_advice(
             )
         else:
             lines.append(_advice(node, status))
+    lines += class_advice(cluster_map)
     return tuple(filter(None, (*lines, _rotation_advice(answers), zone_advice(cluster_map))))
 
 

@@ -6,8 +6,9 @@ from collections import Counter
 from collections.abc import Collection, Iterator
 from typing import NamedTuple
 
+from sheepfs.api.analysis.classes import changed, leaving_problem
 from sheepfs.core.clustermap import ClusterMap, NodeState, PlacementGroup
-from sheepfs.core.placement import Candidate
+from sheepfs.core.device_classes import candidates
 from sheepfs.core.stripe_layouts import shortfall
 from sheepfs.core.stripe_placement import unreadable
 
@@ -135,25 +136,21 @@ def removal_problem(cluster_map: ClusterMap, node: int) -> str:
 
 def nowhere_to_go(cluster_map: ClusterMap, leaving: Collection[int]) -> str:
     """Return why these nodes cannot be drained; empty if they can."""
-    others = {
-        node.id: Candidate(node.zone, node.weight)
-        for node in cluster_map.nodes.values()
-        if node.id not in leaving and node.weight > 0
-        if node.state not in (NodeState.DOWN, NodeState.DRAINING)
-    }
-    places, nodes = len(others), set(leaving)
-    for pool in cluster_map.cold.values():
+    after = changed(cluster_map, leaving, weight=0.0)
+    places, nodes = len(candidates(after)), set(leaving)
+    for number, pool in cluster_map.cold.items():
+        wanted = cluster_map.cold_class(number)
         if any(nodes & each.nodes for each in pool.stripes) and (
-            why := shortfall(pool.code, others)
+            why := shortfall(pool.code, candidates(after, wanted))
         ):
-            return f"cold data has nowhere to go: {why}"
+            return f"cold data has nowhere to go{wanted and f' on {wanted} nodes'}: {why}"
     stuck = [
         f"{count} groups of {copies}"
         for copies, groups in sorted(cluster_map.pools.items())
         if places < copies and (count := sum(not nodes.isdisjoint(g.sync) for g in groups))
     ]
     if not stuck:
-        return ""
+        return leaving_problem(cluster_map, leaving)
     return (
         f"{' and '.join(stuck)} copies have nowhere to go: without it there are {places} nodes that"
         " take data. Add nodes; or stop the daemon and remove the node, if fewer copies will do"

@@ -132,6 +132,21 @@ AREA = Area(
         flag("--watch", "show it every 2 seconds until it is done"),
     ),
     Command(
+        "hot-class",
+        """
+        Show or set the class of nodes that hold replicated data.
+
+          sheepctl cluster hot-class
+          sheepctl cluster hot-class ssd     move all replicas to SSDs
+          sheepctl cluster hot-class any     use all nodes (the initial state)
+
+        Check the classes in `sheepctl node list` first. Refused if the class has too
+        few zones or too little room, or if a storage daemon is too old. If nodes of
+        the class fail and too few are left, others stand in.
+        """,
+        Argument("device_class", nargs="?", choices=("ssd", "hdd", "any")),
+    ),
+    Command(
         "security",
         """
         List programs without a certificate, or require certificates.

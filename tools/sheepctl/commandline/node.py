@@ -102,6 +102,22 @@ AREA = Area(
         Argument("weight", metavar="WEIGHT|auto", help="relative to other nodes"),
     ),
     Command(
+        "class",
+        """
+        Set whether a node counts as an SSD or a hard disk.
+
+          sheepctl node class 7 hdd
+          sheepctl node class 7 auto        as its daemon says again
+
+        The default is what the kernel says of its drive, or what its daemon was
+        started with. Virtual drives often claim to be hard disks. The class matters
+        only to pools that ask for one: see sheepctl cluster hot-class. Refused if
+        such a pool would be left with too few nodes.
+        """,
+        NODE,
+        Argument("device_class", choices=("ssd", "hdd", "auto")),
+    ),
+    Command(
         "flapping",
         """
         Limit how often nodes may come and go.

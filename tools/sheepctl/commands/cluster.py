@@ -15,6 +15,7 @@ from sheepctl.output import answer, print_facts, print_json, print_table, print_
 from sheepctl.watch import watch
 from sheepfs.api.analysis.cluster_check import CheckFindings
 from sheepfs.api.analysis.recovery import sentence
+from sheepfs.api.classes import ANY, get_hot_class, set_hot_class
 from sheepfs.api.health import ClusterStatus, check_consistency, get_recovery, get_status
 from sheepfs.api.session import Answers, Session, open_cluster, open_session
 from sheepfs.api.settings import RECOVERY, SECURITY
@@ -131,6 +132,7 @@ async def cluster_status(arguments: Namespace) -> int:
 def _print_status(cluster: str, found: ClusterStatus) -> None:
     health = found.health
     print_verdict(health.verdict, health.reasons)
+    hot = f"{health.hot_class}, with {format_size(health.hot_free_bytes)} free"
     print_facts(
         (
             ("cluster", f"{cluster}, epoch {found.epoch}"),
@@ -140,6 +142,7 @@ def _print_status(cluster: str, found: ClusterStatus) -> None:
                 f"{format_size(health.free_bytes)} free of {format_size(health.total_bytes)}"
                 " (all copies counted)",
             ),
+            *([("hot class", hot)] if health.hot_class != "any" else []),
             (
                 "blocks",
                 f"{health.corrupt_blocks} found corrupt, {health.repaired_blocks} repaired,"
@@ -341,3 +344,26 @@ def _print_limits(setting: RecoveryRecord) -> None:
             ("peer wait", f"{format_duration(setting.peer_wait_s)}, after all were down"),
         )
     )
+
+
+# -- hot-class --------------------------------------------------------------------------------
+
+
+async def cluster_hot_class(arguments: Namespace) -> int:
+    async with open_session(arguments) as session:
+        if arguments.device_class is None:
+            found = await get_hot_class(session)
+        else:
+            found = await set_hot_class(session, arguments.device_class)
+    lines = [f"the hot class is {found.device_class}"]
+    if found.device_class == ANY:
+        lines[0] += ": replicas go to all nodes"
+    elif found.nodes:
+        lines[0] += f": replicas go to node {', '.join(map(str, found.nodes))}"
+    lines += [f"nodes of another class stand in: {problem}" for problem in found.problems]
+    if found.groups_outside:
+        lines.append(
+            f"{found.groups_outside} groups have a copy on another class"
+            + ("" if found.problems else ", and move: sheepctl cluster recovery")
+        )
+    return answer(arguments, asdict(found), *lines)

@@ -9,6 +9,7 @@ from typing import Any
 
 from sheepctl.output import answer, or_dash, print_facts, print_json, print_table, size_or_dash
 from sheepctl.watch import watch
+from sheepfs.api.classes import AUTO, set_node_class
 from sheepfs.api.nodes import (
     drain,
     empty,
@@ -36,10 +37,11 @@ from sheepfs.core.records import (
 def print_nodes(rows: list[dict[str, Any]]) -> None:
     """Print nodes, given as JSON, as a table."""
     print_table(
-        ("NODE", "STATE", "ADDRESS", "ZONE", ">OBJECTS", ">USED", ">FREE", ">JOINING", ""),
+        ("NODE", "STATE", "ADDRESS", "ZONE", "CLASS", ">OBJECTS", ">USED", ">FREE", ">JOINING", ""),
         (
             (
-                *(row["node"], row["state"], row["address"], row["zone"], or_dash(row["objects"])),
+                *(row["node"], row["state"], row["address"], row["zone"]),
+                *(row.get("device_class", "-"), or_dash(row["objects"])),
                 *(size_or_dash(row["used"]), size_or_dash(row["free"]), or_dash(row["joining"])),
                 _remark(row),
             )
@@ -100,6 +102,7 @@ async def node_info(arguments: Namespace) -> int:
         ("state", state),
         ("address", f"{node.address}, incarnation {node.incarnation}"),
         ("zone", node.zone),
+        ("class", node.device_class + (" (set)" if wanted.device_class else "")),
         ("weight", f"{node.weight:g}" + (" (set)" if wanted.has_weight else "")),
         ("groups", f"{held.sync} whole, {held.joining} resyncing, {held.away} expected back"),
         ("objects", known.get("objects", "-")),
@@ -189,6 +192,17 @@ async def node_weight(arguments: Namespace) -> int:
     else:
         text = f"node {node} has weight {weight:g}; data moves soon"
     return answer(arguments, {"node": node, "weight": weight}, text)
+
+
+async def node_class(arguments: Namespace) -> int:
+    (node,), is_auto = _ids([arguments.node]), arguments.device_class == AUTO
+    async with open_session(arguments) as session:
+        found = await set_node_class(session, node, arguments.device_class)
+    return answer(
+        arguments,
+        {"node": node, "device_class": found, "auto": is_auto},
+        f"node {node} is {found}" + (", until its daemon says otherwise" if is_auto else ""),
+    )
 
 
 async def node_flapping(arguments: Namespace) -> int:

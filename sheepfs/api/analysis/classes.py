@@ -1,0 +1,80 @@
+"""What a change of nodes would mean for pools that have a device class. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import replace
+from typing import Any
+
+from sheepfs.core.clustermap import ClusterMap, NodeState
+from sheepfs.core.device_classes import candidates, hot_shortfall
+from sheepfs.core.features import CLASSES
+from sheepfs.core.stripe_layouts import capacity, shortfall
+
+_STAND_IN = "nodes of another class stand in for the hot class"
+
+
+def changed(cluster_map: ClusterMap, nodes: Collection[int], **changes: Any) -> ClusterMap:
+    """Return the map as it would be with other fields of some nodes."""
+    entries = {n: replace(e, **changes) if n in nodes else e for n, e in cluster_map.nodes.items()}
+    return replace(cluster_map, nodes=entries)
+
+
+def hot_problem(before: ClusterMap, after: ClusterMap) -> str:
+    """Return what the hot class would lack after a change, for pools that it holds alone now."""
+    hot = before.hot_class
+    for copies in sorted(before.pools, reverse=True) if hot else ():
+        if not hot_shortfall(before, hot, copies) and (why := hot_shortfall(after, hot, copies)):
+            return f"the hot class would be too small: {why}"
+    return ""
+
+
+def leaving_problem(cluster_map: ClusterMap, leaving: Collection[int]) -> str:
+    """Return why copies would have to leave the hot class without these nodes; or nothing."""
+    why = hot_problem(cluster_map, changed(cluster_map, leaving, weight=0.0))
+    return why and (
+        f"{why}. Add such a node first; or stop the daemon and remove the node, if another class"
+        " may stand in"
+    )
+
+
+def class_without(cluster_map: ClusterMap, leaving: Collection[int]) -> str:
+    """Return a warning if nodes of the hot class leave it too small, even if it is so already."""
+    hot = cluster_map.hot_class
+    if not hot or cluster_map.of_class(hot).isdisjoint(leaving) or not cluster_map.pools:
+        return ""
+    why = hot_shortfall(changed(cluster_map, leaving, weight=0.0), hot, max(cluster_map.pools))
+    return why and f"{_STAND_IN}: {why}"
+
+
+def cold_problem(before: ClusterMap, after: ClusterMap) -> str:
+    """Return what a cold pool would lack after a change that takes nodes from its class."""
+    for number, pool in sorted(before.cold.items()):
+        wanted = before.cold_class(number)
+        left = candidates(after, wanted)
+        if capacity(pool.code, left) < capacity(pool.code, candidates(before, wanted)):
+            return f"cold data would have too few {wanted} nodes: {shortfall(pool.code, left)}"
+    return ""
+
+
+def class_reasons(cluster_map: ClusterMap) -> list[str]:
+    """Name the nodes that were started with an older version after a class rule was set."""
+    return [
+        f"node {node.id} runs a version without device classes, and would ignore them as the"
+        " leader: upgrade it"
+        for node in cluster_map.nodes.values()
+        if cluster_map.class_rules and node.state is not NodeState.DOWN
+        if not node.supports(CLASSES)
+    ]
+
+
+def class_advice(cluster_map: ClusterMap) -> list[str]:
+    """Say where nodes of another class stand in. The data is as safe, so it is no verdict."""
+    hot = cluster_map.hot_class
+    others = cluster_map.nodes.keys() - cluster_map.of_class(hot)
+    return [
+        f"{_STAND_IN}: {why}"
+        for copies, groups in sorted(cluster_map.pools.items())
+        if others and any(not others.isdisjoint(group.members) for group in groups)
+        if (why := hot_shortfall(cluster_map, hot, copies))
+    ]

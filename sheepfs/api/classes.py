@@ -1,0 +1,155 @@
+"""Operations on device classes: a node's class, and the class of all replicated pools.
+
+Always holds: a change that is refused stores nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import dataclass, replace
+
+from sheepfs.api.analysis.classes import changed, cold_problem, hot_problem
+from sheepfs.api.features import require_feature
+from sheepfs.api.nodes import all_wishes, known_nodes, wish
+from sheepfs.api.session import Session
+from sheepfs.api.units import format_size
+from sheepfs.core.clustermap import DEVICE_CLASSES, HOT, SSD, ClusterMap
+from sheepfs.core.device_classes import candidates, hot_shortfall
+from sheepfs.core.errors import TerminalError, UsageError
+from sheepfs.core.features import CLASSES
+from sheepfs.core.geometry import data_object, pool_of
+from sheepfs.core.names import DEFAULT_COPIES
+from sheepfs.core.quoting import excerpt
+from sheepfs.core.records import AliveRecord, ClassesRecord
+from sheepfs.core.room import room_of
+from sheepfs.metadata.transactions import Draft
+
+ANY = "any"
+AUTO = "auto"
+
+
+@dataclass(frozen=True, slots=True)
+class HotClass:
+    """The class of all replicated pools.
+
+    Attributes:
+        device_class: `ssd`, `hdd` or `any`.
+        nodes: those of the class that take data now.
+        groups_outside: placement groups that have a copy on a node of another class.
+        problems: what the class lacks, so that other nodes stand in.
+    """
+
+    device_class: str
+    nodes: tuple[int, ...]
+    groups_outside: int
+    problems: tuple[str, ...]
+
+
+def parse_class(text: str, none: str = ANY) -> str:
+    """Return a class as records have it: empty for the word `none`. Raises UsageError."""
+    if text not in (*DEVICE_CLASSES, none):
+        raise UsageError(f"class {excerpt(text)}: use {', '.join(DEVICE_CLASSES)} or {none}")
+    return "" if text == none else text
+
+
+async def wished_map(session: Session) -> ClusterMap:
+    """Return the map with the classes and drains that the leader has yet to act upon."""
+    found, _ = await session.known_map()
+    for each in await all_wishes(session):
+        if each.device_class:
+            found = changed(found, [each.id], device_class=each.device_class)
+        if each.leaves:
+            found = changed(found, [each.id], weight=0.0)
+    hot = (await session.setting("classes", ClassesRecord())).hot
+    return replace(found, class_rules={**found.class_rules, HOT: hot})
+
+
+async def set_node_class(session: Session, node: int, device_class: str) -> str:
+    """Set a node's class; with `auto`, its daemon decides. Return the class that it has then.
+
+    Raises:
+        UsageError: there is no such node or class.
+        TerminalError: its present class would be too small for a pool.
+    """
+    wanted = parse_class(device_class, AUTO)
+    await known_nodes(session, [node])
+    before = await wished_map(session)
+    running = await session.catalog.records.get(session.keys.alive_node(node), AliveRecord)
+    # A node that is down keeps its class until its daemon announces one.
+    own = (running.device_class or SSD) if running else before.nodes[node].device_class
+    after = changed(before, [node], device_class=wanted or own)
+    if problem := hot_problem(before, after) or cold_problem(before, after):
+        raise TerminalError(f"node {node} stays {before.nodes[node].device_class}, as {problem}")
+    await wish(session, node, device_class=wanted)
+    return wanted or own
+
+
+async def get_hot_class(session: Session) -> HotClass:
+    """Return the class of all replicated pools, and how far their data is on it."""
+    found = await wished_map(session)
+    hot = found.hot_class
+    others = found.nodes.keys() - found.of_class(hot)
+    return HotClass(
+        hot or ANY,
+        tuple(sorted(candidates(found, hot))),
+        sum(not others.isdisjoint(g.members) for groups in found.pools.values() for g in groups),
+        tuple(_shortfalls(found, hot, await _pools_in_use(session))),
+    )
+
+
+async def set_hot_class(session: Session, device_class: str) -> HotClass:
+    """Have all replicated data moved to the nodes of a class; `any` ends the rule.
+
+    Raises:
+        UsageError: there is no such class.
+        TerminalError: a daemon is too old, or the class has too few zones or too little room.
+    """
+    hot = parse_class(device_class)
+    key = session.keys.setting("classes")
+    found = await wished_map(session)
+    is_new_rule = hot not in ("", found.hot_class)
+    if is_new_rule:
+        # First, as the classes of older daemons are not known.
+        await require_feature(session, CLASSES)
+        problems = _shortfalls(found, hot, await _pools_in_use(session))
+        if problem := "; ".join(problems) or await _lack_of_room(session, found, hot):
+            raise TerminalError(
+                f"the hot class stays {found.hot_class or ANY}: {problem}. Add nodes, or correct"
+                " their classes with sheepctl node class"
+            )
+
+    async def decide(draft: Draft) -> None:
+        old = await draft.get(key, ClassesRecord) or ClassesRecord()
+        if old.hot != hot:
+            if hot:
+                await require_feature(session, CLASSES, draft)
+            draft.put(key, replace(old, hot=hot))
+
+    await session.catalog.records.commit(decide)
+    return await get_hot_class(session)
+
+
+async def _pools_in_use(session: Session) -> set[int]:
+    """Return the pools that have layers, else the default one: the map keeps unused pools."""
+    prefix = session.keys.layers
+    pools = await session.catalog.records.read_all(
+        prefix, lambda kv: pool_of(data_object(int(kv.key.removeprefix(prefix)), 0))
+    )
+    return set(pools) or {DEFAULT_COPIES}
+
+
+def _shortfalls(found: ClusterMap, hot: str, pools: Collection[int]) -> list[str]:
+    if hot and not candidates(found, hot):
+        return [f"no {hot} node takes data"]
+    return [why for copies in sorted(pools) if (why := hot_shortfall(found, hot, copies))]
+
+
+async def _lack_of_room(session: Session, found: ClusterMap, hot: str) -> str:
+    """Return why the data of the other nodes does not fit on a class; empty if it does."""
+    known = {n: s for n, s in (await session.statuses(found)).items() if not isinstance(s, str)}
+    taking = candidates(found, hot)
+    data = sum(int(s.get("used") or 0) for n, s in known.items() if n not in taking)
+    free = sum(room_of(s).free for n, s in known.items() if n in taking)
+    if data <= free:
+        return ""
+    return f"{format_size(data)} would move to {hot} nodes, which have {format_size(free)} free"

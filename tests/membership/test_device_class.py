@@ -1,0 +1,62 @@
+"""A data directory's device class, from a sysfs that the test makes."""
+
+import os
+
+import pytest
+
+from storaged.membership.device_class import detect_class
+
+
+class Host:
+    def __init__(self, root):
+        self.root, self.sysfs = root, root / "sys"
+        self.data = root / "my disk" / "data"
+        for folder in (self.data, self.sysfs / "class/block", self.sysfs / "dev/block"):
+            folder.mkdir(parents=True)
+
+    def device(self, path, files, below=()):
+        device = self.sysfs / "devices" / path
+        (device / "slaves").mkdir(parents=True)
+        (self.sysfs / "class/block" / device.name).symlink_to(device)
+        for name, content in files.items():
+            (device / name).parent.mkdir(exist_ok=True)
+            (device / name).write_text(f"{content}\n")
+        for other in below:
+            (device / "slaves" / other).symlink_to(self.sysfs / "class/block" / other)
+
+    def detect(self, device=None, source="tmpfs"):
+        if device:
+            number = self.data.stat().st_dev
+            link = self.sysfs / f"dev/block/{os.major(number)}:{os.minor(number)}"
+            link.symlink_to(self.sysfs / "class/block" / device)
+        mounts = self.root / "mounts"
+        mounts.write_text(f"/dev/sda1 / ext4 rw 0 0\n{source} {self.root}/my\\040disk x rw 0 0\n")
+        return detect_class(self.data, self.sysfs, mounts)
+
+
+@pytest.fixture
+def host(tmp_path):
+    host = Host(tmp_path)
+    host.device("sda", {"queue/rotational": 1})
+    host.device("sda/sda1", {"partition": 1})
+    host.device("nvme0n1", {"queue/rotational": 0})
+    host.device("md0", {"queue/rotational": 0}, ["nvme0n1", "sda1"])
+    host.device("dm-0", {"queue/rotational": 0, "dm/name": "slow"}, ["md0"])
+    host.device("dm-1", {"queue/rotational": 1, "dm/name": "fast"}, ["nvme0n1"])
+    host.device("odd", {})
+    return host
+
+
+@pytest.mark.parametrize("device", ["sda", "sda1", "md0", "dm-0"])
+def test_one_rotating_drive_makes_a_hard_disk(host, device):
+    assert host.detect(device) == "hdd"
+
+
+@pytest.mark.parametrize("device", ["nvme0n1", "dm-1", "odd", None])
+def test_all_else_is_an_ssd(host, device):
+    assert host.detect(device) == "ssd"
+
+
+def test_a_file_system_without_a_device_number_is_found_among_the_mounts(host):
+    assert host.detect(source="/dev/sda1") == host.detect(source="/dev/mapper/slow") == "hdd"
+    assert host.detect(source="/dev/mapper/fast") == "ssd"
