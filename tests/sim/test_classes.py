@@ -5,6 +5,7 @@ import trio
 from sheepfs.callbacks import read_bytes
 from sheepfs.core.kv import Put, Transaction
 from sheepfs.core.records import ClassesRecord, NodeWish, RecoveryRecord
+from sheepfs.core.wire import Op
 from sim.test_stories import MIB, change, tell
 from sim.world import POLL_S, PORT, down
 
@@ -42,6 +43,9 @@ def test_data_moves_to_the_hot_class_leaves_it_only_to_stay_safe_and_returns():
             await until(lambda sync: sync - {hdd1, hdd2} == set(ssds[1:]))
             await write_all(b"b")
         await until(lambda sync: sync == set(ssds))
+        for node in (hdd1, hdd2):
+            while (await cluster.router.link(node).call_json(Op.STATUS))["objects"]:
+                await trio.sleep(POLL_S)
         async with cluster.opened((await cluster.lookup("v.raw")).id) as volume:
             for place in range(OBJECTS):
                 assert await read_bytes(volume, place * 4 * MIB, 4096) == b"b" * 4096
