@@ -1,7 +1,8 @@
 """The cold side of one daemon: its parts, and when each of its groups gets a pass or a census.
 
 Always holds:
-- Nothing runs, and no record is read, until the map has a cold pool.
+- Nothing runs, and no record is read, until the map has a cold pool. From then on, older
+  versions refuse the data directory.
 - Recovery comes first: a group gets a pass only while none of its members is missing. A census
   does not wait for that, since deleting must free a full node (I14).
 - Without clients, changes or objects that come of age, a group is looked at once a day (I16).
@@ -12,6 +13,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Hashable, Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass
 from math import inf
 from typing import Any
@@ -19,7 +21,7 @@ from typing import Any
 import trio
 
 from sheepfs.core.clustermap import NodeState
-from sheepfs.core.errors import DiskError, SheepError
+from sheepfs.core.errors import DiskError, NoSpaceError, SheepError
 from sheepfs.core.wire import Op
 from sheepfs.metadata.transactions import Records
 from sheepfs.tasks import sleep_about
@@ -125,6 +127,8 @@ class Tiering:
 
     async def _run(self) -> None:
         try:
+            with suppress(NoSpaceError):  # Then it is recorded before the first adoption.
+                await self._replica.local.disk.write(self._replica.store.directory.allow_packs)
             while True:
                 if not await self._round():
                     await sleep_about(TICK_S)

@@ -8,7 +8,7 @@ Always holds:
   versions empty at startup: they do not update it, so it must not survive them.
 - While there is an intent log it has format 3, which older versions refuse: they would lose what
   the log holds.
-- From before an object first names a pack it has format 4, for good: older versions would take
+- Before an object first names a pack it gets format 4, for good: older versions would take
   packed blocks for damaged ones.
 """
 
