@@ -334,6 +334,19 @@ class FaultyDisk:
         assert isinstance(file, _File)
         return [n for n, block in file.blocks.items() if file.durable_blocks.get(n) is block]
 
+    def exists(self, path: str) -> bool:
+        """Return whether there is such a file or directory; no fault applies."""
+        try:
+            parent, name = self._parent(path)
+        except FileNotFoundError:
+            return False
+        return name in parent.names
+
+    def blocks_of(self, path: str) -> set[int]:
+        """Return the numbers of a file's blocks that are no holes."""
+        parent, name = self._parent(path)
+        return set(parent.names[name].blocks)
+
     def after_power_cut(self, path: str, number: int) -> list[bytes | None]:
         """Return the old and the new content that a block may have then; None: there is no file."""
         parent, name = self._parent(path)

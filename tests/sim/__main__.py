@@ -11,12 +11,14 @@ import gc
 import multiprocessing
 import os
 import sys
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
 from sim import family
+from sim.packing import EXPECTED
 from sim.planted import ALL
 from sim.scenario import Outcome, Size, harsh, one_by_one, run
 
@@ -53,8 +55,12 @@ def _outcomes(seeds: Sequence[str], size: Size, jobs: int) -> Iterator[Outcome]:
         yield from pool.imap(partial(_run, size), seeds)
 
 
-def main() -> int:
-    """Run the program."""
+def _is_untested(packing: Counter[str], seeds: int) -> bool:
+    print(", ".join(f"{packing[name]} {name}" for name in EXPECTED))
+    return seeds >= 5 and not all(packing[name] for name in EXPECTED)
+
+
+def _arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m sim", description=__doc__)
     parser.add_argument("seeds", nargs="*", default=["0-9"], metavar="[h|f]FIRST[-LAST]")
     parser.add_argument("--operations", type=int, default=Size.operations)
@@ -65,10 +71,16 @@ def main() -> int:
     parser.add_argument("--without", default="", metavar="FAULT,…", help="leave faults out")
     parser.add_argument("--only", default="", metavar="FAULT,…", help="leave all others out")
     parser.add_argument("--writethrough", action="store_true", help="mounts without a write cache")
+    parser.add_argument("--packing", action="store_true", help="data moves to cold pools and back")
     parser.add_argument("--first", action="store_true", help="end with the first seed that fails")
     parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1)
     parser.add_argument("--history", metavar="FILE", help="write the last seed's history there")
-    arguments = parser.parse_args()
+    return parser.parse_args()
+
+
+def main() -> int:
+    """Run the program."""
+    arguments = _arguments()
     if os.environ.get("PYTHONHASHSEED") != "0":
         # A seed must mean the same run everywhere.
         os.environ["PYTHONHASHSEED"] = "0"
@@ -82,13 +94,14 @@ def main() -> int:
         only=_names(arguments.only),
         bug=arguments.bug,
         has_write_cache=not arguments.writethrough,
+        packs=arguments.packing,
     )
     seeds = [seed for text in arguments.seeds for seed in _seeds(text)]
     # A simulated cluster is many small objects that live long: looking through them for circles at
     # the usual pace takes a fifth of the time.
     gc.freeze()
     gc.set_threshold(50_000, 20, 100)
-    failed = []
+    failed, packing = [], Counter[str]()
     for seed, outcome in zip(seeds, _outcomes(seeds, size, arguments.jobs), strict=False):
         print(
             f"seed {seed}: {'FAILED' if outcome.problem else 'ok'},"
@@ -96,6 +109,7 @@ def main() -> int:
             f" {outcome.simulated_s:.0f} s simulated in {outcome.took_s:.1f} s",
             flush=True,
         )
+        packing += outcome.packing
         if outcome.problem:
             failed.append(seed)
             print("\n".join(outcome.history[-SHOWN:]))
@@ -106,7 +120,7 @@ def main() -> int:
             Path(arguments.history).write_text("\n".join(outcome.history))
     if failed:
         print(f"failed: {' '.join(failed)}; again: python -m sim {failed[0]}", file=sys.stderr)
-    return bool(failed)
+    return bool(failed) or (arguments.packing and _is_untested(packing, len(seeds)))
 
 
 if __name__ == "__main__":

@@ -215,6 +215,7 @@ class Faults:
         """A node comes back with a snapshot of its disk."""
         if node := self._losing():
             disk, snapshot = node.disk, copy_of(node.disk)
+            self.world.restored.add(snapshot)
             snapshot.capacity = self._capacities.get(disk, disk.capacity)
             await trio.sleep(5 + self._some_time())  # Long enough for some flushes.
             if node.disk is disk and "sheepfs.json" in snapshot.listdir(""):

@@ -7,9 +7,10 @@ import random
 import signal
 import time
 import traceback
+from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
-from dataclasses import dataclass, replace
+from contextlib import asynccontextmanager, nullcontext
+from dataclasses import dataclass, field, replace
 from functools import partial
 
 import trio
@@ -23,6 +24,7 @@ from sim.faults import Faults
 from sim.kernel import SimMount
 from sim.machine import HOST
 from sim.network import SimClock
+from sim.packing import Packing
 from sim.planted import planted
 from sim.registers import SECTOR
 from sim.registers import Volume as Model
@@ -63,6 +65,8 @@ class Outcome:
     problem: str
     """How it failed; empty if it did not."""
     history: list[str]
+    packing: Counter[str] = field(default_factory=Counter)
+    """How often what happened to packs."""
 
 
 @dataclass(frozen=True)
@@ -83,6 +87,7 @@ class Size:
     bug: str = ""
     """Name of a planted one."""
     has_write_cache: bool = True
+    packs: bool = False
 
     def of(self, seed: int) -> Size:
         """Return what a seed does."""
@@ -112,6 +117,9 @@ def run(seed: int, size: Size, scenario: Main) -> Outcome:
     root.setLevel(logging.INFO)
     began = time.process_time()
     outcome = Outcome(seed, 0, 0, 0.0, 0.0, "", world.history.lines)
+    packing = Packing(world, seed)
+    if size.packs:
+        scenario = partial(_beside_packing, scenario, packing)
 
     async def main() -> None:
         start = trio.current_time()
@@ -129,7 +137,11 @@ def run(seed: int, size: Size, scenario: Main) -> Outcome:
         # More than once: what it is raised in may be code that lets nothing out.
         signal.setitimer(timer, limit_s, 1)
     try:
-        with determined(world, seed), planted(size.bug):
+        with (
+            determined(world, seed),
+            planted(size.bug),
+            packing.installed() if size.packs else nullcontext(),
+        ):
             trio.run(main, clock=SimClock(world.network))
     except BaseException as error:
         if isinstance(error, KeyboardInterrupt):
@@ -144,6 +156,16 @@ def run(seed: int, size: Size, scenario: Main) -> Outcome:
         root.setLevel(level)
     outcome.took_s = time.process_time() - began
     return outcome
+
+
+async def _beside_packing(
+    scenario: Main, packing: Packing, world: World, size: Size, outcome: Outcome
+) -> None:
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(packing.run)
+        await scenario(world, size, outcome)
+        nursery.cancel_scope.cancel()
+    outcome.packing = packing.seen()
 
 
 @asynccontextmanager

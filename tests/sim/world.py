@@ -9,7 +9,7 @@ import struct
 import time
 import uuid
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Collection, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Sequence
 from contextlib import (
     AbstractContextManager,
     asynccontextmanager,
@@ -319,6 +319,9 @@ class World:
         self.also_lacks: Callable[[], list[str]] = list
         self.lend: Callable[[ObjectStore], AbstractContextManager[object]] = nullcontext
         """Gives a store without a daemon the packed blocks that it names."""
+        self.check_packs: Callable[[], Awaitable[None]] | None = None
+        self.restored: set[FaultyDisk] = set()
+        """Disks that are older copies of their nodes' disks."""
         self.has_write_cache = True
         """False: mounts run as with `--cache writethrough`."""
         self.harsh = harsh
@@ -446,6 +449,8 @@ class World:
 
         What no map names is a leftover, which reclaim may be about to remove.
         """
+        if self.check_packs:
+            await self.check_packs()
         found = self.map()
         assert found is not None
         stores: dict[int, ObjectStore] = {}
