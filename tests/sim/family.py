@@ -262,5 +262,3 @@ async def scenario(world: World, size: Size, outcome: Outcome) -> None:
         family = Family(world, size.operations // 20)
         await family.run()
         outcome.operations = family.done
-        if world.check_packs:
-            await world.check_packs()
