@@ -16,10 +16,12 @@ _PUBLIC = {
     "sheepfs.api.connection": ("connect_async",),
     "sheepfs.api.health": ("Health",),
     "sheepfs.api.classes": ("HotClass",),
+    "sheepfs.api.cold_pools": ("ColdPoolInfo", "ColdStatus", "Packing"),
     "sheepfs.api.nodes": ("NodeStatus",),
     "sheepfs.api.records": (
         *("VdiInfo", "SnapshotInfo", "TrashItem"),
         *("Deleted", "SpaceUsed", "Unlocked"),
+        *("VdiCold", "VdiColdPolicy", "ColdSpace", "Protection"),
     ),
     "sheepfs.api.vdi_file": ("VdiFile",),
     "sheepfs.core.errors": ("SheepError", "FileError", "ErrorCode"),

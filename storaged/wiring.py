@@ -35,6 +35,7 @@ from sheepfs.net.router import Router
 from sheepfs.net.transport import Network
 from storaged.cold.shard_recovery import ShardRecovery
 from storaged.cold.tiering import Tiering
+from storaged.cold.usage import PackUsage
 from storaged.control import Control
 from storaged.diskwatch import DiskWatch
 from storaged.headroom import headroom
@@ -120,6 +121,7 @@ class Services:
         self.recovery = Recovery(replica, self._tell_joined, self.divergence.examine)
         self.shards = ShardRecovery(replica, self._tell_joined)
         self.tiering = Tiering(replica, self.shards.client, catalog.records)
+        self.pack_usage = PackUsage(replica, self.shards.server.store)
         self.rooms = Rooms(node, objects.room, self.router, lambda: self.leader.is_leader)
         self.leader = self._make_leader(config)
         self.router.on_lost.append(lambda link: self.leader.report(link.node, link.incarnation))
@@ -211,6 +213,7 @@ class Services:
             Op.READS: self._reads.handle,
             **dict.fromkeys((Op.RECLAIM, Op.RECLAIM_PART), self.removal.handle),
             Op.USAGE: self.removal.usage,
+            Op.PACK_USAGE: self.pack_usage.handle,
             Op.PEER: self.queries.handle,
             Op.QUARANTINE: self.restoring.handle,
             Op.SCRUB: self.scrubber.handle,
@@ -375,7 +378,7 @@ class Services:
             "given_up_in_s": self.leader.given_up_in_s() if self.leader.is_leader else {},
             "complaints": self.leader.lasting_complaints(),
             "objects": usage.objects,
-            "used": usage.used_by_objects,
+            "used": usage.used_by_objects + self.pack_usage.shard_bytes(usage.free),
             "total": usage.total,
             "free": usage.free,
             "full": Room(usage.total, usage.free).used > FULL,

@@ -76,6 +76,7 @@ want_runtime() {
     want python3-venv "$system_python" -c 'import ensurepip, venv'
     want etcd-server has_command etcd
     want fuse3 has_command fusermount3
+    want libisal2 has_package libisal2
 }
 
 want_compiler() {
@@ -118,7 +119,6 @@ want_test_tools() {
     want shellcheck has_command shellcheck
     want groff-base has_command groff
     want rsync has_command rsync
-    want libisal2 has_package libisal2
     want attr has_command setfattr
     want xz-utils has_command xz
     want bzip2 has_command bzip2

@@ -15,12 +15,21 @@ from dataclasses import dataclass, field, fields
 from functools import partial
 from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Self, TypeAlias, TypeVar
 
-from sheepfs.api import classes, health, nodes, snapshots, trash, vdis
+from sheepfs.api import classes, cold_pools, health, nodes, snapshots, trash, vdis
 from sheepfs.api.client import Client
 from sheepfs.api.connection import connect_async
 from sheepfs.api.loop_thread import Entered, LoopThread
-from sheepfs.api.records import Deleted, SnapshotInfo, SpaceUsed, TrashItem, Unlocked, VdiInfo
-from sheepfs.api.units import parse_new_size, parse_rate, parse_size
+from sheepfs.api.records import (
+    Deleted,
+    SnapshotInfo,
+    SpaceUsed,
+    TrashItem,
+    Unlocked,
+    VdiCold,
+    VdiColdPolicy,
+    VdiInfo,
+)
+from sheepfs.api.units import parse_duration, parse_new_size, parse_rate, parse_size
 from sheepfs.api.vdi_file import VdiFile
 from sheepfs.api.vdis import Ref
 from sheepfs.core.errors import ClosedError, UsageError
@@ -36,6 +45,8 @@ if TYPE_CHECKING:
 
 Size: TypeAlias = int | str
 """Bytes, or a text like `20G`."""
+Age: TypeAlias = float | str | None
+"""Seconds, or a text like `7d`."""
 File: TypeAlias = str | os.PathLike[str]
 Attributes: TypeAlias = Mapping[str, str]
 
@@ -143,11 +154,12 @@ class Connection:
         mode: int | None = None,
         attributes: Attributes | None = None,
         exist_ok: bool = False,
+        cold: str | None = None,
     ) -> Vdi:
         """Create an empty disk; with `exist_ok`, return one that is there and as requested."""
         made = self._run(
             vdis.create, name, _bytes(size), copies=copies, mode=mode, attributes=attributes,
-            exist_ok=exist_ok,
+            exist_ok=exist_ok, cold=cold,
         )  # fmt: skip
         return self._vdi(made)
 
@@ -278,6 +290,39 @@ class Connection:
         """Have all replicated data moved to `ssd` or `hdd` nodes, or to `any`."""
         return self._run(lambda client: classes.set_hot_class(client.session, device_class))
 
+    # -- cold pools ---------------------------------------------------------------------------
+
+    def create_cold_pool(
+        self,
+        name: str,
+        *,
+        code: str | None = None,
+        device_class: str = "any",
+        compress: bool = True,
+        default: bool = False,
+        after: Age = None,
+        yes: bool = False,
+    ) -> cold_pools.ColdPoolInfo:
+        """Create a cold pool. The first one, which is one-way, and a weak one need `yes`."""
+        create = partial(
+            cold_pools.create_pool, code=code, device_class=device_class, compress=compress,
+            default=default, after_s=_seconds(after), yes=yes,
+        )  # fmt: skip
+        return self._run(lambda client: create(client.session, name))
+
+    def cold_status(self) -> cold_pools.ColdStatus:
+        """Return the cold pools, and what packing waits for."""
+        return self._run(lambda client: cold_pools.get_status(client.session))
+
+    def set_cold_default(self, pool: str | None, *, after: Age = None) -> cold_pools.Packing:
+        """Set the cold pool of all disks without a policy; None: their data stays as it is."""
+        after_s = _seconds(after)
+        return self._run(lambda client: cold_pools.set_default(client.session, pool, after_s))
+
+    def pause_packing(self, paused: bool = True) -> cold_pools.Packing:
+        """Pause packing and unpacking on all nodes; with False, resume."""
+        return self._run(lambda client: cold_pools.set_paused(client.session, paused))
+
 
 @dataclass(frozen=True, slots=True)
 class Vdi(VdiInfo):
@@ -337,6 +382,18 @@ class Vdi(VdiInfo):
     def space(self) -> SpaceUsed | None:
         """Measure its data; None if the storage daemons cannot tell."""
         return self._connection._run(vdis.details, self.id).space
+
+    def cold(self) -> VdiCold | None:
+        """Return its cold policy, and measure its hot and cold data; None without a cold pool."""
+        return self._connection._run(vdis.details, self.id).cold
+
+    def set_cold(
+        self, pool: str | None, *, after: Age = None, now: bool = False, wait: bool = True
+    ) -> VdiColdPolicy:
+        """Have its unchanged data packed into a pool, or with None unpacked; see `vdi cold`."""
+        return self._connection._run(
+            vdis.set_cold, self.id, pool, after_s=_seconds(after), now=now, wait=wait
+        )
 
     def snapshot(
         self,
@@ -472,6 +529,10 @@ def _values(info: VdiInfo | SnapshotInfo) -> dict[str, Any]:
 
 def _bytes(size: Size) -> int:
     return parse_size(size) if isinstance(size, str) else size
+
+
+def _seconds(age: Age) -> float | None:
+    return parse_duration(age, "after") if isinstance(age, str) else age
 
 
 def _clone(

@@ -5,8 +5,16 @@ from __future__ import annotations
 import os
 from typing import TYPE_CHECKING, Any
 
+from sheepfs.api.records import VdiColdPolicy
 from sheepfs.api.session import Session
-from sheepfs.api.units import format_size, is_unlimited, parse_iops, parse_rate, parse_size
+from sheepfs.api.units import (
+    format_duration,
+    format_size,
+    is_unlimited,
+    parse_iops,
+    parse_rate,
+    parse_size,
+)
 from sheepfs.cluster.birth import AS_USUAL, ORIGIN, PRIVATE, Birth
 from sheepfs.cluster.holder_requests import delete_vdi
 from sheepfs.core.errors import ProtocolError, UsageError
@@ -92,6 +100,14 @@ def say_limits(record: VdiRecord) -> str:
     limits = [f"{record.iops} reads and writes/s"] if record.iops else []
     limits += [f"{format_size(record.bandwidth)}/s"] if record.bandwidth else []
     return " and ".join(limits)
+
+
+def say_cold_policy(policy: VdiColdPolicy) -> str:
+    """Describe a VDI's policy for cold data."""
+    if policy.pool is None:
+        return "no policy, its data stays as it is" if policy.is_default else "never packed"
+    text = f"packed into {policy.pool} after {format_duration(policy.after_s or 0)}"
+    return text + " (the default)" * policy.is_default
 
 
 def check_grows(name: str, record: VdiRecord, size: int, otherwise: str) -> None:

@@ -111,6 +111,8 @@ class VdiDetails:
     """Its holder, also one whose lock has expired; empty if it was released."""
     space: SpaceUsed | None
     """None if the storage daemons cannot tell."""
+    cold: VdiCold | None = None
+    """None if the cluster has no cold pool."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,3 +152,61 @@ class TrashItem:
     """When it goes for good; None while it is in use."""
     in_use: bool
     record: TrashRecord = field(repr=False, compare=False)
+
+
+@dataclass(frozen=True, slots=True)
+class Protection:
+    """How many more failures data survives. Both are -1 if some of it cannot be read now."""
+
+    zones: int
+    """Any so many zones; a zone is a host, unless daemons were given others."""
+    nodes: int
+    """Or any so many nodes (disks)."""
+
+    def __str__(self) -> str:
+        if self.nodes <= 0:
+            return "no further loss" if self.nodes == 0 else "nothing: some of it is out of reach"
+        hosts = f"{self.zones} host{'s' * (self.zones != 1)}"
+        disks = f"{self.nodes} disk{'s' * (self.nodes != 1)}"
+        if not self.zones:
+            return f"{disks}, but no host"
+        return hosts if self.nodes == self.zones else f"{hosts} or {disks}"
+
+
+@dataclass(frozen=True, slots=True)
+class VdiColdPolicy:
+    """What becomes of the data that a disk has written, that of its snapshots included."""
+
+    pool: str | None
+    """The name of a cold pool; None: nothing is packed."""
+    after_s: float | None
+    """How long data must be unchanged before it is packed."""
+    is_default: bool
+    """The disk has no policy of its own."""
+
+
+@dataclass(frozen=True, slots=True)
+class ColdSpace:
+    """The data that a disk reads, inherited data included."""
+
+    hot: int
+    """Replicated, in each copy."""
+    cold: int
+    """In packs, before compression."""
+    inherited: int
+    """The part of `cold` that follows the policy of another disk."""
+    stored: int
+    """What both take on all nodes together."""
+    saved: int
+    """Against keeping all of it replicated; negative if packs take more."""
+    survives: Protection | None
+    """That of its weakest part; None if it has no data."""
+
+
+@dataclass(frozen=True, slots=True)
+class VdiCold:
+    """A disk's policy for cold data, and what it has come to."""
+
+    policy: VdiColdPolicy
+    space: ColdSpace | None
+    """None if the storage daemons cannot tell."""

@@ -16,7 +16,15 @@ from sheepfs.api.client import Client
 from sheepfs.api.exist_ok import check_same, make_or_find
 from sheepfs.api.feedback import note, steps
 from sheepfs.api.names import find_vdi, vdi_only
-from sheepfs.api.records import Deleted, SpaceUsed, Unlocked, VdiDetails, VdiInfo
+from sheepfs.api.records import (
+    Deleted,
+    SpaceUsed,
+    Unlocked,
+    VdiCold,
+    VdiColdPolicy,
+    VdiDetails,
+    VdiInfo,
+)
 from sheepfs.api.text import excerpt, note_lookalike, printable
 from sheepfs.cluster.birth import AS_USUAL, Birth
 from sheepfs.cluster.holder_requests import OnProgress, delete_vdi
@@ -127,13 +135,36 @@ def has_attributes(found: Mapping[str, str], wanted: Mapping[str, str | None] | 
 async def details(client: Client, vdi: Ref) -> VdiDetails:
     """Return a disk with its snapshots, its users and the space that it takes."""
     found, catalog = await get(client, vdi), client.catalog
+    space, cold = await _space_and_cold(client, found.record)
     return VdiDetails(
         found,
         tuple(snapshot.tag for snapshot in await catalog.snapshots.of(found.id)),
         tuple(await catalog.claims.openers(found.id)),
         await catalog.claims.holder(found.record),
-        await _space(client, found.record),
+        space,
+        cold,
     )
+
+
+async def _space_and_cold(
+    client: Client, record: VdiRecord
+) -> tuple[SpaceUsed | None, VdiCold | None]:
+    if not (await client.session.cluster_map()).cold:
+        return await _space(client, record), None
+    from sheepfs.api import cold_policies, cold_space
+
+    policy = await cold_policies.get_policy(client.session, record.id)
+    try:
+        async with client.connected() as connected:
+            space = await _space(connected, record)
+            cold, packed = await cold_space.measure(connected, record)
+    except SheepError:
+        return None, VdiCold(policy, None)
+    if space is not None:
+        # Nodes count as an object's own only what is in its file.
+        exclusive = min(space.allocated, space.exclusive + packed)
+        space = SpaceUsed(space.allocated, exclusive, space.allocated - exclusive)
+    return space, VdiCold(policy, cold)
 
 
 async def _space(client: Client, record: VdiRecord) -> SpaceUsed | None:
@@ -158,6 +189,7 @@ async def create(
     mode: int | None = None,
     attributes: Mapping[str, str] | None = None,
     exist_ok: bool = False,
+    cold: str | None = None,
     birth: Birth = AS_USUAL,
 ) -> VdiInfo:
     """Create an empty disk, with its mode and attributes, in one transaction.
@@ -167,6 +199,7 @@ async def create(
     Args:
         mode: None: 0600.
         exist_ok: return a disk of that name that is as requested.
+        cold: as the pool of `set_cold`. It is checked first, and set in a second transaction.
         birth: for a service: a reserved id, and attributes that may be internal.
 
     Raises:
@@ -193,7 +226,14 @@ async def create(
         check_same(found, attributes, origin=0, **wanted)
         return found
 
-    return await make_or_find(make, find, exist_ok)
+    if cold is None:
+        return await make_or_find(make, find, exist_ok)
+    from sheepfs.api import cold_policies
+
+    await cold_policies.check_choice(client.session, cold, copies)
+    made = await make_or_find(make, find, exist_ok)
+    await cold_policies.set_first_policy(client, made, cold)
+    return made
 
 
 def born_with(birth: Birth, mode: int | None, attributes: Mapping[str, str] | None) -> Birth:
@@ -401,10 +441,40 @@ async def set_copies(
     client: Client, vdi: Ref, copies: int, on_progress: OnProgress | None = None
 ) -> VdiInfo:
     """Change a disk's number of replicas, which copies all its data once; see `flatten`."""
+    from sheepfs.api import cold_policies
+
     check_whole(copies=copies)
     check_copies(copies)
     found = await get(client, vdi)
+    await cold_policies.check_new_copies(client.session, found, copies)
     async with client.connect() as cluster:
         with steps(f"copying {found.name}", OBJECT_SIZE) as shown:
             await cluster.change_copies(found.id, copies, on_progress or shown)
     return await get(client, found.id)
+
+
+async def set_cold(
+    client: Client,
+    vdi: Ref,
+    pool: str | None,
+    *,
+    after_s: float | None = None,
+    now: bool = False,
+    wait: bool = True,
+) -> VdiColdPolicy:
+    """Set what becomes of the data that a disk has written, that of its snapshots included.
+
+    Args:
+        pool: a cold pool's name. None or `none`: unpack it. `default`: follow the cluster's.
+        after_s: how long data must be unchanged; None: as before, at first a day.
+        now: also pack all that is written until now.
+        wait: with `now` or None, until that is done. If cancelled, the daemons go on.
+
+    Raises:
+        UsageError: there is no such pool, or the disk has too few copies for it.
+        NoSpaceError: there is clearly no room to unpack it.
+    """
+    from sheepfs.api import cold_policies
+
+    found = await get(client, vdi)
+    return await cold_policies.set_policy(client, found, pool, after_s=after_s, now=now, wait=wait)

@@ -131,6 +131,7 @@ class Op(IntEnum):
     SHARD_DROP = 38
     ALIGN = 39
     CENSUS = 40
+    PACK_USAGE = 41
 
 
 class Header(NamedTuple):

@@ -160,11 +160,19 @@ class LayerRecords:
     # -- what there is ------------------------------------------------------------------------
 
     async def forget(self, layer: int) -> bool:
-        """Delete the record of a layer that has no objects left. False: it is being built."""
+        """Delete the record of a layer that has no objects left. False: it is being built.
+
+        A VDI's cold policy goes with its last layer: until then, snapshots or clones use its data.
+        """
 
         async def decide(draft: Draft) -> bool:
             if await draft.read(self._keys.building_layer(layer)) is not None:
                 return False
+            record = await self._records.get(self._keys.layer(layer), LayerRecord)
+            if record is not None:
+                policy = self._keys.cold_policy(record.vdi)
+                if await draft.read(policy) and await self.of_vdi(record.vdi) <= {layer}:
+                    draft.delete(policy)
             draft.delete(self._keys.layer(layer))
             return True
 

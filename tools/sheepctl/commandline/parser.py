@@ -9,6 +9,7 @@ from sheepctl.commandline import (
     alert,
     backup,
     cluster,
+    cold,
     completion,
     console,
     ebs,
@@ -37,7 +38,7 @@ from sheepfs.service import add_version
 
 AREAS = (
     *(quickstart, cluster, join, leave, host, node, scrub, top, events),
-    *(vdi, object, snapshot, trash, backup, schedule, alert),
+    *(vdi, object, snapshot, trash, cold, backup, schedule, alert),
     *(console, ebs, identity, metadata, inspect, rescue, units, completion, man),
 )
 DESCRIPTION = "Administer a sheepfs cluster: disks, snapshots, the trash, the cluster itself."

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from sheepctl.commandline.cold import AFTER, POOLS
 from sheepctl.commandline.command import (
     Area,
     Argument,
@@ -55,6 +56,7 @@ AREA = Area(
         Argument("name", metavar="NAME"),
         Argument("size", metavar="SIZE", help="like 20G or 10TiB; a plain number is bytes"),
         COPIES,
+        Argument("--cold", metavar="POOL", help="as in sheepctl vdi cold", completer=POOLS),
         MODE,
         _attribute("a user attribute"),
         EXIST_OK,
@@ -274,6 +276,31 @@ AREA = Area(
         vdi(),
         Argument("copies", metavar="N", type=int, help="1 to 5"),
         *NAMING,
+    ),
+    Command(
+        "cold",
+        """
+        Have a VDI's unchanged data packed into a cold pool, or unpack it.
+
+          sheepctl vdi cold vm1                    show its policy
+          sheepctl vdi cold vm1 archive --after 7d
+          sheepctl vdi cold vm1 archive --now
+          sheepctl vdi cold vm1 none               replicate all of it again
+          sheepctl vdi cold vm1 default            as sheepctl cold default says
+
+        The VDI may be in use. The policy covers all that it has written, its
+        snapshots included. What a clone inherits follows its origin's policy.
+
+        --now and none wait until it is done. After Ctrl-C, the storage daemons
+        go on with it.
+        """,
+        vdi(),
+        Argument("pool", metavar="POOL", nargs="?", help="or 'none' or 'default'", completer=POOLS),
+        AFTER,
+        flag("--now", "also pack all that is written until now"),
+        flag("--no-wait", "do not wait for --now or none"),
+        *NAMING,
+        module="cold",
     ),
     *COMMANDS,
     Command(

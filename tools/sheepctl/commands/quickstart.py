@@ -150,7 +150,7 @@ def quickstart(arguments: Namespace) -> int:
     if arguments.stop and arguments.detach:
         raise UsageError("give --detach or --stop, not both")
     try:
-        cluster = LocalCluster(Path(arguments.dir), secure=arguments.secure)
+        cluster = LocalCluster(Path(arguments.dir), secure=arguments.secure, has_zones=True)
         if arguments.secure and not cluster.secure:
             raise StartError(f"{cluster.directory} has a cluster without certificates: see --dir")
         if arguments.stop:

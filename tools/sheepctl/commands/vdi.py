@@ -19,9 +19,16 @@ from sheepctl.commands.addressing import (
 from sheepctl.output import answer, print_facts, print_json, print_list, report_done_on_error
 from sheepfs.api import snapshots, vdis
 from sheepfs.api.client import Client, open_client
-from sheepfs.api.disks import read_bandwidth, read_iops, say_limits, vdi_facts, vdi_size
+from sheepfs.api.disks import (
+    read_bandwidth,
+    read_iops,
+    say_cold_policy,
+    say_limits,
+    vdi_facts,
+    vdi_size,
+)
 from sheepfs.api.names import vdi_only
-from sheepfs.api.records import Deleted, SpaceUsed, VdiInfo
+from sheepfs.api.records import Deleted, SpaceUsed, VdiCold, VdiInfo
 from sheepfs.api.text import command, moment, printable
 from sheepfs.api.units import format_size, is_relative, parse_new_size
 from sheepfs.api.vdis import Ref
@@ -43,11 +50,12 @@ async def vdi_create(arguments: Namespace) -> int:
     async with open_client(arguments) as client:
         made = await vdis.create(
             client, name, size, copies=arguments.copies, mode=arguments.mode,
-            attributes=attributes, exist_ok=arguments.exist_ok,
+            attributes=attributes, exist_ok=arguments.exist_ok, cold=arguments.cold,
         )  # fmt: skip
         await vdis.note_missing_nodes(client, made)
         await vdis.note_similar_name(client, name)
     created = f"Created {name}: {format_size(size)}, {made.copies} copies"
+    created += f", cold pool {arguments.cold}" if arguments.cold else ""
     return answer(arguments, _facts(made), created)
 
 
@@ -82,6 +90,7 @@ async def vdi_info(arguments: Namespace) -> int:
                 "allocated": space.allocated if space else vdi.allocated,
                 "exclusive": space.exclusive if space else None,
                 "shared": space.shared if space else None,
+                **({"cold": asdict(found.cold)} if found.cold else {}),
             }
         )
         return 0
@@ -90,8 +99,9 @@ async def vdi_info(arguments: Namespace) -> int:
             ("name", vdi.name),
             ("id", f"{vdi.id}, {client.session.ids.volume(vdi.id)}"),
             ("size", f"{format_size(vdi.size)} ({vdi.size} bytes)"),
-            *_space_facts(record, space),
+            *_space_facts(record, space, found.cold),
             ("copies", vdi.copies),
+            *(_cold_facts(found.cold) if found.cold else ()),
             ("limits", say_limits(record) or "none"),
             ("layer", f"{record.layer:#x} of family {record.family:#x}, map {record.map:#x}"),
             ("snapshots", ", ".join(found.snapshots) or "none"),
@@ -116,14 +126,32 @@ def _last_detach(record: VdiRecord, is_locked: bool, last_holder: str) -> str:
     return "unclean: recovered when opened"
 
 
-def _space_facts(record: VdiRecord, space: SpaceUsed | None) -> list[tuple[str, str]]:
+def _space_facts(
+    record: VdiRecord, space: SpaceUsed | None, cold: VdiCold | None
+) -> list[tuple[str, str]]:
     if space is None:
         return [("allocated", f"{format_size(record.allocated)} in each copy, when last counted")]
+    where = ", hot and cold" if cold and cold.space and cold.space.cold else " in each copy"
     return [
-        ("allocated", f"{format_size(space.allocated)} of data in each copy"),
+        ("allocated", f"{format_size(space.allocated)} of data{where}"),
         ("exclusive", f"{format_size(space.exclusive)}: what its deletion would give back"),
         ("shared", f"{format_size(space.shared)} with snapshots and clones"),
     ]
+
+
+def _cold_facts(cold: VdiCold) -> list[tuple[str, str]]:
+    policy, space = ("cold policy", say_cold_policy(cold.policy)), cold.space
+    if space is None:
+        return [policy, ("cold", "unknown: too few storage daemons answer")]
+    packed = f"{format_size(space.cold)} packed"
+    if space.inherited:
+        packed += f"; {format_size(space.inherited)} of it follows the policy of its origin"
+    stored = f"{format_size(space.stored)} on all nodes"
+    if space.cold and (replicated := space.stored + space.saved):
+        change = f"{abs(space.saved) / replicated:.0%} {'less' if space.saved >= 0 else 'more'}"
+        stored += f", {change} than the {format_size(replicated)} of full copies"
+    facts = [policy, ("hot", f"{format_size(space.hot)} replicated"), ("cold", packed)]
+    return [*facts, ("stored", stored), ("survives", str(space.survives or "-"))]
 
 
 async def vdi_resize(arguments: Namespace) -> int:
@@ -323,6 +351,10 @@ async def vdi_clone(arguments: Namespace) -> int:
         )  # fmt: skip
         took_s = time.monotonic() - start
         await vdis.note_similar_name(client, new)
+        from sheepfs.api.cold_policies import note_clone  # Late: completion lists disks.
+
+        origin = source.id if isinstance(source, VdiInfo) else source.vdi_id
+        await note_clone(client.session, origin, made)
     facts = {"name": new, "id": made.id, "source": source.name, "seconds": took_s}
     return answer(arguments, facts, f"{new} is a clone of {source.name} ({1000 * took_s:.0f} ms)")
 

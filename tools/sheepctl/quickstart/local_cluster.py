@@ -74,6 +74,7 @@ class LocalCluster:
         monitors: directory of the QMP sockets through which `ebs` changes the disks of VMs.
         node_options: extra options for every storage daemon.
         secure: its programs use certificates; clients without one are refused.
+        has_zones: each daemon is a zone of its own, as if on another host.
     """
 
     def __init__(
@@ -82,12 +83,14 @@ class LocalCluster:
         node_count: int = 3,
         cluster: str = "default",
         secure: bool = False,
+        has_zones: bool = False,
     ) -> None:
         self.directory = directory.resolve()
         self.run = self.directory / "run"
         self.node_count = node_count
         self.cluster = cluster
         self.secure = secure
+        self.has_zones = has_zones
         self.env: dict[str, str] = {}
         self.node_options: list[str] = []
         self._taken: set[int] = set()
@@ -117,6 +120,7 @@ class LocalCluster:
         self.ports = {str(name): int(port) for name, port in state["ports"].items()}
         self.node_count = int(state["node_count"])
         self.secure = bool(state.get("secure"))
+        self.has_zones |= bool(state.get("has_zones"))
         for path in state["mounts"]:
             self._add_mount(Path(path))
 
@@ -126,6 +130,7 @@ class LocalCluster:
             "ports": self.ports,
             "node_count": self.node_count,
             "secure": self.secure,
+            "has_zones": self.has_zones,
             "mounts": [str(path) for path in self.mounts],
         }
         replacement = self._state_file.with_suffix(".new")
@@ -219,6 +224,7 @@ class LocalCluster:
                     *(sys.executable, "-m", "storaged.__main__", str(self.node_directory(number))),
                     *("--listen", self.address(f"node{number}"), *self.options),
                     *("--metrics", f"127.0.0.1:{self.ports.get(f'node{number}-metrics')}"),
+                    *([f"--zone=zone{number}"] if self.has_zones else ()),
                     *self.node_options,
                 ],
                 self.env,

@@ -1,0 +1,102 @@
+"""Paged replies to PACK_USAGE: what one node has in packs and shards.
+
+All functions raise ProtocolError for a bad reply, and else as `Link.call`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import Any, NamedTuple, TypeVar
+
+from sheepfs.core.errors import MALFORMED, ProtocolError
+from sheepfs.core.wire import Op
+from sheepfs.net.link import Link
+
+PAGE = 250
+"""Objects or packs in one reply: each may cost a read of its header."""
+TIMEOUT_S = 30.0
+
+_Row = TypeVar("_Row")
+
+
+class ObjectUse(NamedTuple):
+    """One copy of an object. Sizes are in blocks.
+
+    Attributes:
+        own: in its own file.
+        data: all that are no holes.
+        changed: when its file last changed, by the node's clock; 0 if it has no own blocks.
+        packed: pack -> how many of them lie there.
+    """
+
+    oid: int
+    version: int
+    own: int
+    data: int
+    changed: float
+    packed: Mapping[int, int]
+
+
+class PackSize(NamedTuple):
+    """The blocks in a pack, and the bytes of all its shards."""
+
+    pack: int
+    blocks: int
+    size: int
+
+
+class StripeUse(NamedTuple):
+    """A node's shards of one stripe, their bytes, and about how many blocks their packs hold."""
+
+    pg: int
+    shards: int
+    size: int
+    blocks: int
+
+
+async def _rows(link: Link, parse: Callable[[Any], _Row], **question: object) -> list[_Row]:
+    answer = await link.call_json(Op.PACK_USAGE, question, timeout_s=TIMEOUT_S)
+    try:
+        return [parse(row) for row in answer]
+    except MALFORMED as error:
+        raise ProtocolError(f"node {link.node} sent a bad PACK_USAGE reply: {error}") from error
+
+
+def _object(row: Any) -> ObjectUse:
+    oid, version, own, data, changed, packed = row
+    packs = {int(pack): int(blocks) for pack, blocks in packed.items()}
+    return ObjectUse(int(oid), int(version), int(own), int(data), float(changed), packs)
+
+
+async def objects_of(link: Link, layers: Collection[int]) -> list[ObjectUse]:
+    """Return a node's objects of some layers."""
+    found: list[ObjectUse] = []
+    while True:
+        after = found[-1].oid if found else -1
+        found += (page := await _rows(link, _object, what="objects", layers=[*layers], after=after))
+        if len(page) < PAGE:
+            return found
+
+
+async def pack_sizes(link: Link, shards: Sequence[tuple[int, int, int]]) -> list[PackSize]:
+    """Return the sizes of packs, for each (pg, pack, slot) that the node has."""
+    found: list[PackSize] = []
+    for first in range(0, len(shards), PAGE):
+        page = shards[first : first + PAGE]
+        found += await _rows(link, lambda row: PackSize(*map(int, row)), what="packs", shards=page)
+    return found
+
+
+async def stripes_of(link: Link, pool: int) -> list[StripeUse]:
+    """Return what a node has of each stripe of a pool."""
+    found: list[StripeUse] = []
+    while page := await _rows(
+        link, lambda row: StripeUse(*map(int, row)), what="stripes", pool=pool, first=len(found)
+    ):
+        found += page
+    return found
+
+
+async def pools_on_disk(link: Link) -> list[int]:
+    """Return the pools that ever had a shard on a node."""
+    return await _rows(link, int, what="pools")

@@ -1,0 +1,172 @@
+"""PACK_USAGE: what this node has in packs and shards, for the figures that people see.
+
+Always holds:
+- Nothing is changed, and nothing decides about data by these figures.
+- Files are looked at in threads, a page at a time (I16). A stripe's directory is counted again
+  only after it has changed.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import time
+from collections import Counter
+from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
+from functools import partial
+from math import inf
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import trio
+
+from sheepfs.core.errors import MALFORMED, SheepError, UsageError
+from sheepfs.core.stripes import is_pack
+from sheepfs.core.wire import Buffer, Header
+from sheepfs.net.pack_usage import PAGE, ObjectUse, PackSize, StripeUse
+from storaged.cold.shards import ShardName, ShardStore
+from storaged.replica.replica import Replica
+from storaged.server import Client
+from storaged.store.packed import UNKNOWN_PACK
+
+STRIPES_AT_ONCE = 32
+SAMPLE = 4
+"""Headers read in each stripe, to estimate how much data its packs hold."""
+LEAST_REST_S = 1.0
+REST_FACTOR = 20
+"""Counting for STATUS takes at most one part in so many of a thread's time."""
+SETTLED_S = 0.1
+"""Two changes of a directory may get the same time, if they are closer than this."""
+
+
+class _Tally(NamedTuple):
+    """One stripe's directory as of its modification time; None: count it again."""
+
+    changed: float | None = None
+    shards: int = 0
+    size: int = 0
+
+
+class PackUsage:
+    """Answers PACK_USAGE, and keeps the size of all shards for STATUS."""
+
+    def __init__(self, replica: Replica, shards: ShardStore) -> None:
+        self._replica = replica
+        self._store = replica.store
+        self._shards = shards
+        self._root = replica.store.directory.disk.root
+        self._tallies: dict[tuple[int, int], _Tally] = {}
+        self._bytes = 0
+        self._counted_at_free = -1
+        self._rests_until = -inf
+
+    def shard_bytes(self, free: int) -> int:
+        """Return the size of all shards as last counted; count anew if the free space differs."""
+        is_due = free != self._counted_at_free and trio.current_time() >= self._rests_until
+        if is_due and self._root and self._replica.gate.map.cold:
+            self._counted_at_free, self._rests_until = free, inf
+            self._replica.requests.nursery.start_soon(self._count)
+        return self._bytes
+
+    async def _count(self) -> None:
+        began, pools = trio.current_time(), self._replica.gate.map.cold
+        stripes = [(n, pg) for n, pool in pools.items() for pg in range(len(pool.stripes))]
+        self._bytes = await trio.to_thread.run_sync(
+            lambda: sum(self._tally(*stripe).size for stripe in stripes), abandon_on_cancel=True
+        )
+        now = trio.current_time()
+        self._rests_until = now + max(LEAST_REST_S, REST_FACTOR * (now - began))
+
+    def _tally(self, pool: int, pg: int) -> _Tally:
+        """Blocks. The store's `Disk` cannot tell a size without reading the file."""
+        directory = Path(self._root, "packs", str(pool), f"{pg:04x}")
+        shards = size = 0
+        try:
+            changed = directory.stat().st_mtime
+            if (known := self._tallies.get((pool, pg), _Tally())).changed == changed:
+                return known
+            is_settled = abs(time.time() - changed) > SETTLED_S
+            with os.scandir(directory) as files:
+                for file in files:
+                    with suppress(FileNotFoundError):
+                        size += file.stat().st_size
+                        shards += 1
+        except OSError:
+            return _Tally()
+        self._tallies[pool, pg] = found = _Tally(changed if is_settled else None, shards, size)
+        return found
+
+    def handle(self, client: Client, header: Header, payload: Buffer) -> None:
+        """PACK_USAGE: one page of objects, packs, stripes or pools."""
+        try:
+            page = self._page_for(json.loads(bytes(payload)))
+        except MALFORMED as error:
+            raise UsageError(f"not a question for PACK_USAGE: {error}") from error
+        self._replica.requests.answer(client, header, self._reply, page)
+
+    def _page_for(self, question: dict[str, Any]) -> Callable[[], object]:
+        match question["what"]:
+            case "objects":
+                layers = {int(layer) for layer in question["layers"]}
+                return partial(self._objects, layers, int(question["after"]))
+            case "packs":
+                packs = [(int(pg), int(pack), int(slot)) for pg, pack, slot in question["shards"]]
+                return partial(self._packs, [ShardName(*each) for each in packs[:PAGE]])
+            case "stripes":
+                number, first = int(question["pool"]), max(0, int(question["first"]))
+                pool = self._replica.gate.map.cold.get(number)
+                groups = range(first, len(pool.stripes) if pool else 0)
+                return partial(self._stripes, number, groups[:STRIPES_AT_ONCE])
+            case "pools":
+                return self._pools
+        raise ValueError("it asks for objects, packs, stripes or pools")
+
+    async def _reply(self, client: Client, header: Header, page: Callable[[], object]) -> None:
+        client.reply(header, await trio.to_thread.run_sync(lambda: json.dumps(page()).encode()))
+
+    def _objects(self, layers: Collection[int], after: int) -> list[ObjectUse]:
+        found = self._store.inventory(layers, after, PAGE)
+        times = self._store.changed_at([oid for oid, _, own, _ in found if own])
+        return [
+            ObjectUse(oid, version, own, data, times.get(oid, 0.0), self._packed(oid))
+            for oid, version, own, data in found
+        ]
+
+    def _packed(self, oid: int) -> dict[int, int]:
+        blocks: Counter[int] = Counter()
+        if packs := set(self._store.packs_of(oid)) - {UNKNOWN_PACK}:
+            with suppress(SheepError):
+                places = self._store.rebasing.places(oid).values()
+                blocks.update(place.base for place in places if is_pack(place.base))
+        return {pack: blocks[pack] for pack in packs}
+
+    def _packs(self, names: Sequence[ShardName]) -> list[PackSize]:
+        found = []
+        for name in names:
+            with suppress(SheepError):
+                pack = self._shards.header(name).pack
+                slots = range(pack.code.shards)
+                size = sum(pack.header_size(slot) + pack.payload_size(slot) for slot in slots)
+                found.append(PackSize(pack.id, sum(map(bool, pack.sums)), size))
+        return found
+
+    def _stripes(self, pool: int, groups: range) -> list[StripeUse]:
+        found = []
+        for pg in groups:
+            tally = self._tally(pool, pg) if self._root else _Tally()
+            # Ids are random, so the first ones are a fair sample.
+            sample = self._packs(self._shards.names(pool, pg)[:SAMPLE]) if tally.shards else []
+            blocks = tally.shards * sum(pack.blocks for pack in sample) // max(1, len(sample))
+            found.append(StripeUse(pg, tally.shards, tally.size, blocks))
+        return found
+
+    def _pools(self) -> list[int]:
+        """Return the pools that ever had a shard here, whether the map knows them or not."""
+        directory = self._store.directory
+        try:
+            return [int(name) for name in directory.disk.listdir("packs") if name.isdecimal()]
+        except FileNotFoundError:
+            return []
+        except OSError as error:
+            raise directory.health.refuse(error, "packs") from error
