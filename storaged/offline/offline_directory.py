@@ -5,6 +5,7 @@ Always holds:
 - Damage is reported, never skipped: files without a good header, lost logs, directories that cannot
   be listed, unreadable blocks.
 - An inherited block is read from where the sources say, by the same rules as in reader.py.
+- A packed block is not in this directory's objects, so it is neither read nor damaged here.
 - Files are shown as the replay of the intent log would leave them.
 """
 
@@ -19,7 +20,9 @@ from typing import Self
 from sheepfs.core.errors import CorruptError, UsageError, WrongClusterError
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, format_oid
 from sheepfs.core.runs import runs
+from sheepfs.core.stripes import is_pack
 from storaged.offline.readonly import ReadOnlyDisk
+from storaged.offline.shard_files import ShardFiles
 from storaged.store import intent_format, startup, superblock
 from storaged.store.dirtylog import DirtyLog
 from storaged.store.disk import DiskHealth, disk_error, read_around
@@ -58,6 +61,7 @@ class StoredCopy:
         changed: when the file was changed last, in seconds since 1970.
         unchecked: the table of a copy whose version is lost; empty for all others.
         may_be_behind: the intent log is damaged, and may have had later flushes of it.
+        pg: its placement group, which is also the stripe of its packs (C4).
     """
 
     oid: int
@@ -72,6 +76,18 @@ class StoredCopy:
     changed: float = 0.0
     unchecked: tuple[int, ...] = ()
     may_be_behind: bool = False
+    pg: int = 0
+
+    def packed(self) -> dict[int, int]:
+        """Return block -> pack, in order, for the blocks with data that lie in one."""
+        if self.sources is None:
+            return {}
+        packs = {n: name for n, name in enumerate(self.sources.layers, 1) if is_pack(name)}
+        return {
+            block: packs[source]
+            for block, source in enumerate(self.sources.sources if packs else ())
+            if source in packs and (self.table is None or self.table[block])
+        }
 
 
 class OfflineDirectory:
@@ -82,6 +98,7 @@ class OfflineDirectory:
         marked: objects marked dirty. `marks_lost`: the log is damaged, any object may be.
         tokens: VDI -> highest fencing token. `tokens_lost`: that log is damaged.
         quarantined: names of files in quarantine, in order.
+        shards: its shards, which are mostly of other nodes' objects.
     """
 
     def __init__(self, path: Path, disk: ReadOnlyDisk, block: Superblock) -> None:
@@ -90,6 +107,7 @@ class OfflineDirectory:
         self.superblock = block
         self._disk = disk
         self._cluster = cluster_hash(block.cluster)
+        self.shards = ShardFiles(path, disk, self._cluster)
         self.clean = stopped_cleanly(disk)
         self.marked, self.marks_lost = DirtyLog(disk, DiskHealth()).load()
         replay = Replay(disk, self._cluster, block.log, is_rescue=True)
@@ -162,9 +180,10 @@ class OfflineDirectory:
     def blocks(self, copy: StoredCopy, numbers: Iterable[int]) -> dict[int, memoryview]:
         """Read own or inherited blocks, unchecked; `numbers` must be sorted.
 
-        Leaves out those of a base that is gone, and those that the disk refuses.
+        Leaves out packed ones, those of a base that is gone, and those that the disk refuses.
         """
-        wanted = list(numbers)
+        packed = copy.packed()
+        wanted = [number for number in numbers if number not in packed]
         found: dict[int, memoryview] = {}
         sources = bytes(BLOCKS_PER_OBJECT) if copy.sources is None else copy.sources.sources
         # Neighbours from the same file have the same key.
@@ -186,13 +205,14 @@ class OfflineDirectory:
                     found.update((n, memoryview(redo.blocks[n])) for n in logged)
         finally:
             for fd in files.values():
-                self._disk.close_if_open(fd)
+                if fd >= 0:
+                    self._disk.close(fd)
         return found
 
     def verify(self, copy: StoredCopy) -> list[int]:
         """Read all data of a copy whose table is good; return the blocks that do not match it."""
-        table = copy.table or ()
-        wanted = [i for i, entry in enumerate(table) if entry]
+        table, packed = copy.table or (), copy.packed()
+        wanted = [i for i, entry in enumerate(table) if entry and i not in packed]
         bad: list[int] = []
         for start in range(0, len(wanted), _STEP):
             part = wanted[start : start + _STEP]
@@ -245,6 +265,7 @@ class OfflineDirectory:
             changed,
             unchecked,
             may_be_behind,
+            entry.pg,
         )
 
     def _open_source(self, copy: StoredCopy, source: int) -> int:

@@ -1,7 +1,8 @@
 """Reassembling objects from several offline data directories.
 
 Always holds: the data in `Salvaged` was checked against the newest good copy's table; blocks that
-are lost or unverified are listed (storaged.offline.assembly chooses the copies).
+are lost or unverified are listed (storaged.offline.assembly chooses the copies). Packs are
+asked last, each once, for the blocks that no object's file has.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from sheepfs.core.errors import UsageError
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
 from storaged.offline.assembly import Assembly, CandidateCopy, is_outdated, ranking
 from storaged.offline.offline_directory import OfflineDirectory, StoredCopy
+from storaged.offline.pack_decoding import FoundPack
 from storaged.store.format import block_sum
 
 
@@ -31,6 +33,7 @@ class Salvaged:
     Attributes:
         blocks: block number -> its data; blocks of zeros are not in it.
         lost: blocks that no copy has intact.
+        undecoded: those of `lost` that lie in a pack -> which one, and why it does not give them.
         unverified: blocks in `blocks` that match no table: written after the last flush, or
             damaged, in a copy that is marked dirty.
         outdated: a newer copy is there, and its table is unreadable; or one that differs has
@@ -43,6 +46,7 @@ class Salvaged:
 
     blocks: dict[int, memoryview] = field(default_factory=dict)
     lost: list[int] = field(default_factory=list)
+    undecoded: dict[int, str] = field(default_factory=dict)
     unverified: list[int] = field(default_factory=list)
     outdated: bool = False
     version: int = 0
@@ -112,12 +116,54 @@ class Salvage:
             result.blocks |= {i: found[i] for i in taken}
             if place is order[0]:
                 own = found
-                if assembly.lacking and not place.copy.suspect:
-                    result.problems.append(_line(place, _blocks(assembly.lacking)))
+                bad = sorted(set(assembly.lacking).difference(place.copy.packed()))
+                if bad and not place.copy.suspect:
+                    result.problems.append(_line(place, _blocks(bad)))
+        reasons = self._decode(order, table, assembly, own, result)
         if order[0].copy.suspect:
             result.unverified = [i for i in assembly.lacking if i in own]
             result.blocks |= {i: own[i] for i in result.unverified}
         result.lost = [i for i in assembly.lacking if i not in result.blocks]
+        result.undecoded = {i: reasons[i] for i in result.lost if i in reasons}
+
+    def _decode(
+        self,
+        order: Sequence[LocatedCopy],
+        table: tuple[int, ...],
+        assembly: Assembly,
+        own: dict[int, memoryview],
+        result: Salvaged,
+    ) -> dict[int, str]:
+        """Offer the packs that any copy names; return why they do not give a packed block.
+
+        Adds to `own` what a suspect winner has in packs, whatever its table says.
+        """
+        best = order[0].copy
+        named = [(place.copy, place.copy.packed()) for place in order]
+        doubted = best.packed() if best.suspect else {}
+        groups = {pack: copy.pg for copy, packed in named for pack in packed.values()}
+        reasons: dict[int, str] = {}
+        for id, pg in groups.items():
+            lacking = assembly.lacking
+            if not lacking:
+                break
+            found = FoundPack((directory.shards for directory in self.directories), pg, id)
+            sums = found.pack.sums if found.pack else None
+            wanted = [i for i in lacking if sums and (sums[i] == table[i] or doubted.get(i) == id)]
+            blocks = {i: memoryview(block) for i, block in found.decode(wanted).items()}
+            taken = assembly.offer({i: block_sum(block) for i, block in blocks.items()})
+            result.blocks |= {i: blocks[i] for i in taken}
+            own |= {i: block for i, block in blocks.items() if doubted.get(i) == id}
+            result.problems += found.problems
+            if sums and not best.suspect:
+                bad = [i for i, pack in named[0][1].items() if pack == id and sums[i] != table[i]]
+                result.problems += [_line(order[0], _blocks(bad))] * bool(bad)
+            for copy, packed in named:
+                for i in assembly.lacking:
+                    # An outdated copy's pack is not to blame for a block that was written since.
+                    if packed.get(i) == id and copy.table and copy.table[i] == table[i]:
+                        reasons.setdefault(i, found.why_lost(i, table[i]))
+        return reasons
 
 
 def _line(place: LocatedCopy, problem: str) -> str:

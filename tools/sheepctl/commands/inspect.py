@@ -26,8 +26,10 @@ from sheepfs.core.geometry import (
     tag_of,
 )
 from sheepfs.core.runs import ranges
+from sheepfs.core.stripes import is_pack
 from storaged.offline.offline_directory import OfflineDirectory, StoredCopy
 from storaged.offline.salvage import Salvage, Salvaged
+from storaged.offline.shard_files import StoredShard
 
 
 @dataclass
@@ -41,12 +43,14 @@ class _Layer:
     suspect: int = 0
     damaged: int = 0
     newest: int = 0
+    packed_bytes: int = 0
 
     def count(self, copy: StoredCopy) -> None:
         """Count one more object file."""
         self.maps += is_map_object(copy.oid)
         self.data += not is_map_object(copy.oid)
         self.bytes += copy.blocks * BLOCK_SIZE
+        self.packed_bytes += len(copy.packed()) * BLOCK_SIZE
         self.suspect += copy.suspect
         self.damaged += bool(copy.problem)
         self.newest = max(self.newest, copy.version)
@@ -83,6 +87,7 @@ def _oid(text: str) -> int:
 
 def _summary(directory: OfflineDirectory, verify: bool, as_json: bool) -> int:
     layers, damage = _walk(directory, verify)
+    shards = _walk_shards(directory, verify)
     block = directory.superblock
     facts: dict[str, Any] = {
         "directory": str(directory.path),
@@ -102,8 +107,11 @@ def _summary(directory: OfflineDirectory, verify: bool, as_json: bool) -> int:
         "bytes": sum(one.bytes for one in layers.values()),
         "layers": [asdict(one) for _, one in sorted(layers.items())],
         "damaged": damage,
+        "packed_bytes": sum(one.packed_bytes for one in layers.values()),
+        **shards,
     }
     bad = bool(damage or directory.marks_lost or directory.tokens_lost or directory.unlisted)
+    bad |= bool(shards["damaged_shards"])
     if as_json:
         print_json(facts)
     else:
@@ -140,6 +148,32 @@ def _walk(
     return layers, damage
 
 
+def _walk_shards(directory: OfflineDirectory, verify: bool) -> dict[str, Any]:
+    """Read the headers of all shards, and their payloads if asked."""
+    files = directory.shards
+    count, size = sum(1 for _ in files.names()), 0
+    damage: list[dict[str, Any]] = []
+    if count:
+        with progress("shards", count, things=True) as moved:
+            for name in files.names():
+                shard = files.shard(name) or StoredShard(name, None, "there is no such file")
+                size += shard.size
+                if problem := shard.problem or (verify and files.verify(name)):
+                    place = {"pack": f"{name.pack:016x}", "slot": name.slot}
+                    damage.append(place | {"path": str(files.path_of(name)), "problem": problem})
+                moved(1)
+    return {"shards": count, "shard_bytes": size, "damaged_shards": damage}
+
+
+def _cold_facts(facts: dict[str, Any]) -> list[tuple[str, str]]:
+    if not facts["packed_bytes"] and not facts["shards"]:
+        return []
+    return [
+        ("packed", f"{format_size(facts['packed_bytes'])} of the objects' data"),
+        ("shards", f"{facts['shards']}, {format_size(facts['shard_bytes'])}"),
+    ]
+
+
 def _print_summary(facts: dict[str, Any]) -> None:
     node = "none yet" if facts["node"] is None else facts["node"]
     marks = "all: dirty.log is damaged" if facts["marks_lost"] else facts["marked"]
@@ -154,6 +188,7 @@ def _print_summary(facts: dict[str, Any]) -> None:
             ("fencing tokens", tokens),
             ("quarantine", len(facts["quarantined"])),
             ("objects", f"{facts['objects']}, {format_size(facts['bytes'])} in their own files"),
+            *_cold_facts(facts),
         ]
     )
     for path, why in facts["unlisted"].items():
@@ -170,7 +205,12 @@ def _print_summary(facts: dict[str, Any]) -> None:
                 for one in facts["layers"]
             ),
         )
-    if facts["damaged"]:
+    _print_damage(facts)
+
+
+def _print_damage(facts: dict[str, Any]) -> None:
+    is_damaged = facts["damaged"] or facts["damaged_shards"]
+    if is_damaged:
         print()
     for one in facts["damaged"]:
         blocks = ", ".join(_runs(one["blocks"]))
@@ -179,8 +219,12 @@ def _print_summary(facts: dict[str, Any]) -> None:
             printable(f"damaged: {one['path']}: {one['problem']}" + (blocks and f": {blocks}"))
             + (note if one["suspect"] and blocks else "")
         )
-    if facts["verified"] and not facts["damaged"]:
+    for one in facts["damaged_shards"]:
+        print(printable(f"damaged: {one['path']}: {one['problem']}"))
+    if facts["verified"] and not is_damaged:
         print("\nEvery block matches its checksum.")
+        if facts["packed_bytes"]:
+            print("Packed blocks are verified with their shards: inspect the other nodes too.")
 
 
 def _runs(numbers: list[int]) -> Iterator[str]:
@@ -192,6 +236,11 @@ def _runs(numbers: list[int]) -> Iterator[str]:
 
 
 def _copy_facts(directory: OfflineDirectory, copy: StoredCopy) -> dict[str, Any]:
+    packed = copy.packed()
+    packs: dict[int, list[int]] = {}
+    for block, pack in packed.items():
+        packs.setdefault(pack, []).append(block)
+    names = () if copy.sources is None else copy.sources.layers
     return {
         "object": format_oid(copy.oid),
         "kind": "map" if is_map_object(copy.oid) else "data",
@@ -200,7 +249,9 @@ def _copy_facts(directory: OfflineDirectory, copy: StoredCopy) -> dict[str, Any]
         "version": copy.version,
         "lineage": copy.lineage,
         "bytes": copy.blocks * BLOCK_SIZE,
-        "bases": [] if copy.sources is None else list(copy.sources.layers),
+        "bases": [name for name in names if not is_pack(name)],
+        "packed_bytes": len(packed) * BLOCK_SIZE,
+        "packs": [{"pack": f"{pack:016x}", "blocks": blocks} for pack, blocks in packs.items()],
         "suspect": copy.suspect,
         "problem": copy.problem,
         "path": str(directory.path / copy.path),
@@ -232,6 +283,10 @@ def _list(directory: OfflineDirectory, as_json: bool) -> int:
 def _line(facts: dict[str, Any]) -> str:
     notes = ["dirty"] * facts["suspect"]
     notes += [f"{len(facts['bases'])} bases"] * bool(facts["bases"])
+    notes += [
+        f"{format_size(len(one['blocks']) * BLOCK_SIZE)} in pack {one['pack']}"
+        for one in facts["packs"]
+    ]
     notes += [f"DAMAGED: {facts['problem']}"] * bool(facts["problem"])
     return (
         f"{facts['object']}  {facts['kind']:<4}  layer {facts['layer']:#x}  index"
@@ -252,13 +307,16 @@ def _salvaged(directory: OfflineDirectory, oid: int) -> Salvaged:
 def _show(directory: OfflineDirectory, oid: int, as_json: bool) -> int:
     whole = _salvaged(directory, oid)
     files = [_copy_facts(directory, copy) for copy in directory.copies(oid)]
-    bad = bool(whole.lost or whole.unverified or whole.problems)
+    # One directory is not meant to have enough shards.
+    lost = _lost_here(whole)
+    bad = bool(lost or whole.unverified or whole.problems)
     if as_json:
         print_json(
             {
                 "files": files,
                 "data": len(whole.blocks) * BLOCK_SIZE,
-                "lost": whole.lost,
+                "lost": lost,
+                "undecoded": list(whole.undecoded),
                 "unverified": whole.unverified,
                 "problems": whole.problems,
             }
@@ -275,6 +333,10 @@ def _show(directory: OfflineDirectory, oid: int, as_json: bool) -> int:
                 ("lineage", facts["lineage"]),
                 ("own data", format_size(facts["bytes"])),
                 ("inherits from", ", ".join(f"{b:#x}" for b in facts["bases"]) or "nothing"),
+                *(
+                    ("packed", f"blocks {', '.join(_runs(one['blocks']))} in pack {one['pack']}")
+                    for one in facts["packs"]
+                ),
                 ("marked dirty", "yes" if facts["suspect"] else "no"),
                 ("changed", moment(facts["changed"])),
                 ("file", facts["path"]),
@@ -284,11 +346,18 @@ def _show(directory: OfflineDirectory, oid: int, as_json: bool) -> int:
     return int(bad)
 
 
+def _lost_here(whole: Salvaged) -> list[int]:
+    return [block for block in whole.lost if block not in whole.undecoded]
+
+
 def _tell(whole: Salvaged, say: Callable[[str], None]) -> None:
     for problem in whole.problems:
         say(printable(f"damaged: {problem}"))
-    if whole.lost:
-        say(f"lost blocks: {', '.join(_runs(whole.lost))}")
+    if lost := _lost_here(whole):
+        say(f"lost blocks: {', '.join(_runs(lost))}")
+    for reason in dict.fromkeys(whole.undecoded.values()):
+        runs = ", ".join(_runs([i for i, why in whole.undecoded.items() if why == reason]))
+        say(f"packed blocks that this directory alone does not give: {runs} ({reason})")
     if whole.unverified:
         runs = ", ".join(_runs(whole.unverified))
         say(f"blocks that match no checksum, taken as they are: {runs}")
@@ -309,6 +378,7 @@ async def _dump(directory: OfflineDirectory, oid: int, arguments: Namespace) -> 
                 "file": path,
                 "version": whole.version,
                 "lost": whole.lost,
+                "undecoded": list(whole.undecoded),
                 "unverified": whole.unverified,
             }
         )

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from itertools import groupby
 
 from sheepfs.api.feedback import Moved
 from sheepfs.api.transfer.file_copy import pwrite_all
@@ -80,9 +81,10 @@ def _write_object(fd: int, index: int, layer: int, found: Salvaged, result: Resc
         _note(result.missing, result.size, index, index + 1, OBJECT_SIZE, why)
         return
     first = index * (OBJECT_SIZE // BLOCK_SIZE)
-    for start, end in ranges(found.lost):
-        why = f"damaged in every copy of {what}"
-        _note(result.missing, result.size, first + start, first + end, BLOCK_SIZE, why)
+    for reason, blocks in groupby(found.lost, found.undecoded.get):
+        why = f"{what} is in {reason}" if reason else f"damaged in every copy of {what}"
+        for start, end in ranges(list(blocks)):
+            _note(result.missing, result.size, first + start, first + end, BLOCK_SIZE, why)
     for start, end in ranges(found.unverified):
         why = f"matches no checksum of {what}, marked dirty"
         _note(result.doubtful, result.size, first + start, first + end, BLOCK_SIZE, why)
