@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from array import array
 from itertools import combinations
 
 import pytest
@@ -9,12 +10,14 @@ from cold.samples import image, noise, text
 from store.helpers import open_store, put
 
 from fakes.faulty_disk import FaultyDisk
-from offline.packed_directories import BASE, OTHER_PACK, PACK, PG, adopt, put_shards, write
+from offline.packed_directories import BASE, FROZEN, OTHER_PACK, PACK, PG, adopt, put_shards, write
 from offline.rescuing import rescued_bytes, salvage_of
+from sheepctl.offline import rescue_image
 from sheepfs.core.errors import CorruptError, ObjectNotFoundError
-from sheepfs.core.geometry import BLOCK_SIZE
+from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
 from storaged.cold.shards import ShardName
 from storaged.offline import pack_decoding
+from storaged.offline.storedmap import StoredMap
 
 BLOCKS = {number: noise(number) for number in range(24)}
 """Stored raw: as 2+1, blocks 0 to 3 are the first pages of slot 0, and 4 to 7 those of slot 1."""
@@ -58,6 +61,19 @@ def test_too_few_shards_give_what_they_have_and_say_what_is_needed():
         rescued_bytes(nodes.disks[:1], BASE)
     with pytest.raises(ObjectNotFoundError):
         rescued_bytes(nodes.disks[1:], BASE)
+
+
+@pytest.mark.parametrize(("exact", "count"), [(1, 10), (0, 1)])
+def test_the_holes_of_an_absent_shard_are_folded_if_too_many(tmp_path, monkeypatch, exact, count):
+    monkeypatch.setattr(rescue_image, "EXACT_RANGES", exact)
+    salvage = salvage_of(Nodes(blocks={n: text(n) for n in range(80)}).disks[:2])
+    result = rescue_image.Rescued("vm1", 0, "", OBJECT_SIZE)
+    vdi_map = StoredMap(0, pages={0: array("Q", [FROZEN] + [0] * 511)})
+    with (tmp_path / "out").open("wb") as file:
+        rescue_image.write_image(salvage, vdi_map, file.fileno(), result, lambda _: None)
+    assert len(result.missing) == count
+    (row,) = rescue_image.folded(result.missing)
+    assert (row.start, row.end, row.size) == (4 * BLOCK_SIZE, 80 * BLOCK_SIZE, 40 * BLOCK_SIZE)
 
 
 def test_shards_cover_each_others_damaged_pages():

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import sys
 from argparse import Namespace
+from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -355,9 +356,8 @@ def _tell(whole: Salvaged, say: Callable[[str], None]) -> None:
         say(printable(f"damaged: {problem}"))
     if lost := _lost_here(whole):
         say(f"lost blocks: {', '.join(_runs(lost))}")
-    for reason in dict.fromkeys(whole.undecoded.values()):
-        runs = ", ".join(_runs([i for i, why in whole.undecoded.items() if why == reason]))
-        say(f"packed blocks that this directory alone does not give: {runs} ({reason})")
+    for reason, count in Counter(whole.undecoded.values()).items():
+        say(f"packed blocks that this directory alone does not give: {count} ({reason})")
     if whole.unverified:
         runs = ", ".join(_runs(whole.unverified))
         say(f"blocks that match no checksum, taken as they are: {runs}")

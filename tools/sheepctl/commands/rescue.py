@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from sheepctl.commands.metadata import open_directories, read_export
-from sheepctl.offline.rescue_image import Range, Rescued, write_image
+from sheepctl.offline.rescue_image import Range, Rescued, Scattered, folded, write_image
 from sheepctl.output import print_json, print_table, say
 from sheepctl.progress_bar import progress
 from sheepfs.api.names import mount_name
@@ -129,8 +129,8 @@ def _report(result: Rescued, as_json: bool) -> None:
         print(f"... and {len(result.problems) - _SHOWN} more (--json gives all)")
     for title, found in (("MISSING", result.missing), ("DOUBTFUL", result.doubtful)):
         if found:
-            print_table((">START", ">END", ">LENGTH", title), map(_row, found))
-    missing = sum(one.end - one.start for one in result.missing)
+            print_table((">START", ">END", ">LENGTH", title), map(_row, folded(found)))
+    missing = sum(one.size for one in result.missing)
     verdict = "nothing is missing"
     if missing:
         verdict = f"{format_size(missing)} missing: holes in the file"
@@ -145,7 +145,8 @@ def _report(result: Rescued, as_json: bool) -> None:
 
 
 def _row(one: Range) -> tuple[object, ...]:
-    return one.start, one.end, format_size(one.end - one.start), one.why
+    why = f"in parts: {one.why}" if isinstance(one, Scattered) else one.why
+    return one.start, one.end, format_size(one.size), why
 
 
 # -- listing --------------------------------------------------------------------------------

@@ -18,6 +18,10 @@ from sheepfs.core.runs import ranges
 from storaged.offline.salvage import Salvage, Salvaged
 from storaged.offline.storedmap import StoredMap
 
+EXACT_RANGES = 100_000
+"""Beyond so many, ranges are folded: an absent shard leaves up to 128 in each object."""
+_UNFOLDED = 8
+
 
 @dataclass(frozen=True, slots=True)
 class Range:
@@ -26,6 +30,22 @@ class Range:
     start: int
     end: int
     why: str
+
+    @property
+    def size(self) -> int:
+        """Bytes that it is about."""
+        return self.end - self.start
+
+
+@dataclass(frozen=True, slots=True)
+class Scattered(Range):
+    """Many ranges with one reason, and good data between them; `affected` is their size."""
+
+    affected: int
+
+    @property
+    def size(self) -> int:
+        return self.affected
 
 
 @dataclass(slots=True)
@@ -81,10 +101,12 @@ def _write_object(fd: int, index: int, layer: int, found: Salvaged, result: Resc
         _note(result.missing, result.size, index, index + 1, OBJECT_SIZE, why)
         return
     first = index * (OBJECT_SIZE // BLOCK_SIZE)
+    lost: list[Range] = []
     for reason, blocks in groupby(found.lost, found.undecoded.get):
         why = f"{what} is in {reason}" if reason else f"damaged in every copy of {what}"
         for start, end in ranges(list(blocks)):
-            _note(result.missing, result.size, first + start, first + end, BLOCK_SIZE, why)
+            _note(lost, result.size, first + start, first + end, BLOCK_SIZE, why)
+    result.missing += lost if len(result.missing) < EXACT_RANGES else folded(lost)
     for start, end in ranges(found.unverified):
         why = f"matches no checksum of {what}, marked dirty"
         _note(result.doubtful, result.size, first + start, first + end, BLOCK_SIZE, why)
@@ -103,11 +125,23 @@ def _note(where: list[Range], size: int, start: int, end: int, unit: int, why: s
         where.append(Range(start * unit, min(end * unit, size), why))
 
 
+def folded(found: Sequence[Range]) -> list[Range]:
+    """Make one of each long series of sorted ranges with the same reason."""
+    result: list[Range] = []
+    for why, group in groupby(found, lambda one: one.why):
+        some = list(group)
+        if len(some) > _UNFOLDED:
+            some = [Scattered(some[0].start, some[-1].end, why, sum(one.size for one in some))]
+        result += some
+    return result
+
+
 def merged(found: Sequence[Range]) -> list[Range]:
     """Sort ranges, and merge adjacent ones with the same reason."""
     result: list[Range] = []
     for one in sorted(found, key=lambda r: (r.start, r.end)):
-        if result and result[-1].end >= one.start and result[-1].why == one.why:
+        is_exact = not any(isinstance(each, Scattered) for each in (one, *result[-1:]))
+        if is_exact and result and result[-1].end >= one.start and result[-1].why == one.why:
             last = result.pop()
             one = Range(last.start, max(last.end, one.end), one.why)
         result.append(one)
