@@ -43,6 +43,8 @@ class SimEtcdServer(FakeServer):
     def __init__(self) -> None:
         super().__init__()
         self.is_down = False
+        self.hangs_until = 0.0
+        """When the last call ends that met it without a leader."""
 
     def expire(self) -> None:
         if not self.is_down:
@@ -83,7 +85,9 @@ class SimEtcd(FakeEtcd):
         if not host.alive:
             raise UnreachableError("this host is dead")
         if self.server.is_down:
-            await trio.sleep(self._rng.choice((0.01, self.deadline_s)))
+            hang_s = self._rng.choice((0.01, self.deadline_s))
+            self.server.hangs_until = max(self.server.hangs_until, trio.current_time() + hang_s)
+            await trio.sleep(hang_s)
             raise UnreachableError("etcd has no leader")
         await super()._call()
 

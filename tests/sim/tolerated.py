@@ -36,6 +36,8 @@ class Trouble:
         victim: the only mount that it concerns, if it is one.
         over: when it ended; the cluster may take longer to be whole.
         whole: when all was well again.
+        hangs_until: when the last call to etcd ends that it left unanswered. An open may queue
+            behind one, so the promise for this fault holds for opens until then.
     """
 
     promise: Promise
@@ -43,6 +45,7 @@ class Trouble:
     victim: str = ""
     over: float = inf
     whole: float = inf
+    hangs_until: float = 0.0
 
 
 class Tolerated(Faults):
@@ -74,6 +77,7 @@ class Tolerated(Faults):
             self.say("is over")
             await self._whole()
             trouble.whole = trio.current_time()
+            trouble.hangs_until = self.world.etcd.hangs_until
             self.say("all is well")
             await trio.sleep(self.world.rng.expovariate(1 / CALM_S))
 
@@ -95,7 +99,8 @@ class Tolerated(Faults):
         latest = began + (QUIET.opening if opening else QUIET.io).seconds
         now = trio.current_time()
         for trouble in self.troubles:
-            if trouble.whole < began or trouble.victim not in ("", client):
+            end = max(trouble.whole, trouble.hangs_until) if opening else trouble.whole
+            if end < began or trouble.victim not in ("", client):
                 continue
             wait: Wait = trouble.promise.opening if opening else trouble.promise.io
             since = max(began, trouble.began)
