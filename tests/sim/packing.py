@@ -13,6 +13,7 @@ from random import Random
 
 import pytest
 import trio
+from offline.rescuing import salvage_of
 
 from sheepfs.core.cold_records import NO_POOL, ColdPolicy, ColdPoolRecord, PackingRecord
 from sheepfs.core.errors import CorruptError
@@ -131,7 +132,7 @@ class Packing:
                 packing.services[HOST.get().name] = self
                 super().start(nursery)
 
-        world.also_lacks, world.lend, world.check_packs = self.lacks, self.lend, self.check
+        world.packing = self
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(daemon, "Services", Services)
             patch.setattr(group_pass, "LEAST_BLOCKS", self.rng.choice((1, 1, 8)))
@@ -273,6 +274,22 @@ class Packing:
         waits = {name: each.tiering.status() for name, each in self.services.items()}
         assert not garbage, f"nothing names {[hex(pack) for pack in garbage]}: {waits}"
         await self.world.wait_whole()
+
+    def check_rescue(self, named):
+        """Without any m directories, rescue gives of each packed object what it gives with all."""
+        found, disks = self.world.map(), [node.disk for node in self.world.nodes]
+        everything = salvage_of(disks)
+        for oid in sorted(named):
+            copies = [copy for each in everything.directories for copy in each.copies(oid)]
+            names = [name for copy in copies if copy.sources for name in copy.sources.layers]
+            if parities := [
+                found.cold[pool_of_pack(n)].code.parity for n in filter(is_pack, names)
+            ]:
+                expected = everything.object(oid)
+                left = salvage_of(self.rng.sample(disks, len(disks) - min(parities))).object(oid)
+                assert not expected.lost, f"rescue loses blocks of {oid:x}"
+                if self.world.spoiled is None and not self.world.salvaged:
+                    assert (left.lost, left.content()) == ([], expected.content()), hex(oid)
 
     def lend(self, store):
         """Give a store without a daemon all packs that are left."""

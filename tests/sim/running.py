@@ -12,9 +12,9 @@ from e2e.soak import SOAK
 
 TESTS = Path(__file__).parents[1]
 ALL_SEEDS = (
-    ("0-1999 h0-499", "0-1999 --writethrough")
+    ("0-1999 h0-499", "0-1999 --writethrough", "0-499 h0-99 --packing")
     if SOAK
-    else ("0-99 --faults 1", "h0-4", "100-103 --faults 1 --writethrough")
+    else ("0-99 --faults 1", "h0-4", "100-103 --faults 1 --writethrough", "0-7 --packing")
 )
 """What is run one after the other; a seed brings two faults otherwise."""
 LIMIT_S = 36_000 if SOAK else 3600

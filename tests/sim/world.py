@@ -9,9 +9,8 @@ import struct
 import time
 import uuid
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Iterator, Sequence
 from contextlib import (
-    AbstractContextManager,
     asynccontextmanager,
     contextmanager,
     nullcontext,
@@ -316,10 +315,8 @@ class World:
         """Told when a node has lost what was not synced, and lives."""
         self.died: Callable[[SimNode], None] = lambda node: None
         """Told of a node that ends without having flushed."""
-        self.also_lacks: Callable[[], list[str]] = list
-        self.lend: Callable[[ObjectStore], AbstractContextManager[object]] = nullcontext
-        """Gives a store without a daemon the packed blocks that it names."""
-        self.check_packs: Callable[[], Awaitable[None]] | None = None
+        self.packing: Any = None
+        """The cold pools, if there are any (packing.py)."""
         self.restored: set[FaultyDisk] = set()
         """Disks that are older copies of their nodes' disks."""
         self.has_write_cache = True
@@ -417,7 +414,7 @@ class World:
         lacks += [f"node {node} is sick" for node in found.sick if node not in self.gone]
         if len(found.nodes.keys() - self.gone) != self._node_count:
             lacks.append(f"there are {len(found.nodes)} nodes, {len(self.gone)} gone for good")
-        return "; ".join(lacks + self.also_lacks())
+        return "; ".join(lacks + (self.packing.lacks() if self.packing else []))
 
     def is_whole(self) -> bool:
         """Return whether nothing lacks."""
@@ -449,8 +446,8 @@ class World:
 
         What no map names is a leftover, which reclaim may be about to remove.
         """
-        if self.check_packs:
-            await self.check_packs()
+        if self.packing:
+            await self.packing.check()
         found = self.map()
         assert found is not None
         stores: dict[int, ObjectStore] = {}
@@ -463,6 +460,7 @@ class World:
             stores[store.directory.superblock.node] = store
             if node is self.spoiled or node.name in self.salvaged:
                 damaged.append(store)
+        lend = self.packing.lend if self.packing else nullcontext
         for copies, groups in found.pools.items():
             for number, group in enumerate(groups):
                 held = {
@@ -480,9 +478,11 @@ class World:
                         f" node {other} has {sorted(objects)}"
                     )
                     sides = (stores[first], stores[other])
-                    with self.lend(sides[0]), self.lend(sides[1]):
+                    with lend(sides[0]), lend(sides[1]):
                         bad = [oid for oid in sorted(objects) if differ(oid, sides, damaged)]
                     assert not bad, f"nodes {first} and {other} differ in {bad}"
+        if self.packing:
+            self.packing.check_rescue(named)
 
     async def wait_whole(self) -> None:
         """Wait until it is so. Raises AssertionError."""
