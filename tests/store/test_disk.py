@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import time
 from pathlib import Path
 
 import pytest
@@ -59,6 +60,21 @@ def test_a_punched_range_reads_as_zeros_and_keeps_the_size(disk: Disk) -> None:
     fd = _make(disk, "a", b"x" * 20_000)
     disk.punch(fd, 1_000, 10_000)
     assert disk.pread(fd, 30_000, 0) == b"x" * 1_000 + bytes(10_000) + b"x" * 9_000
+    disk.close(fd)
+
+
+def test_a_file_tells_when_it_was_written_and_reading_is_no_change(disk: Disk) -> None:
+    before = time.time()
+    fd = _make(disk, "a", b"x" * 8192)
+    written = disk.changed(fd)
+    assert before - 2 <= written <= time.time() + 2  # File systems have coarse clocks.
+    disk.pread(fd, 10, 0)
+    disk.fdatasync(fd)
+    disk.close(fd)
+    fd = disk.open("a")
+    assert disk.changed(fd) == written
+    disk.punch(fd, 0, 4096)
+    assert disk.changed(fd) >= written
     disk.close(fd)
 
 
