@@ -227,6 +227,8 @@ class Patcher:
                 raise job.error
             self._update_ownership(entry, file, _ALL.unpack(patch.table), patch.differs)
             if job.data_first is not None and file.overlay is not None and file.overlay.pending:
+                # The header on disk names the former sources until the next sync.
+                file.overlay.released.update(file.overlay.pending.values())
                 file.overlay.pending = {}
             file.table[:] = patch.table
             entry.version, entry.lineage = patch.version, patch.lineage

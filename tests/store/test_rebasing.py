@@ -369,3 +369,15 @@ def test_the_directory_gets_format_4_before_its_first_pack_and_keeps_it() -> Non
     assert superblock.read(disk).format == 4
     open_store(disk).close()
     assert superblock.read(disk).format == 4
+
+
+def test_a_base_waits_for_the_header_of_an_heir_that_was_patched_data_first() -> None:
+    store = family(disk := FaultyDisk())
+    rebase(store, BASE, places(P))
+    job = store.begin_patch(HEIR, patch_of(store, HEIR, HEIR, DATA), pool=3, pg=0)
+    job.data_first = store.health
+    job.run()
+    store.end_patch(job)
+    store.rebasing.shed(BASE)
+    sync_only(disk)
+    assert content(recovered(disk), HEIR) == OF_HEIR
