@@ -95,6 +95,7 @@ class Doubter:
     """Finds blocks in doubt, and vouches for those of peers. Its methods block."""
 
     def __init__(self, directory: DataDirectory) -> None:
+        self._directory = directory
         self._disk = directory.disk
         self._catalog = directory.catalog
         self._files = directory.files
@@ -177,6 +178,8 @@ class Doubter:
                 if block is None:
                     continue
                 found = block_sum(block)
+                if not found and self._may_be_shed(entry, file, i):
+                    continue
                 if (found or knows_zeros) and any(found == table[i] for table in tables):
                     good[i] = block
                     if not found:
@@ -187,6 +190,11 @@ class Doubter:
             raise self._reader.failed(oid, error) from error
         blocks = [block for i, block in good.items() if i not in zeros]
         return Difference(entry.version, entry.lineage, list(good), zeros, others, blocks)
+
+    def _may_be_shed(self, entry: StoredObject, file: OpenFile, block: int) -> bool:
+        """Return whether a hole may be a block that has just moved to a pack: nobody holds it."""
+        (expected,) = SUMS[1].unpack_from(file.table, block * 8)
+        return self._directory.superblock.has_packs and not entry.state and expected != 0
 
     def _opened(self, entry: StoredObject) -> tuple[OpenFile, bool]:
         """Open an object, and say whether its table is good; if not, its data can still vouch."""

@@ -212,3 +212,18 @@ def test_lost_sectors_of_header_or_table_give_no_zeros(
                 assert get(store, BASE, i * BLOCK_SIZE, BLOCK_SIZE) == block
     if start >= 8:
         assert content(store, BASE) == DATA
+
+
+def test_a_copy_that_is_packed_while_it_vouches_does_not_vouch_for_the_holes(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    store = plain(disk := FaultyDisk())
+
+    def pread_after_adoption(fd: int, length: int, offset: int) -> bytes:
+        monkeypatch.undo()
+        adopt(store, BASE, places(P))
+        return disk.pread(fd, length, offset)
+
+    doubts = Doubts(0, 0, store.sums(BASE), (bytes(ALL.size),))  # The peer's file is empty.
+    monkeypatch.setattr(disk, "pread", pread_after_adoption)
+    assert not store.vouch(BASE, doubts).zero
