@@ -33,6 +33,7 @@ from store.packs import (
     begin_rebase,
     content,
     family,
+    lent,
     noise,
     packed,
     patch_of,
@@ -198,6 +199,17 @@ def test_each_mix_of_header_sectors_is_valid_once_all_blocks_were_overwritten() 
         put(store, BASE, i * BLOCK_SIZE, block)
     flush(store)
     check_all_mixes(store, disk, BASE, places(R))
+
+
+def test_each_mix_of_header_sectors_is_valid_when_the_last_packed_block_is_unpacked() -> None:
+    store = packed(disk := HeaderDisk())
+    apply(store, BASE, patch_of(store, BASE, BASE, DATA))
+    flush(store)
+    for header in mixes(*disk.headers[-1]):
+        disk.pwrite(disk.open(PATH), header, META_OFFSET)
+        store.directory.files.drop(store.get(BASE))
+        with lent(store, P, Q):
+            assert content(store, BASE) == DATA
 
 
 @pytest.mark.parametrize("is_free", [False, True])
