@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Mapping
 from dataclasses import replace
 
 from sheepfs.api.client import Client
@@ -177,22 +176,23 @@ async def _note_exceptions(
     older = {layer for layer in layers.difference(own) if layer < min(own, default=0)}
     if pool is None and survey is not None:
         older &= set(map(layer_of, survey.deciders.values()))
-    if older:
-        names = await _writers(session, older)
+    for origin in await _writers(session, older):
+        # Flattening moves no data while the origin has it: the copies share its blocks and packs.
+        how = command("sheepctl vdi cold", origin) if origin else "sheepctl vdi flatten"
         note(
-            f"what {vdi.name} has inherited from {names} follows the policy there; to make it its"
-            f" own, run {command('sheepctl vdi flatten', vdi.name)}"
+            f"what {vdi.name} has inherited from {origin or 'a deleted VDI'} follows the policy of"
+            f" that one: see {how}"
         )
     if pool and own and (why := _too_few(pool, min(map(copies_of, own)))):
         note(f"older snapshots of {vdi.name} stay replicated: {why}")
 
 
-async def _writers(session: Session, layers: set[int]) -> str:
+async def _writers(session: Session, layers: set[int]) -> list[str]:
+    """Return the names of the VDIs that wrote some layers; an empty one for those that are gone."""
     catalog = session.catalog
     found = [await catalog.records.get(session.keys.layer(n), LayerRecord) for n in layers]
-    names: Mapping[int, str] = await catalog.names.all()
-    writers = sorted({names.get(each.vdi, "a deleted VDI") for each in found if each})
-    return ", ".join(writers[:3]) + (" or others" if writers[3:] else "")
+    names = {record.id: name for name, record, _ in await catalog.vdis.all()} if layers else {}
+    return sorted({names.get(each.vdi, "") for each in found if each})
 
 
 async def note_clone(session: Session, source: int, clone: VdiInfo) -> None:

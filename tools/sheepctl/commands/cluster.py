@@ -11,7 +11,7 @@ from typing import Any
 import trio
 
 from sheepctl.commands.node import print_nodes
-from sheepctl.output import answer, print_facts, print_json, print_table, print_verdict
+from sheepctl.output import answer, print_facts, print_json, print_table, print_verdict, say
 from sheepctl.watch import watch
 from sheepfs.api.analysis.cluster_check import CheckFindings
 from sheepfs.api.analysis.recovery import sentence
@@ -179,6 +179,8 @@ async def cluster_check(arguments: Namespace) -> int:
     go_first_without_memory()  # It takes a kilobyte for each object.
     async with open_cluster(arguments) as cluster:
         report = await check_consistency(cluster, repair=arguments.repair, keep=keep)
+        if cluster.router.map.cold:
+            say("shards of cold pools are not checked here: see sheepctl cold list")
     findings, restored = report.findings, report.restored
     if arguments.json:
         done = {"restored": [describe_oid(oid) for oid in restored]} if restored else {}

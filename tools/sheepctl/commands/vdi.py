@@ -16,7 +16,7 @@ from sheepctl.commands.addressing import (
     new_name,
     wanted_attributes,
 )
-from sheepctl.output import answer, print_facts, print_json, print_list, report_done_on_error
+from sheepctl.output import answer, print_facts, print_json, print_list, report_done_on_error, say
 from sheepfs.api import snapshots, vdis
 from sheepfs.api.client import Client, open_client
 from sheepfs.api.disks import (
@@ -293,6 +293,8 @@ async def vdi_check(arguments: Namespace) -> int:
     async with open_client(arguments) as client:
         vdi = await find_vdi(client, arguments, arguments.name)
         name, report = vdi.name, await vdis.check(client, vdi.id, deep=arguments.deep)
+        if not arguments.deep and (await client.session.cluster_map()).cold:
+            say("of packed data only the checksums are compared; --deep reads it")
     lines = []
     for thing, answers in report.differences.items():
         lines.append(f"{thing} differs:")
