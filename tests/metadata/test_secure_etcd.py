@@ -119,6 +119,8 @@ async def test_each_role_does_what_it_needs_until_it_is_revoked(
                 ):
                     assert await may(who, keys.vdi("vm1.raw")) == disks
                     assert await may(who, keys.map) == nodes
+                    for key in keys.cold_pool(129), keys.cold_policy(2), keys.setting("packing"):
+                        assert await may(who, key) == nodes
                     assert await may(who, "other") == others
                     assert await may(who, keys.authority) == others
                 (known,) = [who for who in await identities.all() if who.name == "mount"]

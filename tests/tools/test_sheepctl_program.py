@@ -165,7 +165,7 @@ def complete(stub: Path, line: str, *names: str, breaks: str = " @:=") -> list[s
     ("line", "replies"),
     [
         ("sheepctl vdi cr", ["create"]),
-        ("sheepctl --etcd h:1 vdi create --co", ["--copies"]),
+        ("sheepctl --etcd h:1 vdi create --cop", ["--copies"]),
         ("sheepctl completion f", ["fish"]),
         ("sheepctl vdi info v", ["vm1.raw", "vm1@daily.raw", "vm1@weekly.raw"]),
         ("sheepctl vdi delete vm1.raw w", ["web.raw"]),

@@ -300,7 +300,7 @@ AREA = Area(
         flag("--now", "also pack all that is written until now"),
         flag("--no-wait", "do not wait for --now or none"),
         *NAMING,
-        module="cold",
+        module="vdi_cold",
     ),
     *COMMANDS,
     Command(

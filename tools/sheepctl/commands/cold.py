@@ -1,4 +1,4 @@
-"""The commands of `sheepctl cold`, and `sheepctl vdi cold`."""
+"""The commands of `sheepctl cold`."""
 
 from __future__ import annotations
 
@@ -9,12 +9,9 @@ from dataclasses import asdict
 
 import trio
 
-from sheepctl.commands.addressing import find_vdi
 from sheepctl.output import answer, confirm, or_dash, print_table, say, size_or_dash
-from sheepfs.api import cold_policies, cold_pools, vdis
-from sheepfs.api.client import open_client
+from sheepfs.api import cold_pools
 from sheepfs.api.cold_pools import ColdPoolInfo, ColdStatus, Packing, Plan
-from sheepfs.api.disks import say_cold_policy
 from sheepfs.api.session import open_session
 from sheepfs.api.units import format_duration, parse_duration
 from sheepfs.core.errors import UsageError
@@ -132,22 +129,3 @@ async def cold_resume(arguments: Namespace) -> int:
     async with open_session(arguments) as session:
         packing = await cold_pools.set_paused(session, False)
     return answer(arguments, asdict(packing), "Packing goes on")
-
-
-async def vdi_cold(arguments: Namespace) -> int:
-    after_s, pool = _after_s(arguments), arguments.pool
-    if pool is None and (arguments.now or after_s is not None):
-        raise UsageError("name a pool: sheepctl cold list shows them")
-    async with open_client(arguments) as client:
-        vdi = await find_vdi(client, arguments, arguments.name)
-        if pool is None:
-            policy = await cold_policies.get_policy(client.session, vdi.id)
-        else:
-            policy = await vdis.set_cold(
-                client, vdi.id, pool, after_s=after_s, now=arguments.now, wait=not arguments.no_wait
-            )
-    lines = [f"{vdi.name}: {say_cold_policy(policy)}"]
-    if arguments.now or pool == cold_pools.NONE:
-        done = "packed" if arguments.now else "unpacked"
-        lines.append(f"Its data is {'being ' * arguments.no_wait}{done}: see sheepctl vdi info")
-    return answer(arguments, {"name": vdi.name, **asdict(policy)}, *lines)
