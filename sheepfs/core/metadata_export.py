@@ -190,6 +190,10 @@ class Export:
         """Return the epoch of the cluster map; 0 if there is none (ProtocolError)."""
         return ClusterMap.decode(self.keys[_MAP]).epoch if _MAP in self.keys else 0
 
+    def cold_pools(self) -> set[int]:
+        """Return the cold pools whose stripes the cluster map has (ProtocolError)."""
+        return set(ClusterMap.decode(self.keys[_MAP]).cold) if _MAP in self.keys else set()
+
     def fencing(self) -> FencingRecord:
         """Return the starting values of tokens and generations (ProtocolError)."""
         value = self.keys.get(_FENCING)

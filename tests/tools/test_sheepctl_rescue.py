@@ -319,6 +319,13 @@ def refusal(place: Place, **changed: bytes | None) -> str:
     return ""
 
 
+def test_an_export_from_before_a_cold_pool_is_refused(place: Place) -> None:
+    shard = Path(place.disks[0], "packs/129/0000/8160000000000001.0")
+    shard.parent.mkdir(parents=True)
+    shard.touch()
+    assert "cold pools were created later (id 129)" in refusal(place)
+
+
 def test_an_export_is_refused_only_if_it_is_older_than_the_data(place: Place) -> None:
     def vm1(size: int, maps: int) -> bytes:
         return VdiRecord(7, size, 3, OPEN, MAP, FROZEN, maps=maps).encode()

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from sheepfs.core.errors import UsageError
 from sheepfs.core.geometry import OBJECT_SIZE, layer_of, serial_of
 from sheepfs.core.metadata_export import Export, named_maps
+from storaged.cold.pack_format import pool_of_pack
 from storaged.offline.salvage import Salvage
 from storaged.offline.storedmap import map_layers, read_map
 
@@ -51,6 +52,10 @@ def _newer(export: Export, salvage: Salvage) -> Iterator[str]:
     last = export.counter("layer")
     if any(serial_of(layer_of(oid)) > last for oid in salvage.oids()):
         yield "VDIs or snapshots were made later"
+    pools = {pool_of_pack(name.pack) for one in salvage.directories for name in one.shards.names()}
+    if unknown := sorted(pools - export.cold_pools()):
+        ids = ", ".join(map(str, unknown))
+        yield f"cold pools were created later (id {ids}), whose packed data could not be read"
     there = map_layers(salvage)
     for one in named_maps(export):
         numbers = there.get(one.map, [])
