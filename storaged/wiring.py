@@ -119,7 +119,9 @@ class Services:
         self._make_peering(partial(NamedObjects, catalog, families))
         self.recovery = Recovery(replica, self._tell_joined, self.divergence.examine)
         self.shards = ShardRecovery(replica, self._tell_joined)
-        self.tiering = Tiering(replica, self.shards.client, catalog.records)
+        self.tiering = Tiering(
+            replica, self.shards.client, catalog, lambda group: self.notes.baselines.get(group, ())
+        )
         self.rooms = Rooms(node, objects.room, self.router, lambda: self.leader.is_leader)
         self.leader = self._make_leader(config)
         self.router.on_lost.append(lambda link: self.leader.report(link.node, link.incarnation))

@@ -14,6 +14,7 @@ Always holds:
 from __future__ import annotations
 
 import logging
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 
@@ -118,8 +119,13 @@ class Adoption:
         """Give an object its own copy of what it has in some packs, durably."""
         if self._store.room().used > NEARLY_FULL:
             raise NoSpaceError(f"node {self._gate.node} is too full to unpack")
-        async with self._requests.holding(oid):
-            blocks = {i for i, place in (await self.places(oid)).items() if place.base in packs}
+        needs: dict[int, list[int]] = defaultdict(list)
+        for block, place in (await self.places(oid)).items():
+            if place.base in packs:
+                needs[place.base].append(block)
+        blocks = set[int]().union(*needs.values())
+        # In this order: writes wait while the object is held, and must not wait for shards (C7).
+        async with self._local.packs.fetched(oid, needs), self._requests.holding(oid):
             patch = await trio.to_thread.run_sync(_patch_of, *await self.copy_out(oid, blocks))
             await self._local.patch(oid, patch)
             await self._flush(oid)
@@ -155,6 +161,8 @@ class Adoption:
             await self.adopt(oid, wanted, check)
         kept = {place.base for place in wanted.values()}
         if others := set(self._store.packs_of(oid)) - kept:
+            if any(others.intersection(self._store.packs_of(base)) for base in kept):
+                raise RetryableError("its base must be unpacked first")
             await self.unpack(oid, others)
         client.reply(header)
 

@@ -6,7 +6,8 @@ Always holds:
 - It refuses while a name may be on its way to it. All are asked a second time, and none may have
   begun to learn a name since, nor have restarted: else a name could slip past the questions.
 - Members and those that are expected back must answer, and all other nodes that are up: what they
-  have in quarantine keeps its packs. After a total outage, nodes that were given up must too.
+  have in quarantine keeps its packs. So must nodes that were given up, if the group has gone on
+  without all its members, or without comparing with them: they may have what it lacks (I4).
 """
 
 from __future__ import annotations
@@ -14,12 +15,13 @@ from __future__ import annotations
 import json
 import logging
 from collections import defaultdict
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from typing import NamedTuple
 
 from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.errors import MALFORMED, ProtocolError, RetryableError, UsageError
+from sheepfs.core.stripe_placement import is_writable, nodes_in
 from sheepfs.core.wire import Buffer, Header, Op
 from sheepfs.tasks import gather
 from sheepfs.turns import Turn
@@ -34,7 +36,7 @@ log = logging.getLogger(__name__)
 
 TIMEOUT_S = 30.0
 AT_ONCE = 2_000
-"""The most candidates of one census."""
+"""The most candidates in one question."""
 
 Group = tuple[int, int]
 Shards = dict[int, list[tuple[int, ShardName]]]
@@ -49,9 +51,16 @@ class Answer(NamedTuple):
 
 
 class Census:
-    """One node's part. `lost`: group -> how many named packs had fewer than k shards."""
+    """One node's part. `lost`: group -> how many named packs had fewer than k shards.
 
-    def __init__(self, replica: Replica, client: ShardClient) -> None:
+    Args:
+        uncompared: returns the nodes that a group went on without, when it was peering here.
+    """
+
+    def __init__(
+        self, replica: Replica, client: ShardClient, uncompared: Callable[[Group], Collection[int]]
+    ) -> None:
+        self._uncompared = uncompared
         self.dropped = 0
         self.lost: dict[Group, int] = {}
         self._replica = replica
@@ -66,50 +75,64 @@ class Census:
         """
         cluster_map = self._gate.map
         before = set(self._catalog.packs_of_group(*group))
-        shards, is_complete = await self._list(cluster_map, group)
+        shards, silent = await self._list(cluster_map, group)
         named = set(self._catalog.packs_of_group(*group))
-        if is_complete:
+        if not silent:
             self._note_lost(cluster_map, group, (before & named) - {UNKNOWN_PACK}, shards)
-        candidates = sorted(shards.keys() - named)[:AT_ONCE]
-        if not candidates:
-            return is_complete
-        nodes = self._witnesses(cluster_map, group)
-        first = await gather(lambda n: self._ask(n, group, cluster_map.epoch, candidates), nodes)
-        second = await gather(lambda n: self._ask(n, group, cluster_map.epoch, ()), nodes)
+        candidates = sorted(shards.keys() - named)
+        for first in range(0, len(candidates), AT_ONCE):
+            garbage = await self._unnamed(cluster_map, group, candidates[first : first + AT_ONCE])
+            await self._drop([shard for pack in sorted(garbage) for shard in shards[pack]])
+            self.dropped += len(garbage)
+        return not (candidates or silent)
+
+    async def _unnamed(self, cluster_map: ClusterMap, group: Group, packs: list[int]) -> set[int]:
+        members = cluster_map.pools[group[0]][group[1]]
+        _check_up(
+            cluster_map, cluster_map.nodes if members.lost else members.members + members.away
+        )
+        nodes, epoch = _up(cluster_map), cluster_map.epoch
+        first = await gather(lambda node: self._ask(node, group, epoch, packs), nodes)
+        second = await gather(lambda node: self._ask(node, group, epoch, ()), nodes)
         if [answer.stamp for _, answer in first] != [answer.stamp for _, answer in second]:
             raise RetryableError("packs were being adopted")
-        garbage = set(candidates).difference(*(answer.named for _, answer in first))
-        await self._drop([shard for pack in sorted(garbage) for shard in shards[pack]])
-        self.dropped += len(garbage)
-        return False
+        return set(packs).difference(*(answer.named for _, answer in first))
 
-    async def _list(self, cluster_map: ClusterMap, group: Group) -> tuple[Shards, bool]:
-        """Return the shards of a group's packs, and whether all nodes that have any answered."""
+    async def _list(self, cluster_map: ClusterMap, group: Group) -> tuple[Shards, set[int]]:
+        """Return the shards of a group's packs, and the nodes that are up and did not answer.
+
+        All are asked: one that returns may have shards of a slot that it has lost meanwhile.
+        """
         copies, pg = group
         shards: Shards = defaultdict(list)
-        is_complete, turn = True, Turn()
-        for number, pool in cluster_map.cold.items():
-            for node in sorted(pool.stripes[pg].nodes & cluster_map.nodes.keys()):
-                try:
-                    names = await self._client.names(node, number, pg, cluster_map.epoch)
-                except RetryableError:
-                    is_complete = False
-                    continue
-                for name in names:
-                    await turn.give_way()
-                    if copies_of_pack(name.pack) == copies:
-                        shards[name.pack].append((node, name))
-        return dict(shards), is_complete
+        silent: set[int] = set()
+
+        async def ask(node: int) -> None:
+            try:
+                for pool in cluster_map.cold:
+                    names, turn = (
+                        await self._client.names(node, pool, pg, cluster_map.epoch),
+                        Turn(),
+                    )
+                    for name in names:
+                        await turn.give_way()
+                        if copies_of_pack(name.pack) == copies:
+                            shards[name.pack].append((node, name))
+            except RetryableError:
+                silent.add(node)
+
+        await gather(ask, _up(cluster_map))
+        return dict(shards), silent
 
     def _note_lost(
         self, cluster_map: ClusterMap, group: Group, named: set[int], shards: Shards
     ) -> None:
-        if self._gate.map.epoch != cluster_map.epoch or any(
-            not slot.is_filled
+        nodes = nodes_in(cluster_map)
+        if self._gate.map.epoch != cluster_map.epoch or not all(
+            is_writable(pool.stripes[group[1]], pool.code, nodes)
             for pool in cluster_map.cold.values()
-            for slot in pool.stripes[group[1]].slots
         ):
-            return  # Shards that move may be missed at both nodes.
+            return  # Shards may be out of reach, or move and be missed at both nodes.
         needed = {number: pool.code.data for number, pool in cluster_map.cold.items()}
         lost = [
             pack
@@ -120,20 +143,6 @@ class Census:
         if len(lost) > self.lost.get(group, 0):
             log.error("%d packs have too few shards to be read, such as %016x", len(lost), lost[0])
         self.lost[group] = len(lost)
-
-    def _witnesses(self, cluster_map: ClusterMap, group: Group) -> list[int]:
-        members = cluster_map.pools[group[0]][group[1]]
-        expected = {*members.members, *members.away}
-        nodes = []
-        for node in cluster_map.nodes.values():
-            if node.state is not NodeState.DOWN:
-                nodes.append(node.id)
-            elif node.id in expected or members.lost:
-                raise RetryableError(
-                    f"node {node.id} may still use them: start it, or remove it if it never"
-                    " comes back"
-                )
-        return nodes
 
     async def _drop(self, shards: Collection[tuple[int, ShardName]]) -> None:
         for node in sorted({node for node, _ in shards}):
@@ -169,6 +178,10 @@ class Census:
         groups = gate.map.pools.get(group[0], ())[group[1] :]
         if not (gate.is_known and groups and groups[0].changed <= epoch <= gate.map.epoch):
             raise RetryableError(f"node {gate.node} has another map")
+        uncompared = self._uncompared(group)
+        if group in gate.peering or (uncompared and epoch != gate.map.epoch):
+            raise RetryableError(f"node {gate.node} is comparing its copies")
+        _check_up(gate.map, uncompared)
         if access.under_way[group]:
             raise RetryableError(f"node {gate.node} is adopting packs")
         stamp = gate.incarnation, access.begun[group]
@@ -185,3 +198,14 @@ class Census:
             replica.store.packs_put_aside, lambda oid: gate.place_of(oid) == group
         )
         return Answer(stamp, frozenset(named.intersection(packs)))
+
+
+def _up(cluster_map: ClusterMap) -> list[int]:
+    return [node.id for node in cluster_map.nodes.values() if node.state is not NodeState.DOWN]
+
+
+def _check_up(cluster_map: ClusterMap, nodes: Collection[int]) -> None:
+    if down := (cluster_map.nodes.keys() & nodes).difference(_up(cluster_map)):
+        raise RetryableError(
+            f"node {min(down)} may still use them: start it, or remove it if it never comes back"
+        )

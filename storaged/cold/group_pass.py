@@ -10,6 +10,7 @@ Always holds:
 from __future__ import annotations
 
 import logging
+import random
 import time
 from array import array
 from bisect import bisect_left
@@ -17,11 +18,13 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field, replace
 from math import inf
+from typing import TypeVar
 
 from sheepfs.core.cold_records import NO_POOL, ColdPolicy, ColdPoolRecord
 from sheepfs.core.errors import (
     CorruptError,
     DiskError,
+    NoSpaceError,
     ObjectNotFoundError,
     RetryableError,
     SheepError,
@@ -41,6 +44,7 @@ from storaged.store.entry import ObjectInfo
 from storaged.store.packed import PackLostError
 
 log = logging.getLogger(__name__)
+_Item = TypeVar("_Item")
 
 LEAST_BLOCKS = 64
 """Fewer are not worth the headers of a pack's shards."""
@@ -48,6 +52,8 @@ LEAST_USED = 0.75
 """A pack of which no more is used is made anew."""
 BATCH = 32
 """Packs made or unpacked in one pass; then the members follow, and other groups get their turn."""
+FAILURES = 4
+"""After so many, the rest is left to the next pass: each may have waited for a timeout."""
 PRESSED = 0.75
 PRESSED_AFTER_S = 600.0
 """On a disk that is fuller than `PRESSED`, objects are packed at this age at the latest."""
@@ -91,7 +97,9 @@ class GroupPass:
         self._group = group
         self._sound = sound
         self._outcome = Outcome()
+        self._failures = 0
         self._failed: set[int] = set()
+        """Objects that were not tended: the other members may know better."""
         self._theirs: dict[int, dict[int, set[int]]] = {}
         """Other member -> object -> its packs there."""
 
@@ -104,14 +112,17 @@ class GroupPass:
         listed = await self._replica.local.list_group(*self._group)
         objects = [info for info in listed if not is_map_object(info.oid)]
         users: dict[int, list[ObjectInfo]] = defaultdict(list)
-        for info in objects:
+        for info in _rotated(objects):
             await turn.give_way()
             await self._try(self._tend_object, info)
+        for info in objects:
+            await turn.give_way()
             for pack in self._store.packs_of(info.oid):
                 users[pack].append(info)
-        for pack, infos in users.items():
+        for pack in _rotated(list(users)):
             await turn.give_way()
-            await self._try(self._tend_pack, *infos, pack=pack)
+            await self._try(self._tend_pack, *users[pack], pack=pack)
+        self._failures = 0
         for info in objects:
             await turn.give_way()
             if info.oid not in self._failed:
@@ -122,20 +133,26 @@ class GroupPass:
     async def _try(
         self, step: Callable[..., Awaitable[None]], *infos: ObjectInfo, **more: int
     ) -> None:
-        try:
-            for info in (each for each in infos if each.suspect):
-                await self._replica.trust.resolve(info.oid)
-            await step(*infos, **more)
-        except ObjectNotFoundError:
-            self._failed.update(info.oid for info in infos)
-        except SheepError as error:
-            if isinstance(error, DiskError) and self._store.health.failed is not None:
-                raise
-            if type(error) is CorruptError and error.blocks:
-                self._replica.trust.repair_soon(infos[0].oid, error)
-            log.debug("%s: %s", describe_oid(infos[0].oid), error)
-            self._failed.update(info.oid for info in infos)
-            self._outcome.waits = str(error)
+        if self._failures < FAILURES:
+            try:
+                for info in (each for each in infos if each.suspect):
+                    await self._replica.trust.resolve(info.oid)
+                await step(*infos, **more)
+                return
+            except ObjectNotFoundError:
+                pass
+            except SheepError as error:
+                self._note(infos[0].oid, error)
+        self._failed.update(info.oid for info in infos)
+
+    def _note(self, oid: int, error: SheepError) -> None:
+        if isinstance(error, DiskError) and self._store.health.failed is not None:
+            raise error
+        if type(error) is CorruptError and error.blocks:
+            self._replica.trust.repair_soon(oid, error)
+        log.debug("%s: %s", describe_oid(oid), error)
+        self._failures += isinstance(error, RetryableError | NoSpaceError)
+        self._outcome.waits = str(error)
 
     async def _tend_object(self, info: ObjectInfo) -> None:
         """Pack an object's own blocks, if they are many and old enough."""
@@ -186,7 +203,8 @@ class GroupPass:
         elif not is_placed or await self._is_due(policy, *users):
             if policy.pool == NO_POOL or (used < LEAST_BLOCKS and len(users) == 1):
                 self._outcome.changes += 1
-                await self._packer.unpack(users, pack)
+                frozen = await self._policies.frozen_in_family(layer_of(infos[0].oid))
+                await self._packer.unpack(users, pack, frozen)
             elif pool := self._may_change(policy.pool):
                 await self._packer.pack(users, pool)
                 self._packer.totals.repacked += 1
@@ -254,3 +272,9 @@ class GroupPass:
             node for node, theirs in self._theirs.items() if theirs.get(oid, mine) != mine
         ]:
             await gather(align, nodes)
+
+
+def _rotated(items: list[_Item]) -> list[_Item]:
+    """Begin anywhere, so that what always fails keeps nothing else from its turn."""
+    first = random.randrange(len(items) or 1)
+    return items[first:] + items[:first]

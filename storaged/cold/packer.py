@@ -14,9 +14,10 @@ from dataclasses import dataclass
 import trio
 
 from sheepfs.core.cold_records import ColdPoolRecord
-from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, OBJECT_SIZE
+from sheepfs.core.errors import RetryableError
+from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, OBJECT_SIZE, layer_of
 from sheepfs.core.runs import ranges
-from sheepfs.core.stripes import Code
+from sheepfs.core.stripes import Code, is_pack
 from storaged.cold.adoption import Adoption
 from storaged.cold.isal import fastest_coder
 from storaged.cold.pack_format import RANDOM_BITS, Codec, Origin, pack_id
@@ -67,6 +68,8 @@ class Packer:
                 if more := set(blocks) - have:
                     parts.append((await self._adoption.copy_out(oid, more))[1])
                     have |= more
+                    if len(users) > 1:
+                        await self._check_still_packed(oid, more)
             pack = pack_id(pool.id, copies, secrets.randbits(RANDOM_BITS))
             origin = Origin(self._cluster, first, parts[0].version, parts[0].lineage)
             sums, files = await trio.to_thread.run_sync(
@@ -80,8 +83,18 @@ class Packer:
         self.totals.packed_bytes += BLOCK_SIZE * len(have)
         self.totals.stored_bytes += sum(map(len, files))
 
-    async def unpack(self, users: Users, pack: int) -> None:
-        """Give the oldest user of each block of a pack its own copy, which the others inherit."""
+    async def _check_still_packed(self, oid: int, blocks: set[int]) -> None:
+        """A write with the old checksum, which a guest can craft, must reach no other disk."""
+        places = await self._adoption.places(oid)
+        if not all(i in places and is_pack(places[i].base) for i in blocks):
+            raise RetryableError("an object was written while it was being repacked")
+
+    async def unpack(self, users: Users, pack: int, frozen: Collection[int]) -> None:
+        """Give the users of a pack their own copies; they inherit from older ones where they can.
+
+        Args:
+            frozen: layers that take no writes. A base that did would have to wait for its heirs.
+        """
         await self._pacer.turn(BLOCK_SIZE * len(set[int]().union(*users.values())))
         holders: dict[int, int] = {}
         for oid, blocks in users.items():
@@ -91,7 +104,8 @@ class Packer:
                 with self._adoption.learning(oid) as check:
                     await self._adoption.adopt(oid, wanted, check)
             await self._adoption.unpack(oid, [pack])
-            holders = dict.fromkeys(blocks, oid) | holders
+            if layer_of(oid) in frozen:
+                holders = dict.fromkeys(blocks, oid) | holders
         self.totals.unpacked += 1
 
 

@@ -7,11 +7,12 @@ read, and where one is unreadable, data stays as it is.
 from __future__ import annotations
 
 from collections.abc import Callable
+from math import inf
 
 from sheepfs.core.cold_records import ColdPolicy, ColdPoolRecord, PackingRecord
 from sheepfs.core.kv import KeyValue
 from sheepfs.core.records import LayerRecord
-from sheepfs.metadata.transactions import Records
+from sheepfs.metadata.catalog import Catalog
 from storaged.settings import follow
 
 REMEMBERED = 100_000
@@ -21,12 +22,15 @@ REMEMBERED = 100_000
 class Policies:
     """`on_change` is called whenever the records turn out to be different."""
 
-    def __init__(self, records: Records, on_change: Callable[[], None]) -> None:
+    def __init__(self, catalog: Catalog, on_change: Callable[[], None]) -> None:
         self.setting = PackingRecord(paused=True)
         self.pools: dict[int, ColdPoolRecord] = {}
+        self.shortest_s = inf
+        """The least age at which anything is packed."""
         self._of_vdi: dict[int, ColdPolicy | None] = {}
         self._vdi_of: dict[int, int] = {}
-        self._records = records
+        self._catalog = catalog
+        self._records = catalog.records
         self._on_change = on_change
 
     async def run(self) -> None:
@@ -48,13 +52,14 @@ class Policies:
         found = setting, {pool.id: pool for pool in pools}, policies
         if found != (self.setting, self.pools, self._of_vdi):
             self.setting, self.pools, self._of_vdi = found
+            used = filter(None, (setting.default_policy, *policies.values()))
+            self.shortest_s = min((each.after_s for each in used if each.pool), default=inf)
             self._on_change()
 
-    @property
-    def shortest_s(self) -> float:
-        """The least age at which anything is packed."""
-        policies = filter(None, (self.setting.default_policy, *self._of_vdi.values()))
-        return min((each.after_s for each in policies if each.pool), default=float("inf"))
+    async def frozen_in_family(self, layer: int) -> set[int]:
+        """Return the layers of a layer's family that take no writes. Raises SheepError."""
+        family = await self._catalog.layers.family_of(layer)
+        return set() if family is None else (await self._catalog.roots.of(family)).frozen
 
     async def of_layer(self, layer: int) -> ColdPolicy | None:
         """Return the policy for a layer's objects, if there is one. Raises SheepError."""

@@ -5,14 +5,14 @@ Always holds:
   versions refuse the data directory.
 - Recovery comes first: a group gets a pass only while none of its members is missing. A census
   does not wait for that, since deleting must free a full node (I14).
-- Without clients, changes or objects that come of age, a group is looked at once a day (I16).
+- Without writes, changes or objects that come of age, a group is looked at once a day (I16).
 """
 
 from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Hashable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Hashable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from math import inf
@@ -23,7 +23,7 @@ import trio
 from sheepfs.core.clustermap import NodeState
 from sheepfs.core.errors import DiskError, NoSpaceError, SheepError
 from sheepfs.core.wire import Op
-from sheepfs.metadata.transactions import Records
+from sheepfs.metadata.catalog import Catalog
 from sheepfs.tasks import sleep_about
 from storaged.cold.adoption import Adoption
 from storaged.cold.census import Census, Group
@@ -74,20 +74,26 @@ class _Tended:
     census: _Chore
     surroundings: Hashable = None
     passed: float = -inf
-    requests: int = 0
-    """When its last pass began, and the clients' requests until then."""
+    is_written: bool = False
+    """When its last pass began, and whether objects have changed since."""
     sound: Sequence[int] = ()
 
 
 class Tiering:
     """Reads packs for the replica, answers peers, and tends this node's groups."""
 
-    def __init__(self, replica: Replica, client: ShardClient, records: Records) -> None:
+    def __init__(
+        self,
+        replica: Replica,
+        client: ShardClient,
+        catalog: Catalog,
+        uncompared: Callable[[Group], Collection[int]],
+    ) -> None:
         self.reader = PackReader(replica.local, client)
         self.adoption = Adoption(replica, self.reader)
         self.packer = Packer(replica, client, self.adoption)
-        self.census = Census(replica, client)
-        self.policies = Policies(records, self._wake_passes)
+        self.census = Census(replica, client, uncompared)
+        self.policies = Policies(catalog, self._wake_passes)
         self.handlers: dict[int, Handler] = {
             Op.ALIGN: self.adoption.handle,
             Op.CENSUS: self.census.handle,
@@ -103,8 +109,11 @@ class Tiering:
         """Begin to work once there is a cold pool."""
         if self._gate.map.cold and self._gate.is_known and not self._is_running:
             self._is_running = True
-            for part in (self.policies.run, self._run):
-                self._replica.requests.nursery.start_soon(part)
+            nursery = self._replica.requests.nursery
+            nursery.start_soon(self.policies.run)
+            # Apart: a pass that waits for shards must not keep space from being freed.
+            nursery.start_soon(self._repeat, self._passes)
+            nursery.start_soon(self._repeat, self._censuses)
 
     def status(self) -> dict[str, Any]:
         """Return this node's part of packing, for STATUS."""
@@ -125,39 +134,46 @@ class Tiering:
         for tended in self._groups.values():
             tended.packing.wake()
 
-    async def _run(self) -> None:
+    async def _repeat(self, work: Callable[[], Awaitable[bool]]) -> None:
+        """Do some work at each tick, and again at once if it says that there is more."""
         try:
             with suppress(NoSpaceError):  # Then it is recorded before the first adoption.
                 await self._replica.local.disk.write(self._replica.store.directory.allow_packs)
             while True:
-                if not await self._round():
+                if not await work():
                     await sleep_about(TICK_S)
         except DiskError as error:
             self._replica.local.disk.failed(error)
 
-    async def _round(self) -> bool:
-        """Do what is due in each group; return whether one has more to do at once."""
-        self._follow_map()
-        for group in self._replica.store.directory.catalog.take_released() & self._groups.keys():
-            self._groups[group].census.wake()
-            # What is left of a deleted object's pack may be worth repacking.
-            self._groups[group].requests = -1
+    async def _passes(self) -> bool:
         has_more = False
         # What clients wrote is seen well before it is due, and no more often than needed for that.
         look_s = max(TICK_S, min(self.policies.shortest_s, PRESSED_AFTER_S) / 2)
-        for group, tended in self._groups.items():
-            if self._gate.sync_members(*group)[:1] != (self._gate.node,):
-                continue
-            now, is_used = trio.current_time(), tended.requests != self._requests
-            if tended.packing.due <= now or (is_used and tended.passed + look_s <= now):
+        for group, tended in self._mine():
+            now = trio.current_time()
+            if tended.packing.due <= now or (tended.is_written and tended.passed + look_s <= now):
                 has_more |= await self._pass(group, tended, look_s)
-            if tended.census.due <= now:
-                await self._take_census(group, tended.census)
         return has_more
 
-    @property
-    def _requests(self) -> int:
-        return self._replica.counters.client_requests
+    async def _censuses(self) -> bool:
+        for group, tended in self._mine():
+            if tended.census.due <= trio.current_time():
+                await self._take_census(group, tended.census)
+        return False
+
+    def _mine(self) -> Iterator[tuple[Group, _Tended]]:
+        """Note what has happened, and yield each group while this node is its first member."""
+        self._follow_map()
+        directory = self._replica.store.directory
+        released = directory.catalog.take_released() & self._groups.keys()
+        for group in released:
+            self._groups[group].census.wake()
+        # What is left of a deleted object's pack may be worth repacking.
+        for group in released | (directory.tracker.take_written() & self._groups.keys()):
+            self._groups[group].is_written = True
+        for group, tended in self._groups.items():
+            if self._gate.sync_members(*group)[:1] == (self._gate.node,):
+                yield group, tended
 
     def _follow_map(self) -> None:
         cluster_map, gate = self._gate.map, self._gate
@@ -190,7 +206,7 @@ class Tiering:
     async def _pass(self, group: Group, tended: _Tended, look_s: float) -> bool:
         """Give a group its pass; return whether it has more to do."""
         chore, members = tended.packing, self._gate.map.pools[group[0]][group[1]]
-        tended.passed, tended.requests = trio.current_time(), self._requests
+        tended.passed, tended.is_written = trio.current_time(), False
         chore.begin()
         if self.policies.setting.paused or not self._replica.store.has_group(*group):
             chore.end()

@@ -115,6 +115,7 @@ class FlushTracker:
         """Directories that objects were deleted from."""
         self._deleted: dict[int, str] = {}
         """Objects that were unclean when they were deleted -> directory."""
+        self._written: set[tuple[int, int]] = set()
         self._clock = 0
         files.release = self.release
 
@@ -186,6 +187,12 @@ class FlushTracker:
     def unclean(self) -> set[int]:
         """Return the ids of all unclean objects. The caller holds the dirty log's lock."""
         return self._deleted.keys() | {oid for objects in self._layers.values() for oid in objects}
+
+    def take_written(self) -> set[tuple[int, int]]:
+        """Return the groups in which a changed object has become clean since the last call."""
+        with self._marks.lock:
+            written, self._written = self._written, set()
+            return written
 
     def let_go(self) -> None:
         """Allow one file to be closed without a sync, if too many are held. Loop only.
@@ -446,6 +453,7 @@ class FlushTracker:
             self._changes.pop(entry.oid, None)
             if (file := entry.file) is not None and file.overlay is not None:
                 file.overlay.released = set()
+            self._written.add((entry.pool, entry.pg))
             self.held.forget(entry)
             self.unlogged.forget(entry, not objects)
             if not objects:
