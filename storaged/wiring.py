@@ -119,11 +119,7 @@ class Services:
         families = FamilyReading(catalog, MapReading(replica))
         self._make_peering(partial(NamedObjects, catalog, families))
         self.recovery = Recovery(replica, self._tell_joined, self.divergence.examine)
-        self.shards = ShardRecovery(replica, self._tell_joined)
-        self.tiering = Tiering(
-            replica, self.shards.client, catalog, lambda group: self.notes.baselines.get(group, ())
-        )
-        self.pack_usage = PackUsage(replica, self.shards.server.store)
+        self._make_cold(catalog)
         self.rooms = Rooms(node, objects.room, self.router, lambda: self.leader.is_leader)
         self.leader = self._make_leader(config)
         self.router.on_lost.append(lambda link: self.leader.report(link.node, link.incarnation))
@@ -168,6 +164,14 @@ class Services:
         )
         self.divergence = Divergence(replica, notes, queries, named)
         self.restoring = Restoring(replica, notes, self.divergence)
+
+    def _make_cold(self, catalog: Catalog) -> None:
+        replica = self.replica
+        self.shards = ShardRecovery(replica, self._tell_joined)
+        self.tiering = Tiering(
+            replica, self.shards.client, catalog, lambda group: self.notes.baselines.get(group, ())
+        )
+        self.pack_usage = PackUsage(replica, self.shards.server.store)
 
     def _make_server(self, cluster: str) -> Server:
         server = Server(
