@@ -30,6 +30,7 @@ SUBCOMMANDS = (
     "workloads",
     "proxmox",
     "backup",
+    "cold",
 )
 EPILOG = (
     "`tools/bench recovery` measures recovery, on a cluster of its own, `tools/bench growth` what"
@@ -37,7 +38,8 @@ EPILOG = (
     " once, `tools/bench footprint` idle processor time and peak memory, `tools/bench limits` what"
     " FUSE and the disk allow, `tools/bench images` the memory of an import, `tools/bench"
     " workloads` large, snapshotted and cold disks, `tools/bench proxmox` how fast Proxmox VE"
-    " lists disks, `tools/bench backup` backups beside restic: see their --help."
+    " lists disks, `tools/bench backup` backups beside restic, `tools/bench cold` cold pools"
+    " against their targets: see their --help."
 )
 
 

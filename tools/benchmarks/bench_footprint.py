@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.fio_jobs import JOBS, MIB, command, in_use, lay_out
-from benchmarks.machine_counters import peak_mib
+from benchmarks.machine_counters import peak_mib, processor_s
 from benchmarks.own_directory import place_for, run_in, say
 from sheepctl.quickstart.local_cluster import LocalCluster
 
@@ -26,16 +26,11 @@ Figures = dict[str, float]
 """Program -> value."""
 
 
-def _processor_s(pid: int) -> float:
-    """Return the processor time of all threads, ended ones included (clock_getcpuclockid(3))."""
-    return time.clock_gettime(~pid << 3 | 2)
-
-
 def _idle_percent(pids: dict[str, int]) -> Figures:
     time.sleep(IDLE_S / 2)  # Until what was written is flushed and counted.
-    before = {name: _processor_s(pid) for name, pid in pids.items()}
+    before = {name: processor_s(pid) for name, pid in pids.items()}
     time.sleep(IDLE_S)
-    return {name: 100 * (_processor_s(pid) - before[name]) / IDLE_S for name, pid in pids.items()}
+    return {name: 100 * (processor_s(pid) - before[name]) / IDLE_S for name, pid in pids.items()}
 
 
 def _peak_mib(pids: dict[str, int]) -> Figures:

@@ -83,6 +83,12 @@ def evaluate(job: Job, output: str) -> Result:
     )
 
 
+def moved_bytes(output: str) -> int:
+    """Read from fio's JSON how much it has read and written."""
+    report = json.loads(output[output.index("{") :])["jobs"][0]
+    return int(report["read"]["io_bytes"] + report["write"]["io_bytes"])
+
+
 def lay_out(path: Path, size_bytes: int) -> None:
     """Fill the file once, so that reads find data and not holes."""
     subprocess.run(

@@ -6,6 +6,7 @@ Source: Linux, Documentation/block/stat.rst and proc_stat(5).
 from __future__ import annotations
 
 import os
+import time
 from pathlib import Path
 from typing import NamedTuple
 
@@ -57,6 +58,11 @@ def read_counters(directory: Path) -> Counters:
         device = device.parent  # Only the whole disk counts flushes.
     disk_stat = (device / "stat").read_text() if device.exists() else ""
     return parse(disk_stat, Path("/proc/stat").read_text())
+
+
+def processor_s(pid: int) -> float:
+    """Return the processor time of all threads, ended ones included (clock_getcpuclockid(3))."""
+    return time.clock_gettime(~pid << 3 | 2)
 
 
 def peak_mib(pid: int) -> float:

@@ -53,8 +53,9 @@ class Testbed(LocalCluster):
         spread_bytes: int,
         source: Path | None = None,
         encrypted: bool = False,
+        node_count: int = 3,
     ) -> None:
-        super().__init__(directory, secure=encrypted)
+        super().__init__(directory, node_count, secure=encrypted)
         self.size_bytes, self.spread_bytes = size_bytes, spread_bytes
         if source is not None:
             self.env["PYTHONPATH"] = str(source)
