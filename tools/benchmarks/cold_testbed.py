@@ -22,7 +22,7 @@ from sheepctl.quickstart.processes import StartError, wait_for
 from sheepfs.api.connection import connect_async
 from sheepfs.api.session import Session
 from sheepfs.core.clustermap import ClusterMap, NodeState
-from sheepfs.core.cold_records import ColdPolicy, ColdPoolRecord, PackingRecord
+from sheepfs.core.cold_records import ColdPolicy, PackingRecord
 from sheepfs.core.kv import Put, Transaction
 from sheepfs.core.records import RecoveryRecord
 from sheepfs.core.stripes import COLD_POOLS, Code
@@ -88,9 +88,7 @@ class ColdTestbed(Testbed):
 
     def create_pool(self) -> None:
         """Create a cold pool that every disk follows, at the usual age of a day."""
-        record = ColdPoolRecord(POOL, str(self.code), "bench").encode()
-        self._ask(lambda s: s.store.commit(Transaction([], [Put(s.keys.cold_pool(POOL), record)])))
-        self._ask(lambda s: s.change_setting("packing", PackingRecord(), default_pool=POOL))
+        self.sheepctl("cold", "create", "bench", "--code", str(self.code), "--default", "--yes")
         wait_for(self.is_whole, PATIENCE_S, "the cold pool")
 
     def pause_packing(self, paused: bool) -> None:
@@ -119,6 +117,7 @@ class ColdTestbed(Testbed):
 
     def make_due(self, disk: Path) -> None:
         """Have a full disk packed."""
+        # Not `vdi cold --now`: its survey and its looks would count as the cost of packing.
         # Not an age of 0: with that, daemons look at all groups every second while clients work.
         self._set_policy(disk, ColdPolicy(POOL, before=time.time() + 86_400))
         self._due.append(disk)
