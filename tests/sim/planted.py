@@ -18,6 +18,7 @@ from sheepfs.metadata import claims, outcomes
 from sheepfs.net import fencing, router
 from sheepfs.replication import object_writes
 from sheepfs.volume import stored_reads, write_back
+from sim.planted_packs import IN_PACKS
 from storaged.leader import decision as leader
 from storaged.leader import liveness
 from storaged.leader.decision import Groups
@@ -291,7 +292,7 @@ IN_STORIES: dict[str, Callable[[Put], None]] = {
 IN_POWER_CUTS = {trust_syncfs_alone.__name__: trust_syncfs_alone}
 """What only seeds that cut the power of all nodes find."""
 
-ALL = {**IN_POWER_CUTS, **PLANTED, **IN_FAMILIES, **IN_STORIES}
+ALL = {**IN_POWER_CUTS, **PLANTED, **IN_FAMILIES, **IN_STORIES, **IN_PACKS}
 
 
 @contextmanager
