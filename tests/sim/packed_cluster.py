@@ -17,6 +17,7 @@ from sheepfs.core.cold_records import ColdPolicy as Policy
 from sheepfs.core.errors import RetryableError, SheepError
 from sheepfs.core.geometry import BLOCK_SIZE, is_map_object
 from sheepfs.core.records import RecoveryRecord
+from sheepfs.tasks import plain_errors
 from sim.machine import HOST
 from sim.network import SimClock
 from sim.packing import POOLS, Packing
@@ -258,7 +259,7 @@ def with_packs(story, code="2+1", nodes=3, zones=""):
             HOST.set(host)
             async with join(world.etcd_client(host), CLUSTER, "mount", network=host) as cold.mount:
                 try:
-                    with within(300, "the story"):
+                    with plain_errors(), within(300, "the story"):
                         await tell()
                 except AssertionError as problem:
                     world.fail(problem)

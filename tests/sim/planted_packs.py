@@ -168,13 +168,14 @@ def census_skips_disk(put):
 @bug
 def census_skips_joining(put):
     """Members that are catching up are not asked."""
-    edit(put, Census, "_witnesses", "return nodes", "return sorted({*nodes} - {*members.joining})")
+    new = "[node for node in _up(cluster_map) if node not in members.joining]"
+    edit(put, Census, "_unnamed", "_up(cluster_map)", new)
 
 
 @bug
 def census_once(put):
     """Nobody is asked a second time."""
-    edit(put, Census, "take", "second = await", "second = first or await")
+    edit(put, Census, "_unnamed", "second = await", "second = first or await")
 
 
 @bug
