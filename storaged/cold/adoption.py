@@ -50,7 +50,7 @@ class Adoption:
     """All methods raise SheepError, and may then be repeated."""
 
     def __init__(self, replica: Replica, reader: PackReader) -> None:
-        self._reader = reader
+        self.reader = reader
         self._local = replica.local
         self._store = replica.store
         self._gate = replica.gate
@@ -80,6 +80,7 @@ class Adoption:
 
         Durability: all of it, on return. Ordering: each object is held while it is changed.
         """
+        rebasing = self._store.rebasing
         for heir in self._store.dependents(oid) if wanted else ():
             try:
                 inherited = [
@@ -87,23 +88,26 @@ class Adoption:
                 ]
                 if moves := {i: wanted[i] for i in inherited if i in wanted}:
                     async with self._requests.holding(heir):
-                        await self._rebase(heir, moves, check)
+                        rebasing.keep_age(heir, await self._rebase(heir, moves, check))
             except (RetryableError, CorruptError, ObjectNotFoundError) as error:
                 log.info("%s gets a copy of its base's blocks: %s", describe_oid(heir), error)
         async with self._requests.holding(oid):
-            await self._rebase(oid, wanted, check)
+            changed = await self._rebase(oid, wanted, check)
             # A heir that is being patched must not be given copies meanwhile.
             while held := list(filter(self._requests.is_held, self._store.dependents(oid))):
                 await self._requests.until_free(held[0])
-            self._store.rebasing.shed(oid)
+            rebasing.shed(oid)
+            rebasing.keep_age(oid, changed)
 
-    async def _rebase(self, oid: int, wanted: Places, check: Check) -> None:
+    async def _rebase(self, oid: int, wanted: Places, check: Check) -> float:
+        """Rebase a held object durably; return when it had last changed."""
         objects = {place.base for place in wanted.values() if not is_pack(place.base)}
         await self._flush(oid, *objects)
-        await self._local.disk.read(self._store.rebasing.prepare, oid, objects)
+        changed = await self._local.disk.read(self._store.rebasing.prepare, oid, objects)
         check()
         self._store.rebasing.rebase(oid, wanted)
         await self._flush(oid)
+        return changed
 
     async def copy_out(self, oid: int, blocks: Collection[int]) -> tuple[bytes, Difference]:
         """Read some blocks of an object; return them, and its table without them.
@@ -140,7 +144,7 @@ class Adoption:
         layout = Layout.decode(body)
         packs = {place.base for place in layout.packed().values()}
         for pack in sorted(packs.difference(self._store.packs_of(oid))):
-            await self._reader.check_whole(self._gate.place_of(oid)[1], pack)
+            await self.reader.check_whole(self._gate.place_of(oid)[1], pack)
         return layout
 
     def handle(self, client: Client, header: Header, payload: Buffer) -> None:

@@ -196,7 +196,7 @@ class GroupPass:
         used = len(set[int]().union(*users.values()))
         if not used:
             return
-        if not (size := await self._blocks_in(pack)):
+        if not (size := await self._adoption.reader.size(self._group[1], pack)):
             await self._replace_lost(pack, list(users))
         elif is_placed and used > LEAST_USED * size:
             self._outcome.sound.append(state)
@@ -230,10 +230,6 @@ class GroupPass:
             if not others:
                 raise PackLostError(f"pack {pack:016x} is lost")
             await self._replica.trust.repair(oid, others[0])
-
-    async def _blocks_in(self, pack: int) -> int:
-        (found,) = await self._replica.local.packs.fetch(self._group[1], {pack: ()})
-        return sum(map(bool, found.sums))
 
     async def _is_due(self, policy: ColdPolicy, *oids: int) -> bool:
         """Return whether objects are old enough; if not, note when they will be."""

@@ -29,7 +29,7 @@ from storaged.cold.isal import fastest_coder
 from storaged.cold.pack_format import CHUNK_BLOCKS, pool_of_pack
 from storaged.cold.shard_client import ShardClient
 from storaged.cold.shards import ShardName
-from storaged.cold.slices import NO_DATA, Slice, Span, blocks_in, reconstruct
+from storaged.cold.slices import IN_LOOP, NO_DATA, Slice, Span, blocks_in, reconstruct
 from storaged.replica.local import RETRY_DELAY_S, Local
 from storaged.store.packed import Fetched, Needs
 
@@ -40,8 +40,6 @@ HEDGE_S = 0.2
 PATIENCE_S = 2.0
 WAITED_S = 10.0
 """How long a fetch that gave up is reported."""
-IN_LOOP = 64 << 10
-"""Slices up to this size are decompressed in the loop: a thread would take longer."""
 
 
 @dataclass(slots=True)
@@ -82,6 +80,11 @@ class PackReader:
         found = await gather(lambda pack: self._fetch(pg, pack, needs[pack]), list(needs))
         return [fetched for _, fetched in found]
 
+    async def size(self, pg: int, pack: int) -> int:
+        """Return how many blocks a pack has; 0 if it is lost. Raises RetryableError."""
+        slices = await self._search(_Search(pg, pack, Span(NO_DATA), self._pool(pack).code.data))
+        return sum(map(bool, slices[min(slices)].sums)) if slices else 0
+
     async def check_whole(self, pg: int, pack: int) -> None:
         """Raise RetryableError unless all shards of a pack are there now."""
         stripe = self._pool(pack).stripes[pg]
@@ -120,11 +123,15 @@ class PackReader:
         if not slices:
             return {}
         own = slices.get(span.slot)
-        if own is not None and len(own.data) <= IN_LOOP and span.end - span.first <= 16:
-            return blocks_in(code, span, own)
         self.degraded += own is None and code.data > 1
-        return await trio.to_thread.run_sync(
-            lambda: blocks_in(code, span, own or reconstruct(code, span, slices, fastest_coder()))
+        if own is None and not fastest_coder.cache_info().currsize:
+            await trio.to_thread.run_sync(fastest_coder)
+
+        def decode() -> dict[int, bytes]:
+            return blocks_in(code, span, own or reconstruct(code, span, slices, fastest_coder()))
+
+        return (
+            decode() if span.end - span.first <= IN_LOOP else await trio.to_thread.run_sync(decode)
         )
 
     async def _search(self, search: _Search) -> dict[int, Slice]:
@@ -153,21 +160,18 @@ class PackReader:
         slots = [n for n in range(len(stripe.slots)) if n not in search.found]
         own = [n for n in slots if stripe.slots[n].holder == self._gate.node and search.needed == 1]
         best = own[0] if own else search.span.slot if search.span.slot in slots else slots[0]
-        has_failed = trio.Event()
+        with trio.move_on_after(HEDGE_S):
+            await self._ask(search, stripe, best)
+            slots.remove(best)
 
-        async def ask(slot: int, is_first: bool = False) -> None:
+        async def ask(slot: int) -> None:
             await self._ask(search, stripe, slot)
             if search.is_done:
                 nursery.cancel_scope.cancel()
-            elif is_first:
-                has_failed.set()
 
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(ask, best, True)
-            with trio.move_on_after(HEDGE_S):
-                await has_failed.wait()
-            for slot in slots:
-                if slot != best:
+        if not search.is_done:
+            async with trio.open_nursery() as nursery:
+                for slot in slots:
                     nursery.start_soon(ask, slot)
 
     async def _ask(self, search: _Search, stripe: Stripe, index: int) -> None:

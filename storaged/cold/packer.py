@@ -15,9 +15,9 @@ import trio
 
 from sheepfs.core.cold_records import ColdPoolRecord
 from sheepfs.core.errors import RetryableError
-from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, OBJECT_SIZE, layer_of
-from sheepfs.core.runs import ranges
+from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, layer_of
 from sheepfs.core.stripes import Code, is_pack
+from sheepfs.core.wire import Buffer
 from storaged.cold.adoption import Adoption
 from storaged.cold.isal import fastest_coder
 from storaged.cold.pack_format import RANDOM_BITS, Codec, Origin, pack_id
@@ -25,7 +25,7 @@ from storaged.cold.packing import build
 from storaged.cold.shard_client import ShardClient
 from storaged.replica.replica import Replica
 from storaged.store.entry import Place
-from storaged.store.format import block_sums, cluster_hash
+from storaged.store.format import ZERO_BLOCK, block_sums, cluster_hash
 from storaged.store.patch import Difference
 
 Users = Mapping[int, Collection[int]]
@@ -118,13 +118,15 @@ def _build(
     wanted: set[int],
 ) -> tuple[list[int], list[bytes]]:
     """Return the checksums of a new pack's blocks, and its shards."""
-    data = bytearray(OBJECT_SIZE)
+    blocks: list[Buffer] = [ZERO_BLOCK] * BLOCKS_PER_OBJECT
     for part in reversed(parts):
-        found, at = memoryview(b"".join(part.blocks)), 0
-        for start, end in ranges(sorted(set(part.differs).difference(part.zero))):
-            size = (end - start) * BLOCK_SIZE
-            data[start * BLOCK_SIZE : end * BLOCK_SIZE] = found[at : at + size]
-            at += size
-    found_sums = block_sums(memoryview(data))
-    sums = [found_sums[i] if i in wanted else 0 for i in range(BLOCKS_PER_OBJECT)]
-    return sums, build(pack, origin, code, codec, bytes(data), sums, fastest_coder())
+        views = [memoryview(piece) for piece in part.blocks]
+        found = (
+            view[at : at + BLOCK_SIZE] for view in views for at in range(0, len(view), BLOCK_SIZE)
+        )
+        for i, block in zip(sorted(set(part.differs).difference(part.zero)), found, strict=True):
+            if i in wanted:
+                blocks[i] = block
+    data = b"".join(blocks)
+    sums = block_sums(memoryview(data))
+    return sums, build(pack, origin, code, codec, data, sums, fastest_coder())

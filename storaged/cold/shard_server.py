@@ -28,7 +28,7 @@ from sheepfs.core.stripes import Stripe
 from sheepfs.core.wire import FLAG_SLICE, Buffer, Header, Op
 from storaged.cold.pack_format import CHUNK_SIZE, CHUNKS, decode_header, pool_of_pack
 from storaged.cold.shards import ShardName, ShardStore
-from storaged.cold.slices import Slice, Span
+from storaged.cold.slices import IN_LOOP, Slice, Span
 from storaged.replica.replica import Replica
 from storaged.server import Client, Handler
 from storaged.store.format import cluster_hash
@@ -78,7 +78,7 @@ class ShardServer:
         if not 0 <= span.first < span.end <= CHUNKS:
             raise UsageError(f"there are no chunks {span.first} to {span.end}")
         try:
-            return await self._disk.read(self.store.slice, name, span)
+            return self._cached(name, span) or await self._disk.read(self.store.slice, name, span)
         except CorruptError:
             self.on_damage(name)
             raise
@@ -86,6 +86,10 @@ class ShardServer:
             if self._stripe(pool_of_pack(name.pack), name.pg, changed).changed != changed:
                 raise RetryableError(f"stripe {name.pg} has changed") from None
             raise
+
+    def _cached(self, name: ShardName, span: Span) -> Slice | None:
+        is_small = 0 <= span.first < span.end <= min(span.first + IN_LOOP, CHUNKS)
+        return self.store.cached_slice(name, span) if is_small else None
 
     async def drop(self, names: Sequence[ShardName]) -> None:
         """Remove shards; after a power cut they may be back. Raises DiskError."""
@@ -116,6 +120,11 @@ class ShardServer:
             raise NotMemberError(f"this node does not have slot {name.slot} of stripe {name.pg}")
 
     def _handle(self, client: Client, header: Header, payload: Buffer) -> None:
+        if header.op == Op.SHARD_READ and header.flags & FLAG_SLICE:
+            name = ShardName(header.pg, header.oid, header.offset)
+            if found := self._cached(name, Span(header.span, header.prev, header.version)):
+                client.reply(header, found.encode())
+                return
         client.hold(_size(header))
         self._requests.answer(client, header, self._answer, bytes(payload))
 

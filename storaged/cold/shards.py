@@ -1,4 +1,4 @@
-"""A node's shard files: `packs/<pool>/<pg>/<id>.<slot>`. All methods block.
+"""A node's shard files: `packs/<pool>/<pg>/<id>.<slot>`. All methods but `cached_slice` block.
 
 Always holds:
 - A shard is checked before it is stored, and appears whole and durable or not at all (C1).
@@ -11,8 +11,11 @@ from __future__ import annotations
 
 import re
 import threading
+from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from functools import partial
 from itertools import count
 from typing import NamedTuple
 
@@ -25,10 +28,20 @@ from storaged.cold.pack_format import (
     decode_shard,
     pool_of_pack,
 )
-from storaged.cold.slices import Slice, Span
-from storaged.store.disk import Disk, DiskHealth, make_directory, read_around, read_error, write_all
+from storaged.cold.slices import NO_DATA, Slice, Span
+from storaged.store.disk import (
+    Disk,
+    DiskHealth,
+    closed_on_error,
+    make_directory,
+    read_around,
+    read_error,
+    write_all,
+)
 from storaged.store.reserve import SpaceGuard
 
+KEPT_OPEN = 128
+"""Shards that were read last, with their headers of about 60 KiB each in memory."""
 _FILE_NAME = re.compile(r"([89a-f][0-9a-f]{15})\.([0-9]|10)")
 
 
@@ -54,6 +67,18 @@ def _directory(pool: int, pg: int) -> str:
     return f"packs/{pool}/{pg:04x}"
 
 
+@dataclass(slots=True, eq=False)
+class _OpenShard:
+    """It closes with the last reference, so a reader need not fear its eviction."""
+
+    fd: int
+    header: ShardHeader
+    disk: Disk
+
+    def __del__(self) -> None:
+        self.disk.close(self.fd)
+
+
 class ShardStore:
     """The shards in one data directory, for any number of threads.
 
@@ -71,6 +96,10 @@ class ShardStore:
         """Held from a stripe's check until a new name is durable, and while names are listed."""
         self._synced: set[str] = set()
         """Directories that this process has made durable."""
+        self._open: OrderedDict[ShardName, _OpenShard] = OrderedDict()
+        self._open_lock = threading.Lock()
+        self._removals = 0
+        """A file that was opened before a removal may have lost its name, and is not kept."""
 
     def put(
         self, name: ShardName, data: bytes, check_stripe: Callable[[], None] = lambda: None
@@ -100,6 +129,7 @@ class ShardStore:
                 self._make_durable(name.directory)
                 check_stripe()
                 self._disk.rename(temporary, name.path)
+                self._forget(name)
                 self._health.sync(self._disk.fsync_dir, name.directory)
         except OSError as error:
             raise self._health.refuse(error, name.path) from error
@@ -151,6 +181,13 @@ class ShardStore:
                 self._disk.unlink(name.path)
         except OSError as error:
             raise self._health.refuse(error, name.path) from error
+        self._forget(name)
+
+    def _forget(self, name: ShardName) -> None:
+        with self._open_lock:
+            self._removals += 1
+            shard = self._open.pop(name, None)
+        del shard  # Outside the lock: the last close of a removed file frees its space.
 
     def header(self, name: ShardName) -> ShardHeader:
         """Return a shard's header. Raises ObjectNotFoundError, CorruptError, DiskError."""
@@ -160,21 +197,44 @@ class ShardStore:
 
     def read(self, name: ShardName, header: ShardHeader, start: int, end: int) -> bytes:
         """Return as much of a range of the payload as the shard has. Raises as `header`."""
-        end = min(end, header.pack.payload_size(name.slot))
-        if not 0 <= start < end:
-            return b""
-        first, skipped = divmod(start, BLOCK_SIZE)
-        pages = -(-end // BLOCK_SIZE) - first
-        offset = header.pack.header_size(name.slot) + first * BLOCK_SIZE
         with self._opened(name) as fd:
-            data = self._read(fd, pages * BLOCK_SIZE, offset)
-        header.check(first, pages, data)
-        return data[skipped : skipped + end - start]
+            return _checked_range(header, start, end, partial(self._read, fd))
 
     def slice(self, name: ShardName, span: Span) -> Slice:
-        """Return what a shard has of a span. Raises as `header`."""
-        header = self.header(name)
-        return Slice.of(header.pack, span, self.read(name, header, *span.extent(header.pack)))
+        """Return what a shard has of a span, and keep the shard open. Raises as `header`."""
+        removals = self._removals
+        with self._reading(name):
+            shard = self._open.get(name) if span.slot != NO_DATA else None
+            if shard is None:
+                fd = self._disk.open(name.path)
+                with closed_on_error(self._disk, fd):
+                    data = self._read(fd, MAX_HEADER_SIZE, 0)
+                    shard = _OpenShard(
+                        fd, decode_header(self._cluster, *name[1:], data), self._disk
+                    )
+            found = _slice_of(shard.header, span, partial(self._read, shard.fd))
+        with self._open_lock:
+            if span.slot != NO_DATA and removals == self._removals:
+                self._open[name] = shard
+                self._open.move_to_end(name)
+                if len(self._open) > KEPT_OPEN:
+                    self._open.popitem(last=False)
+        return found
+
+    def cached_slice(self, name: ShardName, span: Span) -> Slice | None:
+        """Like `slice`, if that needs no disk. Who asks for no data wants to know what it has."""
+        shard = self._open.get(name)
+        if shard is None or span.slot == NO_DATA or self._health.failed is not None:
+            return None
+
+        def read(length: int, offset: int) -> bytes:
+            buffer = bytearray(length)
+            return bytes(buffer[: self._disk.pread_nowait(shard.fd, buffer, offset)])
+
+        try:
+            return _slice_of(shard.header, span, read)
+        except (OSError, CorruptError):
+            return None
 
     def whole(self, name: ShardName) -> bytes:
         """Return a shard's file, to copy or to scrub it. Raises as `header`."""
@@ -185,13 +245,18 @@ class ShardStore:
 
     @contextmanager
     def _opened(self, name: ShardName) -> Iterator[int]:
-        self._health.check()
-        try:
+        with self._reading(name):
             fd = self._disk.open(name.path)
             try:
                 yield fd
             finally:
                 self._disk.close(fd)
+
+    @contextmanager
+    def _reading(self, name: ShardName) -> Iterator[None]:
+        self._health.check()
+        try:
+            yield
         except FileNotFoundError:
             raise ObjectNotFoundError(f"{name.path} is not on this node") from None
         except OSError as error:
@@ -202,3 +267,21 @@ class ShardStore:
         data, bad = read_around(self._disk, fd, length, offset)
         self._health.unreadable += len(bad)
         return data
+
+
+def _slice_of(header: ShardHeader, span: Span, read: Callable[[int, int], bytes]) -> Slice:
+    return Slice.of(header.pack, span, _checked_range(header, *span.extent(header.pack), read))
+
+
+def _checked_range(
+    header: ShardHeader, start: int, end: int, read: Callable[[int, int], bytes]
+) -> bytes:
+    """Return a range of a payload; `read` takes length and offset in the file."""
+    end = min(end, header.pack.payload_size(header.slot))
+    if not 0 <= start < end:
+        return b""
+    first, skipped = divmod(start, BLOCK_SIZE)
+    pages = -(-end // BLOCK_SIZE) - first
+    data = read(pages * BLOCK_SIZE, header.pack.header_size(header.slot) + first * BLOCK_SIZE)
+    header.check(first, pages, data)
+    return data[skipped : skipped + end - start]

@@ -20,6 +20,8 @@ from storaged.cold.reed_solomon import derive
 
 NO_DATA = 255
 """In place of a data shard: only lengths and checksums are wanted."""
+IN_LOOP = 16
+"""Spans of up to so many chunks are handled in the event loop: a thread would take longer."""
 
 
 class Span(NamedTuple):

@@ -158,7 +158,11 @@ class Tiering:
     async def _censuses(self) -> bool:
         for group, tended in self._mine():
             if tended.census.due <= trio.current_time():
+                lost = self.census.lost.get(group, 0)
                 await self._take_census(group, tended.census)
+                if self.census.lost.get(group, 0) > lost:
+                    # Other members may have those blocks.
+                    tended.sound, tended.is_written = (), True
         return False
 
     def _mine(self) -> Iterator[tuple[Group, _Tended]]:

@@ -4,6 +4,7 @@ Always holds:
 - Each row passes the gate, and is either served, with its checksum verified (I11), or declined.
   The client asks for a declined block with READ, which explains the error and starts the repair.
 - Cached blocks are answered at once, without waiting for the cold ones of their batch.
+- Packed blocks are fetched in a task for each.
 - What the kernel cannot read, as when a write has come in between, is read again in a thread.
 """
 
@@ -69,6 +70,7 @@ class BatchedReads:
     def __init__(self, replica: Replica, meter: Callable[[], Meter], nursery: trio.Nursery) -> None:
         self._replica = replica
         self._meter = meter
+        self._nursery = nursery
         self._work = replica.local.disk
         parts = replica.store.directory
         self._disk = parts.disk
@@ -150,7 +152,8 @@ class BatchedReads:
         if not batch.left:
             return
         batch.flags = FLAG_COLD
-        wanted = {i: (batch.rows[i][0], batch.rows[i][3], BLOCK_SIZE) for i in _bits(batch.left)}
+        rows = batch.left & ~self._fetch_packed(batch)
+        wanted = {i: (batch.rows[i][0], batch.rows[i][3], BLOCK_SIZE) for i in _bits(rows)}
         served = 0
 
         def read() -> None:
@@ -162,7 +165,29 @@ class BatchedReads:
                     memoryview(batch.data)[i * BLOCK_SIZE : (i + 1) * BLOCK_SIZE] = b"".join(pieces)
                     served |= 1 << i
 
-        self._work.start_read(read, lambda _: self._answer(batch, served, batch.left & ~served))
+        if wanted:
+            self._work.start_read(read, lambda _: self._answer(batch, served, rows & ~served))
+
+    def _fetch_packed(self, batch: _Batch) -> int:
+        """Begin to fetch the packed blocks of open objects; return their rows."""
+        rows, store = 0, self._replica.store
+        for i in _bits(batch.left) if store.directory.superblock.has_packs else ():
+            oid, _, _, offset = batch.rows[i]
+            if pack := self._reader.pack_of(oid, offset // BLOCK_SIZE):
+                rows |= 1 << i
+                self._nursery.start_soon(self._fetch, batch, i, pack)
+        return rows
+
+    async def _fetch(self, batch: _Batch, i: int, pack: int) -> None:
+        oid, _, _, offset = batch.rows[i]
+        try:
+            needs = {pack: [offset // BLOCK_SIZE]}
+            pieces = await self._replica.local.packs.read_range(oid, offset, BLOCK_SIZE, needs)
+        except SheepError:
+            self._answer(batch, 0, 1 << i)
+        else:
+            memoryview(batch.data)[i * BLOCK_SIZE : (i + 1) * BLOCK_SIZE] = b"".join(pieces)
+            self._answer(batch, 1 << i)
 
     def _answer(self, batch: _Batch, served: int, declined: int = 0) -> None:
         """Send those of the rows that are not answered yet."""

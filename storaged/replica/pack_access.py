@@ -9,11 +9,13 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
+from functools import partial
 from typing import TypeVar, TypeVarTuple
 
 from sheepfs.core.errors import RetryableError
 from sheepfs.core.geometry import describe_oid
+from sheepfs.core.wire import Buffer
 from storaged.replica.diskwork import DiskWork
 from storaged.replica.gate import Gate
 from storaged.store.objects import ObjectStore
@@ -65,6 +67,17 @@ class PackAccess:
         parts = await self.fetch(self._gate.place_of(oid)[1], needs)
         with self._store.packed.lent(parts):
             yield
+
+    async def read_range(
+        self, oid: int, offset: int, length: int, needs: Needs
+    ) -> Sequence[Buffer]:
+        """Finish a read that has raised PacksNeededError. Raises as `Reader.read`."""
+        store = self._store
+        with store.packed.lent(await self.fetch(self._gate.place_of(oid)[1], needs)):
+            with suppress(PacksNeededError):
+                if data := store.read(oid, offset, length, wait=False):
+                    return data
+            return await self.read(partial(store.read, wait=True), oid, offset, length) or ()
 
     async def read(
         self, work: Callable[[int, *_Arguments], _Result], oid: int, *arguments: *_Arguments

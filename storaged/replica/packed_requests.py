@@ -6,8 +6,6 @@ Always holds: a change keeps its place among the requests on its object, and is 
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
-from functools import partial
 
 from sheepfs.core.errors import CorruptError, SheepError
 from sheepfs.core.wire import Buffer, Header, Op
@@ -15,7 +13,7 @@ from storaged.replica.cold_reads import as_buffer
 from storaged.replica.local import Local
 from storaged.replica.requests import Requests
 from storaged.server import Client
-from storaged.store.packed import Needs, PacksNeededError
+from storaged.store.packed import Needs
 
 
 class PackedRequests:
@@ -50,18 +48,14 @@ class PackedRequests:
             self._requests.release_failed(oid, error)
 
     async def _read(self, client: Client, header: Header, needs: Needs, received_ns: int) -> None:
-        local, wanted = self._local, (header.oid, header.offset, header.span)
+        local = self._local
         try:
-            async with local.packs.fetched(header.oid, needs):
-                data = None
-                with suppress(PacksNeededError):
-                    data = local.store.read(*wanted, wait=False)
-                data = data or await local.packs.read(partial(local.store.read, wait=True), *wanted)
+            data = await local.packs.read_range(header.oid, header.offset, header.span, needs)
         except CorruptError as error:
             self._refuse(client, header, b"", error)
         else:
             local.gate.check_sync(header)
             client.received_ns = received_ns
-            client.reply(header, as_buffer(data or ()))
+            client.reply(header, as_buffer(data))
         finally:
             client.hold(-header.span)

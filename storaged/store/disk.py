@@ -115,6 +115,9 @@ class Disk(Protocol):
     def changed(self, fd: int, /) -> float:
         """Return when a file was last written or punched, in seconds since 1970."""
 
+    def set_changed(self, fd: int, seconds: float, /) -> None:
+        """Set what `changed` returns, until the next change; not durably."""
+
     def fdatasync(self, fd: int, /) -> None:
         """Make a file's content and size durable."""
 
@@ -222,6 +225,9 @@ class FileDisk:
 
     def changed(self, fd: int, /) -> float:
         return os.fstat(fd).st_mtime
+
+    def set_changed(self, fd: int, seconds: float, /) -> None:
+        os.utime(fd, (seconds, seconds))
 
     def write_out(self, fd: int, /) -> None:
         if self._libc.sync_file_range(fd, ctypes.c_int64(0), ctypes.c_int64(0), _WRITE_AND_WAIT):

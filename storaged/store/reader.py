@@ -177,6 +177,12 @@ class Reader:
             file = self.base_file(overlay.bases[source - 1], False)
         return None if file is None else (file, expected)
 
+    def pack_of(self, oid: int, number: int) -> int:
+        """Return the pack that a block of an open object lies in; else 0. Loop only."""
+        entry = self._catalog.get(oid)
+        file = None if entry is None else entry.file
+        return file.overlay.packed((number,)).get(number, 0) if file and file.overlay else 0
+
     def _block(self, file: OpenFile, number: int, wait: bool) -> Buffer | None:
         """Return one good block of the object's own file: the fast path of the most common read.
 

@@ -19,6 +19,7 @@ from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, format_oid
 from sheepfs.core.runs import ranges
 from sheepfs.core.stripes import is_pack
 from storaged.store.directory import DataDirectory
+from storaged.store.disk import read_error
 from storaged.store.entry import OpenFile, Overlay, Place, StoredObject
 from storaged.store.format import MAX_BASES, SUMS
 from storaged.store.sharing import Sharing
@@ -47,14 +48,31 @@ class Rebasing:
             i: Place(bases[sources[i]], checksum) for i, checksum in enumerate(sums) if checksum
         }
 
-    def prepare(self, oid: int, bases: Iterable[int]) -> None:
-        """Do all that `rebase` would have to wait for. Blocks. Raises as `Reader.read`."""
+    def prepare(self, oid: int, bases: Iterable[int]) -> float:
+        """Do all that `rebase` would have to wait for. Blocks. Raises as `Reader.read`.
+
+        Returns when the object last changed, for `keep_age`.
+        """
         self._directory.allow_packs()
         self._directory.marks.mark([oid])
         for base in bases:
             with suppress(SheepError):
                 self._files.acquire(self._catalog.good(base))
-        self._files.acquire(self._catalog.good(oid))
+        file = self._files.acquire(self._catalog.good(oid))
+        try:
+            return self._directory.disk.changed(file.fd)
+        except OSError as error:
+            raise read_error(error, f"object {format_oid(oid)}") from error
+
+    def keep_age(self, oid: int, changed: float) -> None:
+        """Let an object that was only rebased stay as old as it was, if that is easily done.
+
+        Otherwise each base that is packed would put off the packing of all its heirs.
+        """
+        entry = self._catalog.get(oid)
+        if entry is not None and (file := entry.file) is not None:
+            with suppress(OSError):
+                self._directory.disk.set_changed(file.fd, changed)
 
     def rebase(self, oid: int, wanted: Mapping[int, Place]) -> None:
         """Move the blocks that can be moved, and forget packs that no block is in. Loop only.

@@ -185,6 +185,10 @@ class FaultyDisk:
         return self._file(fd).changed
 
     @_locked
+    def set_changed(self, fd: int, seconds: float, /) -> None:
+        self._file(fd).changed = seconds
+
+    @_locked
     def fdatasync(self, fd: int, /) -> None:
         synced = self._file(fd)
         for file, content in self._cache.items():

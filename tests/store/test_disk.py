@@ -75,6 +75,8 @@ def test_a_file_tells_when_it_was_written_and_reading_is_no_change(disk: Disk) -
     assert disk.changed(fd) == written
     disk.punch(fd, 0, 4096)
     assert disk.changed(fd) >= written
+    disk.set_changed(fd, 1_000_000.0)
+    assert disk.changed(fd) == 1_000_000.0
     disk.close(fd)
 
 
