@@ -74,6 +74,7 @@ def _parser() -> argparse.ArgumentParser:
         add(option, metavar="NAME,...", type=partial(_names, known), default=default, help=text)
     add("--directory", default=tempfile.gettempdir(), help="for its files (default: %(default)s)")
     add("--light", action="store_true", help="fewer requests and groups, for a busy machine")
+    add("--packing", action="store_true", help="keep packing, repacking and unpacking the disks")
     add("--keep", action="store_true", help="keep history, logs and disks even if it passes")
     add("--json", action="store_true", help="print the result as JSON")
     return parser
@@ -93,7 +94,7 @@ def _run_on(filesystem: str, options: argparse.Namespace, root: Path, recorder: 
     def work() -> None:
         trial = Trial(root / filesystem, remotes[0], recorder, rng)
         vms = dict(zip(options.moves, remotes[1:], strict=True))
-        trial.start(filesystem, vms, light=options.light)
+        trial.start(filesystem, vms, light=options.light, packing=options.packing)
         end = time.monotonic() + options.seconds / len(options.filesystem)
         for done, name in enumerate(faults):
             if done >= len(options.faults) and time.monotonic() >= end:

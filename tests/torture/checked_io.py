@@ -15,6 +15,8 @@ from torture.recorder import Recorder
 THREADS = 4
 THINK_S = 0.1
 """Longest pause after a burst of requests. It leaves CPU time to recovery."""
+COLD_CHANGE_S = 1.0
+"""Mean time between changes to any of a disk's cold regions."""
 USED = frozenset(sector for region in REGIONS for sector in region)
 
 
@@ -49,6 +51,9 @@ class CheckedIo:
             self._recorder.spawn(f"{self.file.path.stem}.{n}", partial(work, Random(rng.random())))
             for n in range(THREADS)
         ]
+        if self.file.cold:
+            work = partial(self._work_on_cold, think_s, Random(rng.random()))
+            self._threads.append(self._recorder.spawn(f"{self.file.path.stem}.cold", work))
 
     def stop(self) -> None:
         """Wait for the requests in flight, and make no more."""
@@ -87,6 +92,17 @@ class CheckedIo:
                     else:
                         self.request(kind, _random_sectors(rng))
 
+    def _work_on_cold(self, think_s: float, rng: Random) -> None:
+        with self.judging_errors():
+            while not self._stopping.wait(rng.uniform(0, 2 * think_s)):
+                if self.crashed or self._recorder.ended.is_set():
+                    return
+                if not self.idle:
+                    region = rng.choice(self.file.cold)
+                    self.request("read", _part_of(region, rng))
+                    if rng.random() < think_s / COLD_CHANGE_S:
+                        self.request(*_cold_change(region, rng))
+
     def request(self, kind: str, sectors: range) -> None:
         """Read, write or discard, unless one of the sectors is in flight."""
         with self.lock:
@@ -106,7 +122,7 @@ class CheckedIo:
         with self.lock:
             if self.crashed:
                 return
-            change = self.model.issue(sorted(USED.intersection(sectors)), number)
+            change = self.model.issue(sorted(self.model.sectors & sectors), number)
         text = f"{kind} {number or '-'} sectors {sectors.start}+{len(sectors)}"
         self._recorder.note(text)
         if number:
@@ -133,7 +149,7 @@ class CheckedIo:
 
     def read_regions(self) -> None:
         """Check all data."""
-        for region in REGIONS:
+        for region in (*REGIONS, *self.file.cold):
             self.request("read", region)
 
     def flush(self) -> None:
@@ -159,7 +175,20 @@ class CheckedIo:
 
 
 def _random_sectors(rng: Random) -> range:
-    region = REGIONS[0] if rng.random() < 0.1 else rng.choice(REGIONS)
+    return _part_of(REGIONS[0] if rng.random() < 0.1 else rng.choice(REGIONS), rng)
+
+
+def _cold_change(region: range, rng: Random) -> tuple[str, range]:
+    """Change part of a block, a few blocks, enough for a repack, or all."""
+    first, third = rng.randrange(len(region)), len(region) // 3
+    large = region[first % (2 * third) :][:third]
+    parts = [region[first : first + rng.randint(1, BLOCK - 1)], _part_of(region, rng), large]
+    if rng.random() < 0.2:
+        return "write", region
+    return "discard" if rng.random() < 0.15 else "write", rng.choice(parts)
+
+
+def _part_of(region: range, rng: Random) -> range:
     unit = rng.choice([1, BLOCK, BLOCK, BLOCK])
     first = rng.randrange(0, len(region), unit)
     return region[first : first + unit * rng.randint(1, rng.choice([1, 1, 4, 16, 384]))]

@@ -7,6 +7,7 @@ import fcntl
 import mmap
 import os
 import struct
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -26,7 +27,11 @@ REGIONS = [
 They are small, so that requests often meet and all of them can be read after each fault.
 """
 SCRATCH = range(OBJECTS * OBJECT, OBJECTS * OBJECT + BLOCK)
-"""The disk's last block, outside the model. A write to it takes the disk."""
+"""A block outside the model. A write to it takes the disk."""
+COLD_REGIONS = [
+    range(n * OBJECT, n * OBJECT + 160 * BLOCK) for n in range(OBJECTS + 1, OBJECTS + 7)
+]
+"""Only with `--packing`: each is alone in its object, seldom changed, and enough for a pack."""
 
 _FLOCK = struct.Struct("hhqqi4x")
 _QEMU_WRITES, _QEMU_SHARES_NO_WRITES = 101, 201
@@ -35,8 +40,9 @@ _QEMU_WRITES, _QEMU_SHARES_NO_WRITES = 101, 201
 class DirectFile:
     """An open file. Its methods raise OSError, and threads may call them concurrently."""
 
-    def __init__(self, path: Path, mode: int = os.O_RDWR) -> None:
+    def __init__(self, path: Path, mode: int = os.O_RDWR, cold: Sequence[range] = ()) -> None:
         self.path = path
+        self.cold = cold
         self._fd = os.open(path, mode | os.O_DIRECT)
 
     def read(self, sectors: range) -> Image:
@@ -55,7 +61,11 @@ class DirectFile:
 
     def read_regions(self) -> Image:
         """Return what all regions hold."""
-        return {s: number for region in REGIONS for s, number in self.read(region).items()}
+        return {
+            s: number
+            for region in (*REGIONS, *self.cold)
+            for s, number in self.read(region).items()
+        }
 
     def write(self, sectors: range, number: int) -> None:
         """Fill the sectors with the data of write `number`."""

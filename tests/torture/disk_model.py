@@ -8,7 +8,7 @@ requests for one sector in flight.
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, KeysView, Sequence
 from dataclasses import dataclass
 
 SECTOR = 512
@@ -109,6 +109,11 @@ class DiskModel:
         self._unflushed: list[Change] = []
         self._window: SnapshotWindow | None = None
         self._ticks = 0
+
+    @property
+    def sectors(self) -> KeysView[int]:
+        """Those that it knows."""
+        return self._current.keys()
 
     def tick(self) -> int:
         """Return a time that is later than all before."""

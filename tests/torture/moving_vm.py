@@ -45,6 +45,7 @@ class MovingVm:
         recorder: Recorder,
         rng: Random,
         think_s: float,
+        cold: Sequence[range],
     ) -> None:
         self.name = name
         self.host = rng.randrange(2)
@@ -54,6 +55,7 @@ class MovingVm:
         self._recorder = recorder
         self._rng = rng
         self._think_s = think_s
+        self._cold = cold
         self._snapshots: dict[str, Image] = {}
         self._tags = itertools.count(1)
         self._fenced: list[DirectFile] = []
@@ -62,7 +64,9 @@ class MovingVm:
         if name == "handover":
             os.setxattr(file.path, "user.sheepfs.handover", b"on")
         self._take(file)
-        self.io = CheckedIo(file, DiskModel(dict.fromkeys(USED, ZEROS)), recorder)
+        self.io = CheckedIo(file, DiskModel(dict.fromkeys(USED.union(*cold), ZEROS)), recorder)
+        for region in cold:
+            self.io.request("write", region)
         self.io.wide_flush(0)
         self.io.start(rng, think_s)
         self._thread = recorder.spawn(name, self._act)
@@ -106,7 +110,7 @@ class MovingVm:
 
     def _open(self, host: int, tag: str = "") -> DirectFile:
         path = self._mounts[host] / f"{self.name}{tag}.raw"
-        return self._retry(partial(DirectFile, path, os.O_RDONLY if tag else os.O_RDWR))
+        return self._retry(partial(DirectFile, path, os.O_RDONLY if tag else os.O_RDWR, self._cold))
 
     def _take(self, file: DirectFile) -> None:
         attempt = file.lock if self.name == "locks" else partial(file.write, SCRATCH, 1)
@@ -259,7 +263,7 @@ class MovingVm:
         self.io.flush()
         self.io.read_regions()
         self._check_snapshots()
-        for before, after in itertools.pairwise([*REGIONS, SCRATCH]):
+        for before, after in itertools.pairwise([*REGIONS, SCRATCH, *self._cold]):
             data = self.io.file.read_bytes(range(before.stop, after.start))
             if data != bytes(len(data)):
                 found = decode(before.stop, data)

@@ -40,6 +40,11 @@ class Recorder:
                 if count:
                     self.counts[count] += 1
 
+    def add(self, counts: Counter[str]) -> None:
+        """Add to several counters."""
+        with self._lock:
+            self.counts.update(counts)
+
     def step(self, text: str) -> None:
         """Show progress."""
         self.last_step = time.monotonic()

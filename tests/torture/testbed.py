@@ -7,6 +7,7 @@ it calls the methods of `Testbed` through a `Remote`.
 
 from __future__ import annotations
 
+import json
 import multiprocessing
 import os
 import shutil
@@ -19,6 +20,7 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, TypeVar
 
+from e2e import pack_files
 from e2e.mounted_cluster import FEW_GROUPS, Mounted, run
 from e2e.partition import HostsCluster
 from e2e.power import LosableDisk
@@ -34,6 +36,11 @@ T = TypeVar("T")
 
 
 class _Cluster(HostsCluster):
+    def _describe(self) -> None:
+        super()._describe()
+        for node in self.nodes.values():
+            node.argv = [*node.argv, f"--zone={node.name}"]
+
     def start_node(self, number: int, wait: bool = True) -> None:
         """Always wait: ids follow the order of joining, and node1 must be node 1 in the logs."""
         super().start_node(number)
@@ -91,6 +98,24 @@ class Testbed:
             self._mounted.wait_healthy(0)
             return True
         return False
+
+    def packing_status(self) -> dict[int, dict[str, Any]]:
+        """Return that part of STATUS by the process id of each daemon that answers."""
+        found = {}
+        for number, node in self._cluster.nodes.items():
+            done = self._cluster.sheepctl("node", "info", str(number), "--json", check=False)
+            status = json.loads(done.stdout or "{}").get("status") or {}
+            if node.pid and "packing" in status:
+                found[node.pid] = status["packing"]
+        return found
+
+    def incomplete_packs(self) -> list[str]:
+        """Describe the named packs that lack an intact shard."""
+        return pack_files.incomplete_packs([disk.path / "data" for disk in self._disks.values()])
+
+    def unnamed_packs(self) -> list[str]:
+        """Describe the stored packs that nothing names."""
+        return pack_files.unnamed_packs([disk.path / "data" for disk in self._disks.values()])
 
     def _process(self, name: str) -> ManagedProcess:
         return next(process for process in self._cluster.processes() if process.name == name)

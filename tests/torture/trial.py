@@ -10,9 +10,10 @@ from random import Random
 from typing import Any
 
 from torture.checked_io import THINK_S
-from torture.direct_file import SCRATCH
+from torture.direct_file import COLD_REGIONS, SCRATCH
 from torture.disk_model import SECTOR, Violation
 from torture.moving_vm import MovingVm
+from torture.packing import Packing
 from torture.recorder import Recorder
 from torture.testbed import MOUNTS, Remote, Testbed
 
@@ -31,18 +32,26 @@ class Trial:
         self.vms: list[MovingVm] = []
         self._mounts = [directory / name for name in MOUNTS]
         self._recorder = recorder
+        self._packing: Packing | None = None
 
-    def start(self, filesystem: str, vms: dict[str, Remote], *, light: bool) -> None:
+    def start(self, filesystem: str, vms: dict[str, Remote], *, light: bool, packing: bool) -> None:
         """Start the cluster, and VMs with these names."""
         self._recorder.step(f"starting a cluster on {filesystem}")
         self.do(Testbed.build, filesystem, light)
         think_s = LIGHT_THINK_S if light else THINK_S
+        cold = COLD_REGIONS if packing else []
+        size = [SCRATCH, *cold][-1].stop * SECTOR
         for name in vms:
-            self.do(Testbed.sheepctl, "vdi", "create", name, str(SCRATCH.stop * SECTOR))
+            self.do(Testbed.sheepctl, "vdi", "create", name, str(size))
         self.wait_healthy()
+        if packing:
+            self._packing = Packing(self.remote, self._recorder)
+            self._packing.start([*vms])
         for name, remote in vms.items():
             rng = Random(self.rng.random())
-            self.vms.append(MovingVm(name, self._mounts, remote, self._recorder, rng, think_s))
+            self.vms.append(
+                MovingVm(name, self._mounts, remote, self._recorder, rng, think_s, cold)
+            )
 
     def do(self, method: Callable[..., object], *arguments: Any) -> None:
         """Call a method of the testbed, and note that in the history."""
@@ -83,7 +92,11 @@ class Trial:
     def inject(self, fault: Callable[[Trial], None]) -> None:
         """Run a fault, wait for the cluster to heal, and verify all disks."""
         recorder = self._recorder
+        if self._packing:
+            self._packing.before_fault()
         self.wait(1, 4)
+        if self._packing:
+            self._packing.count()
         recorder.step(f"{fault.__name__:24}{recorder.counts.total():9,} operations so far")
         recorder.faults[fault.__name__] += 1
         recorder.calm_since = float("inf")
@@ -102,3 +115,5 @@ class Trial:
         self.wait_healthy()
         for vm in self.vms:
             self.do(Testbed.sheepctl, "vdi", "check", vm.name, "--deep")
+        if self._packing:
+            self._packing.finish()
