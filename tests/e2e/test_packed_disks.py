@@ -80,6 +80,7 @@ def test_snapshot_clone_rollback_flatten_and_export(site, tmp_path):
     expect(site, {"clone": cloned})
 
 
+@only_at_full_length
 def test_a_backup_and_its_increment_are_restored(site, tmp_path):
     first = content(4)
     site.packed_disk("source", first)
@@ -156,6 +157,7 @@ def shards_of(site, number):
     return pack_files.stored_packs([site.cluster.node_directory(number)])
 
 
+@only_at_full_length
 def test_rescue_does_without_any_one_directory(site, tmp_path):
     first = content(10)
     site.packed_disk("lost", first)

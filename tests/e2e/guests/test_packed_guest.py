@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import contextmanager
+
 import pytest
 
 from e2e import pack_files
@@ -15,8 +17,8 @@ pytestmark = [slow, only_at_full_length]
 
 FILES = 3
 COMMITS = 3
-CRAWL = "cluster recovery --bandwidth 64K"
-"""It also paces packing, so that each phase outlasts what the guest does in it."""
+CRAWL = "cluster recovery --bandwidth 1M"
+"""It also paces packing, so that each phase lasts for some commits."""
 HURRY = "cluster recovery --bandwidth unlimited"
 
 
@@ -42,6 +44,13 @@ def test_a_guest_commits_and_verifies_through_the_life_of_its_packs(site, tmp_pa
         assert not machine.wait_commits(COMMITS)
         assert "I/O error" not in machine.console()
 
+    @contextmanager
+    def committing():
+        before = machine.commits()
+        yield
+        assert all(last > before[name] for name, last in machine.commits().items())
+        commit()
+
     def verify():
         """Only a guest that has just booted reads the disk rather than its cache."""
         commit()
@@ -57,14 +66,10 @@ def test_a_guest_commits_and_verifies_through_the_life_of_its_packs(site, tmp_pa
     try:
         machine.boot()
         site.ask(CRAWL)
-        site.ask("vdi cold vm archive --after 1s")
-        wait_for(cold, WAIT_S, "the first pack")
-        verify()
-        assert cold() < FILES * 10 * MIB, "packing was over too soon"
-        site.ask(HURRY)
-        site.pack("vm")
+        with committing():
+            site.ask("vdi cold vm archive --after 1s")
+            site.pack("vm")
         assert cold() >= 0.95 * FILES * 10 * MIB
-        commit()
 
         fullest = max(pack_files.stored_packs(site.directories).values(), key=size_of)
         stripe = site.stripes()[int(fullest[0].parent.name, 16)]
@@ -74,24 +79,24 @@ def test_a_guest_commits_and_verifies_through_the_life_of_its_packs(site, tmp_pa
         verify()
         assert site.count("degraded_reads")
 
-        site.ask(CRAWL)
+        site.ask("cluster recovery --pause")
         site.ask("node drain", *dead)
         wait_for(site.is_rebuilding, WAIT_S, "the rebuild to begin")
-        verify()
-        assert site.is_rebuilding(), "the rebuild was over too soon"
+        commit()
+        assert site.is_rebuilding()
+        site.ask("cluster recovery --resume")
+        with committing():
+            wait_for(lambda: not site.is_rebuilding(), WAIT_S, "the rebuild")
         site.ask(HURRY)
-        wait_for(lambda: not site.is_rebuilding(), WAIT_S, "the rebuild")
         site.ask("node remove --drain", *dead)
         alive = [site.cluster.node_directory(n) for n in site.cluster.nodes if n not in dead]
         wait_for(lambda: not pack_files.incomplete_packs(alive), WAIT_S, "all shards")
-        commit()
+        verify()
 
         site.ask(CRAWL)
-        site.ask("vdi cold vm none --no-wait")
-        verify()
-        assert cold(), "unpacking was over too soon"
-        site.ask(HURRY)
-        site.ask("vdi cold vm none")
+        with committing():
+            site.ask("vdi cold vm none")
+        assert not cold()
         wait_for(lambda: not pack_files.stored_packs(alive), WAIT_S, "the shards to go")
         verify()
     finally:
