@@ -66,7 +66,7 @@ class Overlay:
         bases: ids of objects and packs; a base keeps its number as long as the overlay is open.
         pending: blocks whose source the header on disk must not have yet, with their former
             ones. None before the first flush, when nothing needs to be held back.
-        released: former sources that the header on disk may name until a running flush ends.
+        released: other former sources, which the header on disk may name until it is synced.
     """
 
     sources: bytearray
@@ -81,6 +81,8 @@ class Overlay:
             if sources[i]:
                 if entry and pending is not None:
                     pending.setdefault(i, sources[i])
+                elif not entry:
+                    self.released.add(sources[i])
                 sources[i] = 0
 
     def former(self) -> set[int]:

@@ -331,6 +331,17 @@ def test_a_base_waits_for_the_header_of_an_heir_that_is_being_flushed(syncs: int
     assert content(recovered(disk), HEIR) == OF_HEIR
 
 
+def test_a_base_waits_for_the_header_of_an_heir_that_has_discarded_its_blocks() -> None:
+    store = family(disk := FaultyDisk())
+    store.mark([HEIR])
+    store.punch(HEIR, 2 * BLOCK_SIZE, 1022 * BLOCK_SIZE, 100)
+    store.punch(HEIR, 0, BLOCK_SIZE, 101)
+    store.delete(BASE)
+    finish(store, store.begin_deletions())
+    sync_only(disk)
+    assert content(recovered(disk), HEIR) == {1: NEW}
+
+
 def test_a_base_is_released_with_the_heirs_second_sync() -> None:
     store = family(disk := FaultyDisk())
     rebase(store, BASE, places(P))
