@@ -4,6 +4,7 @@ Always holds:
 - A node is slow only in comparison: if its peers are slow too, it is no outlier.
 - Its upper quartile is compared with the *mean* of its *slowest* peer. So an observer whose own
   link loses packets, and which sees every node stall now and then, blames none of them.
+- Once a pool has a device class, what involves a disk is compared only within a class.
 - What comes from another process is checked before it is used.
 """
 
@@ -171,8 +172,8 @@ def _comparison(row: Sequence[float]) -> Comparison:
     return Comparison(int(row[0]), _seconds(row[1]), int(row[2]), _seconds(row[3]))
 
 
-def probers(cluster_map: ClusterMap, suspect: int) -> list[int]:
-    """Return the nodes that probe a suspect; they are also the peers it is compared with.
+def probers(cluster_map: ClusterMap, suspect: int, device_class: str = "") -> list[int]:
+    """Return the nodes that probe a suspect; they are also the peers its link is compared with.
 
     Each is of another zone where possible: a bad link affects all nodes of a host.
     """
@@ -181,7 +182,7 @@ def probers(cluster_map: ClusterMap, suspect: int) -> list[int]:
         node
         for node in cluster_map.nodes.values()
         if node.id != suspect and node.state is not NodeState.DOWN
-        if not cluster_map.sickness(node.id)
+        if not cluster_map.sickness(node.id) and node.is_of(device_class)
     ]
     fit.sort(key=lambda node: (node.zone == zone, node.id < suspect, node.id))
     first_of_zone: dict[str, int] = {}
@@ -189,6 +190,15 @@ def probers(cluster_map: ClusterMap, suspect: int) -> list[int]:
         if node.zone != zone:
             first_of_zone.setdefault(node.zone, node.id)
     return list(dict.fromkeys((*first_of_zone.values(), *(node.id for node in fit))))[:PROBERS]
+
+
+def disk_peers(cluster_map: ClusterMap, suspect: int) -> list[int]:
+    """Return the nodes that a suspect's disk is compared with; if none, it is never slow.
+
+    Without a class rule they are its probers: nobody has checked the classes that drives claim.
+    """
+    own = cluster_map.nodes[suspect].device_class if cluster_map.class_rules else ""
+    return probers(cluster_map, suspect, own)
 
 
 def hears_others(cluster_map: ClusterMap, silent: Collection[int]) -> bool:

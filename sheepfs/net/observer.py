@@ -233,12 +233,16 @@ class Observer:
                 peers = outliers.probers(cluster_map, node)
                 if is_sick and self._node and self._node not in peers:
                     continue  # This daemon has no say in when it returns.
-                others = [self._peers[n].requests for n in peers if n != self._node]
+                others = [other.requests for other in self._alike(node)]
                 if is_known or is_silent or outliers.holds_up(peer.requests, others):
                     found[node] = peers
                     if len(found) == MAX_SUSPECTS:
                         break
         return found
+
+    def _alike(self, node: int) -> list[_Peer]:
+        peers = outliers.disk_peers(self._router.map, node)
+        return [self._peers[n] for n in peers if n != self._node]
 
     def _probe(self, suspects: dict[int, list[int]], nursery: trio.Nursery) -> None:
         """Have the suspects and their peers probed, and no others."""
@@ -246,8 +250,9 @@ class Observer:
         probed: set[int] = set()
         urgent: set[int] = set()
         with_disk: set[int] = set()
-        for node, peers in suspects.items():
-            is_prober = self._node in peers
+        for node, probers in suspects.items():
+            is_prober = self._node in probers
+            peers = [*probers, *outliers.disk_peers(cluster_map, node)] if is_prober else probers
             if not cluster_map.sickness(node):
                 urgent.update((node, *peers))
             # Of a sick node, others only have to know whether large requests get through.
@@ -279,12 +284,16 @@ class Observer:
     ) -> Observation:
         peer = self._peers[node]
         others = [self._peers[n] for n in peers if n != self._node]
+        alike = self._alike(node)
+        # Echoes involve no disk, so a bad link shows against nodes of any class.
+        if peer.flags and peer.lag_s(now) <= outliers.LAG_S:
+            others = alike
         return Observation(
             *(self._name, self._node, node, peer.incarnation),
             writes=self._writes(),
             silent_s=now - peer.heard,
             hears_others=outliers.hears_others(self._router.map, silent),
-            requests=compare(peer.requests, [other.requests for other in others]),
+            requests=compare(peer.requests, [other.requests for other in alike]),
             probes=compare(peer.probes, [other.probes for other in others]),
             is_busy=outliers.is_busy(peer.work_per_s, [other.work_per_s for other in others]),
             lag_s=peer.lag_s(now),

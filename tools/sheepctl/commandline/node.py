@@ -126,12 +126,13 @@ AREA = Area(
           sheepctl node flapping --returns 5 --longest 60
           sheepctl node flapping --longest 0     let every node back at once
           sheepctl node flapping --disk 30       for slow network disks
-          sheepctl node flapping --slow 500      for a mix of SSDs and hard disks
+          sheepctl node flapping --slow 500      for drives of unequal speed
 
         A node flaps if it keeps rejoining and never stays for 5 minutes. After a few
         returns it must wait: 5 s, then 10 s, and so on. A node whose disk hangs is
         out until the disk works again. So is a sick one: a mount cannot reach it, or
         its disk or link takes --slow more than five times as long as its peers'.
+        Once a pool has a device class, disks are compared only within a class.
         """,
         Argument("--returns", metavar="N", type=int, help="returns without a wait (default 3)"),
         Argument(
