@@ -14,7 +14,7 @@ import traceback
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import NoReturn, TypeVar
+from typing import Any, NoReturn, TypeVar
 
 from sheepfs import __version__
 from sheepfs.core.addresses import etcd_addresses, socket_address
@@ -161,6 +161,21 @@ def parse_mode(text: str) -> int:
     if not re.fullmatch(r"(?:0o?)?[0-7]{3}", text.strip()):
         raise UsageError(f"mode {excerpt(text)}: write three octal digits, like 644")
     return int(text, 8)
+
+
+class Parser(argparse.ArgumentParser):
+    """A parser in which a new option takes no abbreviation from older ones; see `added_in`."""
+
+    def _get_option_tuples(self, option_string: str) -> list[Any]:
+        # argparse has no public hook for this. Each match begins with its action.
+        matches = super()._get_option_tuples(option_string)
+        rounds = [getattr(match[0], "added_in", 0) for match in matches]
+        return [match for match, added in zip(matches, rounds, strict=True) if added == min(rounds)]
+
+
+def added_in(generation: int, option: argparse.Action) -> None:
+    """Mark an option of a `Parser` as younger than those of lower generations; unmarked is 0."""
+    option.added_in = generation  # type: ignore[attr-defined]
 
 
 def add_version(parser: argparse.ArgumentParser) -> None:

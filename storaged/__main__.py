@@ -21,9 +21,11 @@ from sheepfs.core.quoting import excerpt, message
 from sheepfs.monitoring.logs import add_log_options, fields, log_to_stderr
 from sheepfs.net.transport import TCP
 from sheepfs.service import (
+    Parser,
     add_cluster_options,
     add_metrics_option,
     add_version,
+    added_in,
     argument_type,
     become_io_flusher,
     calm_garbage_collector,
@@ -80,7 +82,7 @@ def _zone(text: str) -> str:
 
 def build_parser() -> argparse.ArgumentParser:
     """Return the command line."""
-    parser = argparse.ArgumentParser(
+    parser = Parser(
         prog="sheepfs-storaged",
         description="Keep replicas of virtual disks in DATA_DIR and serve them to the cluster.",
         epilog=_EPILOG,
@@ -121,12 +123,13 @@ def _add_placement_options(parser: argparse.ArgumentParser) -> None:
         type=argument_type(_weight),
         help="share of data relative to other nodes (default: the disk's size in GiB)",
     )
-    parser.add_argument(
+    device_class = parser.add_argument(
         "--class",
         dest="device_class",
         choices=DEVICE_CLASSES,
         help="kind of drive (default: hdd if the kernel says that it rotates, else ssd)",
     )
+    added_in(1, device_class)
     parser.add_argument(
         "--pgs",
         metavar="N",

@@ -12,7 +12,13 @@ from textwrap import dedent
 from typing import Any, TypeAlias
 
 from sheepfs.core.errors import UsageError
-from sheepfs.service import add_cluster_options, argument_type, find_cluster, find_identity
+from sheepfs.service import (
+    add_cluster_options,
+    added_in,
+    argument_type,
+    find_cluster,
+    find_identity,
+)
 
 Completer: TypeAlias = Callable[..., Iterable[str]]
 Commands: TypeAlias = "argparse._SubParsersAction[argparse.ArgumentParser]"
@@ -54,22 +60,30 @@ NODES = existing("node list --ids")
 
 
 class Argument:
-    """An argument or option: the parameters of argparse's `add_argument`, and a completer."""
+    """An argument or option: the parameters of argparse's `add_argument`, and a completer.
 
-    def __init__(self, *names: str, completer: Completer | None = None, **options: Any) -> None:
+    `generation`: for an option that joins a released command, one more than its highest so far.
+    Abbreviations then keep their meaning.
+    """
+
+    def __init__(
+        self, *names: str, completer: Completer | None = None, generation: int = 0, **options: Any
+    ) -> None:
         self._names = names
         self._completer = completer
+        self._generation = generation
         self._options = options
 
     def add_to(self, parser: argparse.ArgumentParser) -> None:
         """Add it to a command."""
         action = parser.add_argument(*self._names, **self._options)
+        added_in(self._generation, action)
         action.completer = self._completer  # type: ignore[attr-defined]
 
 
-def flag(name: str, help: str) -> Argument:
+def flag(name: str, help: str, generation: int = 0) -> Argument:
     """Return a boolean option."""
-    return Argument(name, action="store_true", help=help)
+    return Argument(name, action="store_true", help=help, generation=generation)
 
 
 def vdi(help: str | None = None, **options: Any) -> Argument:
@@ -89,7 +103,7 @@ def vdi_or_snapshot(dest: str = "name", help: str | None = None) -> Argument:
 
 def data_directories(help: str) -> Argument:
     """Return the option that names data directories of stopped storage daemons."""
-    several = {"nargs": "+", "action": "extend", "default": []}
+    several: dict[str, Any] = {"nargs": "+", "action": "extend", "default": []}
     return Argument("--data", metavar="DIR", help=help, completer=files, **several)
 
 

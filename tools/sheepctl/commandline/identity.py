@@ -109,6 +109,7 @@ AREA = Area(
         _AUTHORITY,
         Argument(
             "--etcd-data",
+            generation=1,
             metavar="DIR",
             completer=files,
             help="etcd's data, for an expired certificate (default /var/lib/etcd/default)",

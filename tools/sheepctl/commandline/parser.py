@@ -34,7 +34,7 @@ from sheepctl.commandline import (
     vdi,
 )
 from sheepctl.commandline.command import Area, where
-from sheepfs.service import add_version
+from sheepfs.service import Parser, add_version
 
 AREAS = (
     *(quickstart, cluster, join, leave, host, node, scrub, top, events),
@@ -76,7 +76,7 @@ exit status:
 
 def build_parser(words: Container[str] = ()) -> argparse.ArgumentParser:
     """Return the whole command line; if `words` name areas, the others stay empty, to save time."""
-    parser = argparse.ArgumentParser(
+    parser: argparse.ArgumentParser = Parser(
         prog="sheepctl",
         description=DESCRIPTION,
         epilog=EPILOG,

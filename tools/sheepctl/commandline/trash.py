@@ -35,7 +35,7 @@ AREA = Area(
         """,
         Argument("id", metavar="ID", help="id or name in `sheepctl trash list`", completer=IDS),
         Argument("--name", metavar="NAME", help="the new name"),
-        flag("--exact", "the new name is exact: never add .raw"),
+        flag("--exact", "the new name is exact: never add .raw", generation=1),
     ),
     Command(
         "purge",

@@ -15,9 +15,9 @@ from sheepctl.commandline.command import (
 from sheepctl.commandline.vdi_transfer import COMMANDS, COPIES
 from sheepfs.service import argument_type, parse_mode
 
-EXACT = flag("--exact", "names are exact: never add .raw")
-NAMING = (EXACT, flag("--by-id", "what exists is given by its number, as in --json"))
-EXIST_OK = flag("--exist-ok", "succeed if it exists as requested; fail if it differs")
+EXACT = flag("--exact", "names are exact: never add .raw", generation=1)
+NAMING = (EXACT, flag("--by-id", "what exists is given by its number, as in --json", generation=1))
+EXIST_OK = flag("--exist-ok", "succeed if it exists as requested; fail if it differs", generation=1)
 MISSING_OK = flag("--missing-ok", "succeed if it does not exist")
 MODE = Argument(
     "--mode",
@@ -56,7 +56,9 @@ AREA = Area(
         Argument("name", metavar="NAME"),
         Argument("size", metavar="SIZE", help="like 20G or 10TiB; a plain number is bytes"),
         COPIES,
-        Argument("--cold", metavar="POOL", help="as in sheepctl vdi cold", completer=POOLS),
+        Argument(
+            "--cold", metavar="POOL", help="as in sheepctl vdi cold", completer=POOLS, generation=1
+        ),
         MODE,
         _attribute("a user attribute"),
         EXIST_OK,
@@ -150,6 +152,7 @@ AREA = Area(
         flag("--force", "do it even if the mount may be alive"),
         Argument(
             "--holder",
+            generation=1,
             metavar="HOST",
             help="take it from this host, dead or not, and spare any other holder",
         ),

@@ -18,7 +18,7 @@ FORMAT = Argument(
 )
 NEW_FILE = Argument("file", metavar="FILE", help="the new file, or - (stdout)", completer=files)
 FORCE = flag("--force", "replace FILE if it exists")
-EXACT = flag("--exact", "names are exact: never add .raw")
+EXACT = flag("--exact", "names are exact: never add .raw", generation=1)
 
 COMMANDS = (
     Command(
