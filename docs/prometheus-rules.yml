@@ -30,6 +30,12 @@ groups:
         annotations:
           summary: "Requests of {{ $labels.vdi }} fail"
           description: "The log of the mount {{ $labels.instance }} says why."
+      - alert: SheepfsLostPacks
+        expr: sum(sheepfs_node_lost_packs) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} packs of cold data have too few shards to be read"
+          description: "`sheepctl vdi check --deep VDI` tells whether a VDI is affected."
       - alert: SheepfsFull
         expr: sheepfs_node_full > 0
         for: 30s
@@ -76,6 +82,12 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has read damaged blocks"
           description: "They are repaired from other copies. Look at the health of this disk."
+      - alert: SheepfsDamagedShards
+        expr: increase(sheepfs_node_damaged_shards_total[1h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has read damaged shards"
+          description: "They are rebuilt from other shards. Look at the health of this disk."
       - alert: SheepfsSlowWrites
         expr: histogram_quantile(0.99, sum by (le, vdi) (rate(sheepfs_vdi_write_seconds_bucket[5m]))) > 0.5
         for: 10m

@@ -36,6 +36,22 @@ _GAUGES = {
     "held_bytes": ("held_bytes", "Memory held for replies and waiting requests."),
 }
 """STATUS field -> metric, what it is."""
+_PACKING = {
+    "packs": ("packs_made_total", "Packs that this node has made."),
+    "packed_bytes": ("packed_bytes_total", "Bytes put into those packs."),
+    "stored_bytes": ("pack_stored_bytes_total", "Bytes of their shards, on all nodes."),
+    "repacked": ("packs_repacked_total", "Packs whose blocks were packed anew."),
+    "unpacked": ("packs_unpacked_total", "Packs whose blocks were replicated again."),
+    "dropped": ("packs_dropped_total", "Unused packs that were removed."),
+    "degraded_reads": ("degraded_reads_total", "Reads of packs that had to be decoded."),
+    "damaged_shards": ("damaged_shards_total", "Shards of this disk that were found damaged."),
+    "repaired_shards": ("repaired_shards_total", "Damaged shards that were rebuilt."),
+    "unrepaired_shards": ("unrepaired_shards", "Damaged shards that are not rebuilt yet."),
+    "lost_packs": ("lost_packs", "Packs in use that have too few shards to be read."),
+    "groups_due": ("packing_due_groups", "Placement groups that await a packing pass."),
+    "shard_bytes": ("shard_bytes", "Bytes that shards take on this disk."),
+}
+"""The same for the fields of `packing`. Counters are those that end in `_total`."""
 
 
 def node_metrics(
@@ -65,7 +81,20 @@ def node_metrics(
         "sheepfs_node_stalled_vdis", "gauge", "VDIs that connected mounts report as stalled.",
         [("", stalled)],
     )  # fmt: skip
+    yield from packing_metrics(status.get("packing", {}))
     yield from cluster_metrics(cluster_map)
+
+
+def packing_metrics(packing: Mapping[str, Any]) -> Iterator[str]:
+    """Yield the metrics of cold data. Without a pool they are 0, so that a first increase shows."""
+    for field, (name, about) in _PACKING.items():
+        kind = "counter" if name.endswith("_total") else "gauge"
+        yield from family(f"sheepfs_node_{name}", kind, about, [("", packing.get(field, 0))])
+    for work, about in (("packing", "packing"), ("removal", "the removal of unused packs")):
+        yield from family(
+            f"sheepfs_node_{work}_waits", "gauge", f"1 while {about} waits.",
+            [("", int(bool(packing.get(f"{work}_waits"))))],
+        )  # fmt: skip
 
 
 def cluster_metrics(cluster_map: ClusterMap) -> Iterator[str]:

@@ -71,6 +71,7 @@ from storaged.space.quarantine import Quarantine
 from storaged.space.reclaim import Reclaimer
 from storaged.space.removal import Removal
 from storaged.store.objects import ObjectStore
+from storaged.stray_pools import StrayPools
 
 log = logging.getLogger(__name__)
 
@@ -146,6 +147,7 @@ class Services:
         """Start the parts that need this run's incarnation."""
         self.peering.map_changed()
         self.tiering.map_changed()
+        self.stray_pools.start(nursery)
         for part in (
             *(self.router, self.recovery, self.follower, self.leader, self.rooms),
             *(self.hearsay, self.curves, self.notes, self.divergence, self.observing),
@@ -172,6 +174,7 @@ class Services:
             replica, self.shards.client, catalog, lambda group: self.notes.baselines.get(group, ())
         )
         self.pack_usage = PackUsage(replica, self.shards.server.store)
+        self.stray_pools = StrayPools(replica.store.directory.disk.root)
 
     def _make_server(self, cluster: str) -> Server:
         server = Server(
@@ -366,6 +369,14 @@ class Services:
         name = self.replica.fences.holders.get(int(question["holder"]), "")
         return {"holder": name if presence.describe(name)["heard"] else ""}
 
+    def _cold_status(self, free: int) -> dict[str, Any]:
+        cluster_map = self.replica.gate.map
+        found: dict[str, Any] = self.stray_pools.status(cluster_map)
+        if cluster_map.cold:
+            size = {"shard_bytes": self.pack_usage.shard_bytes(free)}
+            found["packing"] = self.tiering.status() | self.shards.status() | size
+        return found
+
     def _status(self) -> dict[str, Any]:
         usage = self._objects.usage()
         counters = asdict(self.replica.counters)
@@ -404,7 +415,7 @@ class Services:
             "joining": progress["groups_left"],
             "recovery": progress,
             "scrub": self.scrubber.status(),
-            **({"packing": self.tiering.status()} if self.replica.gate.map.cold else {}),
+            **self._cold_status(usage.free),
             "served": self.control.mounts.work._asdict(),
             "version": __version__,
             **self.server.statistics(),

@@ -60,6 +60,10 @@ class ShardRecovery:
         self.server = ShardServer(replica)
         self.server.on_damage = self._found_damage
         self.client = ShardClient(replica.local, self.server)
+        self.on_found: Callable[[], None] = lambda: None
+        self.on_repaired: Callable[[], None] = lambda: None
+        """For each damaged shard. A missing one may just be on its way, and does not count."""
+        self._found = self._repaired = 0
         self._local = replica.local
         self._gate = replica.gate
         self._pacer = replica.pacer
@@ -83,8 +87,18 @@ class ShardRecovery:
         if name not in self._damaged:
             log.error("%s is damaged", name.path)
             self._damaged.add(name)
+            self._found += 1
+            self.on_found()
             self._settled.pop(_group(name), None)
             self._wake.set()
+
+    def status(self) -> dict[str, int]:
+        """Return the damage since the start, for STATUS."""
+        return {
+            "damaged_shards": self._found,
+            "repaired_shards": self._repaired,
+            "unrepaired_shards": len(self._damaged),
+        }
 
     def _stripes(self) -> dict[tuple[int, int], Stripe]:
         pools = sorted(self._gate.map.cold.items())
@@ -270,6 +284,9 @@ class ShardRecovery:
         except CorruptError as error:
             log.error("%s cannot be rebuilt: %s", name.path, error)
             return False
+        if name in self._damaged:
+            self._repaired += 1
+            self.on_repaired()
         self._damaged.discard(name)
         self._verified[_group(name)].add(name)
         return True

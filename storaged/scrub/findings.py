@@ -57,7 +57,7 @@ class Findings:
     checked_objects: int = 0
     checked_bytes: int = 0
     found: int = 0
-    """Copies that were damaged, missing or behind."""
+    """Copies that were damaged, missing or behind, and damaged shards."""
     repaired: int = 0
     problems: dict[int, Problem] = field(default_factory=dict)
     left_to_holders: int = 0

@@ -88,6 +88,14 @@ class Scrubber:
         self._free_at = self._paced_at = self._saved_at = trio.current_time()
         self._saved = b""
         self._rate = 0.0
+        if shards:
+            shards.on_found, shards.on_repaired = self._shard_found, self._shard_repaired
+
+    def _shard_found(self) -> None:
+        self._findings.found += 1
+
+    def _shard_repaired(self) -> None:
+        self._findings.repaired += 1
 
     def _policy(self) -> Policy:
         found = self._setting.value
