@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from sheepfs.api.analysis.health import Health, PoolHealth, assess
 from sheepfs.api.analysis.recovery import NodeRecovery, Recovery, node_recoveries, whole_recovery
+from sheepfs.api.cold_settings import read_settings
 from sheepfs.api.nodes import NodeStatus, node_statuses
 from sheepfs.api.session import Session
 from sheepfs.api.settings import RECOVERY
@@ -76,17 +77,19 @@ class ConsistencyReport:
 async def get_health(session: Session) -> Health:
     """Ask all nodes and etcd's members; return the verdict and its reasons."""
     cluster_map = await session.cluster_map()
-    return assess(cluster_map, await session.statuses(cluster_map), await session.store.members())
+    statuses, members = await session.statuses(cluster_map), await session.store.members()
+    return assess(cluster_map, statuses, members, await read_settings(session, cluster_map))
 
 
 async def get_status(session: Session) -> ClusterStatus:
     """Like `get_health`, with the nodes and the number of VDIs."""
     cluster_map = await session.cluster_map()
     statuses = await session.statuses(cluster_map)
+    cold = await read_settings(session, cluster_map)
     return ClusterStatus(
         session.config.cluster,
         cluster_map.epoch,
-        assess(cluster_map, statuses, await session.store.members()),
+        assess(cluster_map, statuses, await session.store.members(), cold),
         len(await session.catalog.vdis.all()),
         tuple(node_statuses(cluster_map, statuses)),
     )

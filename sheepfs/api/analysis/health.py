@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from sheepfs.api.analysis.classes import class_advice, class_reasons
+from sheepfs.api.analysis.cold_health import ColdSettings, cold_health
 from sheepfs.api.analysis.recovery import node_recoveries, sentence, whole_recovery
 from sheepfs.api.analysis.shortages import etcd_alarms, etcd_shortages, node_shortages
 from sheepfs.api.analysis.zones import zone_advice, zone_reasons
@@ -47,7 +48,7 @@ class PoolHealth:
 
 @dataclass(frozen=True, slots=True)
 class Health:
-    """The verdict: `ok`, `degraded` (working, but less safe) or `down` (writes stop)."""
+    """The verdict: `ok`, `degraded` (working, but less safe) or `down` (some I/O stops)."""
 
     verdict: str
     reasons: tuple[str, ...]
@@ -87,12 +88,16 @@ def pool_health(cluster_map: ClusterMap, copies: int, rooms: Mapping[int, Room])
 
 
 def assess(
-    cluster_map: ClusterMap, statuses: Statuses, members: Sequence[EtcdMember] = ()
+    cluster_map: ClusterMap,
+    statuses: Statuses,
+    members: Sequence[EtcdMember] = (),
+    cold_settings: ColdSettings | None = None,
 ) -> Health:
     """Return the verdict; the most urgent reasons come first.
 
     Args:
         members: the known etcd members.
+        cold_settings: without them, cold pools go by their ids, and no policy is checked.
     """
     rooms = {n: room_of(status) for n, status in statuses.items() if not isinstance(status, str)}
     rooms = {n: room for n, room in rooms.items() if room.total}
@@ -100,7 +105,9 @@ def assess(
     answers = [status for status in statuses.values() if not isinstance(status, str)]
     corrupt, repaired = _sum(answers, "corrupt_blocks"), _sum(answers, "repaired_blocks")
     stalled = tuple(sorted({str(item) for a in answers for item in a.get("stalled") or ()}))
-    down = _what_stops(cluster_map, pools, bool(answers))
+    by_node = {n: status for n, status in statuses.items() if not isinstance(status, str)}
+    cold = cold_health(cluster_map, by_node, cold_settings or ColdSettings())
+    down = _what_stops(cluster_map, pools, bool(answers)) + cold.down
     reasons = [*etcd_alarms(members), *(f"a volume waits: {item}" for item in stalled)]
     expected_s = _expected_s(answers)
     for node in cluster_map.nodes.values():
@@ -115,6 +122,7 @@ def assess(
     reasons += _room_reasons(cluster_map, rooms)
     for pool in pools:
         reasons += _pool_reasons(pool, len(cluster_map.nodes))
+    reasons += cold.reasons
     if (recovery := whole_recovery(node_recoveries(statuses))) is not None:
         reasons.append(sentence(recovery))
     reasons += zone_reasons(cluster_map) + class_reasons(cluster_map)
@@ -132,7 +140,7 @@ def assess(
         stalled,
         _sum(answers, "total"),
         _sum(answers, "free"),
-        _all_advice(cluster_map, statuses, answers),
+        (*cold.advice, *_all_advice(cluster_map, statuses, answers)),
         cluster_map.hot_class or "any",
         sum(room.free for room in hot_rooms(cluster_map, rooms).values()),
     )
