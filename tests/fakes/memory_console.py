@@ -130,7 +130,7 @@ async def memory_console(
         await create_user(catalog, name, is_read_only=is_read_only, password=PASSWORD)
     ToldSession.statuses_told = {n: status(n) for n in MAP.nodes}
     session = ToldSession(cast("Etcd", etcd), KEYS, catalog, ClusterConfig(CLUSTER))
-    users, outlook = UserBook(catalog), Outlook(session, "test")
+    users, outlook = UserBook(catalog), Outlook(session, "test", no_cluster)
     desk, jobs = Desk(session, no_cluster, connect), Jobs(outlook.changed)
     web = Web(outlook, desk, Logins(users), jobs, Uploads(connect), is_secure=is_secure)
     async with trio.open_nursery() as nursery:

@@ -82,7 +82,8 @@ async def _main(args: argparse.Namespace) -> None:
                 yield Access(cluster)
 
         async with open_session(args) as session, trio.open_nursery() as nursery:
-            users, outlook = UserBook(session.catalog), Outlook(session, args.cluster)
+            users = UserBook(session.catalog)
+            outlook = Outlook(session, args.cluster, lambda: open_cluster(args))
             await nursery.start(users.run)
             nursery.start_soon(outlook.run)
             desk = Desk(session, lambda: open_cluster(args), access)

@@ -19,13 +19,13 @@ from sheepfs.api import nodes, snapshots, trash, vdis
 from sheepfs.api.analysis.node_groups import nowhere_to_go
 from sheepfs.api.backups import restoring, targets
 from sheepfs.api.client import Client
-from sheepfs.api.disks import LEAST_SIZE, read_bandwidth, read_iops, say_limits
+from sheepfs.api.disks import LEAST_SIZE, read_bandwidth, read_iops, say_cold_policy, say_limits
 from sheepfs.api.feedback import SHOW_PROGRESS, Moved
 from sheepfs.api.hosts import known_host, maintain
 from sheepfs.api.session import Session
 from sheepfs.api.text import message
 from sheepfs.api.transfer.access import Access
-from sheepfs.api.units import format_size, parse_count, parse_new_size, parse_size
+from sheepfs.api.units import format_size, parse_count, parse_duration, parse_new_size, parse_size
 from sheepfs.core.errors import (
     SheepError,
     SnapshotNotFoundError,
@@ -287,6 +287,16 @@ async def limit(desk: Desk, disk: NamedDisk, form: Form) -> Done:
     return Done(f"let {disk.name} have {limits or 'no limits'}", disk.record.id)
 
 
+async def set_cold(desk: Desk, disk: NamedDisk, form: Form) -> Done:
+    """Set a disk's policy for cold data; the storage daemons do the work."""
+    after = form.get("after", "").strip()
+    after_s = parse_duration(after, "age") if after else None
+    policy = await vdis.set_cold(
+        desk.client, disk.record.id, form.get("pool", ""), after_s=after_s, wait=False
+    )
+    return Done(f"set the cold policy of {disk.name}: {say_cold_policy(policy)}", disk.record.id)
+
+
 async def remove(desk: Desk, disk: NamedDisk, form: Form) -> Done:
     """Put a disk into the trash."""
     await vdis.delete(desk.client, disk.record.id)
@@ -344,6 +354,7 @@ OF_DISKS: Mapping[str, Callable[[Desk, NamedDisk, Form], Awaitable[Done | Later]
     "copies": change_copies,
     "restore-backup": restore_backup,
     "limit": limit,
+    "cold": set_cold,
     "rollback": roll_back,
     "grow": grow,
     "rename": rename,

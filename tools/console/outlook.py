@@ -3,19 +3,22 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 import trio
 
 from console.cached_views import CALM_S, CachedView
+from console.cold_views import ColdViews
 from sheepfs.api.alerts import status as alerts
 from sheepfs.api.alerts.ledger import Alert
 from sheepfs.api.analysis.health import Health, assess
 from sheepfs.api.analysis.hosts import Host
 from sheepfs.api.backups import history, targets
 from sheepfs.api.client import Client
+from sheepfs.api.cold_settings import read_settings
 from sheepfs.api.disks import all_vdis, trash_facts, trash_items
 from sheepfs.api.events import Event, list_events
 from sheepfs.api.hosts import hosts_with
@@ -29,6 +32,7 @@ from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.traffic import KINDS
 
 if TYPE_CHECKING:
+    from sheepfs.cluster.cluster import Cluster
     from sheepfs.metadata.etcd_identity import EtcdMember
     from sheepfs.metadata.snapshot_records import Snapshot
 
@@ -110,9 +114,15 @@ class Outlook:
 
     Args:
         name: of the cluster.
+        connect: connects as a mount does, to measure a disk's cold data.
     """
 
-    def __init__(self, session: Session, name: str) -> None:
+    def __init__(
+        self,
+        session: Session,
+        name: str,
+        connect: Callable[[], AbstractAsyncContextManager[Cluster]] | None = None,
+    ) -> None:
         self.name = name
         self._links = OpenLinks(self._hear)
         self.session = replace(session, connect=self._links.connect)
@@ -128,6 +138,10 @@ class Outlook:
         self.last_backups = CachedView(self._list_last_backups, CALM_S)
         self.backups = CachedView(self._look_at_backups, CALM_S)
         self._client = Client(self.session, _no_connection)
+        self.cold = ColdViews(
+            Client(self.session, connect or _no_connection), lambda: bool(self.told[0].cold)
+        )
+        self._cold_settings = CachedView(lambda: read_settings(self.session, self.told[0]), CALM_S)
         self._last_backups: LastBackups = {}
         self._backups_read = (0, 0)
         """The revision of that listing, and its number of keys."""
@@ -158,6 +172,7 @@ class Outlook:
                 self.last_backups,
                 self.backups,
                 self._members,
+                *(self._cold_settings, self.cold.pools, self.cold.names, self.cold.disks),
             ):
                 nursery.start_soon(view.run)
             nursery.start_soon(self._watch_disks)
@@ -167,11 +182,21 @@ class Outlook:
         self._is_hurried = True
         for view in (self._members, self.state, self.disks, self.events, self.hosts):
             view.changed()
+        if self.told[0].cold:
+            self._cold_settings.changed()
+            self.cold.disks.changed()
 
     def _hear(self) -> None:
         """A node came or went."""
         self._heard_at = trio.current_time()
-        for view in (self._members, self.state, self.events, self.hosts):
+        for view in (
+            self._members,
+            self.state,
+            self.events,
+            self.hosts,
+            self.cold.pools,
+            self.cold.disks,
+        ):
             view.hurry()
 
     def _has_settled(self) -> bool:
@@ -182,7 +207,8 @@ class Outlook:
         cluster_map = await self.session.cluster_map()
         self.told = cluster_map, await self.session.statuses(cluster_map)
         members = await self._members.get()
-        return ClusterState(rows_of(*self.told), assess(*self.told, members or ()))
+        cold = await self._cold_settings.get() if cluster_map.cold else None
+        return ClusterState(rows_of(*self.told), assess(*self.told, members or (), cold))
 
     async def _measure(self) -> Mapping[str, Any]:
         if trio.current_time() - self._measured_at > LONG_AGO_S:

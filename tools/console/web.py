@@ -54,6 +54,7 @@ from console.pictures import Pictures
 from console.transfers import Transfers
 from console.uploads import Uploads
 from sheepfs.api.analysis.history import pace
+from sheepfs.api.disks import say_cold_policy
 from sheepfs.api.feedback import SHOW_NOTE
 from sheepfs.api.units import parse_count
 from sheepfs.core.curves import HOUR, SPANS, Span
@@ -112,9 +113,14 @@ class Web:
         """Return the console as an ASGI application."""
         known, news, see = self._for_users, self._if_news, self._outlook
         overview = news(self._overview, see.state, see.traffic, see.events, see.curves)
-        disk = news(self._disk, see.traffic, see.disks, see.last_backups)
+        disk = self._measuring(
+            news(
+                self._disk, see.traffic, see.disks, see.last_backups, see.cold.disks, see.cold.names
+            )
+        )
         disks = news(self._disks, see.traffic, see.disks, see.last_backups)
         backups = news(self._backups, see.backups, see.disks, see.last_backups)
+        hosts = news(self._hosts, see.state, see.hosts, see.cold.pools)
         host = news(self._host, see.state, see.hosts)
         routes = [
             Route("/static/{name}", self._static),
@@ -133,7 +139,7 @@ class Web:
             Route("/works", known(self._stop_job), methods=["POST"]),
             Route("/jobs/dismiss", known(self._dismiss_job), methods=["POST"]),
             Route("/backups", known(backups), methods=["GET"]),
-            Route("/hosts", known(news(self._hosts, see.state, see.hosts)), methods=["GET"]),
+            Route("/hosts", known(hosts), methods=["GET"]),
             Route("/hosts/{host}", known(host), methods=["GET"]),
             Route("/hosts/{host}", known(self._change_host), methods=["POST"]),
             Route("/trash", known(news(self._trash, see.disks)), methods=["GET"]),
@@ -211,6 +217,15 @@ class Web:
             return response
 
         return answer_if_news
+
+    def _measuring(self, answer: Answer) -> Answer:
+        """Keep a disk's cold figures fresh, also while its page is answered with 304."""
+
+        async def measuring(request: Request, login: Login) -> Response:
+            self._outlook.cold.want(request.path_params["vdi"])
+            return await answer(request, login)
+
+        return measuring
 
     async def _static(self, request: Request) -> Response:
         found = self._pictures.file(request.path_params["name"])
@@ -332,6 +347,8 @@ class Web:
         disks = await self._outlook.disks.get()
         disk = next((one for one in disks.vdis if one["id"] == vdi), None) if disks else None
         backups = await self._outlook.last_backups.get() or {}
+        await self._outlook.state.get()  # Its map tells whether there is a cold pool.
+        cold, cold_pools = await self._outlook.cold.of_disk(vdi) if disk else (None, ())
         return await self._page(
             request,
             "disk.html",
@@ -342,6 +359,9 @@ class Web:
             is_known=disks is not None,
             now=time.time(),
             backups=backups.get(vdi, ()),
+            cold=cold,
+            cold_policy=say_cold_policy(cold.policy) if cold else "",
+            cold_pools=cold_pools,
             snapshots=pages.snapshots_of(disks, vdi) if disks else (),
             family=pages.family(disks, vdi) if disks and disk else (),
             load=pages.loads(self._outlook.traffic.peek()).get(vdi),
@@ -384,6 +404,7 @@ class Web:
             views=(self._outlook.hosts,),
             zones=pages.zones(state, hosts) if state and hosts else None,
             scrubbing=hosts.scrubbing if hosts else {},
+            cold_pools=await self._outlook.cold.all_pools(),
         )
 
     async def _host(self, request: Request, login: Login, **more: Any) -> Response:
