@@ -18,7 +18,7 @@ from storaged.store import superblock
 from storaged.store.entry import Place
 from storaged.store.format import MAX_BASES, META_OFFSET, block_sum
 from storaged.store.objects import ObjectStore
-from store.helpers import DyingDisk, Killed, apply, commit, copy, flush, open_store, put
+from store.helpers import DyingDisk, Killed, apply, commit, copy, finish, flush, open_store, put
 from store.packs import (
     BASE,
     DATA,
