@@ -338,7 +338,8 @@ def test_a_base_waits_for_the_header_of_an_heir_that_has_discarded_its_blocks() 
     store.punch(HEIR, 0, BLOCK_SIZE, 101)
     store.delete(BASE)
     finish(store, store.begin_deletions())
-    sync_only(disk)
+    disk.lose_dirty_pages()
+    disk.kill()
     assert content(recovered(disk), HEIR) == {1: NEW}
 
 
