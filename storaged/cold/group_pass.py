@@ -54,9 +54,8 @@ BATCH = 32
 """Packs made or unpacked in one pass; then the members follow, and other groups get their turn."""
 FAILURES = 4
 """After so many, the rest is left to the next pass: each may have waited for a timeout."""
-PRESSED = 0.75
 PRESSED_AFTER_S = 600.0
-"""On a disk that is fuller than `PRESSED`, objects are packed at this age at the latest."""
+"""On a node that needs the room, objects are packed at this age at the latest."""
 ALIGN_TIMEOUT_S = 60.0
 
 
@@ -235,7 +234,7 @@ class GroupPass:
         """Return whether objects are old enough; if not, note when they will be."""
         if self._outcome.changes >= BATCH:
             return False
-        if policy.after_s > PRESSED_AFTER_S and self._store.room().used > PRESSED:
+        if policy.after_s > PRESSED_AFTER_S and self._packer.is_pressed:
             policy = replace(policy, after_s=PRESSED_AFTER_S)
         times = await self._replica.local.disk.read(self._store.changed_at, oids)
         due = policy.due(max(times.values(), default=time.time()))

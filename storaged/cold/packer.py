@@ -8,7 +8,8 @@ Always holds:
 from __future__ import annotations
 
 import secrets
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import AsyncIterator, Collection, Mapping, Sequence
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 
 import trio
@@ -27,6 +28,14 @@ from storaged.replica.replica import Replica
 from storaged.store.entry import Place
 from storaged.store.format import ZERO_BLOCK, block_sums, cluster_hash
 from storaged.store.patch import Difference
+
+PRESSED = 0.75
+"""A node whose disk is fuller needs the room."""
+REST = 12.0
+BUSY_REQUESTS = 200.0
+LONGEST_REST_S = 10.0
+"""After each pack it rests `REST` times as long as that took, if clients sent so many requests a
+second; less for fewer. Packing is never urgent, unlike recovery."""
 
 Users = Mapping[int, Collection[int]]
 """Object -> some of its blocks, the oldest object first."""
@@ -51,16 +60,35 @@ class Packer:
         self.totals = Totals()
         self._gate = replica.gate
         self._pacer = replica.pacer
+        self._store = replica.store
+        self._counters = replica.counters
         self._cluster = cluster_hash(replica.store.directory.superblock.cluster)
         self._client = client
         self._adoption = adoption
 
+    @property
+    def is_pressed(self) -> bool:
+        """Whether this node's disk is so full that packing comes first."""
+        return self._store.room().used > PRESSED
+
+    @asynccontextmanager
+    async def _paced(self, users: Users) -> AsyncIterator[None]:
+        await self._pacer.turn(BLOCK_SIZE * len(set[int]().union(*users.values())))
+        began, requests = trio.current_time(), self._counters.client_requests
+        yield
+        busy_s = (self._counters.client_requests - requests) / BUSY_REQUESTS
+        if busy_s and not self.is_pressed:
+            await trio.sleep(min(REST * min(trio.current_time() - began, busy_s), LONGEST_REST_S))
+
     async def pack(self, users: Users, pool: ColdPoolRecord) -> None:
         """Move blocks into a new pack. Objects that share a block have the same bytes there."""
+        async with self._paced(users):
+            await self._pack(users, pool)
+
+    async def _pack(self, users: Users, pool: ColdPoolRecord) -> None:
         first = next(iter(users))
         copies, pg = self._gate.place_of(first)
         code, codec = self._gate.map.cold[pool.id].code, Codec.ZSTD if pool.compress else Codec.NONE
-        await self._pacer.turn(BLOCK_SIZE * len(set[int]().union(*users.values())))
         with self._adoption.learning(first) as check:
             parts: list[Difference] = []
             have: set[int] = set()
@@ -95,7 +123,10 @@ class Packer:
         Args:
             frozen: layers that take no writes. A base that did would have to wait for its heirs.
         """
-        await self._pacer.turn(BLOCK_SIZE * len(set[int]().union(*users.values())))
+        async with self._paced(users):
+            await self._unpack(users, pack, frozen)
+
+    async def _unpack(self, users: Users, pack: int, frozen: Collection[int]) -> None:
         holders: dict[int, int] = {}
         for oid, blocks in users.items():
             places = await self._adoption.places(oid)

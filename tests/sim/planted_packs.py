@@ -149,7 +149,7 @@ def layout_from_joining(put):
 def census_skips_building(put):
     """A pack that is being made does not count as named."""
     old = "self._adoption.learning(first)"
-    edit(put, Packer, "pack", old, f"unannounced({old})", unannounced=_unannounced)
+    edit(put, Packer, "_pack", old, f"unannounced({old})", unannounced=_unannounced)
 
 
 @bug
