@@ -82,6 +82,10 @@ JOINED_TIMEOUT_S = 0.8
 class Services:
     """The parts of a running daemon and what passes between them."""
 
+    notes: Notes
+    leader: Leader
+    server: Server
+
     def __init__(
         self,
         store: Store,
@@ -118,9 +122,9 @@ class Services:
         )
         catalog = Catalog(store, keys)
         families = FamilyReading(catalog, MapReading(replica))
+        self._make_cold(catalog)
         self._make_peering(partial(NamedObjects, catalog, families))
         self.recovery = Recovery(replica, self._tell_joined, self.divergence.examine)
-        self._make_cold(catalog)
         self.rooms = Rooms(node, objects.room, self.router, lambda: self.leader.is_leader)
         self.leader = self._make_leader(config)
         self.router.on_lost.append(lambda link: self.leader.report(link.node, link.incarnation))
@@ -162,7 +166,12 @@ class Services:
         self.notes = notes = Notes(replica.local)
         self.queries = queries = PeerQueries(replica, notes)
         self.peering = Peering(
-            replica, notes, queries, named, lambda: self.recovery_setting.value.peer_wait_s
+            replica,
+            notes,
+            queries,
+            named,
+            lambda: self.recovery_setting.value.peer_wait_s,
+            self.tiering.reader.size,
         )
         self.divergence = Divergence(replica, notes, queries, named)
         self.restoring = Restoring(replica, notes, self.divergence)

@@ -78,7 +78,7 @@ FLAG_FORWARD = 1
 FLAG_DISK = 1
 """PROBE: write, sync and read a block before replying."""
 FLAG_PACKS = 1
-"""LAYOUT, LIST: the reply names packs."""
+"""LAYOUT, LIST, PEER: the reply names packs."""
 FLAG_SLICE = 1
 """SHARD_READ: only what covers some chunks, instead of the whole file."""
 RANGE = struct.Struct("<II")

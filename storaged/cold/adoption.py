@@ -37,6 +37,7 @@ from storaged.replica.replica import Replica
 from storaged.server import Client
 from storaged.store.entry import Place, sibling
 from storaged.store.format import SUMS, UNKNOWN_SUM
+from storaged.store.packed import PackLostError
 from storaged.store.patch import Difference, Patch, PatchBuilder
 
 log = logging.getLogger(__name__)
@@ -55,6 +56,7 @@ class Adoption:
         self._store = replica.store
         self._gate = replica.gate
         self._requests = replica.requests
+        self._trust = replica.trust
         self._flush = replica.durability.flush_objects
 
     @contextmanager
@@ -167,7 +169,11 @@ class Adoption:
         if others := set(self._store.packs_of(oid)) - kept:
             if any(others.intersection(self._store.packs_of(base)) for base in kept):
                 raise RetryableError("its base must be unpacked first")
-            await self.unpack(oid, others)
+            try:
+                await self.unpack(oid, others)
+            except PackLostError:
+                await self._trust.repair(oid, header.span)
+                await self._flush(oid)
         client.reply(header)
 
 

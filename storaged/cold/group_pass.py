@@ -20,6 +20,8 @@ from dataclasses import dataclass, field, replace
 from math import inf
 from typing import TypeVar
 
+import trio
+
 from sheepfs.core.cold_records import NO_POOL, ColdPolicy, ColdPoolRecord
 from sheepfs.core.errors import (
     CorruptError,
@@ -51,7 +53,8 @@ LEAST_BLOCKS = 64
 LEAST_USED = 0.75
 """A pack of which no more is used is made anew."""
 BATCH = 32
-"""Packs made or unpacked in one pass; then the members follow, and other groups get their turn."""
+BATCH_S = 30.0
+"""A pass changes so many packs, or for so long; then the members follow, and other groups go on."""
 FAILURES = 4
 """After so many, the rest is left to the next pass: each may have waited for a timeout."""
 PRESSED_AFTER_S = 600.0
@@ -65,12 +68,14 @@ class Outcome:
 
     Attributes:
         changes: packs that it tried to make or unpack.
+        is_cut: it ended early, and there may be more to do.
         due: when the next object is old enough, in seconds since 1970.
         waits: why something could not be done.
         sound: in order, a hash of each well-used pack with the versions of its objects.
     """
 
     changes: int = 0
+    is_cut: bool = False
     due: float = inf
     waits: str = ""
     sound: array[int] = field(default_factory=lambda: array("q"))
@@ -96,6 +101,8 @@ class GroupPass:
         self._group = group
         self._sound = sound
         self._outcome = Outcome()
+        self._began = trio.current_time()
+        self._members = replica.gate.map.pools[group[0]][group[1]]
         self._failures = 0
         self._failed: set[int] = set()
         """Objects that were not tended: the other members may know better."""
@@ -144,6 +151,17 @@ class GroupPass:
                 self._note(infos[0].oid, error)
         self._failed.update(info.oid for info in infos)
 
+    def _is_spent(self) -> bool:
+        """Return whether no more packs are to be made in this pass."""
+        outcome, (copies, pg) = self._outcome, self._group
+        outcome.is_cut |= (
+            outcome.changes >= BATCH
+            or (outcome.changes > 0 and trio.current_time() > self._began + BATCH_S)
+            or self._policies.setting.paused
+            or self._replica.gate.map.pools[copies][pg] != self._members
+        )
+        return outcome.is_cut
+
     def _note(self, oid: int, error: SheepError) -> None:
         if isinstance(error, DiskError) and self._store.health.failed is not None:
             raise error
@@ -189,7 +207,7 @@ class GroupPass:
         if is_placed and state in self._sound[at : at + 1]:
             self._outcome.sound.append(state)
             return
-        if self._outcome.changes >= BATCH:
+        if self._is_spent():
             return
         users = await self._users(pack, infos)
         used = len(set[int]().union(*users.values()))
@@ -232,7 +250,7 @@ class GroupPass:
 
     async def _is_due(self, policy: ColdPolicy, *oids: int) -> bool:
         """Return whether objects are old enough; if not, note when they will be."""
-        if self._outcome.changes >= BATCH:
+        if self._is_spent():
             return False
         if policy.after_s > PRESSED_AFTER_S and self._packer.is_pressed:
             policy = replace(policy, after_s=PRESSED_AFTER_S)

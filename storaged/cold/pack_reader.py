@@ -3,7 +3,7 @@
 Always holds:
 - A block is lost only if more than m shards are known to be bad: absent or damaged at each node
   that should have them, or on nodes that were removed. Out of reach is not lost (C6).
-- A fetch ends within `PATIENCE_S`, and says what it waits for (I12).
+- Unless this node's own disk hangs, a fetch ends within `PATIENCE_S`, and says why (I12).
 """
 
 from __future__ import annotations

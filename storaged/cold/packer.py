@@ -90,19 +90,17 @@ class Packer:
         copies, pg = self._gate.place_of(first)
         code, codec = self._gate.map.cold[pool.id].code, Codec.ZSTD if pool.compress else Codec.NONE
         with self._adoption.learning(first) as check:
-            parts: list[Difference] = []
+            parts: list[tuple[set[int], Difference]] = []
             have: set[int] = set()
             for oid, blocks in users.items():
                 if more := set(blocks) - have:
-                    parts.append((await self._adoption.copy_out(oid, more))[1])
+                    parts.append((more, (await self._adoption.copy_out(oid, more))[1]))
                     have |= more
                     if len(users) > 1:
                         await self._check_still_packed(oid, more)
             pack = pack_id(pool.id, copies, secrets.randbits(RANDOM_BITS))
-            origin = Origin(self._cluster, first, parts[0].version, parts[0].lineage)
-            sums, files = await trio.to_thread.run_sync(
-                _build, pack, origin, code, codec, parts, have
-            )
+            origin = Origin(self._cluster, first, parts[0][1].version, parts[0][1].lineage)
+            sums, files = await trio.to_thread.run_sync(_build, pack, origin, code, codec, parts)
             await self._client.store_pack(pg, pack, files)
             for oid, blocks in users.items():
                 wanted = {i: Place(pack, sums[i]) for i in blocks if sums[i]}
@@ -145,12 +143,14 @@ def _build(
     origin: Origin,
     code: Code,
     codec: Codec,
-    parts: Sequence[Difference],
-    wanted: set[int],
+    parts: Sequence[tuple[set[int], Difference]],
 ) -> tuple[list[int], list[bytes]]:
-    """Return the checksums of a new pack's blocks, and its shards."""
+    """Return the checksums of a new pack's blocks, and its shards.
+
+    `parts`: the blocks to take of each object, and what was read of it, which may be more.
+    """
     blocks: list[Buffer] = [ZERO_BLOCK] * BLOCKS_PER_OBJECT
-    for part in reversed(parts):
+    for wanted, part in parts:
         views = [memoryview(piece) for piece in part.blocks]
         found = (
             view[at : at + BLOCK_SIZE] for view in views for at in range(0, len(view), BLOCK_SIZE)

@@ -232,8 +232,9 @@ class ShardStore:
             return bytes(buffer[: self._disk.pread_nowait(shard.fd, buffer, offset)])
 
         try:
+            self._open.move_to_end(name)
             return _slice_of(shard.header, span, read)
-        except (OSError, CorruptError):
+        except (KeyError, OSError, CorruptError):
             return None
 
     def whole(self, name: ShardName) -> bytes:

@@ -27,7 +27,7 @@ from sheepfs.metadata.catalog import Catalog
 from sheepfs.tasks import sleep_about
 from storaged.cold.adoption import Adoption
 from storaged.cold.census import Census, Group
-from storaged.cold.group_pass import BATCH, PRESSED_AFTER_S, GroupPass
+from storaged.cold.group_pass import PRESSED_AFTER_S, GroupPass
 from storaged.cold.pack_reader import PackReader
 from storaged.cold.packer import Packer
 from storaged.cold.policies import Policies
@@ -77,6 +77,8 @@ class _Tended:
     is_written: bool = False
     """When its last pass began, and whether objects have changed since."""
     sound: Sequence[int] = ()
+    has_loss: bool = False
+    """A pack that counts as sound may be lost."""
 
 
 class Tiering:
@@ -162,7 +164,7 @@ class Tiering:
                 await self._take_census(group, tended.census)
                 if self.census.lost.get(group, 0) > lost:
                     # Other members may have those blocks.
-                    tended.sound, tended.is_written = (), True
+                    tended.has_loss = tended.is_written = True
         return False
 
     def _mine(self) -> Iterator[tuple[Group, _Tended]]:
@@ -218,6 +220,8 @@ class Tiering:
         if members.joining or members.away:
             chore.end("a group lacks a member")
             return False
+        if tended.has_loss:
+            tended.sound, tended.has_loss = (), False
         parts = self.policies, self.packer, self.adoption
         try:
             outcome = await GroupPass(self._replica, *parts, group, tended.sound).run()
@@ -230,7 +234,7 @@ class Tiering:
         chore.due = min(chore.due, trio.current_time() + max(outcome.due - time.time(), look_s))
         if outcome.changes:
             tended.census.wake()  # A pack that was not adopted leaves shards.
-        if has_more := outcome.changes >= BATCH and not outcome.waits:
+        if has_more := outcome.is_cut and not outcome.waits:
             chore.wake()
         return has_more
 

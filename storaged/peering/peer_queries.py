@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from sheepfs.core.errors import MALFORMED, ProtocolError, Status, UsageError
 from sheepfs.core.geometry import format_oid
-from sheepfs.core.wire import Buffer, Header, Op
+from sheepfs.core.wire import FLAG_PACKS, Buffer, Header, Op
 from sheepfs.net.link import Link
 from sheepfs.net.object_lists import PIECE, TIMEOUT_S
 from storaged.peering.evidence import Baseline, Group, Offer, Served
@@ -28,6 +28,8 @@ class Holdings(NamedTuple):
     served: Served
     serves: bool
     offers: dict[int, Offer]
+    packs: frozenset[int] = frozenset()
+    """Those that its copies name."""
 
 
 class Overview(NamedTuple):
@@ -52,13 +54,16 @@ class PeerQueries:
         """Return what a node has of a group; nothing if its version cannot tell."""
         link = self._replica.peers.link(node)
         offers: dict[int, Offer] = {}
+        packs: set[int] = set()
         least = 0
         with _parsing(link), suppress(UsageError):
             while True:
-                served, serves, rows = await self._ask(link, group, prev=least)
-                offers.update((int(o), Offer(int(v), not suspect, node)) for o, v, suspect in rows)
+                served, serves, rows = await self._ask(link, group, prev=least, flags=FLAG_PACKS)
+                for oid, version, suspect, *named in rows:
+                    offers[int(oid)] = Offer(int(version), not suspect, node)
+                    packs.update(map(int, named))
                 if len(rows) < PIECE:
-                    return Holdings(Served.parse(served), bool(serves), offers)
+                    return Holdings(Served.parse(served), bool(serves), offers, frozenset(packs))
                 least = int(rows[-1][0]) + 1
         return Holdings(Served(), node in self._gate.map.pools[group[0]][group[1]].sync, {})
 
@@ -112,7 +117,9 @@ class PeerQueries:
             await self.forget_missing(group)
             count = len(gate.map.pools[header.pool])
             copies = self._replica.store.list(*group, count, least=header.prev, most=PIECE)
-            rows = [(copy.oid, copy.version, int(copy.suspect)) for copy in copies]
+            rows = [[copy.oid, copy.version, int(copy.suspect)] for copy in copies]
+            for row in rows if header.flags & FLAG_PACKS else ():
+                row += self._replica.store.packs_of(row[0])
             answer = notes.served.get(group, Served()), gate.node in gate.sync_members(*group), rows
         client.reply_json(header, answer)
 

@@ -7,6 +7,7 @@ Always holds:
 - It ends with the newest copy of each object among the nodes that are not behind, and their fences.
   An object that is absent here is taken only if a map or the index of a clean stop names it, or a
   holder may be about to: else it was deleted.
+- An older directory may name packs that were dropped since. Such a copy counts as missing.
 - It waits a bounded time for absent nodes, and leaves a baseline for each that it did not compare.
 - If such a node returns before a holder or another member relies on the group, it peers again.
 """
@@ -14,7 +15,7 @@ Always holds:
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 
@@ -35,6 +36,7 @@ from sheepfs.core.wire import FLAG_SALVAGE
 from sheepfs.monitoring.logs import fields
 from sheepfs.net.link import Link
 from sheepfs.net.object_lists import learn_fences
+from storaged.peering.dropped_packs import DroppedPacks, PackSize
 from storaged.peering.evidence import Baseline, Group, Offer, Served, better_copies, is_behind
 from storaged.peering.named_objects import NamedObjects
 from storaged.peering.peer_queries import Holdings, PeerQueries
@@ -79,6 +81,7 @@ class Peering:
         queries: PeerQueries,
         named: Callable[[], NamedObjects],
         wait_s: Callable[[], float],
+        pack_size: PackSize | None = None,
     ) -> None:
         self._replica = replica
         self._gate = replica.gate
@@ -91,6 +94,7 @@ class Peering:
         """Groups that are peering, or may do so again."""
         self._map: ClusterMap | None = None
         """The last map that named this run."""
+        self._dropped = DroppedPacks(replica, pack_size)
         self._fences_from: set[Link] = set()
         self._slots = trio.CapacityLimiter(PARALLEL_GROUPS)
         self._gate.on_first_use = self._record
@@ -199,27 +203,22 @@ class Peering:
         served = self._notes.served.get(group, Served())
         records = [served, *(holdings.served for holdings in heard.values())]
         compared = {n for n in heard if not is_behind(n, heard[n].served, records)}
-        # Unless holders are told of a loss, they take a version for proof that its write is there.
-        # That of a suspect is none.
-        is_lost = members.lost > served.epoch
+        hollow = await self._dropped.users(group, own, [heard[node] for node in compared])
+        better = self._better(own, heard, compared, hollow, members.lost > served.epoch)
         vanished = self._queries.vanished
-        offers = (
-            (oid, offer)
-            for node, holdings in heard.items()
-            for oid, offer in holdings.offers.items()
-            if (node in compared or offer.version == vanished.get(oid))
-            and (is_lost or offer.is_clean or oid in vanished)
-        )
-        better = better_copies(own, offers)
         absent = {oid for oid in better if oid not in own and oid not in vanished}
         # Maps first: they say which of the absent objects were lost, here and in other groups.
         first = [o for o in better if o not in absent or await self._named.is_live_map(o)]
         check_unchanged()
-        compared -= await self._take_all(group, {oid: better[oid] for oid in first}, own)
+        compared -= await self._take_all(group, {oid: better[oid] for oid in first}, own, hollow)
         check_unchanged()
         self._gate.peering[group] = True
         lost = [o for o in absent if not is_map_object(o) and await self._is_named(o, wait)]
         compared -= await self._take_all(group, {oid: better[oid] for oid in lost}, own)
+        for oid in sorted(hollow - better.keys(), reverse=True):
+            if not await self._is_named(oid, wait):
+                await self._dropped.put_aside(oid, check_unchanged)
+                del own[oid]
         # A node that lost objects is no witness that higher versions were never acknowledged.
         records = [served] if own.keys() <= readable else []
         records += [holdings.served for holdings in heard.values() if _has_all(holdings, own)]
@@ -241,6 +240,27 @@ class Peering:
             await self._notes.save()
         check_unchanged()
         self._end(group, wait.nodes - heard.keys())
+
+    def _better(
+        self,
+        own: Mapping[int, int],
+        heard: Mapping[int, Holdings],
+        compared: Collection[int],
+        hollow: Collection[int],
+        is_lost: bool,
+    ) -> dict[int, list[Offer]]:
+        """Return the copies worth taking; for `hollow` objects, those of the same version too."""
+        vanished = self._queries.vanished
+        # Unless holders are told of a loss, they take a version for proof that its write is there.
+        # That of a suspect is none.
+        offers = (
+            (oid, offer)
+            for node, holdings in heard.items()
+            for oid, offer in holdings.offers.items()
+            if (node in compared or offer.version == vanished.get(oid))
+            and (is_lost or offer.is_clean or oid in vanished or oid in hollow)
+        )
+        return better_copies({**own, **{oid: max(own[oid] - 1, 0) for oid in hollow}}, offers)
 
     def _end(self, group: Group, unheard: set[int]) -> None:
         del self._gate.peering[group]
@@ -287,13 +307,17 @@ class Peering:
         return named.may_be_unsettled(oid) or named.may_name(oid)
 
     async def _take_all(
-        self, group: Group, wanted: Mapping[int, list[Offer]], own: dict[int, int]
+        self,
+        group: Group,
+        wanted: Mapping[int, list[Offer]],
+        own: dict[int, int],
+        hollow: Collection[int] = (),
     ) -> set[int]:
         """Fetch objects durably, and update `own`; return the nodes whose copies found no room."""
         left: set[int] = set()
         for oid in sorted(wanted):
             try:
-                await self._take(group, oid, wanted[oid])
+                await self._take(group, oid, wanted[oid], oid in hollow)
             except NoDescriptorsError:
                 raise  # It passes, and going on without the copy would give up flushed data.
             except NoSpaceError:
@@ -306,7 +330,7 @@ class Peering:
             await self._replica.durability.flush()
         return left
 
-    async def _take(self, group: Group, oid: int, offers: list[Offer]) -> None:
+    async def _take(self, group: Group, oid: int, offers: list[Offer], unpack: bool) -> None:
         """Fetch the newest copy. A damaged one beats an older one: an error, not a wrong byte."""
         tries = [(offer, 0) for offer in offers]
         tries += [(offer, FLAG_SALVAGE) for offer in offers if offer.is_clean]
@@ -315,7 +339,9 @@ class Peering:
                 if group not in self._gate.peering:
                     raise RetryableError("this node has left the group")
                 with suppress(CorruptError, ObjectNotFoundError):
-                    await self._replica.resyncer.adopt(oid, offer.node, offer.version, flags)
+                    await self._replica.resyncer.adopt(
+                        oid, offer.node, offer.version, flags, unpack=unpack
+                    )
                     log.warning("%s: took the newer copy of node %d", describe_oid(oid), offer.node)
                     return
 

@@ -46,7 +46,7 @@ class _Batch:
     """One request. Sets of its rows are masks."""
 
     client: Client
-    request: int
+    header: Header
     received_ns: int
     rows: list[tuple[int, int, int, int]]
     data: bytearray
@@ -90,7 +90,7 @@ class BatchedReads:
         rows = decode_reads(payload)
         self._replica.counters.client_requests += len(rows)
         data = bytearray(len(rows) * BLOCK_SIZE)
-        batch = _Batch(client, header.request, client.received_ns, rows, data, (1 << len(rows)) - 1)
+        batch = _Batch(client, header, client.received_ns, rows, data, (1 << len(rows)) - 1)
         client.hold(len(data) + TASK_BYTES)
         try:
             check_token(header, self._replica.fences.tokens)
@@ -179,11 +179,12 @@ class BatchedReads:
         return rows
 
     async def _fetch(self, batch: _Batch, i: int, pack: int) -> None:
-        oid, _, _, offset = batch.rows[i]
+        oid, pool, pg, offset = batch.rows[i]
         try:
             needs = {pack: [offset // BLOCK_SIZE]}
             pieces = await self._replica.local.packs.read_range(oid, offset, BLOCK_SIZE, needs)
-        except SheepError:
+            self._replica.gate.check_sync(batch.header._replace(oid=oid, pool=pool, pg=pg))
+        except (SheepError, Refusal):
             self._answer(batch, 0, 1 << i)
         else:
             memoryview(batch.data)[i * BLOCK_SIZE : (i + 1) * BLOCK_SIZE] = b"".join(pieces)
@@ -202,7 +203,7 @@ class BatchedReads:
             data = b"".join([view[i * BLOCK_SIZE : (i + 1) * BLOCK_SIZE] for i in _bits(served)])
         connection = batch.client.connection
         connection.send(
-            _ANSWER, batch.request, data, flags=batch.flags, version=served, prev=declined
+            _ANSWER, batch.header.request, data, flags=batch.flags, version=served, prev=declined
         )
         self._meter().add_many(count, perf_counter_ns() - batch.received_ns, len(data))
         if not batch.left:

@@ -182,14 +182,18 @@ class Resyncer:
             raise
         await transfer.finish(header, exact=exact)
 
-    async def adopt(self, oid: int, node: int, version: int, flags: int = 0) -> None:
+    async def adopt(
+        self, oid: int, node: int, version: int, flags: int = 0, *, unpack: bool = False
+    ) -> None:
         """Make a held object equal to any node's copy of at least this version.
 
-        Durability: none until the next flush.
+        With `unpack`, its own packs count for nothing. Durability: none until the next flush.
         Raises ObjectNotFoundError: that node has none; other SheepErrors as `Link.call`.
         """
         local = self._local
-        builder = PatchBuilder(await local.packs.read(local.store.digests, oid))
+        builder = PatchBuilder(
+            await local.packs.read(local.store.digests, oid, {} if unpack else None)
+        )
         header, body = await self._peers.ask(
             self._peers.link(node), Op.ADOPT, oid, builder.digests, version=version, flags=flags
         )

@@ -9,11 +9,12 @@ import trio
 
 from sheepfs.core.cold_records import NO_POOL, ColdPolicy
 from sheepfs.core.geometry import BLOCK_SIZE
-from sim.directories import remove_file
-from sim.packed_cluster import BLOCKS, DISK, POOL, noise, told, within
+from sim.directories import copy_of, remove_file
+from sim.packed_cluster import BLOCKS, DISK, POOL, noise, told, with_packs, within
 from sim.promises import QUIET
 from sim.world import down
 from storaged.cold import census
+from storaged.cold.packer import Packer
 
 CLONES = ("a.raw", "b.raw", "c.raw")
 
@@ -136,3 +137,48 @@ async def test_a_census_gets_past_many_packs_that_others_name(world, cold):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(census, "AT_ONCE", 1)
         await cold.until("the last is dropped", lambda: cold.stored() == set(kept))
+
+
+@told()
+async def test_a_pause_ends_a_pass_that_is_under_way(world, cold):
+    await make_clones(cold, blocks=4)
+    await cold.pause_packing()
+    for name in (DISK, *CLONES):
+        await cold.set_policy(POOL, name)
+    with cold.stopping(Packer, "pack", cold.members[0], after=True) as stop:
+        cold.set_packing()
+        await cold.until_reached(stop)
+        await cold.pause_packing()
+    await trio.sleep(20)
+    assert len(cold.stored()) == 1
+    cold.set_packing()
+    await cold.until_packed()
+
+
+@pytest.mark.parametrize("others_are_late", [False, True])
+def test_a_restored_directory_that_starts_first_gets_rid_of_dropped_packs(others_are_late):
+    async def story(world, cold):
+        await cold.create("deleted.raw")
+        await cold.set_policy(POOL, "deleted.raw")
+        await cold.pack()
+        stale, others = cold.members[2], cold.members[:2]
+        world.restored.add(old := copy_of(stale.disk))
+        await cold.set_policy(NO_POOL)
+        if not others_are_late:
+            await cold.mount.catalog.vdis.delete("deleted.raw", 0)
+            del cold.content["deleted.raw"]
+        await cold.until("packs are dropped", lambda: len(cold.stored()) == others_are_late)
+        left = cold.stored()
+        with down(*others):
+            with down(stale):
+                for node in world.nodes:
+                    await node.kill(power=False)
+                stale.disk = old
+            await trio.sleep(20 if others_are_late else 2)
+        await trio.sleep(60)
+        assert len(cold.members) == 3
+        assert all(cold.packs_at(node) == left for node in cold.members)
+        assert not any(cold.at(node).tiering.status()["lost_packs"] for node in cold.members)
+        await cold.check_reads()
+
+    with_packs(story)
