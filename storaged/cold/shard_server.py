@@ -24,7 +24,7 @@ from sheepfs.core.errors import (
     UsageError,
 )
 from sheepfs.core.geometry import OBJECT_SIZE
-from sheepfs.core.stripes import Stripe
+from sheepfs.core.stripes import Stripe, is_pack
 from sheepfs.core.wire import FLAG_SLICE, Buffer, Header, Op
 from storaged.cold.pack_format import CHUNK_SIZE, CHUNKS, decode_header, pool_of_pack
 from storaged.cold.shards import ShardName, ShardStore
@@ -160,6 +160,10 @@ def _size(header: Header) -> int:
 
 def _names(payload: bytes) -> list[ShardName]:
     try:
-        return [ShardName(int(pg), int(pack), int(slot)) for pg, pack, slot in json.loads(payload)]
+        names = [ShardName(int(pg), int(pack), int(slot)) for pg, pack, slot in json.loads(payload)]
+        # A path that the file system refuses would count as a failure of the disk.
+        if not all(is_pack(n.pack) and 0 <= n.pg < 1 << 16 and 0 <= n.slot < 256 for n in names):
+            raise ValueError("a number is out of range")
+        return names
     except MALFORMED as error:
         raise UsageError(f"not a list of shards: {error}") from error

@@ -8,7 +8,9 @@ import pytest
 import trio
 
 from sheepfs.core.cold_records import NO_POOL, ColdPolicy
+from sheepfs.core.errors import UsageError
 from sheepfs.core.geometry import BLOCK_SIZE
+from sheepfs.core.wire import Op
 from sim.directories import copy_of, remove_file
 from sim.packed_cluster import BLOCKS, DISK, POOL, noise, told, with_packs, within
 from sim.promises import QUIET
@@ -182,3 +184,11 @@ def test_a_restored_directory_that_starts_first_gets_rid_of_dropped_packs(others
         await cold.check_reads()
 
     with_packs(story)
+
+
+@told()
+async def test_a_drop_of_shards_that_cannot_exist_is_refused(world, cold):
+    link = cold.mount.router.links[cold.id_of(cold.members[0])]
+    for names in ([[0, 10**300, 0]], [[-1, POOL << 56, 0]], [[0, POOL << 56]], {"a": 1}):
+        with pytest.raises(UsageError, match="not a list of shards"):
+            await link.call_json(Op.SHARD_DROP, names)
