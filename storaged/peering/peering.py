@@ -340,7 +340,7 @@ class Peering:
                     raise RetryableError("this node has left the group")
                 with suppress(CorruptError, ObjectNotFoundError):
                     await self._replica.resyncer.adopt(
-                        oid, offer.node, offer.version, flags, unpack=unpack
+                        oid, offer.node, offer.version, flags, unpack
                     )
                     log.warning("%s: took the newer copy of node %d", describe_oid(oid), offer.node)
                     return

@@ -183,7 +183,7 @@ class Resyncer:
         await transfer.finish(header, exact=exact)
 
     async def adopt(
-        self, oid: int, node: int, version: int, flags: int = 0, *, unpack: bool = False
+        self, oid: int, node: int, version: int, flags: int = 0, unpack: bool = False
     ) -> None:
         """Make a held object equal to any node's copy of at least this version.
 
