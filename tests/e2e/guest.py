@@ -61,7 +61,10 @@ commit() {
 # Send TPM 2.0 command $1 as the owner, with further handles $2 and parameters $3, all in hex.
 tpm() {
     body=0000${1}40000001${2}00000009400000090000000000$3
-    printf 8002%08x%s $((${#body} / 2 + 6)) $body | xxd -r -p >&3
+    # The kernel gives up on some commands after 2 s, which a busy machine may take to run swtpm.
+    for attempt in 1 2 3; do
+        printf 8002%08x%s $((${#body} / 2 + 6)) $body | xxd -r -p >&3 && break
+    done
     answer=$(dd bs=4096 count=1 status=none <&3 | xxd -p -c 256)
     test "${answer:12:8}" = 00000000 || fail "TPM command $1: $answer"
 }
