@@ -68,6 +68,14 @@ def test_a_class_is_shown_set_and_given_back(sheepctl):
     assert "there is no node 9" in sheepctl.bad(2, "node class 9 ssd")
 
 
+def test_the_list_has_no_class_column_while_all_nodes_are_of_one_class(sheepctl):
+    found = ClusterMap.decode(stored(sheepctl, KEYS.map))
+    nodes = {n: replace(node, device_class="hdd") for n, node in found.nodes.items()}
+    sheepctl.put(KEYS.map, replace(found, nodes=nodes).encoded)
+    head = sheepctl.good("node list").out.splitlines()[0].split()
+    assert head == ["NODE", "STATE", "ADDRESS", "ZONE", "OBJECTS", "USED", "FREE", "JOINING"]
+
+
 def test_the_hot_class_is_shown_set_and_ended(sheepctl):
     assert "the hot class is any" in sheepctl.good("cluster hot-class").out
     assert "1 groups have a copy on another class" in sheepctl.good("cluster hot-class ssd").out

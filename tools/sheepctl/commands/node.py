@@ -36,12 +36,16 @@ from sheepfs.core.records import (
 
 def print_nodes(rows: list[dict[str, Any]]) -> None:
     """Print nodes, given as JSON, as a table."""
+    # The table fills 80 columns without the class, so it has one only where that tells nodes apart.
+    mixed = len({row.get("device_class") for row in rows}) > 1
+    where = ("ADDRESS", "ZONE", "CLASS") if mixed else ("ADDRESS", "ZONE")
     print_table(
-        ("NODE", "STATE", "ADDRESS", "ZONE", "CLASS", ">OBJECTS", ">USED", ">FREE", ">JOINING", ""),
+        ("NODE", "STATE", *where, ">OBJECTS", ">USED", ">FREE", ">JOINING", ""),
         (
             (
                 *(row["node"], row["state"], row["address"], row["zone"]),
-                *(row.get("device_class", "-"), or_dash(row["objects"])),
+                *([row["device_class"]] if mixed else []),
+                or_dash(row["objects"]),
                 *(size_or_dash(row["used"]), size_or_dash(row["free"]), or_dash(row["joining"])),
                 _remark(row),
             )
