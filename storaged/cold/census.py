@@ -31,6 +31,7 @@ from storaged.cold.shards import ShardName
 from storaged.replica.replica import Replica
 from storaged.server import Client
 from storaged.store.packed import UNKNOWN_PACK
+from storaged.store.put_aside import named_packs
 
 log = logging.getLogger(__name__)
 
@@ -195,7 +196,7 @@ class Census:
                 await replica.durability.flush()
         # After the catalog: objects move from there to here.
         named |= await replica.local.disk.read(
-            replica.store.packs_put_aside, lambda oid: gate.place_of(oid) == group
+            named_packs, replica.store, lambda oid: gate.place_of(oid) == group
         )
         return Answer(stamp, frozenset(named.intersection(packs)))
 

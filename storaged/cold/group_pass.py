@@ -254,7 +254,7 @@ class GroupPass:
             return False
         if policy.after_s > PRESSED_AFTER_S and self._packer.is_pressed:
             policy = replace(policy, after_s=PRESSED_AFTER_S)
-        times = await self._replica.local.disk.read(self._store.changed_at, oids)
+        times = await self._replica.local.disk.read(self._store.rebasing.changed_at, oids)
         due = policy.due(max(times.values(), default=time.time()))
         if due > time.time():
             self._outcome.due = min(self._outcome.due, due)

@@ -127,7 +127,7 @@ class PackUsage:
 
     def _objects(self, layers: Collection[int], after: int) -> list[ObjectUse]:
         found = self._store.inventory(layers, after, PAGE)
-        times = self._store.changed_at([oid for oid, _, own, _ in found if own])
+        times = self._store.rebasing.changed_at([oid for oid, _, own, _ in found if own])
         return [
             ObjectUse(oid, version, own, data, times.get(oid, 0.0), self._packed(oid))
             for oid, version, own, data in found

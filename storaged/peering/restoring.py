@@ -17,7 +17,6 @@ from typing import Any
 from sheepfs.core.errors import (
     MALFORMED,
     CorruptError,
-    ObjectNotFoundError,
     RecoveringError,
     RetryableError,
     UsageError,
@@ -29,7 +28,8 @@ from storaged.peering.divergence import Divergence
 from storaged.peering.peering_notes import Notes
 from storaged.replica.replica import Replica
 from storaged.server import Client, json_object
-from storaged.store.disk import read_around, read_error
+from storaged.store import put_aside
+from storaged.store.disk import read_around
 from storaged.store.entry import open_overlay
 from storaged.store.format import (
     EMPTY_TABLE,
@@ -105,17 +105,9 @@ class Restoring:
 
     def _read(self, oid: int, version: int, name: str) -> bytes:
         directory = self._local.store.directory
-        try:
-            fd = directory.disk.open(f"quarantine/{name}")
-            try:
-                meta, _ = read_around(directory.disk, fd, META_SIZE, META_OFFSET)
-                data, unreadable = read_around(directory.disk, fd, OBJECT_SIZE, 0)
-            finally:
-                directory.disk.close(fd)
-        except FileNotFoundError:
-            raise ObjectNotFoundError(f"{name} is not in quarantine") from None
-        except OSError as error:
-            raise read_error(error, name) from error
+        with put_aside.opened(directory.disk, name) as fd:
+            meta, _ = read_around(directory.disk, fd, META_SIZE, META_OFFSET)
+            data, unreadable = read_around(directory.disk, fd, OBJECT_SIZE, 0)
         _, table, sources = decode_meta(oid, cluster_hash(directory.superblock.cluster), meta)
         kept = self._notes.diverged.get((oid, version))
         packed = directory.reader.packed_blocks(

@@ -15,7 +15,7 @@ an `unshare` or `accept_unverified` of it runs.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -30,10 +30,9 @@ from sheepfs.core.geometry import BLOCK_SIZE, format_oid, layer_of, pg_of
 from sheepfs.core.room import Room
 from storaged.store import startup
 from storaged.store.directory import DataDirectory
-from storaged.store.disk import disk_error, read_around, read_error
+from storaged.store.disk import disk_error
 from storaged.store.doubts import Doubter
-from storaged.store.entry import OK, ObjectInfo, StoredObject, open_overlay
-from storaged.store.format import META_OFFSET, META_SIZE, cluster_hash, decode_header
+from storaged.store.entry import OK, ObjectInfo, StoredObject
 from storaged.store.patch import Patch
 from storaged.store.patcher import Patcher
 from storaged.store.rebasing import Rebasing
@@ -103,18 +102,6 @@ class ObjectStore:
         self.open_heirs = self._sharing.open_heirs
         self.inherit = self._writer.inherit
 
-        patcher = Patcher(directory, self._sharing, self._writer)
-        self.digests = patcher.digests
-        self.difference = patcher.difference
-        self.begin_patch = patcher.begin_patch
-        self.end_patch = patcher.end_patch
-        self.leave_patch = patcher.leave_patch
-        self._accept_unverified = patcher.accept_unverified
-        doubter = Doubter(directory)
-        self.doubts = doubter.doubts
-        self.vouch = doubter.vouch
-        self.check = self._reader.check
-
         self.packed = self._reader.packed
         self.packs_of = self._catalog.packs_of
         self.rebasing = Rebasing(directory, self._sharing)
@@ -133,6 +120,20 @@ class ObjectStore:
         self.has_group = self._catalog.has_group
         self.of_layer = self._catalog.of_layer
         self.activity = self._disk.activity
+        self._bind_repairs(directory)
+
+    def _bind_repairs(self, directory: DataDirectory) -> None:
+        patcher = Patcher(directory, self._sharing, self._writer)
+        self.digests = patcher.digests
+        self.difference = patcher.difference
+        self.begin_patch = patcher.begin_patch
+        self.end_patch = patcher.end_patch
+        self.leave_patch = patcher.leave_patch
+        self._accept_unverified = patcher.accept_unverified
+        doubter = Doubter(directory)
+        self.doubts = doubter.doubts
+        self.vouch = doubter.vouch
+        self.check = self._reader.check
 
     def close(self, clean: bool = True) -> None:
         """Close the data directory: see `DataDirectory.close`."""
@@ -260,37 +261,6 @@ class ObjectStore:
             raise disk_error(error, "quarantine") from error
         self._quarantined = len(names)
         return [PutAside(name, *parsed) for name in names if (parsed := quarantined(name))]
-
-    def packs_put_aside(self, is_wanted: Callable[[int], bool]) -> set[int]:
-        """Return the packs that some objects in quarantine name. Blocks. Raises SheepError."""
-        packs: set[int] = set()
-        cluster = cluster_hash(self.directory.superblock.cluster)
-        for item in (each for each in self.put_aside() if is_wanted(each.oid)):
-            try:
-                # Without its header it cannot be restored.
-                with suppress(FileNotFoundError, CorruptError):
-                    fd = self._disk.open(f"quarantine/{item.name}")
-                    try:
-                        meta, _ = read_around(self._disk, fd, META_SIZE, META_OFFSET)
-                    finally:
-                        self._disk.close(fd)
-                    overlay = open_overlay(item.oid, decode_header(item.oid, cluster, meta)[1])
-                    packs.update(overlay.packed().values() if overlay else ())
-            except OSError as error:
-                raise read_error(error, item.name) from error
-        return packs
-
-    def changed_at(self, oids: Sequence[int]) -> dict[int, float]:
-        """Return when objects last changed, in seconds since 1970, as far as is known. Blocks."""
-        times = {}
-        for entry in filter(None, map(self._catalog.get, oids)):
-            with suppress(OSError):
-                fd = self._disk.open(entry.path)
-                try:
-                    times[entry.oid] = self._disk.changed(fd)
-                finally:
-                    self._disk.close(fd)
-        return times
 
     def remove_put_aside(self, item: PutAside) -> None:
         """Remove an object from quarantine for good, if it is there. Raises DiskError."""

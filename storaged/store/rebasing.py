@@ -64,6 +64,18 @@ class Rebasing:
         except OSError as error:
             raise read_error(error, f"object {format_oid(oid)}") from error
 
+    def changed_at(self, oids: Iterable[int]) -> dict[int, float]:
+        """Return when objects last changed, in seconds since 1970, as far as is known. Blocks."""
+        disk, times = self._directory.disk, {}
+        for entry in filter(None, map(self._catalog.get, oids)):
+            with suppress(OSError):
+                fd = disk.open(entry.path)
+                try:
+                    times[entry.oid] = disk.changed(fd)
+                finally:
+                    disk.close(fd)
+        return times
+
     def keep_age(self, oid: int, changed: float) -> None:
         """Let an object that was only rebased stay as old as it was, if that is easily done.
 

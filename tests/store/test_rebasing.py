@@ -18,6 +18,7 @@ from storaged.store import superblock
 from storaged.store.entry import Place
 from storaged.store.format import MAX_BASES, META_OFFSET, block_sum
 from storaged.store.objects import ObjectStore
+from storaged.store.put_aside import named_packs
 from store.helpers import DyingDisk, Killed, apply, commit, copy, finish, flush, open_store, put
 from store.packs import (
     BASE,
@@ -382,7 +383,7 @@ def test_a_pack_is_named_until_its_last_object_lets_go() -> None:
     rebase(store, HEIR, {})
     assert named(store) == [P]
     store.quarantine(HEIR)
-    assert (named(store), store.packs_put_aside(lambda oid: True)) == ([], {P})
+    assert (named(store), named_packs(store, lambda oid: True)) == ([], {P})
 
 
 def test_the_directory_gets_format_4_before_its_first_pack_and_keeps_it() -> None:
