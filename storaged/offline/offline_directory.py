@@ -205,8 +205,7 @@ class OfflineDirectory:
                     found.update((n, memoryview(redo.blocks[n])) for n in logged)
         finally:
             for fd in files.values():
-                if fd >= 0:
-                    self._disk.close(fd)
+                self._disk.close_if_open(fd)
         return found
 
     def verify(self, copy: StoredCopy) -> list[int]:

@@ -124,6 +124,8 @@ class FaultyDisk:
             self._locks.pop(fd, None)
             self._fds.pop(fd, None)
 
+    close_if_open = close
+
     @_locked
     def pread(self, fd: int, length: int, offset: int, /) -> bytes:
         return self._read(self._file(fd), length, offset)

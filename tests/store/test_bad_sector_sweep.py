@@ -38,12 +38,6 @@ class SweptDisk(FaultyDisk):
         other._root, other._pending = pickle.loads(pickle.dumps((self._root, self._pending)))
         return other
 
-    def changed(self, fd):
-        return 0.0
-
-    def close_if_open(self, fd):
-        self.close(fd)
-
     def _touches_bad(self, fd, length, offset):
         file, start = self.unreadable
         return self._file(fd) is file and offset < start + BLOCK and start < offset + length
