@@ -63,13 +63,17 @@ async def check_choice(session: Session, pool: str, copies: int) -> ColdPoolReco
     return record
 
 
-async def set_first_policy(client: Client, vdi: VdiInfo, pool: str) -> None:
-    """Give a new disk its policy. Raises ConflictError: it existed, and has another."""
-    found = await get_policy(client.session, vdi.id)
-    if found.is_default:
-        await set_policy(client, vdi, pool, wait=False)
-    elif (found.pool or NONE) != pool:
-        raise ConflictError(f"{vdi.name!r} exists, but its cold pool is {found.pool or NONE}")
+async def first_policy(session: Session, pool: str, copies: int) -> ColdPolicy | None:
+    """Return the policy of a new disk; None: it follows the default. Raises as `check_choice`."""
+    record = await check_choice(session, pool, copies)
+    return None if pool == DEFAULT else ColdPolicy(record.id if record else NO_POOL)
+
+
+async def check_same(session: Session, vdi: VdiInfo, pool: str) -> None:
+    """Raise ConflictError unless a disk has this choice of a pool."""
+    found = await get_policy(session, vdi.id)
+    if (there := DEFAULT if found.is_default else found.pool or NONE) != pool:
+        raise ConflictError(f"{vdi.name!r} exists, but its cold pool is {there}, not {pool}")
 
 
 async def check_new_copies(session: Session, vdi: VdiInfo, copies: int) -> None:

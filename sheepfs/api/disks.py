@@ -17,6 +17,7 @@ from sheepfs.api.units import (
 )
 from sheepfs.cluster.birth import AS_USUAL, ORIGIN, PRIVATE, Birth
 from sheepfs.cluster.holder_requests import delete_vdi
+from sheepfs.core.cold_records import ColdPolicy
 from sheepfs.core.errors import ProtocolError, UsageError
 from sheepfs.core.names import check_copies, check_vdi_name, check_vdi_size, snapshot_file
 from sheepfs.core.records import SnapshotRecord, TrashRecord, VdiRecord
@@ -67,6 +68,7 @@ async def create_vdi(
     birth: Birth = AS_USUAL,
     *,
     checks_etcd: bool = True,
+    cold: ColdPolicy | None = None,
 ) -> VdiRecord:
     """Create an empty VDI; missing folders are made, too.
 
@@ -81,7 +83,7 @@ async def create_vdi(
     await session.catalog.entries.make_way(name, os.getuid(), os.getgid())
     mode = PRIVATE if birth.mode is None else birth.mode
     return await session.catalog.vdis.create(
-        name, size, copies, mode, os.getuid(), os.getgid(), birth.reserved, birth.attributes
+        name, size, copies, mode, os.getuid(), os.getgid(), birth.reserved, birth.attributes, cold
     )
 
 

@@ -199,7 +199,7 @@ async def create(
     Args:
         mode: None: 0600.
         exist_ok: return a disk of that name that is as requested.
-        cold: as the pool of `set_cold`. It is checked first, and set in a second transaction.
+        cold: as the pool of `set_cold`.
         birth: for a service: a reserved id, and attributes that may be internal.
 
     Raises:
@@ -212,10 +212,15 @@ async def create(
     check_vdi_size(size)
     check_copies(copies)
     birth = born_with(birth, mode, attributes)
+    policy = None
+    if cold is not None:
+        from sheepfs.api import cold_policies
+
+        policy = await cold_policies.first_policy(client.session, cold, copies)
 
     async def make() -> VdiInfo:
         record = await disks.create_vdi(
-            client.session, name, size, copies, birth, checks_etcd=client.checks_etcd
+            client.session, name, size, copies, birth, checks_etcd=client.checks_etcd, cold=policy
         )
         client.on_change()
         return VdiInfo.of(name, record)
@@ -224,16 +229,11 @@ async def create(
         found = await get(client, name)
         wanted = {"size": size, "copies": copies, "mode": mode}
         check_same(found, attributes, origin=0, **wanted)
+        if cold is not None:
+            await cold_policies.check_same(client.session, found, cold)
         return found
 
-    if cold is None:
-        return await make_or_find(make, find, exist_ok)
-    from sheepfs.api import cold_policies
-
-    await cold_policies.check_choice(client.session, cold, copies)
-    made = await make_or_find(make, find, exist_ok)
-    await cold_policies.set_first_policy(client, made, cold)
-    return made
+    return await make_or_find(make, find, exist_ok)
 
 
 def born_with(birth: Birth, mode: int | None, attributes: Mapping[str, str] | None) -> Birth:

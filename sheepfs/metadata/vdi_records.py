@@ -12,6 +12,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Callable, Mapping, Sequence
 
+from sheepfs.core.cold_records import ColdPolicy
 from sheepfs.core.errors import HeldElsewhereError, VdiExistsError, VdiNotFoundError
 from sheepfs.core.geometry import copies_of
 from sheepfs.core.kv import KeyValue
@@ -182,6 +183,7 @@ class VdiRecords:
         gid: int = 0,
         reserved: int = 0,
         attributes: Mapping[str, str] | None = None,
+        cold: ColdPolicy | None = None,
     ) -> VdiRecord:
         """Make an empty VDI of `size` bytes, and request its pool if that is new.
 
@@ -209,6 +211,8 @@ class VdiRecords:
                 created=now, modified=now, changed=now, attributes=dict(attributes or {}),
             )  # fmt: skip
             await self.add(name, record, draft)
+            if cold is not None:
+                draft.put(self._keys.cold_policy(vdi), cold)
             return record
 
         return await self._records.commit(decide)

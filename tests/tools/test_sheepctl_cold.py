@@ -105,6 +105,15 @@ def test_a_further_good_pool_needs_none_and_gets_an_unused_id(sheepctl, on_disk,
     assert sheepctl.good("cold default none --json").json["default_pool"] is None
 
 
+def test_a_disk_is_born_with_its_policy(sheepctl, vm1):
+    keys = KEYS.vdi("vm1.raw"), KEYS.cold_policy(vm1)
+    disk, policy = (trio.run(FakeEtcd(sheepctl.server).get, key) for key in keys)
+    assert disk.create_revision == policy.create_revision
+    sheepctl.good("vdi create vm1 1G --cold archive --exist-ok")
+    sheepctl.good("vdi create vm2 1G --cold default")
+    assert "is default" in sheepctl.bad(1, "vdi create vm2 1G --cold archive --exist-ok")
+
+
 def test_a_policy_is_set_shown_and_given_up(sheepctl, vm1):
     assert "after 7 d" in sheepctl.good("vdi cold vm1 archive --after 7d").out
     sheepctl.good("vdi cold vm1 archive --now --no-wait")
