@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import cached_property
 from urllib.parse import quote
 
 from sheepfs.core.names import DELETED, check_cluster_name
@@ -65,13 +66,16 @@ class Keys:
         self.backup_targets = secrets + "backup-targets/"
         self.alert_receivers = secrets + "alert-receivers/"
         self.ebs_tokens = self.root + "ebs-tokens/"
-        self.of_mounts = (
+
+    @cached_property
+    def of_mounts(self) -> tuple[str, ...]:
+        """The keys that mounts may write; those that end with `/` are prefixes."""
+        return (
             *(self.vdis, self.vdi_names, self.entries, self.moving, self.locks, self.holders),
             *(self.layers, self.trash, self.snapshots, self.retired, self.requests, self.building),
             *(self.reclaim, self.reserved, self.pools, self.events),
             *map(self.counter, ("vdi", "layer", "event")),
         )
-        """The keys that mounts may write; those that end with `/` are prefixes."""
 
     def node(self, node: int) -> str:
         """Key of a node's permanent facts."""
