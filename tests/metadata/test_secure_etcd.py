@@ -74,6 +74,18 @@ async def test_others_are_not_let_in(etcd: EtcdProcess, tmp_path: Path) -> None:
                 await store.get("a/b")
 
 
+async def may(who: Etcd, key: str) -> tuple[bool, bool]:
+    """Whether somebody may read and change a key."""
+    outcomes = []
+    for attempt in (lambda: who.get(key), lambda: who.commit(Transaction([], [Put(key, b"")]))):
+        try:
+            await attempt()
+            outcomes.append(True)
+        except DeniedError:
+            outcomes.append(False)
+    return outcomes[0], outcomes[1]
+
+
 async def test_each_role_does_what_it_needs_until_it_is_revoked(
     authority: Authority, tmp_path: Path
 ) -> None:
@@ -85,17 +97,6 @@ async def test_each_role_does_what_it_needs_until_it_is_revoked(
 
     def connect(who: Path) -> Etcd:
         return Etcd(f"https://{process.endpoint}", deadline_s=2, identity=who)
-
-    async def may(who: Etcd, key: str) -> tuple[bool, bool]:
-        """Whether somebody may read and change a key."""
-        outcomes = []
-        for attempt in (lambda: who.get(key), lambda: who.commit(Transaction([], [Put(key, b"")]))):
-            try:
-                await attempt()
-                outcomes.append(True)
-            except DeniedError:
-                outcomes.append(False)
-        return outcomes[0], outcomes[1]
 
     try:
         async with connect(tmp_path / "node") as node:

@@ -30,77 +30,86 @@ def site(request, tmp_path):
         yield site
 
 
-def test_a_guest_commits_and_verifies_through_the_life_of_its_packs(site, tmp_path):
-    guest, disk = build_guest(tmp_path / "guest"), site.create("vm", "256M")
-    machine = Machine(guest, disk, tmp_path)
-    machine.boots = 1  # Its file system exists.
+class Witness:
+    """A guest that has written some files, and goes on committing."""
 
-    def run(task):
-        console = guest.run(disk, f"{task} files={FILES}")
+    def __init__(self, disk, directory):
+        self._guest, self._disk = build_guest(directory / "guest"), disk
+        self.machine = Machine(self._guest, disk, directory)
+        self.machine.boots = 1  # Its file system exists.
+        self._run("write")
+
+    def _run(self, task):
+        console = self._guest.run(self._disk, f"{task} files={FILES}")
         assert DONE in console, console[-3000:]
         return console
 
-    def commit():
-        assert not machine.wait_commits(COMMITS)
-        assert "I/O error" not in machine.console()
+    def commit(self):
+        assert not self.machine.wait_commits(COMMITS)
+        assert "I/O error" not in self.machine.console()
 
     @contextmanager
-    def committing():
-        before = machine.commits()
+    def committing(self):
+        before = self.machine.commits()
         yield
-        assert all(last > before[name] for name, last in machine.commits().items())
-        commit()
+        assert all(last > before[name] for name, last in self.machine.commits().items())
+        self.commit()
 
-    def verify():
+    def verify(self):
         """Only a guest that has just booted reads the disk rather than its cache."""
-        commit()
-        machine.kill()
-        assert run("verify").count(": OK") == FILES
-        machine.boot()
-        commit()
+        self.commit()
+        self.machine.kill()
+        assert self._run("verify").count(": OK") == FILES
+        self.machine.boot()
+        self.commit()
 
-    def cold():
-        return site.space("vm")["cold"]
 
-    run("write")
+@pytest.fixture
+def guest(site, tmp_path):
+    guest = Witness(site.create("vm", "256M"), tmp_path)
     try:
-        machine.boot()
-        site.ask(CRAWL)
-        with committing():
-            site.ask("vdi cold vm archive --after 1s")
-            site.pack("vm")
-        assert cold() >= 0.95 * FILES * 10 * MIB
-
-        fullest = max(pack_files.stored_packs(site.directories).values(), key=size_of)
-        stripe = site.stripes()[int(fullest[0].parent.name, 16)]
-        dead = [slot.node for slot in stripe.slots[: site.code.parity]]
-        for number in dead:
-            site.cluster.nodes[number].kill()
-        verify()
-        assert site.count("degraded_reads")
-
-        site.ask("cluster recovery --pause")
-        site.ask("node drain", *dead)
-        wait_for(site.is_rebuilding, WAIT_S, "the rebuild to begin")
-        commit()
-        assert site.is_rebuilding()
-        site.ask("cluster recovery --resume")
-        with committing():
-            wait_for(lambda: not site.is_rebuilding(), WAIT_S, "the rebuild")
-        site.ask(HURRY)
-        site.ask("node remove --drain", *dead)
-        alive = [site.cluster.node_directory(n) for n in site.cluster.nodes if n not in dead]
-        wait_for(lambda: not pack_files.incomplete_packs(alive), WAIT_S, "all shards")
-        verify()
-
-        site.ask(CRAWL)
-        with committing():
-            site.ask("vdi cold vm none")
-        assert not cold()
-        wait_for(lambda: not pack_files.stored_packs(alive), WAIT_S, "the shards to go")
-        verify()
+        guest.machine.boot()
+        yield guest
     finally:
-        machine.kill()
+        guest.machine.kill()
+
+
+def test_a_guest_commits_and_verifies_through_the_life_of_its_packs(site, guest):
+    site.ask(CRAWL)
+    with guest.committing():
+        site.ask("vdi cold vm archive --after 1s")
+        site.pack("vm")
+    assert site.space("vm")["cold"] >= 0.95 * FILES * 10 * MIB
+
+    fullest = max(pack_files.stored_packs(site.directories).values(), key=size_of)
+    stripe = site.stripes()[int(fullest[0].parent.name, 16)]
+    dead = [slot.node for slot in stripe.slots[: site.code.parity]]
+    for number in dead:
+        site.cluster.nodes[number].kill()
+    guest.verify()
+    assert site.count("degraded_reads")
+
+    site.ask("cluster recovery --pause")
+    site.ask("node drain", *dead)
+    wait_for(site.is_rebuilding, WAIT_S, "the rebuild to begin")
+    guest.commit()
+    assert site.is_rebuilding()
+    site.ask("cluster recovery --resume")
+    with guest.committing():
+        wait_for(lambda: not site.is_rebuilding(), WAIT_S, "the rebuild")
+    site.ask(HURRY)
+    site.ask("node remove --drain", *dead)
+    alive = [site.cluster.node_directory(n) for n in site.cluster.nodes if n not in dead]
+    wait_for(lambda: not pack_files.incomplete_packs(alive), WAIT_S, "all shards")
+    guest.verify()
+
+    site.ask(CRAWL)
+    with guest.committing():
+        site.ask("vdi cold vm none")
+    assert not site.space("vm")["cold"]
+    wait_for(lambda: not pack_files.stored_packs(alive), WAIT_S, "the shards to go")
+    guest.verify()
+    guest.machine.kill()
     site.ask("vdi check vm --deep")
 
 
