@@ -34,7 +34,6 @@ def pytest_configure() -> None:
     A shell starts what runs in the background with SIGINT ignored, and tests send Ctrl-C.
     """
     os.environ["SHEEPFS_ETCD"] = DEFAULT_ETCD
-    os.environ["SHEEPFS_EXPERIMENTAL"] = "cold"
     os.environ.pop("SHEEPFS_CLUSTER", None)
     os.environ["no_proxy"] = ",".join(filter(None, (os.environ.get("no_proxy"), "127.0.0.1")))
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:

@@ -7,7 +7,6 @@ Always holds:
 
 from __future__ import annotations
 
-import os
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
@@ -42,8 +41,6 @@ from sheepfs.core.stripes import COLD_POOLS, Code
 from sheepfs.metadata.transactions import Draft
 from sheepfs.net.pack_usage import pools_on_disk, stripes_of
 
-EXPERIMENTAL = "SHEEPFS_EXPERIMENTAL"
-"""The variable that must be `cold` for a pool to be created."""
 NONE = "none"
 DEFAULT = "default"
 """Words that stand where a pool's name does."""
@@ -148,11 +145,6 @@ async def plan_pool(
     compress: bool = True,
 ) -> Plan:
     """Check a new pool, and change nothing. Raises as `create_pool`."""
-    if os.environ.get(EXPERIMENTAL) != "cold":
-        raise UsageError(
-            "cold pools are experimental, and cannot be undone: to try them on data that you can"
-            f" lose, set {EXPERIMENTAL}=cold"
-        )
     if not isinstance(name, str) or not _NAME.fullmatch(name) or name in (NONE, DEFAULT):
         raise UsageError(
             f"pool name {excerpt(name)}: use a letter, then up to 62 letters, digits and _.-,"

@@ -15,7 +15,6 @@ from sheepfs.api.records import Protection
 from sheepfs.api.session import Session
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
 from sheepfs.core.cold_records import ColdPolicy, ColdPoolRecord
-from sheepfs.core.errors import UsageError
 from sheepfs.core.features import FEATURES
 from sheepfs.core.geometry import data_object
 from sheepfs.core.records import LayerRecord
@@ -168,9 +167,3 @@ def test_protection_counts_the_fullest_zones_and_only_nodes_that_are_up():
 
 def test_the_wait_expects_what_daemons_pack():
     assert cold_progress.LEAST_BLOCKS == group_pass.LEAST_BLOCKS
-
-
-def test_a_pool_is_refused_unless_experiments_are_asked_for(monkeypatch):
-    monkeypatch.delenv(cold_pools.EXPERIMENTAL)
-    with pytest.raises(UsageError, match="SHEEPFS_EXPERIMENTAL=cold"):
-        trio.run(cold_pools.plan_pool, None, "archive")

@@ -88,7 +88,6 @@ class ColdTestbed(Testbed):
 
     def create_pool(self) -> None:
         """Create a cold pool that every disk follows, at the usual age of a day."""
-        os.environ["SHEEPFS_EXPERIMENTAL"] = "cold"
         self.sheepctl("cold", "create", "bench", "--code", str(self.code), "--default", "--yes")
         wait_for(self.is_whole, PATIENCE_S, "the cold pool")
 
