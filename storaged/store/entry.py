@@ -85,6 +85,11 @@ class Overlay:
                     self.released.add(sources[i])
                 sources[i] = 0
 
+    def end_pending(self) -> None:
+        """Let the header claim all pending blocks, which are durable now."""
+        self.released.update(list((self.pending or {}).values()))
+        self.pending = {}
+
     def former(self) -> set[int]:
         """Return the numbers of bases that the header on disk may name for blocks that moved."""
         # In this order: a flush adds to `released` before it removes from `pending`.

@@ -228,9 +228,10 @@ class OpenFiles:
             self._health.sync(self._disk.fdatasync, file.fd)
             if file.overlay is not None and file.overlay.pending:
                 # What was written is durable now, and the header may say so.
-                file.overlay.pending = {}
+                file.overlay.end_pending()
                 self.write_meta(entry, file)
                 self._health.sync(self._disk.fdatasync, file.fd)
+                file.overlay.released = set()
             entry.synced = True
         except OSError as error:
             raise self._health.fail(error, f"sync of {format_oid(entry.oid)}") from error

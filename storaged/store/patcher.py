@@ -227,9 +227,7 @@ class Patcher:
                 raise job.error
             self._update_ownership(entry, file, _ALL.unpack(patch.table), patch.differs)
             if job.data_first is not None and file.overlay is not None and file.overlay.pending:
-                # The header on disk names the former sources until the next sync.
-                file.overlay.released.update(file.overlay.pending.values())
-                file.overlay.pending = {}
+                file.overlay.end_pending()
             file.table[:] = patch.table
             entry.version, entry.lineage = patch.version, patch.lineage
             entry.damaged = patch.damaged

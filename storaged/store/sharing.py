@@ -300,9 +300,11 @@ class Sharing:
             self._health.sync(self._disk.fdatasync, file.fd)
             file.sequence += 1
             try:
+                # The loop may patch a base before the header is synced.
+                overlay.released.update({overlay.sources[i] for i in copied})
                 for i in copied:
                     overlay.sources[i] = 0
-                overlay.pending = {}
+                overlay.end_pending()
             finally:
                 file.sequence += 1
             self._catalog.grow(entry, len(copied))
@@ -339,7 +341,8 @@ def _inherits(overlay: Overlay, base: int, blocks: Sequence[int], stored: Sequen
     if base not in overlay.bases:
         return False
     number = overlay.bases.index(base) + 1
-    pending = overlay.pending
-    if pending is None or number in overlay.released or number in map(pending.get, stored):
+    # In this order: a thread adds to `released` before it changes `sources` or `pending`.
+    if any(overlay.sources[i] == number for i in blocks):
         return True
-    return any(overlay.sources[i] == number for i in blocks)
+    pending = overlay.pending
+    return pending is None or number in map(pending.get, stored) or number in overlay.released

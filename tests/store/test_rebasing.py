@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from itertools import count, product
@@ -404,5 +405,43 @@ def test_a_base_waits_for_the_header_of_an_heir_that_was_patched_data_first() ->
     job.run()
     store.end_patch(job)
     store.rebasing.shed(BASE)
+    sync_only(disk)
+    assert content(recovered(disk), HEIR) == OF_HEIR
+
+
+def before_sync(disk: FaultyDisk, number: int, work: Callable[[], None]) -> None:
+    """Let the loop work just before a thread's `number`th sync, and end the process there."""
+    sync, calls = disk.fdatasync, count(1)
+
+    def interrupted(fd: int) -> None:
+        if next(calls) == number:
+            del disk.fdatasync
+            work()
+            raise Killed
+        sync(fd)
+
+    disk.fdatasync = interrupted
+
+
+@pytest.mark.parametrize("how", ["shed", "write", "patch"])
+def test_a_base_waits_for_the_header_of_an_heir_that_a_thread_accepts(how: str) -> None:
+    store = family(disk := FaultyDisk())
+    rebase(store, BASE, places(P))
+    store.mark([HEIR])
+    better = patch_of(store, HEIR, HEIR, DATA)
+    before_sync(disk, 3, lambda: change_base(store, how))
+    with pytest.raises(Killed):
+        store.accept_unverified(HEIR, 1, better)
+    sync_only(disk)
+    assert content(recovered(disk), HEIR) == OF_HEIR
+
+
+def test_a_patch_of_a_base_waits_for_the_header_of_an_heir_that_a_thread_unshares() -> None:
+    store = family(disk := FaultyDisk())
+    store.mark([HEIR, BASE])
+    store._sharing._lock = threading.RLock()  # The loop would wait for the thread's sync.
+    before_sync(disk, 2, lambda: change_base(store, "patch"))
+    with pytest.raises(Killed):
+        store.unshare(HEIR, BASE)
     sync_only(disk)
     assert content(recovered(disk), HEIR) == OF_HEIR
