@@ -252,13 +252,14 @@ class Peering:
         """Return the copies worth taking; for `hollow` objects, those of the same version too."""
         vanished = self._queries.vanished
         # Unless holders are told of a loss, they take a version for proof that its write is there.
-        # That of a suspect is none.
+        # That of a suspect is none, so it replaces a hollow copy only at the same version.
+        same = {oid: own[oid] for oid in hollow}
         offers = (
             (oid, offer)
             for node, holdings in heard.items()
             for oid, offer in holdings.offers.items()
             if (node in compared or offer.version == vanished.get(oid))
-            and (is_lost or offer.is_clean or oid in vanished or oid in hollow)
+            and (is_lost or offer.is_clean or oid in vanished or offer.version == same.get(oid))
         )
         return better_copies({**own, **{oid: max(own[oid] - 1, 0) for oid in hollow}}, offers)
 
@@ -333,7 +334,9 @@ class Peering:
     async def _take(self, group: Group, oid: int, offers: list[Offer], unpack: bool) -> None:
         """Fetch the newest copy. A damaged one beats an older one: an error, not a wrong byte."""
         tries = [(offer, 0) for offer in offers]
-        tries += [(offer, FLAG_SALVAGE) for offer in offers if offer.is_clean]
+        # Damage at the same version would take the place of blocks that are good here.
+        same = self._replica.local.version(oid) if unpack else 0
+        tries += [(o, FLAG_SALVAGE) for o in offers if o.is_clean and o.version > same]
         async with self._replica.requests.holding(oid):
             for offer, flags in sorted(tries, key=lambda each: -each[0].version):
                 if group not in self._gate.peering:
