@@ -217,8 +217,9 @@ class Peering:
         compared -= await self._take_all(group, {oid: better[oid] for oid in lost}, own)
         for oid in sorted(hollow - better.keys(), reverse=True):
             if not await self._is_named(oid, wait):
-                await self._dropped.put_aside(oid, check_unchanged)
-                del own[oid]
+                with suppress(NoSpaceError):  # For its heirs. It stays as garbage (I14).
+                    await self._dropped.put_aside(oid, check_unchanged)
+                    del own[oid]
         # A node that lost objects is no witness that higher versions were never acknowledged.
         records = [served] if own.keys() <= readable else []
         records += [holdings.served for holdings in heard.values() if _has_all(holdings, own)]

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 from functools import partial
 
+import pytest
 import trio
 from store.helpers import flush, open_store
 
 from sheepfs.callbacks import read_bytes
+from sheepfs.core.errors import NoSpaceError
 from sheepfs.core.geometry import BLOCK_SIZE
-from sim.directories import remove_file
-from sim.packed_cluster import BLOCKS, DISK, noise, told
+from sim.directories import copy_of, remove_file
+from sim.packed_cluster import BLOCKS, DISK, POOL, noise, told
 from sim.world import down
+from storaged.replica.resync_from_peer import Children
 from storaged.store.format import META_OFFSET
 
 HOT = BLOCKS * BLOCK_SIZE
@@ -73,3 +76,33 @@ async def test_a_copy_with_a_lost_pack_does_not_take_a_suspects_newer_version(wo
     async with cold.mount.opened((await cold.mount.lookup(DISK)).id) as volume:
         is_right = await read_bytes(volume, HOT, BLOCK_SIZE) == noise(2)
     assert is_right, "a flushed write is lost"
+
+
+@told()
+async def test_a_node_that_is_too_full_to_quarantine_such_a_copy_still_serves(world, cold):
+    await cold.create("deleted.raw")
+    await cold.set_policy(POOL, "deleted.raw")
+    await cold.until("it is packed", cold.stored)
+    await trio.sleep(5)
+    stale, others = cold.members[2], cold.members[:2]
+    world.restored.add(old := copy_of(stale.disk))
+    await cold.mount.catalog.vdis.delete("deleted.raw", 0)
+    del cold.content["deleted.raw"]
+    await cold.until("its pack is dropped", lambda: not cold.stored())
+    refused = []
+
+    async def part(self, parent):
+        refused.append(parent)
+        raise NoSpaceError("its heirs find no room")
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Children, "part", part)
+        with down(*others):
+            with down(stale):
+                for node in world.nodes:
+                    await node.kill(power=False)
+                stale.disk = old
+            await trio.sleep(2)
+        await cold.until("it tries", lambda: refused)
+        await cold.until("it serves", lambda: not cold.at(stale).replica.gate.peering)
+        await cold.check_reads()
