@@ -25,7 +25,10 @@ Needs: TypeAlias = Mapping[int, Sequence[int]]
 
 
 class PacksNeededError(RetryableError):
-    """Nothing has changed: `needs` must be fetched first."""
+    """Nothing has changed: `needs` must be fetched first.
+
+    It includes what is lent now, since that loan may be over when the operation runs again.
+    """
 
     def __init__(self, needs: Needs) -> None:
         super().__init__("its blocks must be fetched from a cold pool")
@@ -72,16 +75,13 @@ class PackedBlocks:
     def blocks(self, packed: Mapping[int, int]) -> dict[int, Buffer | None]:
         """Return the data of each block -> pack; None if it is lost. Raises PacksNeededError."""
         found: dict[int, Buffer | None] = {}
-        needs: dict[int, list[int]] = {}
         for block, pack in packed.items():
             for part in self._lent.get(pack, ()):
                 if block in part.blocks:
                     found[block] = part.blocks[block]
                     break
             else:
-                needs.setdefault(pack, []).append(block)
-        if needs:
-            raise PacksNeededError({pack: sorted(blocks) for pack, blocks in needs.items()})
+                raise PacksNeededError(_by_pack(packed))
         return found
 
     def sums(self, packed: Mapping[int, int]) -> dict[int, int]:
@@ -90,6 +90,13 @@ class PackedBlocks:
             pack: next((part.sums for part in self._lent.get(pack, ()) if part.sums), ())
             for pack in set(packed.values())
         }
-        if needs := {pack: () for pack, table in tables.items() if not table}:
-            raise PacksNeededError(needs)
+        if not all(tables.values()):
+            raise PacksNeededError(dict.fromkeys(tables, ()))
         return {block: tables[pack][block] or UNKNOWN_SUM for block, pack in packed.items()}
+
+
+def _by_pack(packed: Mapping[int, int]) -> Needs:
+    needs: dict[int, list[int]] = {}
+    for block in sorted(packed):
+        needs.setdefault(packed[block], []).append(block)
+    return needs

@@ -90,6 +90,8 @@ def test_a_ragged_change_asks_for_both_edges_before_anything_changes(name: str) 
     before = store.list(3, 0)
     disk.calls.clear()
     assert needs(partial(RAGGED[name], store)) == {P: [0], Q: [1]}
+    with store.packed.lent([Fetched(P, {0: DATA[0]})]):  # For another request, and not for long.
+        assert needs(partial(RAGGED[name], store)) == {P: [0], Q: [1]}
     assert not {"pwrite", "punch", "rename"}.intersection(disk.calls)
     assert (store.list(3, 0), store.begin_flush()) == (before, None)
     with store.packed.lent([Fetched(P, {0: DATA[0]}), Fetched(Q, {1: DATA[1]})]):
