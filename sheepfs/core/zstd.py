@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import sys
+from functools import cache
 from typing import Any
 
 
+@cache
 def zstd_module() -> Any:
     """Return the zstd module, which is imported on first use."""
     if sys.version_info >= (3, 14):

@@ -17,6 +17,7 @@ import logging
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
+from itertools import filterfalse
 
 import trio
 
@@ -103,7 +104,7 @@ class Adoption:
 
     async def _rebase(self, oid: int, wanted: Places, check: Check) -> float:
         """Rebase a held object durably; return when it had last changed."""
-        objects = {place.base for place in wanted.values() if not is_pack(place.base)}
+        objects = set(filterfalse(is_pack, {place.base for place in wanted.values()}))
         await self._flush(oid, *objects)
         changed = await self._local.disk.read(self._store.rebasing.prepare, oid, objects)
         check()
@@ -162,7 +163,7 @@ class Adoption:
             sources, names = theirs.sources
             wanted = theirs.packed()
             for i, place in mine.items():
-                if is_pack(place.base) and sources[i] and i not in wanted:
+                if i not in wanted and sources[i] and is_pack(place.base):
                     wanted[i] = Place(sibling(oid, names[sources[i] - 1]), place.checksum)
             await self.adopt(oid, wanted, check)
         kept = {place.base for place in wanted.values()}

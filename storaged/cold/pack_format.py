@@ -11,6 +11,7 @@ from __future__ import annotations
 import struct
 from dataclasses import dataclass
 from enum import IntEnum
+from functools import cached_property
 from typing import NamedTuple
 
 from xxhash import xxh3_64_intdigest
@@ -97,7 +98,7 @@ class Extent(NamedTuple):
     end: int
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Pack:
     """What all shards of a pack say alike.
 
@@ -128,11 +129,17 @@ class Pack:
 
     def payload_size(self, slot: int) -> int:
         """Return the bytes of a shard behind its header."""
-        return _payload_size(self.code, self.lengths, slot)
+        return self._sizes[slot][1]
 
     def header_size(self, slot: int) -> int:
         """Return the offset of a shard's payload in its file."""
-        return _header_size(self.code.shards, self.payload_size(slot))
+        return self._sizes[slot][0]
+
+    @cached_property
+    def _sizes(self) -> list[tuple[int, int]]:
+        """Of each shard's header and payload; every read needs them."""
+        sizes = (_payload_size(self.code, self.lengths, slot) for slot in range(self.code.shards))
+        return [(_header_size(self.code.shards, size), size) for size in sizes]
 
 
 def _payload_size(code: Code, lengths: tuple[int, ...], slot: int) -> int:

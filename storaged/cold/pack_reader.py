@@ -197,8 +197,7 @@ class PackReader:
 
 def _spans(code: Code, blocks: Sequence[int]) -> list[Span]:
     """Return a span for each data shard that has some of these blocks, which are in order."""
-    spans: dict[int, Span] = {}
-    for chunk in (block // CHUNK_BLOCKS for block in blocks):
-        slot = chunk % code.data
-        spans[slot] = Span(slot, spans[slot].first if slot in spans else chunk, chunk + 1)
-    return list(spans.values())
+    chunks: dict[int, list[int]] = {}
+    for chunk in dict.fromkeys([block // CHUNK_BLOCKS for block in blocks]):
+        chunks.setdefault(chunk % code.data, []).append(chunk)
+    return [Span(slot, its[0], its[-1] + 1) for slot, its in chunks.items()]

@@ -229,7 +229,7 @@ class ShardStore:
 
         def read(length: int, offset: int) -> bytes:
             buffer = bytearray(length)
-            return bytes(buffer[: self._disk.pread_nowait(shard.fd, buffer, offset)])
+            return bytes(memoryview(buffer)[: self._disk.pread_nowait(shard.fd, buffer, offset)])
 
         try:
             self._open.move_to_end(name)

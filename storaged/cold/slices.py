@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Mapping
-from contextlib import suppress
 from typing import NamedTuple
 
 from sheepfs.core.errors import CorruptError, ProtocolError
@@ -20,8 +19,9 @@ from storaged.cold.reed_solomon import derive
 
 NO_DATA = 255
 """In place of a data shard: only lengths and checksums are wanted."""
-IN_LOOP = 16
-"""Spans of up to so many chunks are handled in the event loop: a thread would take longer."""
+IN_LOOP = 65
+"""Spans of up to so many chunks, as any read of 1 MiB has, are handled in the event loop: threads
+would take longer."""
 
 
 class Span(NamedTuple):
@@ -31,9 +31,11 @@ class Span(NamedTuple):
     first: int = 0
     end: int = CHUNKS
 
-    def chunks(self, code: Code) -> list[int]:
+    def chunks(self, code: Code) -> range:
         """Return their numbers."""
-        return [chunk for chunk in range(self.first, self.end) if chunk % code.data == self.slot]
+        if not 0 <= self.slot < code.data:
+            return range(0)
+        return range(self.first + (self.slot - self.first) % code.data, self.end, code.data)
 
     def extent(self, pack: Pack) -> tuple[int, int]:
         """Return their range in the payload of each shard."""
@@ -87,6 +89,9 @@ def blocks_in(code: Code, span: Span, found: Slice) -> dict[int, bytes]:
         length = found.lengths[at]
         stored = found.data[start : start + length].ljust(length, b"\0")
         start += length
-        with suppress(CorruptError):
-            blocks |= unpack_chunk(chunk, found.sums[at * CHUNK_BLOCKS :][:CHUNK_BLOCKS], stored)
+        sums = found.sums[at * CHUNK_BLOCKS : (at + 1) * CHUNK_BLOCKS]
+        try:
+            blocks |= unpack_chunk(chunk, sums, stored)
+        except CorruptError:
+            continue
     return blocks

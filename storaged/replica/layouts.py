@@ -29,9 +29,10 @@ class Layout(NamedTuple):
         """Return the blocks that lie in packs."""
         if not self.table:
             return {}
-        names, sums = (0, *self.sources.layers), SUMS[BLOCKS_PER_OBJECT].unpack(self.table)
-        places = (Place(names[n], s) for n, s in zip(self.sources.sources, sums, strict=True))
-        return {block: place for block, place in enumerate(places) if is_pack(place.base)}
+        sources, names = self.sources
+        packs = {number: name for number, name in enumerate(names, 1) if is_pack(name)}
+        sums = SUMS[BLOCKS_PER_OBJECT].unpack(self.table)
+        return {i: Place(packs[n], sums[i]) for i, n in enumerate(sources) if n in packs}
 
     def encode(self, *, with_packs: bool) -> bytes:
         """Return the bytes of a reply."""

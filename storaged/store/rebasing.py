@@ -97,10 +97,12 @@ class Rebasing:
         """
         entry, file = self._clean(oid)
         sums = _ALL.unpack(file.table)
+        packs = set(filter(is_pack, {place.base for place in wanted.values()}))
         moves = {
             block: place.base
             for block, place in wanted.items()
-            if sums[block] == place.checksum != 0 and self._can_supply(oid, block, place)
+            if sums[block] == place.checksum != 0
+            and (place.base in packs or self._can_supply(oid, block, place))
         }
         overlay = _moved(file.overlay, moves)
         self._tracker.changing(entry, is_write=True)
@@ -117,9 +119,7 @@ class Rebasing:
             raise self._directory.health.fail(error, f"header of {format_oid(oid)}") from error
 
     def _can_supply(self, oid: int, block: int, place: Place) -> bool:
-        """Return whether a base has a block: an older object must have it durably, as its own."""
-        if is_pack(place.base):
-            return True
+        """Return whether an older object has a block durably, as its own."""
         try:
             _, file = self._clean(place.base)
         except SheepError:
