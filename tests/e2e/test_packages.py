@@ -72,8 +72,21 @@ def assert_kernels_are_compiled(host: System, unit: str) -> None:
 def store_an_image(host: System) -> None:
     assert_kernels_are_compiled(host, "sheepfs-storaged@*")
     host.type("qemu-img create -f qcow2 /root/image.qcow2 4M")
-    host.type("qemu-io -c 'write -P 120 0 4k' /root/image.qcow2")
+    host.type("qemu-io -c 'write -P 120 0 1M' /root/image.qcow2")
     host.type("sheepctl vdi import /root/image.qcow2 imported")
+    pack_it(host)
+
+
+def pack_it(host: System) -> None:
+    """The coder and the compressor must load within the unit's restrictions."""
+    host.type("sed -i 's/--listen/--zone other --listen/' /etc/default/sheepfs-storaged-disk2")
+    host.type("systemctl restart sheepfs-storaged@disk2")
+    wait_for(lambda: "other" in host.type("sheepctl node list"), WAIT_S, "the second zone")
+    host.type("sheepctl cold create archive --code 1+1 --yes")
+    host.type("sheepctl vdi cold imported archive --now")
+    space = json.loads(host.type("sheepctl vdi info imported --json"))["cold"]["space"]
+    assert space["cold"] == 1 << 20 > space["stored"]
+    assert "libisal" not in host.journal("sheepfs-storaged@*")
 
 
 def read_it(host: System) -> None:
