@@ -115,6 +115,9 @@ class OpenFiles:
                         f"object {format_oid(entry.oid)} has version {header.version:#x} on disk,"
                         f" {expected:#x} was expected"
                     )
+                # Unsharing and unpacking keep the version: a file that went back has more bases.
+                if file.overlay is not None and (more := _unknown_bases(entry, file.overlay)):
+                    self._catalog.set_bases(entry, entry.bases + more)
                 self._publish(entry, file)
             self.evict_clean()
             return file
@@ -325,3 +328,12 @@ class OpenFiles:
         meta, bad = read_around(self._disk, fd, META_SIZE, META_OFFSET)
         self._health.unreadable += len(bad)
         return meta
+
+
+def _unknown_bases(entry: StoredObject, overlay: Overlay) -> tuple[int, ...]:
+    """Return the bases that have blocks of an object, and that its entry does not name."""
+    return tuple(
+        base
+        for number, base in enumerate(overlay.bases, 1)
+        if base not in entry.bases and number in overlay.sources
+    )

@@ -12,10 +12,10 @@ from fakes.faulty_disk import SECTOR, FaultyDisk
 from sheepfs.core.errors import CorruptError
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, layer_of
 from storaged.store.doubts import Doubts
-from storaged.store.format import META_OFFSET, SUMS, UNKNOWN_SUM, block_sum
+from storaged.store.format import META_OFFSET, META_SIZE, SUMS, UNKNOWN_SUM, block_sum
 from storaged.store.objects import ObjectStore
 from storaged.store.packed import UNKNOWN_PACK, Fetched, PackLostError
-from store.helpers import commit, copy, flush, get, open_store, put
+from store.helpers import apply, commit, copy, flush, get, open_store, put
 from store.packs import (
     BASE,
     DATA,
@@ -27,9 +27,11 @@ from store.packs import (
     R,
     adopt,
     content,
+    family,
     lent,
     needs,
     packed,
+    patch_of,
     places,
     plain,
     recovered,
@@ -229,3 +231,38 @@ def test_a_copy_that_is_packed_while_it_vouches_does_not_vouch_for_the_holes(
     doubts = Doubts(0, 0, store.sums(BASE), (bytes(ALL.size),))  # The peer's file is empty.
     monkeypatch.setattr(disk, "pread", pread_after_adoption)
     assert not store.vouch(BASE, doubts).zero
+
+
+def gone_back(disk: FaultyDisk, store: ObjectStore, oid: int, change: Callable[[], object]):
+    """Restart with an object's file as it was before a change that keeps its version."""
+    fd = disk.open(store.get(oid).path)
+    before = disk.pread(fd, META_OFFSET + META_SIZE, 0)
+    store.mark([oid])
+    change()
+    flush(store)
+    assert not store.directory.catalog.bases(oid)
+    store.close()
+    disk.pwrite(fd, before, 0)
+    disk.close(fd)
+    store = open_store(disk)
+    store.mark([oid])
+    return store
+
+
+def test_a_file_that_went_back_to_before_it_was_unpacked_names_its_packs() -> None:
+    store = packed(disk := FaultyDisk())
+    unpack = partial(apply, store, BASE, patch_of(store, BASE, BASE, DATA))
+    store = gone_back(disk, store, BASE, unpack)
+    assert needs(partial(store.write, BASE, START, bytes(18), 99)) == {P: [0], Q: [1]}
+    put(store, BASE, 0, NEW)
+    flush(store)
+    assert content(store, BASE) == DATA | {0: NEW}
+
+
+def test_a_file_that_went_back_to_before_it_was_unshared_names_its_base() -> None:
+    store = family(disk := FaultyDisk())
+    store = gone_back(disk, store, HEIR, partial(store.unshare, HEIR, BASE))
+    put(store, HEIR, 0, NEW)
+    flush(store)
+    store.delete(BASE)
+    assert content(store, HEIR) == DATA | {0: NEW, 1: NEW}
