@@ -42,8 +42,11 @@ ECHOES = 7
 """Small exchanges in a prober's probe. TCP repairs most losses at once; the others stall it."""
 PROBE_TIMEOUT_S = 2.0
 REDIAL_TIMEOUT_S = 1.0
-REDIAL_PAUSE_S = 60.0
-"""A link that is silent again is congested, not in backoff: to resend all makes that worse."""
+REDIAL_PAUSE_S = 5.0
+"""Time for the leader to take out a node whose new link is silent at once: that is no backoff.
+
+A longer pause would blame the node for the next backoff on this host's own lossy link.
+"""
 SICK_PAUSE_S = 1.0
 """Between the probes that watch a node which is out already; that may go on for days."""
 

@@ -158,30 +158,40 @@ def test_a_very_bad_link_is_out_before_a_flush_of_many_round_trips_is_late(table
     with_vm(story)
 
 
-def test_a_connection_in_backoff_is_replaced_and_takes_no_node_out():
+async def back_off(world, vm, node):
+    network, link = world.network, vm.cluster.router.link(node)
+    repeats_s = network.repeats_s
+
+    def lose_five_times(source, target, size):
+        if (source, target) != ("vm", world.map().nodes[node].address.partition(":")[0]):
+            return 0.0
+        network.repeats_s = repeats_s
+        return 6.2
+
+    network.repeats_s = lose_five_times
+    await trio.sleep(10)
+    assert link.lost
+
+
+@pytest.mark.parametrize("nodes", [(1,), (1, 1, 1), (1, 2, 1)], ids=str)
+def test_a_connection_in_backoff_is_replaced_and_takes_no_node_out(nodes):
     async def story(world, vm):
-        epoch, network = world.map().epoch, world.network
-        link = vm.cluster.router.link(1)
-        repeats_s = network.repeats_s
-
-        def lose_five_times(source, target, size):
-            if (source, target) != ("vm", world.map().nodes[1].address.partition(":")[0]):
-                return 0.0
-            network.repeats_s = repeats_s
-            return 6.2
-
-        network.repeats_s = lose_five_times
-        await trio.sleep(10)
-        assert link.lost
+        epoch = world.map().epoch
+        for node in nodes:
+            await back_off(world, vm, node)
         assert world.map().epoch == epoch
         assert 2 < max(vm.times) < 3.5
 
     with_vm(story)
 
 
-def test_a_link_that_carries_probes_but_no_writes_is_not_replaced_for_ever():
+@pytest.mark.parametrize("after_other_trouble", [False, True])
+def test_a_link_that_carries_probes_but_no_writes_is_not_replaced_for_ever(after_other_trouble):
     async def story(world, vm):
         name = pick(world, "follower")
+        if after_other_trouble:
+            nodes = world.map().nodes.values()
+            await back_off(world, vm, next(n.id for n in nodes if not n.address.startswith(name)))
         world.network.repeats_s = lambda *burst: (
             20.0 * (burst[:2] == ("vm", name) and burst[2] > 15000)
         )
