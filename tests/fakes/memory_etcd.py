@@ -279,12 +279,15 @@ class FakeEtcd:
     async def aclose(self) -> None:
         await trio.lowlevel.checkpoint()
 
+    async def _hang(self, seconds: float) -> None:
+        await trio.sleep(seconds)
+
     async def _call(self) -> None:
         self.calls += 1
         await trio.lowlevel.checkpoint()
         if self._is_partitioned:
             if self._is_silent:
-                await trio.sleep(self.deadline_s)
+                await self._hang(self.deadline_s)
             raise UnreachableError("etcd (fake) does not answer (partitioned)")
         self.server.expire()
         # As the read over a new connection: nothing is changed in a server that went back.

@@ -44,7 +44,7 @@ class SimEtcdServer(FakeServer):
         super().__init__()
         self.is_down = False
         self.hangs_until = 0.0
-        """When the last call ends that met it without a leader."""
+        """When the last call ends that it leaves unanswered."""
 
     def expire(self) -> None:
         if not self.is_down:
@@ -85,11 +85,13 @@ class SimEtcd(FakeEtcd):
         if not host.alive:
             raise UnreachableError("this host is dead")
         if self.server.is_down:
-            hang_s = self._rng.choice((0.01, self.deadline_s))
-            self.server.hangs_until = max(self.server.hangs_until, trio.current_time() + hang_s)
-            await trio.sleep(hang_s)
+            await self._hang(self._rng.choice((0.01, self.deadline_s)))
             raise UnreachableError("etcd has no leader")
         await super()._call()
+
+    async def _hang(self, seconds: float) -> None:
+        self.server.hangs_until = max(self.server.hangs_until, trio.current_time() + seconds)
+        await super()._hang(seconds)
 
     async def _send(self, txn: Transaction) -> int | None:
         if self.trouble and self._rng.random() < self.trouble:
