@@ -66,7 +66,9 @@ class Witness:
 
 @pytest.fixture
 def guest(site, tmp_path):
-    guest = Witness(site.create("vm", "256M"), tmp_path)
+    # Writes need half of the copies, whichever m nodes are dead.
+    copies = max(3, 2 * site.code.parity)
+    guest = Witness(site.create("vm", "256M", copies), tmp_path)
     try:
         guest.machine.boot()
         yield guest
