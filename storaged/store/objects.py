@@ -216,11 +216,8 @@ class ObjectStore:
         if entry is None:
             raise self._catalog.refusal(oid)
         # If another thread closed its file, the sync would be skipped, and the log revoked.
-        self._files.pin(entry)
-        try:
+        with self._sharing.rewriting(entry):
             self._accept_unverified(oid, lineage, better)
-        finally:
-            self._files.unpin(entry)
 
     def quarantine(self, oid: int) -> None:
         """Move an object to quarantine, if it exists; durable after a full flush.

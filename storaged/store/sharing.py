@@ -16,10 +16,11 @@ from __future__ import annotations
 import logging
 import threading
 from collections import Counter
-from collections.abc import Iterable, Sequence
-from contextlib import suppress
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from itertools import filterfalse
 from typing import NamedTuple
+from weakref import WeakValueDictionary
 
 from sheepfs.core.errors import CorruptError, ObjectNotFoundError, RecoveringError, SheepError
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, format_oid
@@ -64,8 +65,25 @@ class Sharing:
         self._tracker = directory.tracker
         self._marks = directory.marks
         self._allow_packs = directory.allow_packs
-        # The loop may unshare the same object as a thread, when it cannot wait for the thread.
-        self._lock = threading.Lock()
+        self._locks: WeakValueDictionary[int, threading.RLock] = WeakValueDictionary()
+        self._locks_lock = threading.Lock()
+
+    def _lock_of(self, oid: int) -> threading.RLock:
+        with self._locks_lock:
+            return self._locks.setdefault(oid, threading.RLock())
+
+    @contextmanager
+    def rewriting(self, entry: StoredObject) -> Iterator[None]:
+        """Keep an object's file open, and its bases as they are, while its sources change.
+
+        The loop may unshare an heir that a thread works on, when it cannot await the thread.
+        """
+        with self._lock_of(entry.oid):
+            self._files.pin(entry)
+            try:
+                yield
+            finally:
+                self._files.unpin(entry)
 
     # -- making copies ----------------------------------------------------------------------
 
@@ -181,15 +199,20 @@ class Sharing:
         `table`: the checksums that the object will have.
         """
         for oid in self._catalog.dependents(entry.oid):
-            heir = self._catalog.get(oid)
-            file = None if heir is None else self._open(heir)
-            if file is None or file.overlay is None:
-                continue
-            expected = file.table
-            others = [i for i in blocks if expected[i * 8 : i * 8 + 8] != table[i * 8 : i * 8 + 8]]
-            if _inherits(file.overlay, entry.oid, others, blocks):
-                self._marks.mark([oid])
-                self.unshare(oid, entry.oid, others)
+            # The table of an heir that a thread is accepting says nothing yet.
+            with self._lock_of(oid):
+                self._before_patch(oid, entry.oid, blocks, table)
+
+    def _before_patch(self, oid: int, base: int, blocks: Sequence[int], table: bytes) -> None:
+        heir = self._catalog.get(oid)
+        file = None if heir is None else self._open(heir)
+        if file is None or file.overlay is None:
+            return
+        expected = file.table
+        others = [i for i in blocks if expected[i * 8 : i * 8 + 8] != table[i * 8 : i * 8 + 8]]
+        if _inherits(file.overlay, base, others, blocks):
+            self._marks.mark([oid])
+            self.unshare(oid, base, others)
 
     def open_heirs(self, oid: int) -> None:
         """Load the tables of an object's heirs, so that the loop need not. Blocks."""
@@ -222,12 +245,8 @@ class Sharing:
         self._health.check()
         entry = self._catalog.get(oid)
         if entry is not None and base in entry.bases:
-            with self._lock:
-                self._files.pin(entry)
-                try:
-                    self._unshare(entry, base, blocks)
-                finally:
-                    self._files.unpin(entry)
+            with self.rewriting(entry):
+                self._unshare(entry, base, blocks)
 
     def _unshare(self, entry: StoredObject, base: int, blocks: Sequence[int] | None) -> None:
         file = self._open(entry)

@@ -5,7 +5,9 @@ from __future__ import annotations
 import random
 import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 from itertools import count, product
 
 import pytest
@@ -436,10 +438,57 @@ def test_a_base_waits_for_the_header_of_an_heir_that_a_thread_accepts(how: str) 
     assert content(recovered(disk), HEIR) == OF_HEIR
 
 
+def accept_beside(store: ObjectStore, disk: FaultyDisk, call: str, work, better=None) -> None:
+    """Accept HEIR. At its first `call` for data, `work` runs until it ends or waits for HEIR."""
+    real, lock_of, has_yielded = getattr(disk, call), store._sharing._lock_of, threading.Event()
+
+    def asking(oid):
+        has_yielded.set()
+        return lock_of(oid)
+
+    def interrupted(fd, *where):
+        if not where or where[-1] < META_OFFSET:
+            delattr(disk, call)
+            store._sharing._lock_of = asking
+            working.append(loop.submit(work))
+            working[0].add_done_callback(lambda _: has_yielded.set())
+            has_yielded.wait()
+        return real(fd, *where)
+
+    working = []
+    setattr(disk, call, interrupted)
+    with ThreadPoolExecutor(1) as loop:
+        store.accept_unverified(HEIR, 1, better)
+        working[0].result()
+
+
+@pytest.mark.parametrize("call", ["fdatasync", "pread"])
+@pytest.mark.parametrize("how", ["patch", "patch to zeros", "delete"])
+def test_a_base_does_not_change_under_an_heir_that_a_thread_accepts(how: str, call: str) -> None:
+    store = family(disk := FaultyDisk())
+    put(store, OTHER, create=True)
+    for i in DATA.keys() - {600}:
+        put(store, OTHER, i * BLOCK_SIZE, DATA[i])
+    zeros = patch_of(store, OTHER, BASE, [600])
+    better = patch_of(store, HEIR, HEIR, [1]) if call == "fdatasync" else None
+    store.mark([HEIR])
+    store.close(clean=False)
+    store = open_store(disk)
+    if store.get(BASE).suspect:
+        store.accept_unverified(BASE, 1)
+    store.mark([BASE])
+    work = {
+        "patch": partial(change_base, store, "patch"),
+        "patch to zeros": partial(apply, store, BASE, zeros),
+        "delete": partial(store.delete, BASE),
+    }[how]
+    accept_beside(store, disk, call, work, better)
+    assert content(store, HEIR) == OF_HEIR
+
+
 def test_a_patch_of_a_base_waits_for_the_header_of_an_heir_that_a_thread_unshares() -> None:
     store = family(disk := FaultyDisk())
     store.mark([HEIR, BASE])
-    store._sharing._lock = threading.RLock()  # The loop would wait for the thread's sync.
     before_sync(disk, 2, lambda: change_base(store, "patch"))
     with pytest.raises(Killed):
         store.unshare(HEIR, BASE)
