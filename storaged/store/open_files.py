@@ -118,6 +118,8 @@ class OpenFiles:
                 # Unsharing and unpacking keep the version: a file that went back has more bases.
                 if file.overlay is not None and (more := _unknown_bases(entry, file.overlay)):
                     self._catalog.set_bases(entry, entry.bases + more)
+                if header.blocks != entry.blocks:  # And so does packing.
+                    self._catalog.grow(entry, header.blocks - entry.blocks)
                 self._publish(entry, file)
             self.evict_clean()
             return file

@@ -259,6 +259,25 @@ def test_a_file_that_went_back_to_before_it_was_unpacked_names_its_packs() -> No
     assert content(store, BASE) == DATA | {0: NEW}
 
 
+@pytest.mark.parametrize("then", ["discard", "pack again"])
+def test_a_file_that_went_back_to_before_it_was_packed_counts_its_blocks(then: str) -> None:
+    store = plain(disk := FaultyDisk())
+    fd = disk.open(PATH)
+    before = disk.pread(fd, META_OFFSET + META_SIZE, 0)
+    adopt(store, BASE, places(P))
+    store.close()
+    disk.pwrite(fd, before, 0)
+    disk.close(fd)
+    store = open_store(disk)
+    store.mark([BASE])
+    if then == "discard":
+        store.punch(BASE, 0, BLOCK_SIZE, 10**6)
+        flush(store)
+    else:
+        adopt(store, BASE, places(Q))
+    assert store.get(BASE).blocks == (len(DATA) - 1 if then == "discard" else 0)
+
+
 def test_a_file_that_went_back_to_before_it_was_unshared_names_its_base() -> None:
     store = family(disk := FaultyDisk())
     store = gone_back(disk, store, HEIR, partial(store.unshare, HEIR, BASE))
