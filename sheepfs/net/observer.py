@@ -43,10 +43,10 @@ ECHOES = 7
 PROBE_TIMEOUT_S = 2.0
 REDIAL_TIMEOUT_S = 1.0
 REDIAL_PAUSE_S = 5.0
-"""Time for the leader to take out a node whose new link is silent at once: that is no backoff.
-
-A longer pause would blame the node for the next backoff on this host's own lossy link.
-"""
+"""Time for the leader to take out a node whose new link is silent at once: that is no backoff."""
+REDIALS = 3
+REDIALS_WITHIN_S = 60.0
+"""This host's own lossy link may stall twice in a row. What keeps stalling is the node's fault."""
 SICK_PAUSE_S = 1.0
 """Between the probes that watch a node which is out already; that may go on for days."""
 
@@ -58,7 +58,8 @@ class _Peer:
         self.incarnation = incarnation
         self.heard = now
         self.suspected_until = 0.0
-        self.next_redial = 0.0
+        self.redials = deque([-inf] * REDIALS, maxlen=REDIALS)
+        """When its link was last replaced."""
         self.requests: deque[float] = deque(maxlen=SAMPLES)
         self.probes: deque[float] = deque(maxlen=SAMPLES)
         self.work: deque[tuple[float, int]] = deque(maxlen=SAMPLES)
@@ -116,6 +117,11 @@ class _Peer:
             if notes_work:
                 self.work.append((trio.current_time(), header.version))
         return trio.current_time() - began
+
+    @property
+    def next_redial(self) -> float:
+        """When its link may be replaced again."""
+        return max(self.redials[-1] + REDIAL_PAUSE_S, self.redials[0] + REDIALS_WITHIN_S)
 
     def lag_s(self, now: float) -> float:
         """Return for how long every probe has had a late echo."""
@@ -198,7 +204,7 @@ class Observer:
             return
         with trio.move_on_after(REDIAL_TIMEOUT_S):
             if await self._router.replace_if_stalled(link, ECHO_BYTES):
-                peer.next_redial = trio.current_time() + REDIAL_PAUSE_S
+                peer.redials.append(trio.current_time())
                 # It takes two looks to hear a new link.
                 peer.heard += 2 * LOOK_EVERY_S
 

@@ -203,6 +203,26 @@ def test_a_link_that_carries_probes_but_no_writes_is_not_replaced_for_ever(after
     with_vm(story)
 
 
+@pytest.mark.parametrize("works_s", [1.0, 2.0, 4.0])
+def test_a_node_is_out_if_each_new_connection_to_it_stalls_soon(works_s):
+    async def story(world, vm):
+        name, first_used = pick(world, "follower"), {}
+        node = next(n.id for n in world.map().nodes.values() if n.address.startswith(name))
+
+        def repeats_s(source, target, size):
+            link, now = vm.cluster.router.link(node), trio.current_time()
+            if (source, target) != ("vm", name) or link is None:
+                return 0.0
+            return 20.0 * (now - first_used.setdefault(link, now) > works_s and size > 15000)
+
+        world.network.repeats_s = repeats_s
+        await until(lambda: vm.sick == {name}, 35)
+        assert max(vm.times) < LONGEST_WAIT_S
+        del world.network.repeats_s
+
+    with_vm(story)
+
+
 @pytest.mark.parametrize("role", ["leader", "follower"])
 @pytest.mark.parametrize("spell", ["pause", "slow disk", "slow link"])
 def test_a_short_spell_takes_no_node_out(spell, role):
