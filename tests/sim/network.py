@@ -19,6 +19,7 @@ import trio
 import trio.abc
 
 from sheepfs.core.errors import RetryableError
+from sheepfs.core.outliers import LATE_S
 from sheepfs.core.wire import Buffer
 from sheepfs.identity.credentials import Identity
 from sheepfs.net.transport import Serve
@@ -166,6 +167,12 @@ class SimNetwork:
             and not target.paused
             and target.alive
         )
+
+    def mend_unsound_ways(self) -> None:
+        """End what is a fault rather than a distance: the leader rightly keeps such a node out."""
+        for way, factor in self._factors.items():
+            if factor * self.latency_s > LATE_S:
+                self._factors[way] = 1.0
 
     @property
     def farthest_s(self) -> float:

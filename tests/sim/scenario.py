@@ -176,6 +176,7 @@ async def _running(world: World, count: int, weights: Weights) -> AsyncIterator[
         shelf = Shelf(await _make_volumes(world, count), weights)
         yield shelf
         world.history.say("-", "all operations are done")
+        world.network.mend_unsound_ways()
         await world.wait_whole()
         world.history.say("-", "the cluster is whole")
         await check(world, shelf)
