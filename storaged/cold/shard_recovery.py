@@ -264,10 +264,13 @@ class ShardRecovery:
         await self._pacer.turn(OBJECT_SIZE // code.data if name.slot in sources else OBJECT_SIZE)
         files: dict[int, bytes] = {}
         silent: RetryableError | None = None
+        level = logging.INFO  # Shards that are just gone were dropped since they were listed.
         for slot in sorted(sources, key=lambda slot: (slot != name.slot, slot)):
             try:
                 files[slot] = await self.client.read(sources[slot], name._replace(slot=slot))
-            except (CorruptError, ObjectNotFoundError):
+            except CorruptError:
+                level = logging.ERROR
+            except ObjectNotFoundError:
                 continue
             except RetryableError as error:
                 silent = error
@@ -276,7 +279,7 @@ class ShardRecovery:
         else:
             if silent:
                 raise silent
-            log.error("%s cannot be rebuilt: fewer than %d shards are good", name.path, code.data)
+            log.log(level, "%s cannot be rebuilt: too few shards are good", name.path)
             return False
         try:
             data = await trio.to_thread.run_sync(self._shard_from, name, code, files)
