@@ -201,7 +201,7 @@ class Attached:
         with self._scope:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self.replicator.sender.run)
-                nursery.start_soon(self.flusher.run)
+                nursery.start_soon(self._serve_flushes)
                 nursery.start_soon(self.local_copies.run)
                 nursery.start_soon(self._repair_losses)
                 nursery.start_soon(self.live.measure_now_and_then)
@@ -209,6 +209,12 @@ class Attached:
                 nursery.start_soon(self._reclaim_now_and_then)
                 if self.attachment.purpose is not Purpose.USE:
                     nursery.start_soon(self._tell_use)
+
+    async def _serve_flushes(self) -> None:
+        # An earlier flush would mark the previous process's writes as durable before `start` has
+        # looked whether they were lost.
+        await self._has_taken_over.wait()
+        await self.flusher.run()
 
     def keep(self) -> None:
         """Somebody uses the VDI: whoever borrowed it does not let it go."""
