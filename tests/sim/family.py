@@ -75,6 +75,7 @@ class Family(Operations):
                     self.say("the mount is dead")
             nursery.cancel_scope.cancel()
         self.world.etcd.elect()
+        self.world.network.mend_unsound_ways()
         await self.world.wait_whole()
         self._lost, self._has_outages = 0.0, False
         await self._mount(self._check_all)

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 import trio
 
+from sheepfs.core.stripe_placement import unreadable
 from sim.clients import SimClient
 from sim.world import PORT, World
 
@@ -36,7 +37,7 @@ async def watch(world: World, clients: Sequence[SimClient]) -> None:
 
 
 def can_serve(world: World) -> bool:
-    """Return whether etcd, the network, and enough members of every group are well.
+    """Return whether etcd, the network, and enough of every group and stripe are well.
 
     One whose disk hangs is no excuse for a group that can do without it.
     """
@@ -50,6 +51,10 @@ def can_serve(world: World) -> bool:
     up = [node for node in world.nodes if node.is_up and not node.host.paused]
     well = {f"{node.name}:{PORT}" for node in up}
     hung = {f"{node.name}:{PORT}" for node in up if node.name in world.threads.hung}
+    if any(
+        unreadable(found, {n for n, node in found.nodes.items() if node.address in well - hung})
+    ):
+        return False
     return all(
         sum(found.nodes[node].address not in hung for node in group.sync) >= found.needed(copies)
         and all(found.nodes[node].address in well for node in group.members)

@@ -176,7 +176,6 @@ async def _running(world: World, count: int, weights: Weights) -> AsyncIterator[
         shelf = Shelf(await _make_volumes(world, count), weights)
         yield shelf
         world.history.say("-", "all operations are done")
-        world.network.mend_unsound_ways()
         await world.wait_whole()
         world.history.say("-", "the cluster is whole")
         await check(world, shelf)
@@ -236,7 +235,8 @@ async def harsh(world: World, size: Size, outcome: Outcome) -> None:
             async with trio.open_nursery() as nursery:
                 for client in clients:
                     nursery.start_soon(client.run)
-                nursery.start_soon(faults.run, size.faults)
+                await faults.run(size.faults)
+                world.network.mend_unsound_ways()
             watching.cancel_scope.cancel()
         outcome.operations = sum(client.done for client in clients)
         outcome.faults = faults.brought
