@@ -7,6 +7,8 @@ from typing import Protocol
 
 import trio
 
+from sheepfs.core.clustermap import NodeState
+from sheepfs.core.stripe_placement import unreadable
 from sheepfs.monitoring.logs import fields
 from sheepfs.net.router import Router
 from sheepfs.replication.object_writes import Group
@@ -78,4 +80,9 @@ def why_silent(router: Router, group: Group) -> str:
     away = [n for n in found.members if router.link(n) is None]
     if away:
         return f"no connection to node {', '.join(map(str, away))}"
-    return f"group {pg}: members {', '.join(map(str, found.members))} have not answered"
+    why = f"group {pg}: members {', '.join(map(str, found.members))} have not answered"
+    up = [n for n, node in cluster_map.nodes.items() if node.state is not NodeState.DOWN]
+    # Only the members know whether the request needs a pack.
+    if any(s is cluster_map.cold[n].stripes[pg] for n, s in unreadable(cluster_map, up)):
+        return f"{why}, and too few shards of its cold data are up"
+    return why

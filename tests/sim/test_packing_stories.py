@@ -86,6 +86,7 @@ async def test_without_enough_shards_writes_go_on_and_reads_wait_and_say_why(wor
             assert not got
             stalled = [(await status(cold, node))["stalled"] for node in staying]
             assert "waits for shards of node" in str(stalled)
+            assert "too few shards of its cold data are up" in volume.stalled
         await cold.until("the reads end", lambda: len(got) == len(away))
     for block, data in got.items():
         assert data == cold.content[DISK][block * BLOCK_SIZE :][:BLOCK_SIZE]
