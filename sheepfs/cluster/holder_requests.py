@@ -93,7 +93,15 @@ async def ask_holder(
     """Have a VDI's holder do something, as `ask` does."""
     requests = catalog.keys.requests_of(vdi)
     record = RequestRecord(what, dict(arguments))
-    await ask(catalog.store, requests, record, lease, on_progress, is_free)
+    was_free = False
+
+    async def stays_free() -> bool:
+        # A holder may finish the work and let go just before it writes the outcome.
+        nonlocal was_free
+        before, was_free = was_free, await is_free()
+        return before and was_free
+
+    await ask(catalog.store, requests, record, lease, on_progress, stays_free)
 
 
 async def ask(

@@ -10,7 +10,7 @@ from contextlib import suppress
 import pytest
 import trio
 
-from sheepfs.cluster.holder_requests import HAND_OVER, ask_to_release
+from sheepfs.cluster.holder_requests import ANSWER_POLL_S, HAND_OVER, RequestServer, ask_to_release
 from sheepfs.core.errors import SheepError
 from sheepfs.core.geometry import copies_of
 from sheepfs.mount.protocol import Op
@@ -180,6 +180,24 @@ def test_a_snapshot_that_races_the_unlock_does_not_fail_a_migration():
                 await here.unlock()
             await there.lock()
             await there.unlock()
+
+
+def test_a_snapshot_succeeds_if_its_holder_lets_go_before_it_answers(monkeypatch):
+    @on_two_hosts
+    async def story(a, b, tool):
+        file = await a.open(DISK)
+        await file.lock()
+        await commit(file, b"a")
+        tell = RequestServer._tell
+
+        async def late(*arguments):
+            await file.unlock()
+            await trio.sleep(ANSWER_POLL_S)
+            await tell(*arguments)
+
+        monkeypatch.setattr(RequestServer, "_tell", late)
+        await tool.snapshot(file.vdi, "daily")
+        await tool.lookup("v1@daily.raw")
 
 
 def test_fsync_reports_writes_that_a_release_could_not_flush():
