@@ -19,6 +19,7 @@ from sheepfs.core.cold_records import NO_POOL, ColdPolicy, ColdPoolRecord, Packi
 from sheepfs.core.errors import CorruptError
 from sheepfs.core.geometry import BLOCKS_PER_OBJECT, index_of, object_path
 from sheepfs.core.kv import Put, Transaction
+from sheepfs.core.records import NodeWish
 from sheepfs.core.stripe_placement import is_writable, nodes_in
 from sheepfs.core.stripes import is_pack
 from sheepfs.core.wire import Op
@@ -270,10 +271,18 @@ class Packing:
         """No pack is left unnamed, soon; and each one that is left is whole."""
         with trio.move_on_after(DEADLINE_S):
             while garbage := self.stored() - self.named():
+                self._remove_awaited_nodes()
                 await trio.sleep(1)
         waits = {name: each.tiering.status() for name, each in self.services.items()}
         assert not garbage, f"nothing names {[hex(pack) for pack in garbage]}: {waits}"
         await self.world.wait_whole()
+
+    def _remove_awaited_nodes(self):
+        """Do as the status tells an operator, for nodes whose disks were replaced."""
+        waits = str([each.tiering.status()["removal_waits"] for each in self.services.values()])
+        for number in self.world.gone & self.world.map().nodes.keys():
+            if f"node {number} may still use them" in waits:
+                self.set(self.world.keys.wish(number), NodeWish(number, removed=True))
 
     def check_rescue(self, named):
         """Without any m directories, rescue gives of each packed object what it gives with all."""
