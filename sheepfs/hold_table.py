@@ -19,6 +19,8 @@ FILES = "files"
 """The document's key for the files that work: handle -> [VDI, writable, request that opened it]."""
 LOCKS = "locks"
 """The document's key for their locks: VDI -> list of `sheepfs.mount.locks.Lock`."""
+UNREPORTED = "unreported"
+"""The document's key for failed releases: handle -> errno, for that file's next fsync."""
 _UNUSED = Hold()
 
 
@@ -32,11 +34,14 @@ class HoldTable:
     def __init__(self, change: Callable[[Mapping[str, Any]], None]) -> None:
         self._change = change
         self._holds: dict[int, Hold] = {}
+        self.unreported: dict[int, int] = {}
 
     def __getitem__(self, vdi: int) -> Hold:
         return self._holds.get(vdi, _UNUSED)
 
     def __setitem__(self, vdi: int, hold: Hold) -> None:
+        for fh in self[vdi].files.keys() - hold.files.keys():
+            self.report(fh)
         if hold == _UNUSED:
             self._holds.pop(vdi, None)
             self._change({HOLDS: {str(vdi): None}})
@@ -44,6 +49,20 @@ class HoldTable:
             self._holds[vdi] = hold
             files = {str(fh): file for fh, file in hold.files.items()}
             self._change({HOLDS: {str(vdi): [hold.disk, files]}})
+
+    def fail_release(self, vdi: int, code: int) -> None:
+        """A release could not flush: the next fsync of each writable file reports that."""
+        if self[vdi].disk is Disk.RELEASING:
+            failed = {fh: code for fh, file in self[vdi].files.items() if file is File.WRITABLE}
+            self.unreported |= failed
+            self._change({UNREPORTED: {str(fh): code for fh in failed}})
+
+    def report(self, fh: int) -> int:
+        """Return, once, the errno of a release that failed while a file was open; else 0."""
+        code = self.unreported.pop(fh, 0)
+        if code:
+            self._change({UNREPORTED: {str(fh): None}})
+        return code
 
     def find(self, fh: int) -> int:
         """Return the VDI that a handle belongs to; 0 if there is none."""
@@ -61,6 +80,7 @@ class HoldTable:
         """
         found = _decode(document) if is_current else _migrate(document)
         given = document.get(FILES, {})
+        self.unreported |= {int(fh): code for fh, code in document.get(UNREPORTED, {}).items()}
         for vdi, hold in found.items():
             # The others were the process's own, or their programs never got them.
             files = {fh: f for fh, f in hold.files.items() if str(fh) in given or f in DEAD}

@@ -74,8 +74,11 @@ class Rewriting:
                 draft.put(self._catalog.keys.reclaim_family(record.family))
 
             async def commit(maps: int) -> VdiRecord:
+                # With the size: a next process drops what the journal has of the former map.
                 return await self._transactions.commit_map(
-                    volume, lambda r: dataclasses.replace(r, map=target, maps=maps), more
+                    volume,
+                    lambda r: dataclasses.replace(r, map=target, maps=maps, size=volume.size),
+                    more,
                 )
 
             await volume.as_holder(lambda held: move_map(held, target, commit))

@@ -271,7 +271,7 @@ class Requests:
         handle = self._by_fh.get(fh)
         if handle is None:
             self._replies.fail(unique, self._handles.refusal(fh, flushes=True))
-        elif handle.node.attached and fh not in handle.node.holder.unreported:
+        elif handle.node.attached and fh not in self._handles.holds.unreported:
             handle.node.holder.flush(partial(self._synced, unique, handle.node, _clock()))
         else:
             self._replies.start(unique, partial(self._unattached_flush, handle), b"")
@@ -286,9 +286,9 @@ class Requests:
     async def _unattached_flush(self, handle: Handle, _: bytes) -> bytes:
         """An unattached VDI has nothing to flush, but its last detach may still fail."""
         async with handle.node.gate:
-            code = handle.node.holder.unreported.pop(handle.fh, 0)
+            code = self._handles.holds.report(handle.fh)
         if handle.fh not in self._by_fh:
-            code = self._handles.refusal(handle.fh, flushes=True)
+            code = code or self._handles.refusal(handle.fh, flushes=True)
         if code:
             raise OSError(code, os.strerror(code))
         return b""

@@ -161,7 +161,7 @@ class Handles:
         self.namespace = namespace
         self._nursery = nursery
         self._journal = journal
-        self._holds = journal.holds
+        self.holds = self._holds = journal.holds
         self.sharing: Sharing = getattr(namespace, "sharing", None) or Sharing()
         self.sharing.on_lost, self.sharing.on_handover = self._lose, self._hand_over
         self._alive: dict[int, Node] = {}
@@ -257,7 +257,7 @@ class Handles:
         file = self._holds[self._holds.find(fh)].files.get(fh)
         if file is None:
             return errno.EBADF
-        return 0 if flushes and file is File.REVOKED else errno.EIO
+        return self._holds.report(fh) if flushes and file is File.REVOKED else errno.EIO
 
     def release(self, fh: int) -> None:
         """Forget a handle at once, drop its locks, and close the volume in a task."""

@@ -26,7 +26,7 @@ from sheepfs.core.errors import (
     VdiNotFoundError,
     to_errno,
 )
-from sheepfs.core.holding import Disk, Event, File, Hold
+from sheepfs.core.holding import Disk, Event, Hold
 from sheepfs.hold_table import HoldTable
 
 log = logging.getLogger(__name__)
@@ -51,7 +51,6 @@ class Holder:
     Attributes:
         in_flight: changes that have begun and not ended.
         changes: counts the changes that have ended and need a flush.
-        unreported: handle -> errno of a release that failed while it was open, for its next fsync.
     """
 
     def __init__(
@@ -66,7 +65,6 @@ class Holder:
         self.gate = trio.Lock()
         self.in_flight = 0
         self.changes = 0
-        self.unreported: dict[int, int] = {}
         self._vdi = vdi
         self._volume = volume
         self._holds = holds
@@ -218,11 +216,10 @@ class Holder:
                 await trio.sleep(DRAIN_POLL_S)
             if not self.hold.allows(Event.DETACHED):
                 return
-            files = [fh for fh, file in self.hold.files.items() if file is File.WRITABLE]
             try:
                 await self._volume.detach()
             except Exception as error:  # Not if cancelled: the next process finishes the flush.
-                self.unreported = dict.fromkeys(files, to_errno(error))
+                self._holds.fail_release(self._vdi, to_errno(error))
                 self.fire(Event.DETACHED)
                 raise
             self.fire(Event.DETACHED)

@@ -1,0 +1,231 @@
+"""Stories in which a mount's process ends while acknowledged writes are lost or not yet stored."""
+
+from __future__ import annotations
+
+import errno
+from contextlib import suppress
+from functools import partial
+
+import pytest
+import trio
+
+from sheepfs.cluster import rewriting
+from sheepfs.cluster.attachments import Attachments
+from sheepfs.core.errors import SheepError
+from sim.test_lost_writes import SIZE, cut_power
+from sim.test_open_files import (
+    DISK,
+    allow_handover,
+    commit,
+    fails,
+    on_two_hosts,
+    restart,
+)
+from sim.test_stories import MIB
+from sim.world import POLL_S, down
+
+
+async def dirty(mount, *, locked=False, new_object=True):
+    file = await mount.open(DISK)
+    if locked:
+        await file.lock()
+    await commit(file, b"a")
+    await file.write(0, b"b" * SIZE)
+    if new_object:
+        await file.write(4 * MIB, b"b")
+    return file
+
+
+async def power_off(world) -> None:
+    async with trio.open_nursery() as nursery:
+        for node in world.nodes:
+            nursery.start_soon(partial(node.kill, power=True))
+
+
+async def must_fail(file) -> None:
+    with trio.fail_after(300), fails(errno.EIO):
+        await file.fsync()
+
+
+@pytest.mark.parametrize("how", ["none", "kill", "leave"])
+def test_a_failed_release_is_reported_after_a_restart(how) -> None:
+    async def story(mount, _other, _tool) -> None:
+        file = await dirty(mount, locked=True)
+        await cut_power(mount.world)
+        with fails(errno.EIO):
+            await file.unlock()
+        await trio.sleep(1)
+        if how != "none":
+            await restart(mount, how)
+        await must_fail(file)
+
+    on_two_hosts(story)
+
+
+@pytest.mark.parametrize("again", ["none", "kill", "leave"])
+def test_a_loss_under_a_dead_mount_is_reported_after_unlock_and_another_restart(again) -> None:
+    async def story(mount, _other, _tool) -> None:
+        file = await dirty(mount, locked=True)
+        mount.kill()
+        await cut_power(mount.world)
+        await mount.start()
+        await file.unlock()
+        await trio.sleep(1)
+        if again != "none":
+            await restart(mount, again)
+        await must_fail(file)
+
+    on_two_hosts(story)
+
+
+def test_a_failed_release_is_reported_after_a_hand_over() -> None:
+    async def story(mount, other, tool) -> None:
+        await allow_handover(tool)
+        file = await dirty(mount, locked=True)
+        await cut_power(mount.world)
+        with fails(errno.EIO):
+            await file.unlock()
+        await file.unlock()  # The other bytes.
+        await commit(await mount.open(DISK), b"c", 8 * MIB)
+        await commit(await other.open(DISK), b"d", 8 * MIB)
+        await must_fail(file)
+
+    on_two_hosts(story)
+
+
+@pytest.mark.parametrize("how", ["kill", "leave"])
+@pytest.mark.parametrize("after_s", [0.002, 0.01, 0.05, 1, 7])
+@pytest.mark.parametrize("is_whole", [False, True])
+def test_a_second_restart(how, after_s, is_whole) -> None:
+    async def story(mount, _other, _tool) -> None:
+        world = mount.world
+        file = await dirty(mount)
+        mount.kill()
+        with down(*world.nodes[1:]):
+            await power_off(world)
+            while not all(group.lost for group in world.map().pools[3]):
+                await trio.sleep(POLL_S)
+            if not is_whole:
+                await mount.start()
+                await trio.sleep(after_s)
+                await restart(mount, how)
+                await trio.sleep(15)
+        if is_whole:
+            await world.wait_whole()
+            await mount.start()
+            await trio.sleep(after_s)
+            await restart(mount, how)
+        await must_fail(file)
+
+    on_two_hosts(story)
+
+
+@pytest.mark.parametrize("after_s", [0, 0.002, 0.004, 0.006, 0.008, 0.012, 0.02, 0.05])
+def test_a_loss_during_the_start(after_s) -> None:
+    async def story(mount, _other, _tool) -> None:
+        file = await dirty(mount)
+        await restart(mount)
+        await trio.sleep(after_s)
+        await cut_power(mount.world)
+        await trio.sleep(15)
+        await must_fail(file)
+
+    on_two_hosts(story)
+
+
+def test_a_kill_at_the_end_of_a_failed_release(monkeypatch) -> None:
+    """No call of the program ever fails."""
+
+    async def story(mount, _other, _tool) -> None:
+        file = await dirty(mount, locked=True)
+        await cut_power(mount.world)
+        is_time, detach = trio.Event(), Attachments.detach
+
+        async def noted(*arguments, **options) -> None:
+            is_time.set()
+            await detach(*arguments, **options)
+
+        monkeypatch.setattr(Attachments, "detach", noted)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(file.unlock)
+            await is_time.wait()  # The process waits for etcd.
+            await restart(mount)
+        await must_fail(file)
+
+    on_two_hosts(story)
+
+
+@pytest.mark.parametrize("is_back", [False, True])
+def test_a_snapshot_was_under_way(monkeypatch, is_back) -> None:
+    async def story(mount, _other, tool) -> None:
+        world = mount.world
+        file = await dirty(mount)
+        is_time = trio.Event()
+
+        async def stay(*arguments) -> None:
+            is_time.set()
+            await trio.sleep_forever()
+
+        async def snapshot() -> None:
+            with suppress(SheepError):
+                await tool.snapshot(file.vdi, "daily")
+
+        async with trio.open_nursery() as nursery:
+            with monkeypatch.context() as patch:
+                patch.setattr("sheepfs.volume.capture.copy_maps", stay)
+                nursery.start_soon(snapshot)
+                await is_time.wait()
+            await file.write(0, b"c" * SIZE)
+            await file.write(8 * MIB, b"c")
+            mount.kill()
+            with down(*world.nodes[1:]):
+                await power_off(world)
+                if not is_back:
+                    await mount.start()
+                    await trio.sleep(20)
+            if is_back:
+                await world.wait_whole()
+                await mount.start()
+            await must_fail(file)
+            nursery.cancel_scope.cancel()
+
+    on_two_hosts(story)
+
+
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_growth_survives_a_kill_while_the_map_moves(monkeypatch, is_killed) -> None:
+    """No node fails here."""
+
+    async def story(mount, _other, tool) -> None:
+        file = await dirty(mount)
+        move_map, is_time = rewriting.move_map, trio.Event()
+
+        async def grow_and_move(held, layer, commit_map) -> None:
+            async def committed(maps):
+                record = await commit_map(maps)
+                is_time.set()
+                if is_killed:
+                    mount.kill()  # As when the reply of etcd is on its way.
+                return record
+
+            if is_time.is_set():
+                return await move_map(held, layer, commit_map)
+            await file.write(64 * MIB, b"g" * 4096)
+            await move_map(held, layer, committed)
+
+        async def change() -> None:
+            with suppress(SheepError):
+                await tool.change_copies(file.vdi, 2)
+
+        monkeypatch.setattr(rewriting, "move_map", grow_and_move)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(change)
+            await is_time.wait()
+            if is_killed:
+                await mount.start()
+            await file.fsync()
+            found = await file.size(), await file.read(64 * MIB, 1)
+            nursery.cancel_scope.cancel()
+        assert found == (64 * MIB + 4096, b"g")
+
+    on_two_hosts(story)
