@@ -25,7 +25,7 @@ async def measure(client: Client, vdi: VdiRecord) -> tuple[ColdSpace, int]:
     """
     survey = await take_survey(client.session, vdi)
     if not survey.is_complete:
-        raise UnreachableError("too few storage daemons answer")
+        raise UnreachableError("too few storage daemons answer, or they are still comparing copies")
     mine, others = await _named(client, vdi)
     packed: Counter[int] = Counter()
     hot = hot_stored = replicated = 0

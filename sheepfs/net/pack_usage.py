@@ -27,6 +27,7 @@ class ObjectUse(NamedTuple):
         data: all that are no holes.
         changed: when its file last changed, by the node's clock; 0 if it has no own blocks.
         packed: pack -> how many of them lie there.
+        in_doubt: `data` and `packed` are unknown until it is compared with its peers.
     """
 
     oid: int
@@ -35,6 +36,7 @@ class ObjectUse(NamedTuple):
     data: int
     changed: float
     packed: Mapping[int, int]
+    in_doubt: bool = False
 
 
 class PackSize(NamedTuple):
@@ -63,9 +65,10 @@ async def _rows(link: Link, parse: Callable[[Any], _Row], **question: object) ->
 
 
 def _object(row: Any) -> ObjectUse:
-    oid, version, own, data, changed, packed = row
+    oid, version, own, data, changed, packed, in_doubt = row
     packs = {int(pack): int(blocks) for pack, blocks in packed.items()}
-    return ObjectUse(int(oid), int(version), int(own), int(data), float(changed), packs)
+    sizes = int(own), int(data)
+    return ObjectUse(int(oid), int(version), *sizes, float(changed), packs, bool(in_doubt))
 
 
 async def objects_of(link: Link, layers: Collection[int]) -> list[ObjectUse]:

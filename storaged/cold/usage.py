@@ -21,8 +21,7 @@ from typing import Any, NamedTuple
 
 import trio
 
-from sheepfs.core.errors import MALFORMED, SheepError, UsageError
-from sheepfs.core.stripes import is_pack
+from sheepfs.core.errors import MALFORMED, RetryableError, SheepError, UsageError
 from sheepfs.core.wire import Buffer, Header
 from sheepfs.net.pack_usage import PAGE, ObjectUse, PackSize, StripeUse
 from storaged.cold.shards import ShardName, ShardStore
@@ -129,17 +128,22 @@ class PackUsage:
         found = self._store.inventory(layers, after, PAGE)
         times = self._store.rebasing.changed_at([oid for oid, _, own, _ in found if own])
         return [
-            ObjectUse(oid, version, own, data, times.get(oid, 0.0), self._packed(oid))
+            self._counted(ObjectUse(oid, version, own, data, times.get(oid, 0.0), {}))
             for oid, version, own, data in found
         ]
 
-    def _packed(self, oid: int) -> dict[int, int]:
-        blocks: Counter[int] = Counter()
-        if packs := set(self._store.packs_of(oid)) - {UNKNOWN_PACK}:
-            with suppress(SheepError):
-                places = self._store.rebasing.places(oid).values()
-                blocks.update(place.base for place in places if is_pack(place.base))
-        return {pack: blocks[pack] for pack in packs}
+    def _counted(self, use: ObjectUse) -> ObjectUse:
+        """Add what lies in each pack."""
+        if not self._store.directory.catalog.bases(use.oid):
+            return use
+        packs = set(self._store.packs_of(use.oid)) - {UNKNOWN_PACK}
+        use = use._replace(packed=dict.fromkeys(packs, 0))
+        try:
+            places = self._store.rebasing.places(use.oid).values()
+        except SheepError as error:
+            return use._replace(in_doubt=isinstance(error, RetryableError))
+        blocks = Counter(place.base for place in places)
+        return use._replace(data=len(places), packed={pack: blocks[pack] for pack in packs})
 
     def _packs(self, names: Sequence[ShardName]) -> list[PackSize]:
         found = []

@@ -65,6 +65,18 @@ def read(disk, size):
         return file.read(size)
 
 
+def measured(disk):
+    """Return the first figures there are: after a crash there are none for a moment."""
+    found = []
+
+    def is_known():
+        found.append(disk.cold().space)
+        return found[-1] is not None
+
+    wait_for(is_known, 30, "the disk's figures")
+    return found[-1]
+
+
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
     cluster = QuickCluster(tmp_path_factory.mktemp("cold") / "data", has_zones=True)
@@ -186,11 +198,12 @@ def test_packed_data_is_read_after_an_import_into_a_new_etcd(site, tmp_path):
     with sheepfs.connect(cluster.etcd_address, "default") as api:
         disk = api.vdi("kept.raw")
         assert disk.cold().policy == sheepfs.VdiColdPolicy("archive", 86400, is_default=False)
-        assert disk.cold().space.cold == len(data)
+        assert measured(disk).cold == len(data)
         assert read(disk, len(data)) == data
         write(disk, OBJECT_SIZE, data)
         disk.set_cold("archive", now=True)
+        site.wait_whole()  # The imported map may have called it whole before it was.
         cluster.nodes[1].kill()
         assert read(disk, 2 * len(data)) == data * 2
-        wait_for(lambda: disk.cold().space.survives.nodes == 0, 30, "the loss to show")
+        wait_for(lambda: measured(disk).survives.nodes == 0, 30, "the loss to show")
     assert "4 of 4 stripes lack a node" in site.run("cold list").stdout

@@ -9,7 +9,7 @@ import trio
 
 from sheepfs.core.cold_records import NO_POOL, ColdPolicy
 from sheepfs.core.errors import UsageError
-from sheepfs.core.geometry import BLOCK_SIZE
+from sheepfs.core.geometry import BLOCK_SIZE, layer_of
 from sheepfs.core.wire import Op
 from sim.directories import copy_of, remove_file
 from sim.packed_cluster import BLOCKS, DISK, POOL, noise, told, with_packs, within
@@ -17,6 +17,7 @@ from sim.promises import QUIET
 from sim.world import down
 from storaged.cold import census
 from storaged.cold.packer import Packer
+from storaged.store.entry import SUSPECT
 
 CLONES = ("a.raw", "b.raw", "c.raw")
 
@@ -192,3 +193,15 @@ async def test_a_drop_of_shards_that_cannot_exist_is_refused(world, cold):
     for names in ([[0, 10**300, 0]], [[-1, POOL << 56, 0]], [[0, POOL << 56]], {"a": 1}):
         with pytest.raises(UsageError, match="not a list of shards"):
             await link.call_json(Op.SHARD_DROP, names)
+
+
+@told()
+async def test_a_copy_in_doubt_is_not_counted_as_empty(world, cold):
+    await cold.pack()
+    node = cold.members[0]
+    daemon, (oid,) = cold.at(node), cold.objects(node)
+    catalog = daemon.replica.store.directory.catalog
+    (use,) = daemon.pack_usage._objects([layer_of(oid)], oid - 1)[:1]
+    assert (use.data, sum(use.packed.values()), use.in_doubt) == (BLOCKS, BLOCKS, False)
+    catalog.judge(catalog.get(oid), SUSPECT)
+    assert daemon.pack_usage._objects([layer_of(oid)], oid - 1)[0].in_doubt
