@@ -15,13 +15,13 @@ import trio
 
 from sheepfs.cluster.connecting import join
 from sheepfs.cluster.holder_requests import delete_vdi
-from sheepfs.core.errors import SheepError, UnreachableError
+from sheepfs.core.errors import HeldElsewhereError, SheepError, UnreachableError
 from sheepfs.core.geometry import describe_oid
 from sheepfs.tasks import plain_errors
 from sim.machine import HOST
 from sim.operations import Operations, State
 from sim.scenario import Outcome, Size
-from sim.world import CLUSTER, DEADLINE_S, POLL_S, World
+from sim.world import CLUSTER, DEADLINE_S, POLL_S, SimNode, World
 from storaged.store.directory import DataDirectory
 from storaged.store.objects import ObjectStore
 
@@ -40,6 +40,8 @@ class Family(Operations):
         self.done = 0
         self._durable: State | None = None
         """What was there when the mount was about to be killed."""
+        self._witnesses: set[SimNode] | None = None
+        """Nodes that have run since the mount first died, and so know that it has."""
         rng = self._rng
         self._lost = rng.choice((0.0, 0.2))
         self._has_outages = rng.random() < 0.3
@@ -155,6 +157,8 @@ class Family(Operations):
     async def _die_soon(self) -> None:
         await trio.sleep(self._rng.expovariate(1 / 0.2))
         self._host.die(silent=False)
+        if self._witnesses is None:
+            self._witnesses = {node for node in self.world.nodes if node.is_up}
         for volume in self._open.values():
             volume.fence("its mount was killed")
         self._scope.cancel()
@@ -167,6 +171,8 @@ class Family(Operations):
             node = self._rng.choice(self.world.nodes)
             self.say(f"kill {node.name}")
             node.kept_down += 1
+            if self._witnesses:
+                self._witnesses.discard(node)
             try:
                 with trio.CancelScope(shield=True):
                     await node.kill(power=self._rng.random() < 0.5)
@@ -236,7 +242,7 @@ class Family(Operations):
             if "@" in name:
                 await self.cluster.delete(name)
             else:
-                await delete_vdi(self.cluster.catalog, name)
+                await self._delete(name)
         await self.cluster.catalog.trash.purge_all()
         keys = self.world.keys
         kinds = (keys.layers, keys.building, keys.reclaim, keys.vdi_names, keys.snapshots)
@@ -245,6 +251,16 @@ class Family(Operations):
                 await trio.sleep(1)
             return
         raise AssertionError(f"all is deleted, and there are still {left}")
+
+    async def _delete(self, name: str) -> None:
+        """Where no node remembers a holder's death, the operator must say that it is dead."""
+        try:
+            await delete_vdi(self.cluster.catalog, name)
+        except HeldElsewhereError as error:
+            if self._witnesses != set() or "no storage node hears" not in str(error):
+                raise
+            await self.cluster.attachments.take_from_holder((await self.cluster.lookup(name)).id)
+            await delete_vdi(self.cluster.catalog, name)
 
 
 def is_mixture(content: bytes, states: Sequence[bytes]) -> bool:

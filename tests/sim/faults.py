@@ -257,6 +257,7 @@ class Faults:
                 lose()
             await trio.sleep(3 + self._some_time())
         await trio.sleep(5)  # Until then the map may not know that they were gone.
+        world.network.mend_unsound_ways()
         await world.wait_whole()
         self._is_short = False
 
