@@ -63,7 +63,7 @@ def test_mount_in_use_ends_by_force_alone(unmounted: MountProcess) -> None:
     deadline = time.monotonic() + TIMEOUT_S
     while "stays mounted" not in unmounted.log:
         assert time.monotonic() < deadline
-    assert f"a.raw by python ({writer.pid})" in unmounted.log
+    assert f"a.raw by {Path(sys.executable).name} ({writer.pid})" in unmounted.log
     unmounted.ok("ls")
     assert unmounted.stop(signal.SIGQUIT) == 0
     assert not mounted(unmounted.path)
