@@ -29,6 +29,9 @@ class HoldTable:
 
     Args:
         change: merges a change into the journal.
+
+    Attributes:
+        unreported: open file -> the errno that its next fsync must fail with.
     """
 
     def __init__(self, change: Callable[[Mapping[str, Any]], None]) -> None:
@@ -41,7 +44,7 @@ class HoldTable:
 
     def __setitem__(self, vdi: int, hold: Hold) -> None:
         for fh in self[vdi].files.keys() - hold.files.keys():
-            self.report(fh)
+            self.forget_error(fh)
         if hold == _UNUSED:
             self._holds.pop(vdi, None)
             self._change({HOLDS: {str(vdi): None}})
@@ -57,12 +60,10 @@ class HoldTable:
             self.unreported |= failed
             self._change({UNREPORTED: {str(fh): code for fh in failed}})
 
-    def report(self, fh: int) -> int:
-        """Return, once, the errno of a release that failed while a file was open; else 0."""
-        code = self.unreported.pop(fh, 0)
-        if code:
+    def forget_error(self, fh: int) -> None:
+        """Drop a file's unreported error, once its program has got it or has closed the file."""
+        if self.unreported.pop(fh, 0):
             self._change({UNREPORTED: {str(fh): None}})
-        return code
 
     def find(self, fh: int) -> int:
         """Return the VDI that a handle belongs to; 0 if there is none."""
@@ -88,6 +89,8 @@ class HoldTable:
             if hold.disk is Disk.RELEASING and str(vdi) not in document.get(HELD, {}):
                 hold = hold.after(Event.DETACHED)  # All is flushed; only the lock may be left.
             self[vdi] = hold.after(Event.RESTART)
+        for fh in [fh for fh in self.unreported if not self.find(fh)]:
+            self.forget_error(fh)
 
 
 def _decode(document: Mapping[str, Any]) -> dict[int, Hold]:

@@ -29,6 +29,7 @@ from sheepfs.core.errors import (
     SheepError,
     UnreachableError,
     VdiNotFoundError,
+    to_errno,
 )
 from sheepfs.core.holding import Disk
 from sheepfs.core.records import FencingRecord, Purpose, TrashRecord, VdiRecord
@@ -282,6 +283,9 @@ class Attachments:
                 await self.bury(vdi)
 
         if not keep:
+            # Without the entry, the next process could not tell that writes were lost.
+            if attachment.flush_error is not None:
+                self._journal.holds.fail_release(vdi, to_errno(attachment.flush_error))
             self._journal.forget_held(vdi)
         try:
             await let_go()

@@ -65,7 +65,7 @@ class File(StrEnum):
     WRITER = "writer"
     """It has written without a lock, and holds the disk until it is closed."""
     REVOKED = "revoked"
-    """Reads and writes fail. It has lost no data, so a flush succeeds."""
+    """Reads and writes fail. The hand-over has lost no data, so it fails no flush."""
     FENCED = "fenced"
     """Reads, writes and flushes fail."""
 

@@ -76,6 +76,8 @@ class Attachment:
     _changing: trio.Lock = field(default_factory=trio.Lock, repr=False)
     """Held during each change: a holder makes one at a time."""
     _is_released: bool = field(default=False, repr=False)
+    flush_error: SheepError | None = field(default=None, repr=False, kw_only=True)
+    """Why the last flush before the detach failed."""
 
     @property
     def vdi(self) -> int:

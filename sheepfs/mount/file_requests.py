@@ -26,6 +26,7 @@ import trio
 from sheepfs.core.backend import Done
 from sheepfs.core.errors import ProtocolError
 from sheepfs.core.geometry import MAX_VDI_SIZE
+from sheepfs.core.holding import Disk
 from sheepfs.core.wire import Buffer
 from sheepfs.mount import protocol
 from sheepfs.mount.copy_requests import CopyRequests
@@ -269,12 +270,30 @@ class Requests:
     def _fsync(self, unique: int, request: memoryview) -> None:
         fh = protocol.decode_fh(request)
         handle = self._by_fh.get(fh)
-        if handle is None:
+        if handle is None or handle.node.attached:
+            self._sync(unique, fh)
+        else:
+            self._replies.start(unique, partial(self._sync_in_turn, unique, handle), b"")
+
+    async def _sync_in_turn(self, unique: int, handle: Handle, _: bytes) -> None:
+        """Wait for a detach, which may still fail, or for an attach."""
+        async with handle.node.gate:
+            self._sync(unique, handle.fh)
+
+    def _sync(self, unique: int, fh: int) -> None:
+        holds, handle = self._handles.holds, self._by_fh.get(fh)
+        if fh in holds.unreported:
+            # In this order: a kill in between repeats the error, and never hides it.
+            if self._replies.fail(unique, holds.unreported[fh]):
+                holds.forget_error(fh)
+        elif handle is None:
             self._replies.fail(unique, self._handles.refusal(fh, flushes=True))
-        elif handle.node.attached and fh not in self._handles.holds.unreported:
+        elif handle.node.attached:
             handle.node.holder.flush(partial(self._synced, unique, handle.node, _clock()))
         else:
-            self._replies.start(unique, partial(self._unattached_flush, handle), b"")
+            # A mount that is stopped gives up resuming, and so what the last process left.
+            is_left = handle.node.holder.hold.disk is Disk.RESUMING
+            self._replies.fail(unique, errno.EIO if is_left else 0)
 
     def _synced(self, unique: int, node: Node, began_ns: int, code: int) -> None:
         self._replies.fail(unique, code)
@@ -282,16 +301,6 @@ class Requests:
             node.traffic.flush.errors += 1
         else:
             node.traffic.flush.add(_clock() - began_ns, 0)
-
-    async def _unattached_flush(self, handle: Handle, _: bytes) -> bytes:
-        """An unattached VDI has nothing to flush, but its last detach may still fail."""
-        async with handle.node.gate:
-            code = self._handles.holds.report(handle.fh)
-        if handle.fh not in self._by_fh:
-            code = code or self._handles.refusal(handle.fh, flushes=True)
-        if code:
-            raise OSError(code, os.strerror(code))
-        return b""
 
     def _flush(self, unique: int, request: memoryview) -> None:
         """close(2): write errors are reported here, and the process's POSIX locks end."""

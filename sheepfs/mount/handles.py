@@ -152,6 +152,7 @@ class Handles:
 
     Attributes:
         interrupts: the requests that tasks work on.
+        holds: the state of each disk and file.
     """
 
     def __init__(self, namespace: Namespace, nursery: trio.Nursery, journal: Journal) -> None:
@@ -161,7 +162,7 @@ class Handles:
         self.namespace = namespace
         self._nursery = nursery
         self._journal = journal
-        self.holds = self._holds = journal.holds
+        self.holds = journal.holds
         self.sharing: Sharing = getattr(namespace, "sharing", None) or Sharing()
         self.sharing.on_lost, self.sharing.on_handover = self._lose, self._hand_over
         self._alive: dict[int, Node] = {}
@@ -202,15 +203,15 @@ class Handles:
         if vdi not in self.nodes:
             with trio.move_on_after(CLOSING_S):
                 await self.wait_closed(vdi)
-        if self._holds[vdi].disk is not Disk.FREE:
+        if self.holds[vdi].disk is not Disk.FREE:
             await self.sharing.revalidate(vdi)
-        while not self._holds[vdi].admits_opens:  # noqa: ASYNC110
+        while not self.holds[vdi].admits_opens:  # noqa: ASYNC110
             await trio.sleep(OPEN_POLL_S)
         return await self.namespace.open(vdi, again=again)
 
     def _new(self, vdi: int, volume: OpenVolume, *, writable: bool) -> Handle:
         handle = self._add(next(self._numbers), vdi, volume, writable=writable)
-        handle.node.holder.step(self._holds[vdi].opened(handle.fh, writable=writable))
+        handle.node.holder.step(self.holds[vdi].opened(handle.fh, writable=writable))
         return handle
 
     def _add(self, fh: int, vdi: int, volume: OpenVolume, *, writable: bool) -> Handle:
@@ -218,7 +219,7 @@ class Handles:
         if node is None or node.volume is not volume:
             node = self._alive[vdi] = Node(vdi, volume, partial(self._locked, vdi))
             node.holder = Holder(
-                vdi, volume, self._holds, self.sharing, node.is_locked_by_writer,
+                vdi, volume, self.holds, self.sharing, node.is_locked_by_writer,
                 partial(self._follow, node),
             )  # fmt: skip
         self.nodes[vdi] = node
@@ -254,10 +255,10 @@ class Handles:
 
     def refusal(self, fh: int, *, flushes: bool = False) -> int:
         """Return the errno for a request whose handle is gone; for a flush it may be 0."""
-        file = self._holds[self._holds.find(fh)].files.get(fh)
+        file = self.holds[self.holds.find(fh)].files.get(fh)
         if file is None:
             return errno.EBADF
-        return self._holds.report(fh) if flushes and file is File.REVOKED else errno.EIO
+        return 0 if flushes and file is File.REVOKED else errno.EIO
 
     def release(self, fh: int) -> None:
         """Forget a handle at once, drop its locks, and close the volume in a task."""
@@ -275,8 +276,8 @@ class Handles:
             node = self._remove(handle)
             node.holder.step(node.holder.hold.closed(fh))
             return node
-        if vdi := self._holds.find(fh):
-            self._holds[vdi] = self._holds[vdi].closed(fh)
+        if vdi := self.holds.find(fh):
+            self.holds[vdi] = self.holds[vdi].closed(fh)
         return None
 
     def _remove(self, handle: Handle) -> Node:
@@ -369,14 +370,14 @@ class Handles:
         except VdiNotFoundError:
             log.error("VDI %d, which a program has open, was deleted for good meanwhile", vdi)
         for event in (Event.RESUME, Event.LOSE, Event.DETACHED):
-            if self._holds[vdi].allows(event):
-                self._holds[vdi] = self._holds[vdi].after(event)
+            if self.holds[vdi].allows(event):
+                self.holds[vdi] = self.holds[vdi].after(event)
         self._journal.forget_held(vdi)
         return None
 
     def to_resume(self) -> set[int]:
         """Return the VDIs that need `go_on` before any request."""
-        return {*self.namespace.held_before(), *self._holds.to_resume()}
+        return {*self.namespace.held_before(), *self.holds.to_resume()}
 
     def forget_request(self, request: int) -> None:
         """Close what was opened for a request that the kernel has no answer to."""

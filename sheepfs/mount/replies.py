@@ -19,6 +19,8 @@ log = logging.getLogger(__name__)
 
 AT_ONCE = 8
 """After a round with a single reply, this many replies are written without delay."""
+Work = Callable[[bytes], Awaitable[bytes | None]]
+"""Returns a reply's payload; None if it has seen to the reply itself."""
 _header = protocol.OUT_HEADER.unpack_from
 
 
@@ -138,15 +140,13 @@ class Replies:
         """Reply with errno `code`; a `Done` callback once bound to the request's number."""
         self.fail(unique, code)
 
-    def start(self, unique: int, work: Callable[[bytes], Awaitable[bytes]], raw: bytes) -> None:
+    def start(self, unique: int, work: Work, raw: bytes) -> None:
         """Answer with the payload that `work(raw)` returns, or the errno it raises."""
         number = self._interrupts.expect(unique)
         self._nursery.start_soon(self._answer, unique, number, work, raw)
 
-    async def _answer(
-        self, unique: int, number: int, work: Callable[[bytes], Awaitable[bytes]], raw: bytes
-    ) -> None:
-        payload = b""
+    async def _answer(self, unique: int, number: int, work: Work, raw: bytes) -> None:
+        payload: bytes | None = b""
         try:
             with self._interrupts.ending(number):
                 payload = await work(raw)
@@ -155,6 +155,7 @@ class Replies:
         except Exception as error:
             self.fail(unique, code_of(error, "request"))
         else:
-            self.send((protocol.encode_reply(unique, payload),))
+            if payload is not None:
+                self.send((protocol.encode_reply(unique, payload),))
         finally:
             self._interrupts.forget(unique)

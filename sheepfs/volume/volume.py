@@ -23,7 +23,7 @@ import trio
 
 from sheepfs.callbacks import in_task
 from sheepfs.core.backend import Attributes, Done, ReadDone
-from sheepfs.core.errors import FencedError, HeldElsewhereError, SheepError, to_errno
+from sheepfs.core.errors import FencedError, HeldElsewhereError, SheepError
 from sheepfs.core.names import check_vdi_size
 from sheepfs.core.records import Purpose, VdiRecord
 from sheepfs.core.traffic import Traffic
@@ -362,9 +362,7 @@ class Volume:
             self.attached = None
             attached.end()
             replicator, attachment = attached.replicator, attached.attachment
-            if problem is not None:
-                # Before the detach drops the journal's entry: a kill must not hide the failure.
-                attachment.journal.holds.fail_release(attachment.vdi, to_errno(problem))
+            attachment.flush_error = problem
             durable = problem is None and not replicator.fenced
             clean = durable and replicator.left_all_equal
             record = attachment.record

@@ -22,7 +22,7 @@ from sheepfs.core.holding import (
     FileEvent,
     Hold,
 )
-from sheepfs.hold_table import FILES, HELD, HOLDS, HoldTable
+from sheepfs.hold_table import FILES, HELD, HOLDS, UNREPORTED, HoldTable
 from sheepfs.journal import VERSION, Journal, create_file
 
 HERE = Path(__file__).parent
@@ -242,6 +242,14 @@ def test_a_journal_of_each_version_resumes_only_what_programs_wrote(file, versio
         assert journal.holds[4] == Hold(Disk.FREE, {13: File.WRITABLE})
         assert journal.document[HELD] == {"2": {"map": 1027, "size": 8192}}
         assert journal.document[HOLDS]["2"] == ["resuming", {"11": "writer"}]
+
+
+def test_unreported_errors_stay_for_the_files_that_are_still_open(file):
+    load(file, 2)
+    for _ in range(2):
+        journal = Journal(file)
+        assert journal.holds.unreported == {13: 5}
+        assert journal.document[UNREPORTED] == {"13": 5}
 
 
 def test_what_an_older_process_did_in_between_counts(file):

@@ -398,9 +398,12 @@ class File:
         for byte in locked:
             await self.setlk(LockType.UNLOCK, byte, byte)
 
+    async def close_duplicate(self) -> None:
+        await self._ask(Op.FLUSH, "8xQ", _PID)
+
     async def close(self) -> None:
         """The file is closed even if this fails. As in Linux, nobody waits for the RELEASE."""
         try:
-            await self._ask(Op.FLUSH, "8xQ", _PID)
+            await self.close_duplicate()
         finally:
             self.mount.send(self.vdi, Op.RELEASE, struct.pack("<QI12x", self._fh, self._flags))

@@ -4,20 +4,23 @@ from __future__ import annotations
 
 import errno
 from contextlib import suppress
-from functools import partial
 
 import pytest
 import trio
 
 from sheepfs.cluster import rewriting
 from sheepfs.cluster.attachments import Attachments
-from sheepfs.core.errors import SheepError
-from sim.test_lost_writes import SIZE, cut_power
+from sheepfs.core.errors import SheepError, UnreachableError
+from sheepfs.hold_table import HoldTable
+from sheepfs.volume import flusher
+from sheepfs.volume.attached import Attached
+from sim.test_lost_writes import SIZE, cut_power, power_off
 from sim.test_open_files import (
     DISK,
     allow_handover,
     commit,
     fails,
+    is_lost,
     on_two_hosts,
     restart,
 )
@@ -36,10 +39,17 @@ async def dirty(mount, *, locked=False, new_object=True):
     return file
 
 
-async def power_off(world) -> None:
-    async with trio.open_nursery() as nursery:
-        for node in world.nodes:
-            nursery.start_soon(partial(node.kill, power=True))
+async def until_all_is_lost(world) -> None:
+    while not all(group.lost for group in world.map().pools[3]):
+        await trio.sleep(POLL_S)
+
+
+async def fail_to_unlock(mount):
+    file = await dirty(mount, locked=True)
+    await cut_power(mount.world)
+    with fails(errno.EIO):
+        await file.unlock()
+    return file
 
 
 async def must_fail(file) -> None:
@@ -47,13 +57,25 @@ async def must_fail(file) -> None:
         await file.fsync()
 
 
+def test_a_flush_fails_after_a_power_cut_although_the_mount_was_restarted_meanwhile() -> None:
+    async def story(mount, _other, _tool) -> None:
+        world = mount.world
+        file = await dirty(mount)  # The next process needs the map to adopt the new object.
+        mount.kill()
+        with down(*world.nodes[1:]):
+            await power_off(world)
+            await until_all_is_lost(world)
+            await mount.start()
+            await trio.sleep(3 * flusher.FLUSH_EVERY_S)
+        await must_fail(file)
+
+    on_two_hosts(story)
+
+
 @pytest.mark.parametrize("how", ["none", "kill", "leave"])
 def test_a_failed_release_is_reported_after_a_restart(how) -> None:
     async def story(mount, _other, _tool) -> None:
-        file = await dirty(mount, locked=True)
-        await cut_power(mount.world)
-        with fails(errno.EIO):
-            await file.unlock()
+        file = await fail_to_unlock(mount)
         await trio.sleep(1)
         if how != "none":
             await restart(mount, how)
@@ -81,14 +103,85 @@ def test_a_loss_under_a_dead_mount_is_reported_after_unlock_and_another_restart(
 def test_a_failed_release_is_reported_after_a_hand_over() -> None:
     async def story(mount, other, tool) -> None:
         await allow_handover(tool)
-        file = await dirty(mount, locked=True)
-        await cut_power(mount.world)
-        with fails(errno.EIO):
-            await file.unlock()
+        file = await fail_to_unlock(mount)
         await file.unlock()  # The other bytes.
         await commit(await mount.open(DISK), b"c", 8 * MIB)
         await commit(await other.open(DISK), b"d", 8 * MIB)
+        await is_lost(file)
+        await file.close_duplicate()
         await must_fail(file)
+
+    on_two_hosts(story)
+
+
+def test_of_two_fsyncs_after_a_failed_release_one_fails_and_the_other_flushes() -> None:
+    async def story(mount, _other, _tool) -> None:
+        file = await fail_to_unlock(mount)
+        await file.write(0, b"c" * SIZE)
+        failures = []
+
+        async def fsync() -> None:
+            try:
+                await file.fsync()
+            except OSError as error:
+                failures.append(error)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(fsync)
+            nursery.start_soon(fsync)
+        assert len(failures) == 1
+        await cut_power(mount.world)
+        assert await file.read(0, SIZE) == b"c" * SIZE
+        await file.fsync()
+
+    on_two_hosts(story)
+
+
+def test_a_kill_as_the_error_is_forgotten_does_not_hide_it(monkeypatch) -> None:
+    async def story(mount, _other, _tool) -> None:
+        file = await fail_to_unlock(mount)
+        forget, is_time = HoldTable.forget_error, trio.Event()
+
+        def forget_and_die(holds, fh) -> None:
+            forget(holds, fh)
+            if not is_time.is_set():
+                is_time.set()
+                mount.kill()
+
+        monkeypatch.setattr(HoldTable, "forget_error", forget_and_die)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(must_fail, file)
+            await is_time.wait()
+            await mount.start()
+        await file.fsync()
+
+    on_two_hosts(story)
+
+
+@pytest.mark.parametrize("has_lost", [False, True])
+def test_a_process_that_leaves_during_a_release_leaves_the_verdict_to_the_next(
+    monkeypatch, has_lost
+) -> None:
+    async def story(mount, _other, _tool) -> None:
+        file = await dirty(mount, locked=True)
+        if has_lost:
+            await cut_power(mount.world)
+        first, settle, is_time = mount.cluster, Attached.settle, trio.Event()
+
+        async def fail_when_leaving(attached):
+            if mount.cluster is not first:
+                return await settle(attached)
+            if first.attachments.is_leaving:
+                return await settle(attached) if has_lost else UnreachableError("no answer")
+            is_time.set()
+            await trio.sleep_forever()
+
+        monkeypatch.setattr(Attached, "settle", fail_when_leaving)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(file.unlock)
+            await is_time.wait()
+            await restart(mount, "leave")
+        await (must_fail(file) if has_lost else file.fsync())
 
     on_two_hosts(story)
 
@@ -103,8 +196,7 @@ def test_a_second_restart(how, after_s, is_whole) -> None:
         mount.kill()
         with down(*world.nodes[1:]):
             await power_off(world)
-            while not all(group.lost for group in world.map().pools[3]):
-                await trio.sleep(POLL_S)
+            await until_all_has_lost(world)
             if not is_whole:
                 await mount.start()
                 await trio.sleep(after_s)

@@ -13,11 +13,9 @@ import trio
 from sheepfs.callbacks import completion, read_bytes
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.core.errors import SheepError
-from sheepfs.volume import flusher
 from sheepfs.volume.volume import Volume
-from sim.test_open_files import DISK, commit, fails, on_two_hosts
 from sim.test_stories import MIB, assert_found, change, tell, write
-from sim.world import POLL_S, World
+from sim.world import World
 
 SIZE = 64 * 4096
 
@@ -38,11 +36,15 @@ async def written(cluster: Cluster) -> AsyncIterator[Volume]:
             await volume.close()
 
 
-async def cut_power(world: World) -> None:
-    """Cut the power of all nodes at once, and wait until the cluster is whole again."""
+async def power_off(world: World) -> None:
     async with trio.open_nursery() as nursery:
         for node in world.nodes:
             nursery.start_soon(partial(node.kill, power=True))
+
+
+async def cut_power(world: World) -> None:
+    """Cut the power of all nodes at once, and wait until the cluster is whole again."""
+    await power_off(world)
     await world.wait_whole()
 
 
@@ -73,31 +75,6 @@ def test_a_flush_fails_when_no_disk_can_sync() -> None:
             assert not await is_flushed(volume)
 
     tell(story)
-
-
-def test_a_flush_fails_after_a_power_cut_although_the_mount_was_restarted_meanwhile() -> None:
-    async def story(mount, _other, _tool) -> None:
-        world = mount.world
-        file = await mount.open(DISK)
-        await commit(file, b"a")
-        await file.write(0, b"b" * SIZE)
-        await file.write(4 * MIB, b"b")  # The next process needs the map to adopt a new object.
-        mount.kill()
-        for node in world.nodes[1:]:
-            node.kept_down += 1
-        async with trio.open_nursery() as nursery:
-            for node in world.nodes:
-                nursery.start_soon(partial(node.kill, power=True))
-        while not all(group.lost for group in world.map().pools[3]):
-            await trio.sleep(POLL_S)
-        await mount.start()
-        await trio.sleep(3 * flusher.FLUSH_EVERY_S)
-        for node in world.nodes[1:]:
-            node.kept_down -= 1
-        with fails(errno.EIO):
-            await file.fsync()
-
-    on_two_hosts(story)
 
 
 def test_what_was_being_written_in_a_power_cut_can_be_read_and_stays_as_it_is_read() -> None:
