@@ -112,6 +112,11 @@ class Overlay:
         sources = bytes(self.sources)
         return {i: packs[sources[i]] for i in blocks if sources[i] in packs}
 
+    def leaving(self) -> int:
+        """Return how many blocks have moved to a base, and are still own ones on disk."""
+        pending = list((self.pending or {}).items())
+        return sum(1 for i, number in pending if not number and self.sources[i])
+
     def on_disk(self) -> Sources | None:
         """Return what the header may say; None if the object inherits nothing."""
         sources = self.sources

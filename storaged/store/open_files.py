@@ -250,7 +250,7 @@ class OpenFiles:
                 entry.lineage,
                 entry.pool,
                 entry.pg,
-                entry.blocks,
+                entry.blocks + (0 if file.overlay is None else file.overlay.leaving()),
                 self._cluster,
             )
             sources = None if file.overlay is None else file.overlay.on_disk()

@@ -278,6 +278,23 @@ def test_a_file_that_went_back_to_before_it_was_packed_counts_its_blocks(then: s
     assert store.get(BASE).blocks == (len(DATA) - 1 if then == "discard" else 0)
 
 
+def test_a_file_that_lost_the_last_header_of_its_packing_counts_its_blocks() -> None:
+    store = plain(disk := FaultyDisk())
+    store.rebasing.prepare(BASE, ())
+    store.rebasing.rebase(BASE, places(P))
+    fd = disk.open(PATH)
+    halfway = disk.pread(fd, META_OFFSET + META_SIZE, 0)
+    flush(store)
+    store.close()
+    disk.pwrite(fd, halfway, 0)
+    disk.close(fd)
+    store = open_store(disk)
+    store.mark([BASE])
+    store.punch(BASE, 0, BLOCK_SIZE, 10**6)
+    flush(store)
+    assert store.get(BASE).blocks == len(DATA) - 1
+
+
 def test_a_file_that_went_back_to_before_it_was_unshared_names_its_base() -> None:
     store = family(disk := FaultyDisk())
     store = gone_back(disk, store, HEIR, partial(store.unshare, HEIR, BASE))
