@@ -15,8 +15,8 @@ Always holds:
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection, Iterable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 
 import trio
@@ -217,7 +217,7 @@ class Peering:
         compared -= await self._take_all(group, {oid: better[oid] for oid in lost}, own)
         for oid in sorted(hollow - better.keys(), reverse=True):
             if not await self._is_named(oid, wait):
-                with suppress(NoSpaceError):  # For its heirs. It stays as garbage (I14).
+                with _unless_full():  # For its heirs. It stays as garbage.
                     await self._dropped.put_aside(oid, check_unchanged)
                     del own[oid]
         # A node that lost objects is no witness that higher versions were never acknowledged.
@@ -236,7 +236,7 @@ class Peering:
         }
         self._notes.set_baselines(group, baselines)
         self._notes.lower_baselines(group, own)
-        with suppress(NoSpaceError):  # A full disk stays operable (I14).
+        with _unless_full():
             await self._replica.fences.save()
             await self._notes.save()
         check_unchanged()
@@ -318,12 +318,11 @@ class Peering:
         """Fetch objects durably, and update `own`; return the nodes whose copies found no room."""
         left: set[int] = set()
         for oid in sorted(wanted):
-            try:
+            unsettled = {offer.node for offer in wanted[oid]}
+            with _unless_full():
                 await self._take(group, oid, wanted[oid], oid in hollow)
-            except NoDescriptorsError:
-                raise  # It passes, and going on without the copy would give up flushed data.
-            except NoSpaceError:
-                left.update(offer.node for offer in wanted[oid])
+                unsettled.clear()
+            left |= unsettled
             if (version := self._replica.local.version(oid)) > own.get(oid, 0):
                 own[oid] = version
                 for baseline in self._notes.baselines.get(group, {}).values():
@@ -348,6 +347,17 @@ class Peering:
                     )
                     log.warning("%s: took the newer copy of node %d", describe_oid(oid), offer.node)
                     return
+
+
+@contextmanager
+def _unless_full() -> Iterator[None]:
+    """Go on without the block's work if the disk is full (I14)."""
+    try:
+        yield
+    except NoDescriptorsError:
+        raise  # It passes, and going on could give up flushed data.
+    except NoSpaceError:
+        pass
 
 
 def _has_all(holdings: Holdings, oids: Iterable[int]) -> bool:

@@ -196,7 +196,7 @@ def test_a_second_restart(how, after_s, is_whole) -> None:
         mount.kill()
         with down(*world.nodes[1:]):
             await power_off(world)
-            await until_all_has_lost(world)
+            await until_all_is_lost(world)
             if not is_whole:
                 await mount.start()
                 await trio.sleep(after_s)

@@ -18,8 +18,10 @@ from sheepfs.core.wire import Op
 from sheepfs.volume import flusher
 from sim.directories import copy_of, put_file, remove_file
 from sim.test_stories import MIB, change, tell, write
+from storaged.peering.peering_notes import Notes
 from storaged.recovery.recovery import Recovery
 from storaged.replica.resync_from_peer import Resyncer
+from storaged.store.disk import NoDescriptorsError
 from storaged.store.format import META_OFFSET
 
 OLD, NEW, LATER, ZEROS = (byte * 4096 for byte in (b"o", b"n", b"l", b"\0"))
@@ -519,6 +521,25 @@ def test_a_newer_copy_is_not_left_out_for_lack_of_descriptors(short):
             await world.wait_whole()
         assert tried
         await assert_well(world, cluster, [NEW] * 3)
+
+    tell(story, nodes=2, groups=1, as_it_is=True)
+
+
+def test_a_group_is_not_served_before_its_notes_find_a_descriptor():
+    async def story(world, cluster):
+        await prepare(world, cluster)
+        await end(world.nodes)
+        save, until = Notes.save, trio.current_time() + 3 * WAIT_S
+
+        async def short_at_first(notes):
+            if trio.current_time() < until:
+                raise NoDescriptorsError("too many open files")
+            await save(notes)
+
+        with patch.object(Notes, "save", short_at_first):
+            await start(world.nodes[:1])
+            assert await content(cluster) == [NEW] * 3
+        assert trio.current_time() >= until
 
     tell(story, nodes=2, groups=1, as_it_is=True)
 
