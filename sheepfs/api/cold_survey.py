@@ -49,9 +49,9 @@ class Survey:
 
     Attributes:
         own_layers: those that the VDI has written.
-        copies: object -> what its `sync` members have, in their order, those in doubt last.
+        copies: object -> what its `sync` members have, in their order, the counted ones first.
         deciders: pack -> the oldest object that names it, whose policy it follows.
-        is_complete: a member of each group has answered, and could count each object.
+        is_complete: a member of each group has answered, and no count waits for a comparison.
     """
 
     map: ClusterMap
@@ -83,7 +83,7 @@ async def take_survey(session: Session, vdi: VdiRecord) -> Survey:
     deciders: dict[int, int] = {}
     for oid, there in sorted(by_node.items()):
         if found := [there[node] for node in cluster_map.group(oid).sync if node in there]:
-            copies[oid] = sorted(found, key=lambda copy: copy.in_doubt)
+            copies[oid] = sorted(found, key=lambda copy: (not copy.is_counted, not copy.in_doubt))
             for pack in (pack for copy in found for pack in copy.packed):
                 deciders.setdefault(pack, oid)
     is_complete = not any(found[0].in_doubt for found in copies.values()) and all(

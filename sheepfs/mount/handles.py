@@ -258,7 +258,7 @@ class Handles:
         file = self.holds[self.holds.find(fh)].files.get(fh)
         if file is None:
             return errno.EBADF
-        return 0 if flushes and file is File.REVOKED else errno.EIO
+        return self.holds.unreported.get(fh, 0) if flushes and file is File.REVOKED else errno.EIO
 
     def release(self, fh: int) -> None:
         """Forget a handle at once, drop its locks, and close the volume in a task."""

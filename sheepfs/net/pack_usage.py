@@ -27,7 +27,8 @@ class ObjectUse(NamedTuple):
         data: all that are no holes.
         changed: when its file last changed, by the node's clock; 0 if it has no own blocks.
         packed: pack -> how many of them lie there.
-        in_doubt: `data` and `packed` are unknown until it is compared with its peers.
+        is_counted: False: it is unreadable, so `data` and the counts in `packed` are too low.
+        in_doubt: it names packs, and can be counted once it is compared with its peers.
     """
 
     oid: int
@@ -36,6 +37,7 @@ class ObjectUse(NamedTuple):
     data: int
     changed: float
     packed: Mapping[int, int]
+    is_counted: bool = True
     in_doubt: bool = False
 
 
@@ -65,10 +67,10 @@ async def _rows(link: Link, parse: Callable[[Any], _Row], **question: object) ->
 
 
 def _object(row: Any) -> ObjectUse:
-    oid, version, own, data, changed, packed, in_doubt = row
+    oid, version, own, data, changed, packed, *flags = row
     packs = {int(pack): int(blocks) for pack, blocks in packed.items()}
     sizes = int(own), int(data)
-    return ObjectUse(int(oid), int(version), *sizes, float(changed), packs, bool(in_doubt))
+    return ObjectUse(int(oid), int(version), *sizes, float(changed), packs, *map(bool, flags[:2]))
 
 
 async def objects_of(link: Link, layers: Collection[int]) -> list[ObjectUse]:

@@ -141,7 +141,8 @@ class PackUsage:
         try:
             places = self._store.rebasing.places(use.oid).values()
         except SheepError as error:
-            return use._replace(in_doubt=isinstance(error, RetryableError))
+            in_doubt = bool(packs) and isinstance(error, RetryableError)
+            return use._replace(is_counted=False, in_doubt=in_doubt)
         blocks = Counter(place.base for place in places)
         return use._replace(data=len(places), packed={pack: blocks[pack] for pack in packs})
 

@@ -12,21 +12,27 @@ from sheepfs.core.geometry import data_object
 from sheepfs.net.pack_usage import ObjectUse
 
 LAYER, PACK, MEMBERS = 0x403, 129 << 56, (1, 2, 3)
+OID = data_object(LAYER, 0)
+GOOD = ObjectUse(OID, 1, 0, 1024, 0, {PACK: 1024})
+DAMAGED = ObjectUse(OID, 1, 0, 0, 0, {PACK: 0}, is_counted=False)
+IN_DOUBT = DAMAGED._replace(in_doubt=True)
 
 
 @pytest.mark.parametrize(
-    ("in_doubt", "is_complete"), [((), True), ((1, 2), True), (MEMBERS, False)]
+    ("copies", "first", "is_complete"),
+    [
+        ((GOOD, GOOD, GOOD), GOOD, True),
+        ((DAMAGED, IN_DOUBT, GOOD), GOOD, True),
+        ((DAMAGED, IN_DOUBT, IN_DOUBT), IN_DOUBT, False),
+        ((DAMAGED, DAMAGED, DAMAGED), DAMAGED, True),
+    ],
 )
-async def test_a_copy_in_doubt_gives_no_figures(monkeypatch, in_doubt, is_complete):
-    oid, group = data_object(LAYER, 0), SimpleNamespace(sync=MEMBERS)
-    good = ObjectUse(oid, 1, 0, 1024, 0, {PACK: 1024})
-    unknown = ObjectUse(oid, 1, 0, 0, 0, {PACK: 0}, in_doubt=True)
-    answers = {node: [unknown if node in in_doubt else good] for node in MEMBERS}
+async def test_figures_come_from_a_copy_that_was_counted(monkeypatch, copies, first, is_complete):
+    answers = {node: [copy] for node, copy in zip(MEMBERS, copies, strict=True)}
     monkeypatch.setattr(cold_survey, "ask_running", AsyncMock(return_value=answers))
-    session = AsyncMock()
+    session, group = AsyncMock(), SimpleNamespace(sync=MEMBERS)
     session.cluster_map.return_value = SimpleNamespace(group=lambda _: group, pools={3: [group]})
     session.catalog.roots.of.return_value.layers = {LAYER}
 
     survey = await cold_survey.take_survey(session, SimpleNamespace(family=LAYER, id=2))
-    assert survey.is_complete == is_complete
-    assert survey.copies[oid][0] == (good if is_complete else unknown)
+    assert (survey.copies[OID][0], survey.is_complete) == (first, is_complete)

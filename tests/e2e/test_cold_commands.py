@@ -39,9 +39,11 @@ class Site:
     def shard_bytes(self):
         return sum(path.stat().st_size for path in self.cluster.directory.glob("*/packs/*/*/*"))
 
-    def wait_whole(self):
+    def wait_whole(self, after=0):
         def is_whole():
             status = json.loads(self.run("cluster status --json", check=False).stdout or "{}")
+            if status.get("epoch", 0) <= after:
+                return False
             nodes, pools = status.get("nodes", ()), status.get("pools", ())
             return sum(n["state"] == "active" and n["answers"] for n in nodes) == 3 and all(
                 pool["whole"] == pool["groups"] and not pool["joining"] for pool in pools
@@ -191,8 +193,9 @@ def test_packed_data_is_read_after_an_import_into_a_new_etcd(site, tmp_path):
     shutil.rmtree(cluster.directory / "etcd")
     cluster.start_etcd()
     site.run(f"metadata import {tmp_path / 'export'}")
+    imported = json.loads(site.run("cluster status --json", check=False).stdout)["epoch"]
     cluster.start()
-    site.wait_whole()
+    site.wait_whole(after=imported)
 
     assert site.json("cold list")["packing"] == before["packing"]
     with sheepfs.connect(cluster.etcd_address, "default") as api:
@@ -202,7 +205,7 @@ def test_packed_data_is_read_after_an_import_into_a_new_etcd(site, tmp_path):
         assert read(disk, len(data)) == data
         write(disk, OBJECT_SIZE, data)
         disk.set_cold("archive", now=True)
-        site.wait_whole()  # The imported map may have called it whole before it was.
+        site.wait_whole()
         cluster.nodes[1].kill()
         assert read(disk, 2 * len(data)) == data * 2
         wait_for(lambda: measured(disk).survives.nodes == 0, 30, "the loss to show")

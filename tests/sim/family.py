@@ -17,6 +17,7 @@ from sheepfs.cluster.connecting import join
 from sheepfs.cluster.holder_requests import delete_vdi
 from sheepfs.core.errors import HeldElsewhereError, SheepError, UnreachableError
 from sheepfs.core.geometry import describe_oid
+from sheepfs.core.records import HolderRecord
 from sheepfs.tasks import plain_errors
 from sim.machine import HOST
 from sim.operations import Operations, State
@@ -40,8 +41,8 @@ class Family(Operations):
         self.done = 0
         self._durable: State | None = None
         """What was there when the mount was about to be killed."""
-        self._witnesses: set[SimNode] | None = None
-        """Nodes that have run since the mount first died, and so know that it has."""
+        self._witnesses: dict[str, set[SimNode]] = {}
+        """A dead mount's client id -> the nodes that have run since, and so know of its death."""
         rng = self._rng
         self._lost = rng.choice((0.0, 0.2))
         self._has_outages = rng.random() < 0.3
@@ -157,8 +158,8 @@ class Family(Operations):
     async def _die_soon(self) -> None:
         await trio.sleep(self._rng.expovariate(1 / 0.2))
         self._host.die(silent=False)
-        if self._witnesses is None:
-            self._witnesses = {node for node in self.world.nodes if node.is_up}
+        client = self.cluster.catalog.claims.client
+        self._witnesses[client] = {node for node in self.world.nodes if node.is_up}
         for volume in self._open.values():
             volume.fence("its mount was killed")
         self._scope.cancel()
@@ -171,8 +172,8 @@ class Family(Operations):
             node = self._rng.choice(self.world.nodes)
             self.say(f"kill {node.name}")
             node.kept_down += 1
-            if self._witnesses:
-                self._witnesses.discard(node)
+            for witnesses in self._witnesses.values():
+                witnesses.discard(node)
             try:
                 with trio.CancelScope(shield=True):
                     await node.kill(power=self._rng.random() < 0.5)
@@ -256,10 +257,12 @@ class Family(Operations):
         """Where no node remembers a holder's death, the operator must say that it is dead."""
         try:
             await delete_vdi(self.cluster.catalog, name)
-        except HeldElsewhereError as error:
-            if self._witnesses != set() or "no storage node hears" not in str(error):
+        except HeldElsewhereError:
+            vdi, catalog = (await self.cluster.lookup(name)).id, self.cluster.catalog
+            holder = await catalog.records.get(catalog.keys.holder(vdi), HolderRecord)
+            if holder is None or self._witnesses.get(holder.client) != set():
                 raise
-            await self.cluster.attachments.take_from_holder((await self.cluster.lookup(name)).id)
+            await self.cluster.attachments.take_from_holder(vdi)
             await delete_vdi(self.cluster.catalog, name)
 
 

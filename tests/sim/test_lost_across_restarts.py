@@ -108,7 +108,8 @@ def test_a_failed_release_is_reported_after_a_hand_over() -> None:
         await commit(await mount.open(DISK), b"c", 8 * MIB)
         await commit(await other.open(DISK), b"d", 8 * MIB)
         await is_lost(file)
-        await file.close_duplicate()
+        with fails(errno.EIO):
+            await file.close_duplicate()
         await must_fail(file)
 
     on_two_hosts(story)

@@ -17,7 +17,7 @@ from sim.promises import QUIET
 from sim.world import down
 from storaged.cold import census
 from storaged.cold.packer import Packer
-from storaged.store.entry import SUSPECT
+from storaged.store.entry import CORRUPT, OK, SUSPECT
 
 CLONES = ("a.raw", "b.raw", "c.raw")
 
@@ -196,12 +196,16 @@ async def test_a_drop_of_shards_that_cannot_exist_is_refused(world, cold):
 
 
 @told()
-async def test_a_copy_in_doubt_is_not_counted_as_empty(world, cold):
+async def test_an_unreadable_copy_is_not_counted_as_empty(world, cold):
     await cold.pack()
     node = cold.members[0]
     daemon, (oid,) = cold.at(node), cold.objects(node)
     catalog = daemon.replica.store.directory.catalog
-    (use,) = daemon.pack_usage._objects([layer_of(oid)], oid - 1)[:1]
-    assert (use.data, sum(use.packed.values()), use.in_doubt) == (BLOCKS, BLOCKS, False)
-    catalog.judge(catalog.get(oid), SUSPECT)
-    assert daemon.pack_usage._objects([layer_of(oid)], oid - 1)[0].in_doubt
+    for state, expected in (
+        (SUSPECT, (0, False, True)),
+        (CORRUPT, (0, False, False)),
+        (OK, (BLOCKS, True, False)),
+    ):
+        catalog.judge(catalog.get(oid), state)
+        use = daemon.pack_usage._objects([layer_of(oid)], oid - 1)[0]
+        assert (sum(use.packed.values()), use.is_counted, use.in_doubt) == expected
