@@ -264,7 +264,7 @@ class Threads:
             try:
                 with trio.CancelScope(shield=True):
                     await self.run_sync(work)
-            except Exception as error:
+            except (Exception, KilledError) as error:  # Or `DiskWork.finish` waits for ever.
                 result: outcome.Outcome[None] = outcome.Error(error)
             else:
                 result = outcome.Value(None)

@@ -248,6 +248,27 @@ def test_a_kill_at_the_end_of_a_failed_release(monkeypatch) -> None:
     on_two_hosts(story)
 
 
+@pytest.mark.parametrize("how", ["kill", "leave"])
+@pytest.mark.parametrize("after_s", [0.0005, 2])
+def test_an_fsync_behind_a_stalled_release_succeeds_if_nothing_is_lost(how, after_s) -> None:
+    async def story(mount, _other, _tool) -> None:
+        file = await dirty(mount, locked=True)
+        async with trio.open_nursery() as nursery:
+            with down(*mount.world.nodes):
+                await trio.sleep(0.1)
+                for node in mount.world.nodes:
+                    await node.stop()
+                nursery.start_soon(file.unlock)
+                await trio.sleep(0.0004)
+                nursery.start_soon(file.fsync)
+                await trio.sleep(after_s)
+                await restart(mount, how)
+                await trio.sleep(3)
+        assert await file.read(0, SIZE) == b"b" * SIZE
+
+    on_two_hosts(story)
+
+
 @pytest.mark.parametrize("is_back", [False, True])
 def test_a_snapshot_was_under_way(monkeypatch, is_back) -> None:
     async def story(mount, _other, tool) -> None:
