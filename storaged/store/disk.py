@@ -462,6 +462,12 @@ def disk_error(error: OSError, what: str) -> SheepError:
     return DiskError(f"{what}: {error.strerror or error}")
 
 
+def check_descriptors(error: OSError, what: str) -> None:
+    """Raise NoDescriptorsError if that is why a file did not open: it is neither gone nor bad."""
+    if error.errno in _NO_DESCRIPTORS:
+        raise disk_error(error, what) from error
+
+
 def read_error(error: OSError, what: str) -> SheepError:
     """Translate a read error: a bad sector damages only this object, not the disk."""
     if error.errno in _UNREADABLE:

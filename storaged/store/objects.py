@@ -30,7 +30,7 @@ from sheepfs.core.geometry import BLOCK_SIZE, format_oid, layer_of, pg_of
 from sheepfs.core.room import Room
 from storaged.store import startup
 from storaged.store.directory import DataDirectory
-from storaged.store.disk import disk_error
+from storaged.store.disk import NoDescriptorsError, check_descriptors, disk_error
 from storaged.store.doubts import Doubter
 from storaged.store.entry import OK, ObjectInfo, StoredObject
 from storaged.store.patch import Patch
@@ -225,7 +225,7 @@ class ObjectStore:
         If it shares blocks with bases or heirs, these are copied first. The call blocks for
         that, and to sync unflushed data. It goes on naming its packs.
 
-        Raises DiskError: the disk failed; the store is out of use.
+        Raises NoSpaceError: it stays where it is; DiskError: the store is out of use.
         """
         self.health.check()
         entry = self._catalog.get(oid)
@@ -235,6 +235,8 @@ class ObjectStore:
             self._sharing.before_change(entry)
             try:
                 self._sharing.on_its_own(entry)
+            except NoDescriptorsError:
+                raise
             except NoSpaceError as error:
                 log.error("object %s is quarantined incomplete: %s", format_oid(oid), error)
         if self._tracker.is_unclean(entry):
@@ -245,6 +247,7 @@ class ObjectStore:
         try:
             self._disk.rename(entry.path, startup.quarantine_path(self._disk, entry))
         except OSError as error:
+            check_descriptors(error, f"quarantine of {format_oid(oid)}")
             raise self.health.fail(error, f"quarantine of {format_oid(oid)}") from error
         self._tracker.directory_changed("quarantine")
         self._writer.forget(entry)

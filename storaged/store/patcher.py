@@ -20,7 +20,14 @@ from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, format_oid
 from sheepfs.core.runs import runs
 from sheepfs.core.wire import Buffer
 from storaged.store.directory import DataDirectory
-from storaged.store.disk import Disk, DiskHealth, closed_on_error, read_error, write_all
+from storaged.store.disk import (
+    Disk,
+    DiskHealth,
+    NoDescriptorsError,
+    closed_on_error,
+    read_error,
+    write_all,
+)
 from storaged.store.entry import CORRUPT, OK, SUSPECT, OpenFile, Overlay, Place, StoredObject
 from storaged.store.format import (
     EMPTY_TABLE,
@@ -316,6 +323,9 @@ class Patcher:
         file = self._files.adopt(entry, fd, bytearray(TABLE_SIZE), overlay)
         try:
             file.table[:] = self._reader.disk_table(fd, overlay, packed)
+        except NoDescriptorsError:
+            self._files.drop(entry)
+            raise
         except OSError as error:
             self._files.drop(entry)
             raise read_error(error, f"read of object {format_oid(oid)}") from error

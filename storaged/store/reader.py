@@ -33,7 +33,7 @@ from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, OBJECT_SIZE, fo
 from sheepfs.core.runs import runs
 from sheepfs.core.stripes import is_pack
 from sheepfs.core.wire import Buffer
-from storaged.store.disk import Disk, DiskHealth, read_around, read_error
+from storaged.store.disk import Disk, DiskHealth, check_descriptors, read_around, read_error
 from storaged.store.entry import OpenFile, Overlay, StoredObject, name_of
 from storaged.store.format import (
     META_SIZE,
@@ -327,6 +327,7 @@ class Reader:
         """Return a base's file; only its descriptor may be used. May block with `wait`.
 
         None if it is gone or cannot be opened, or if it is not open and `wait` is False.
+        Raises NoDescriptorsError.
         """
         entry = self._catalog.get(oid)
         if entry is None:
@@ -344,6 +345,7 @@ class Reader:
             try:
                 return OpenFile(self._disk.open(entry.path), bytearray(), self._disk.close)
             except OSError as error:
+                check_descriptors(error, f"object {format_oid(oid)}")
                 log.error("object %s cannot be opened: %s", format_oid(oid), error)
                 return None
 

@@ -28,7 +28,7 @@ from sheepfs.core.runs import ranges
 from sheepfs.core.stripes import is_pack
 from sheepfs.core.wire import Buffer
 from storaged.store.directory import DataDirectory
-from storaged.store.disk import read_error, write_all
+from storaged.store.disk import check_descriptors, read_error, write_all
 from storaged.store.entry import OpenFile, Overlay, StoredObject, base_named
 from storaged.store.format import EMPTY_TABLE, MAX_BASES, SUMS, Sources
 
@@ -291,6 +291,7 @@ class Sharing:
         try:
             fd = self._disk.open(entry.path)
         except OSError as error:
+            check_descriptors(error, f"object {format_oid(entry.oid)}")
             log.error("object %s: what it inherits is lost: %s", format_oid(entry.oid), error)
             return None
         try:

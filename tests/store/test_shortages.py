@@ -12,7 +12,8 @@ from fakes.faulty_disk import FaultyDisk
 from sheepfs.core.errors import NoSpaceError
 from sheepfs.core.geometry import data_object
 from storaged.headroom import headroom
-from storaged.store.disk import FileDisk
+from storaged.store.disk import FileDisk, NoDescriptorsError
+from store import packs
 from store.helpers import flush, get, open_store, put
 
 FIRST, LAST = data_object(7, 0), data_object(8, 0)
@@ -49,6 +50,55 @@ def test_without_descriptors_the_disk_is_not_failed(number: int) -> None:
     put(store, LAST, 0, b"y", create=True)
     flush(store)
     assert get(store, LAST, 0, 1) == b"y"
+
+
+NEED_THE_BASE = {
+    "delete": lambda store: store.delete(packs.BASE),
+    "unshare": lambda store: store.unshare(packs.HEIR, packs.BASE),
+    "quarantine": lambda store: store.quarantine(packs.HEIR),
+    "read": lambda store: packs.content(store, packs.HEIR),
+}
+
+
+@pytest.mark.parametrize("name", NEED_THE_BASE)
+def test_a_base_that_finds_no_descriptor_is_not_taken_for_lost(name: str) -> None:
+    store = packs.family(disk := FaultyDisk())
+    store.mark([packs.BASE, packs.HEIR])
+    before = packs.content(store, packs.HEIR)
+    store.directory.files.drop(store.get(packs.BASE))
+    disk.faults["open"] = errno.EMFILE
+    with pytest.raises(NoDescriptorsError):
+        NEED_THE_BASE[name](store)
+    disk.faults.clear()
+    store.delete(packs.BASE)
+    assert packs.content(store, packs.HEIR) == before
+
+
+def test_an_heir_is_not_accepted_without_its_base(monkeypatch: pytest.MonkeyPatch) -> None:
+    store = packs.family(disk := FaultyDisk())
+    before, base, real = packs.content(store, packs.HEIR), store.get(packs.BASE), disk.open
+    store.directory.files.drop(base)
+
+    def all_but_the_base(path, **options):
+        if path == base.path:
+            raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
+        return real(path, **options)
+
+    with monkeypatch.context() as patched:
+        patched.setattr(disk, "open", all_but_the_base)
+        with pytest.raises(NoDescriptorsError):
+            store.accept_unverified(packs.HEIR, 7)
+    assert packs.content(store, packs.HEIR) == before
+
+
+def test_a_quarantine_without_descriptors_does_not_fail_the_disk() -> None:
+    store = packs.plain(disk := FaultyDisk())
+    disk.faults["open"] = errno.EMFILE
+    with pytest.raises(NoDescriptorsError):
+        store.quarantine(packs.BASE)
+    disk.faults.clear()
+    store.quarantine(packs.BASE)
+    assert store.get(packs.BASE) is None
 
 
 def test_a_directory_is_synced_without_a_new_descriptor(
