@@ -23,7 +23,6 @@ from storaged.store.directory import DataDirectory
 from storaged.store.disk import (
     Disk,
     DiskHealth,
-    NoDescriptorsError,
     closed_on_error,
     read_error,
     write_all,
@@ -33,7 +32,6 @@ from storaged.store.format import (
     EMPTY_TABLE,
     META_SIZE,
     SUMS,
-    TABLE_SIZE,
     UNKNOWN_SUM,
     SourcesLostError,
 )
@@ -319,16 +317,14 @@ class Patcher:
                 self._put(entry, fd, overlay, better)
             entry.version = better.version
             packed = {i: value for i, value in packed.items() if i not in better.differs}
-        self._files.drop(entry)
-        file = self._files.adopt(entry, fd, bytearray(TABLE_SIZE), overlay)
         try:
-            file.table[:] = self._reader.disk_table(fd, overlay, packed)
-        except NoDescriptorsError:
-            self._files.drop(entry)
-            raise
+            with closed_on_error(self._disk, fd):
+                table = self._reader.disk_table(fd, overlay, packed)
         except OSError as error:
-            self._files.drop(entry)
             raise read_error(error, f"read of object {format_oid(oid)}") from error
+        # Only now: the open file alone knows where unflushed writes lie.
+        self._files.drop(entry)
+        file = self._files.adopt(entry, fd, table, overlay)
         sums = _ALL.unpack(file.table)
         if overlay is not None and UNKNOWN_SUM in sums:
             log.error("%s: blocks that it inherits are gone", format_oid(oid))

@@ -298,6 +298,8 @@ class Sharing:
             overlay = self._files.overlay_of(entry, fd)
         except (OSError, CorruptError) as error:
             self._disk.close(fd)
+            if isinstance(error, OSError):
+                check_descriptors(error, f"a base of {format_oid(entry.oid)}")
             log.error("object %s: what it inherits is lost: %s", format_oid(entry.oid), error)
             return None
         return self._files.adopt(entry, fd, bytearray(_UNREADABLE), overlay)

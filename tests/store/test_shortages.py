@@ -13,6 +13,7 @@ from sheepfs.core.errors import NoSpaceError
 from sheepfs.core.geometry import data_object
 from storaged.headroom import headroom
 from storaged.store.disk import FileDisk, NoDescriptorsError
+from storaged.store.format import META_OFFSET
 from store import packs
 from store.helpers import flush, get, open_store, put
 
@@ -74,10 +75,18 @@ def test_a_base_that_finds_no_descriptor_is_not_taken_for_lost(name: str) -> Non
     assert packs.content(store, packs.HEIR) == before
 
 
-def test_an_heir_is_not_accepted_without_its_base(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("has_header", [True, False])
+def test_an_heir_waits_for_a_descriptor_for_its_base(monkeypatch, has_header) -> None:
     store = packs.family(disk := FaultyDisk())
+    store.mark([packs.BASE, packs.HEIR])
+    if has_header:
+        put(store, packs.HEIR, 2 * 4096, b"unflushed".ljust(4096))
+    else:
+        disk.rot(store.get(packs.HEIR).path, META_OFFSET + 20)
     before, base, real = packs.content(store, packs.HEIR), store.get(packs.BASE), disk.open
     store.directory.files.drop(base)
+    if not has_header:
+        store.directory.files.drop(store.get(packs.HEIR))
 
     def all_but_the_base(path, **options):
         if path == base.path:
@@ -87,7 +96,8 @@ def test_an_heir_is_not_accepted_without_its_base(monkeypatch: pytest.MonkeyPatc
     with monkeypatch.context() as patched:
         patched.setattr(disk, "open", all_but_the_base)
         with pytest.raises(NoDescriptorsError):
-            store.accept_unverified(packs.HEIR, 7)
+            store.accept_unverified(packs.HEIR, 7) if has_header else store.delete(packs.BASE)
+    store.accept_unverified(packs.HEIR, 7)
     assert packs.content(store, packs.HEIR) == before
 
 
