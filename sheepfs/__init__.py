@@ -9,8 +9,6 @@ the daemons import this package too, and need none of them. Type checkers read `
 
 from importlib import import_module
 
-__version__ = "0.2.0"
-
 _PUBLIC = {
     "sheepfs.api.blocking": ("connect", "Connection", "Vdi", "Snapshot"),
     "sheepfs.api.connection": ("connect_async",),
@@ -30,6 +28,9 @@ __all__ = [name for names in _PUBLIC.values() for name in names]
 
 
 def __getattr__(name: str) -> object:
+    if name == "__version__":
+        # Kept, so that a process does not take on the version of source that is installed later.
+        return globals().setdefault(name, import_module("sheepfs.version").version_of())
     for module, names in _PUBLIC.items():
         if name in names:
             return getattr(import_module(module), name)
@@ -37,4 +38,4 @@ def __getattr__(name: str) -> object:
 
 
 def __dir__() -> list[str]:
-    return sorted({*globals(), *__all__})
+    return sorted({*globals(), *__all__, "__version__"})

@@ -14,7 +14,7 @@ import pytest
 from e2e.mounted_cluster import missing_for_mount
 from e2e.soak import slow
 from sheepctl.quickstart.local_cluster import LocalCluster
-from sheepfs import kernels
+from sheepfs import __version__, kernels, version
 
 pytestmark = slow
 
@@ -40,6 +40,7 @@ def copy_source(source):
         shutil.copytree(REPOSITORY / name, source / name, symlinks=True, ignore=built)
     for name in ("LICENSE", "README.md", "pyproject.toml"):
         shutil.copy(REPOSITORY / name, source)
+    version.write_stamp(source)
     return source
 
 
@@ -96,6 +97,11 @@ def test_quickstart_gives_a_mount_a_console_and_the_api(programs, tmp_path):
         assert not LocalCluster(tmp_path / ".sheepfs").running()
     finally:
         LocalCluster(tmp_path / ".sheepfs").destroy()
+
+
+def test_an_installation_knows_its_version(programs, tmp_path):
+    assert run(programs / "sheepctl", "--version", cwd=tmp_path) == f"sheepctl {__version__}\n"
+    assert any(programs.parent.glob(f"lib/*/site-packages/sheepfs-{__version__}.dist-info"))
 
 
 def test_the_units_run_the_installed_programs(programs, tmp_path):

@@ -31,6 +31,14 @@ def test_hosts_with_former_versions_or_without_an_answer_are_left() -> None:
     assert not behind(map_of(), {}, "0.2.0")
 
 
+def test_only_the_same_build_counts_as_upgraded():
+    ours, host = "0.3.20270101000001+g11111111", map_of("host1:7000")
+    for theirs in ("0.2.0", "0.3.20270101000000+gffffffff", "0.3.20270101000001+g22222222"):
+        assert behind(host, {1: {"version": theirs}}, ours) == {"host1": [1]}
+    with pytest.raises(UsageError, match="install the newest"):
+        behind(host, {1: {"version": "0.3.20270101000002+g00000000"}}, ours)
+
+
 def test_an_older_program_leads_nobody() -> None:
     with pytest.raises(UsageError, match=r"node 1 has version 0\.10\.0"):
         behind(map_of("host1:7000"), {1: {"version": "0.10.0"}}, "0.9.1")

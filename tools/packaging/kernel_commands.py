@@ -1,4 +1,4 @@
-"""Commands of setuptools that put the compiled kernels into a wheel. pyproject.toml names them."""
+"""Commands of setuptools that put kernels and version into a wheel. pyproject.toml names them."""
 
 import sys
 from pathlib import Path
@@ -6,6 +6,7 @@ from pathlib import Path
 from setuptools import Extension
 from setuptools.command.bdist_wheel import bdist_wheel
 from setuptools.command.build_ext import build_ext
+from setuptools.command.build_py import build_py
 from setuptools.command.sdist import sdist
 
 # setuptools loads this file by its path, without the source tree on sys.path.
@@ -13,6 +14,7 @@ sys.path.insert(0, str(Path(__file__).parents[2]))
 
 from sheepfs import kernels
 from sheepfs.kernels.build import BuildError, compile_kernel
+from sheepfs.version import write_stamp
 
 
 def extensions() -> list[Extension]:
@@ -41,6 +43,16 @@ class SourceArchive(sdist):  # type: ignore[misc]
 
     def make_release_tree(self, base_dir: str, files: list[str]) -> None:
         super().make_release_tree(base_dir, [*files, "tools/packaging/kernel_commands.py"])
+        write_stamp(Path(base_dir))
+
+
+class CopyModules(build_py):  # type: ignore[misc]
+    """Record the commit, since an installation has no repository to ask."""
+
+    def run(self) -> None:
+        super().run()
+        if not self.editable_mode:
+            write_stamp(Path(self.build_lib))
 
 
 class CompileKernels(build_ext):  # type: ignore[misc]

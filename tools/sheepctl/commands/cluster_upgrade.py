@@ -13,6 +13,7 @@ from sheepfs.api.session import Answers, Session, open_session
 from sheepfs.core.clustermap import ClusterMap, endpoint
 from sheepfs.core.errors import UsageError
 from sheepfs.metadata.identities import Identities
+from sheepfs.version import age_key
 
 POLL_S = 1.0
 Hosts = dict[str, list[int]]
@@ -75,7 +76,7 @@ def behind(cluster_map: ClusterMap, statuses: Answers, version: str) -> Hosts:
     for node in sorted(cluster_map.nodes.values(), key=lambda node: node.id):
         status = statuses[node.id]
         theirs = "" if isinstance(status, str) else str(status["version"])
-        if _numbers(theirs) > _numbers(version):
+        if age_key(theirs) > age_key(version):
             raise UsageError(
                 f"node {node.id} has version {theirs}, and this program {version}: install the"
                 " newest one here first"
@@ -84,7 +85,3 @@ def behind(cluster_map: ClusterMap, statuses: Answers, version: str) -> Hosts:
             host = endpoint(node.address).rpartition(":")[0]
             found.setdefault(host, []).append(node.id)
     return found
-
-
-def _numbers(version: str) -> list[int]:
-    return [int(part) for part in version.split(".") if part.isdigit()]
