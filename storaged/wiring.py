@@ -326,6 +326,7 @@ class Services:
             # Nodes that are only down stay in the map.
             self._on_removal()
         self._note_hold(cluster_map.nodes.get(node))
+        self._announcer.follow(cluster_map)
         self.replica.local.set_map(cluster_map)
         self.peering.map_changed()
         self.shards.map_changed()

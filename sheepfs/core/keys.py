@@ -19,6 +19,7 @@ class Keys:
         self.map = self.root + "map"
         self.leader = self.root + "leader"
         self.nodes = self.root + "nodes/"
+        self.places = self.root + "places/"
         self.alive = self.root + "alive/"
         self.ended = self.root + "ended/"
         self.pools = self.root + "pools/"
@@ -80,6 +81,17 @@ class Keys:
     def node(self, node: int) -> str:
         """Key of a node's permanent facts."""
         return f"{self.nodes}{node}"
+
+    def place(self, node: int) -> str:
+        """Key of where a node's data directory is."""
+        return f"{self.places}{node}"
+
+    def alive_plain(self, node: int) -> str:
+        """Leased key of a running node, with only the fields that 0.1.0 accepts.
+
+        It sorts before `alive_node`: every version takes a node's last record that it can read.
+        """
+        return f"{self.alive}0.1/{node}"
 
     def alive_node(self, node: int) -> str:
         """Leased key of a running node."""

@@ -33,7 +33,7 @@ class ClusterConfig(Record):
 
 @dataclass(frozen=True, slots=True)
 class NodeRecord(Record):
-    """`nodes/<id>`: a node, and where its data was at its last start; the id is never reused."""
+    """`nodes/<id>`: a node; the id is never reused. `places/<id>` adds where its data is."""
 
     id: int
     uuid: str

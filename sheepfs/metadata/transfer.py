@@ -170,7 +170,7 @@ def _occupied(there: Mapping[str, KeyValue], keys: Keys) -> str:
 
 def _running(there: Mapping[str, KeyValue], keys: Keys) -> str:
     """Say which daemons run; empty if none does."""
-    running = sorted(key.removeprefix(keys.alive) for key in there if key.startswith(keys.alive))
+    running = sorted({key.rpartition("/")[2] for key in there if key.startswith(keys.alive)})
     name = keys.cluster_name
     nodes = ", ".join(running)
     return f"storage daemons of cluster {name!r} run (node {nodes})" if running else ""

@@ -8,14 +8,14 @@ Always holds:
 from __future__ import annotations
 
 import socket
-from dataclasses import replace
 from pathlib import Path
 
 from sheepfs.core.errors import TerminalError
 from sheepfs.core.keys import Keys
-from sheepfs.core.records import NodeRecord, NodeWish
+from sheepfs.core.records import NodeWish
+from sheepfs.metadata.node_places import put_place, read_places
 from sheepfs.metadata.store import Store
-from sheepfs.metadata.transactions import Draft, Records
+from sheepfs.metadata.transactions import Records
 
 
 async def refuse_unmounted(store: Store, keys: Keys, data_dir: Path) -> None:
@@ -27,7 +27,7 @@ async def refuse_unmounted(store: Store, keys: Keys, data_dir: Path) -> None:
     """
     records = Records(store, keys)
     host, directory, mount_point = _place(data_dir)
-    for node in await records.read_all(keys.nodes, lambda kv: NodeRecord.decode(kv.value)):
+    for node in await read_places(records):
         is_here = (node.host, node.directory) == (host, directory)
         if is_here and Path(mount_point) in Path(node.mount_point).parents:
             wish = await records.get(keys.wish(node.id), NodeWish)
@@ -41,15 +41,7 @@ async def refuse_unmounted(store: Store, keys: Keys, data_dir: Path) -> None:
 
 async def note_place(store: Store, keys: Keys, node: int, data_dir: Path) -> None:
     """Record where a node's directory is. Raises UnreachableError; calling again is safe."""
-    host, directory, mount_point = _place(data_dir)
-
-    async def decide(draft: Draft) -> None:
-        if old := await draft.get(keys.node(node), NodeRecord):
-            new = replace(old, host=host, directory=directory, mount_point=mount_point)
-            if new != old:
-                draft.put(keys.node(node), new)
-
-    await Records(store, keys).commit(decide)
+    await put_place(Records(store, keys), node, *_place(data_dir))
 
 
 def _place(data_dir: Path) -> tuple[str, str, str]:

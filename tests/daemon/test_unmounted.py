@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 from pathlib import Path
 
 import pytest
@@ -9,7 +10,7 @@ import pytest
 from fakes.memory_etcd import FakeEtcd
 from fakes.snapshot_taker import KEYS, put
 from sheepfs.core.errors import TerminalError
-from sheepfs.core.records import NodeWish
+from sheepfs.core.records import NodeRecord, NodeWish
 from storaged.membership.membership import register
 from storaged.membership.unmounted import note_place, refuse_unmounted
 
@@ -43,3 +44,14 @@ async def test_a_node_of_an_older_version_keeps_nobody_out(
 ) -> None:
     await register(fake_etcd, KEYS, "uuid", None)
     await refuse_unmounted(fake_etcd, KEYS, tmp_path)
+
+
+async def test_the_last_start_counts_whichever_version_noted_it(fake_etcd, tmp_path, mounts):
+    node, old = await register(fake_etcd, KEYS, "uuid", None), tmp_path / "old"
+    await note_place(fake_etcd, KEYS, node, tmp_path / "disk")
+    noted = NodeRecord(node, "uuid", 0, socket.gethostname(), str(old), str(old))
+    await put(fake_etcd, KEYS.node(node), noted.encode())
+    with pytest.raises(TerminalError, match="is not mounted"):
+        await refuse_unmounted(fake_etcd, KEYS, old)
+    await note_place(fake_etcd, KEYS, node, tmp_path / "disk")
+    await refuse_unmounted(fake_etcd, KEYS, old)

@@ -1,13 +1,8 @@
-"""A cluster goes from the former version to this one, and back, under a program that commits (I17).
-
-`former_version.tar.xz` holds its programs. After a release, replace it:
-    git archive v0.2.0 sheepfs storaged LICENSE | xz -9e >tests/e2e/former_version.tar.xz
-"""
+"""A cluster goes from a release to this version, and back, under a program that commits (I17)."""
 
 from __future__ import annotations
 
 import json
-import subprocess
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
@@ -17,24 +12,25 @@ import pytest
 from e2e.committing import Machine
 from e2e.guest import build_guest, missing_for_guest
 from e2e.mounted_cluster import Mounted, QuickCluster, missing_for_mount, running
-from e2e.soak import slow
+from e2e.soak import always_or_at_full_length, only_at_full_length, slow
 from e2e.stamped_writer import Writer, check
 from e2e.test_failing_disk import until_fsyncs
+from releases import FIRST, LATEST, RELEASES, unpack
 from sheepctl.quickstart.processes import wait_for
+from sheepfs import __version__
 from storaged.store import superblock
 from storaged.store.disk import FileDisk
+
+pytestmark = slow
 
 OURS: dict[str, str] = {}
 """Environment of programs of this version."""
 
 
 @pytest.fixture(scope="module")
-def former(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
-    """Environment of programs of the former version."""
-    directory = tmp_path_factory.mktemp("former")
-    archive = Path(__file__).with_name("former_version.tar.xz")
-    subprocess.run(["tar", "-xJf", archive, "-C", directory], check=True)
-    return {"PYTHONPATH": str(directory)}
+def former(request, tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
+    """Environment of programs of a release, by default the latest."""
+    return unpack(getattr(request, "param", LATEST), tmp_path_factory.mktemp("former"))
 
 
 @pytest.fixture
@@ -64,12 +60,23 @@ def replace_mount(mounted: Mounted, version: dict[str, str]) -> None:
     mounted.cluster.replace_mount(mounted.path)
 
 
+def version_of(mounted, number):
+    told = mounted.cluster.sheepctl("node", "info", str(number), "--json").stdout
+    return json.loads(told)["status"]["version"]
+
+
+def not_upgraded(mounted):
+    told = json.loads(mounted.cluster.sheepctl("cluster", "upgrade", "--json").stdout)
+    return [node for nodes in told["left"].values() for node in nodes]
+
+
 def go_there_and_back(
     mounted: Mounted, former: dict[str, str], soak: bool, go_on: Callable[[], None]
 ) -> None:
     """Change the version of one program after the other; after each, `go_on` has to return."""
     go_on()
     replace_node(mounted, 1, OURS)
+    assert not_upgraded(mounted) == [2, 3]
     go_on()
     replace_mount(mounted, OURS)
     go_on()
@@ -85,12 +92,11 @@ def go_there_and_back(
     go_on()
 
 
+@pytest.mark.parametrize("former", always_or_at_full_length([LATEST], ["b71d4b1"]), indirect=True)
 def test_versions_work_side_by_side_and_no_commit_is_lost(
     mounted: Mounted, former: dict[str, str], tmp_path: Path, soak: bool
 ) -> None:
     path = mounted.create("vm", "32M")
-    told = json.loads(mounted.cluster.sheepctl("node", "info", "1", "--json").stdout)
-    assert "identities" not in told["status"], "the former version is this one"
     writer = Writer(path, tmp_path / "writer", 1, 0)
     go_there_and_back(mounted, former, soak, partial(until_fsyncs, writer, 20))
     written, _ = writer.end()
@@ -99,6 +105,28 @@ def test_versions_work_side_by_side_and_no_commit_is_lost(
     mounted.assert_replicas_agree("vm")
 
 
+@only_at_full_length
+@pytest.mark.parametrize("former", [FIRST], indirect=True)
+def test_the_daemons_of_the_first_release_are_replaced_and_come_back(former, tmp_path):
+    """Its mount cannot hand over open files, so the mount is ours throughout."""
+    if reason := missing_for_mount():
+        pytest.skip(reason)
+    with running(QuickCluster(tmp_path / "data"), tmp_path / "mnt") as mounted:
+        path = mounted.create("vm", "32M")
+        writer = Writer(path, tmp_path / "writer", 1, 0)
+        for env, version in ((former, RELEASES[FIRST]), (OURS, __version__)):
+            for number in (1, 2, 3):
+                replace_node(mounted, number, env)
+                assert version_of(mounted, number) == version
+                until_fsyncs(writer, 20)
+        written, _ = writer.end()
+        assert not writer.errors()
+        check(path, written)
+        mounted.assert_replicas_agree("vm")
+
+
+@only_at_full_length
+@pytest.mark.parametrize("former", ["b71d4b1"], indirect=True)
 def test_the_former_version_refuses_an_intent_log_and_starts_after_a_clean_stop(
     mounted: Mounted, former: dict[str, str], tmp_path: Path
 ) -> None:
@@ -130,7 +158,7 @@ def test_the_former_version_refuses_an_intent_log_and_starts_after_a_clean_stop(
     mounted.assert_replicas_agree("vm")
 
 
-@slow
+@only_at_full_length
 def test_a_guest_that_commits_notices_no_upgrade(
     mounted: Mounted, former: dict[str, str], tmp_path: Path, soak: bool
 ) -> None:

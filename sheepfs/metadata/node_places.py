@@ -1,0 +1,39 @@
+"""Where each node's data directory was at its last start.
+
+Always holds:
+- The place has a key of its own: a daemon of 0.1.0 does not start if `nodes/` has unknown fields.
+- A place in `nodes/` is the newer one: only 0.2.0 writes it there, and `put_place` removes it.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from sheepfs.core.records import NodeRecord
+from sheepfs.metadata.transactions import Draft, Records
+
+
+async def read_places(records: Records) -> list[NodeRecord]:
+    """Return the nodes whose place is known. Raises UnreachableError."""
+    places: dict[int, NodeRecord] = {}
+    for prefix in (records.keys.places, records.keys.nodes):
+        found = await records.read_all(prefix, lambda kv: NodeRecord.decode(kv.value))
+        places |= {node.id: node for node in found if node.host}
+    return list(places.values())
+
+
+async def put_place(
+    records: Records, node: int, host: str, directory: str, mount_point: str
+) -> None:
+    """Record a node's place. Raises UnreachableError; calling again is safe."""
+    keys = records.keys
+
+    async def decide(draft: Draft) -> None:
+        if known := await draft.get(keys.node(node), NodeRecord):
+            placed = replace(known, host=host, directory=directory, mount_point=mount_point)
+            if placed != await draft.get(keys.place(node), NodeRecord):
+                draft.put(keys.place(node), placed)
+            if known.host:
+                draft.put(keys.node(node), replace(known, host="", directory="", mount_point=""))
+
+    await records.commit(decide)

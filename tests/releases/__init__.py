@@ -1,0 +1,20 @@
+"""The daemon and the mount of each released commit, kept here since a clone may lack history.
+
+After a release, add it to `RELEASES`, and:
+    git archive COMMIT sheepfs storaged LICENSE | xz >tests/releases/COMMIT.tar.xz
+"""
+
+import subprocess
+from pathlib import Path
+
+RELEASES = {"65b9b00": "0.1.0", "b71d4b1": "0.2.0", "31ff734b": "0.2.0"}
+"""Commit -> the version that it reports; oldest first."""
+FIRST, *_, LATEST = RELEASES
+
+
+def unpack(release, directory):
+    """Return the environment in which programs are those of a release."""
+    directory.mkdir(exist_ok=True)
+    archive = Path(__file__).with_name(f"{release}.tar.xz")
+    subprocess.run(["tar", "-xJf", archive, "-C", directory], check=True)
+    return {"PYTHONPATH": str(directory), "PYTHONSAFEPATH": "1"}

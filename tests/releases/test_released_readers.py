@@ -1,0 +1,108 @@
+"""The real decoders of every release accept what this version writes to etcd (I17)."""
+
+import json
+import subprocess
+import sys
+from dataclasses import MISSING, fields, replace
+from importlib import import_module
+from pathlib import Path
+
+import pytest
+import trio
+
+from fakes.snapshot_taker import KEYS
+from releases import FIRST, RELEASES, unpack
+from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup, Sickness
+from sheepfs.core.record_format import Record
+from storaged.leader.decision import decide
+from storaged.membership.membership import Announcer, ensure_config, register
+from storaged.membership.unmounted import note_place
+
+ROOT = Path(__file__).parents[2]
+REFUSED_BY_FIRST = {
+    # Only an operator's use of a later feature sets these; docs/upgrade.md names them.
+    *("NodeWish.maintenance_s", "NodeWish.maintenance_of", "NodeWish.device_class"),
+    *("Patience.slow_s", "RecoveryRecord.peer_wait_s", "VdiRecord.iops", "VdiRecord.bandwidth"),
+    *("SnapshotRecord.locked_since", "SnapshotRecord.locked_until"),
+    *("SnapshotRecord.lock_final_from", "NameRecord.former"),
+    # It takes a lock that it cannot read for that of another mount, which is right.
+    "LockRecord.purpose",
+    # It gets these records without them: see the test of a starting daemon.
+    *("NodeRecord.host", "NodeRecord.directory", "NodeRecord.mount_point"),
+    *("AliveRecord.device_class", "AliveRecord.features"),
+}
+"""0.1.0 refuses unknown fields. Put a new fact under a new key instead of adding to this."""
+SAMPLES = {"int": 1 << 20, "float": 7.5, "str": "x", "bool": True, "dict[str, str]": {"a": "1"}}
+
+
+@pytest.fixture(scope="module", params=RELEASES)
+def release(request):
+    return request.param
+
+
+@pytest.fixture(scope="module")
+def decode(release, tmp_path_factory):
+    env = unpack(release, tmp_path_factory.mktemp(release))
+
+    def decode(rows):
+        asked = json.dumps([(label, name, data.decode()) for label, name, data in rows])
+        argv = [sys.executable, Path(__file__).with_name("decoder.py")]
+        return json.loads(subprocess.check_output(argv, input=asked, env=env, text=True))
+
+    return decode
+
+
+def record_classes():
+    for file in (*ROOT.glob("sheepfs/**/*.py"), *ROOT.glob("storaged/**/*.py")):
+        if "(Record):" in file.read_text():
+            module = import_module(".".join(file.relative_to(ROOT).with_suffix("").parts))
+            for kind in vars(module).values():
+                if kind in Record.__subclasses__() and kind.__module__ == module.__name__:
+                    yield kind
+
+
+def samples():
+    """Yield each record with its defaults, and with each field that these leave out."""
+    for kind in record_classes():
+        name, own = kind.__name__, [each for each in fields(kind) if each.name != "unknown"]
+        required = [each for each in own if each.default is each.default_factory is MISSING]
+        record = kind(**{each.name: SAMPLES[each.type] for each in required})
+        yield name, name, record.encode()
+        written = json.loads(record.encode())
+        for each in own:
+            if each.name not in written:
+                more = json.dumps(written | {each.name: SAMPLES[each.type]})
+                yield f"{name}.{each.name}", name, more.encode()
+
+
+def test_no_field_is_refused(release, decode):
+    errors = decode(samples())
+    assert len(errors) > 30
+    refused = {label: error for label, error in errors.items() if error}
+    assert refused.keys() == (REFUSED_BY_FIRST if release == FIRST else set()), refused
+
+
+async def test_a_daemon_that_starts_among_older_ones_is_understood(
+    release, decode, fake_etcd, tmp_path, autojump_clock
+):
+    cluster = (await ensure_config(fake_etcd, KEYS)).cluster
+    node = await register(fake_etcd, KEYS, "uuid", None)
+    await note_place(fake_etcd, KEYS, node, tmp_path)
+    nodes = {n: Node(n, state, "old:7000", 1, "z", 1.0) for n, state in enumerate(NodeState, 2)}
+    older = ClusterMap(1, cluster, nodes, {3: (PlacementGroup(1, (2,), (3,), (4,), 1),)})
+    me = Announcer(fake_etcd, KEYS, cluster, node, "new:7000", "z", 1.0, device_class="hdd")
+    me.follow(older)
+    with trio.move_on_after(1):
+        await me.run()
+    led = decide(older, {node: me.record}, set(), [3], 1, [], 0.0, classes={"hot": "hdd"})
+    led = replace(led, sick={2: Sickness(1, "slow")})
+    rows = [("map", "ClusterMap", older.encoded), ("next map", "ClusterMap", led.encoded)]
+    kinds = {KEYS.config: "ClusterConfig", KEYS.nodes: "NodeRecord", KEYS.alive: "AliveRecord"}
+    for prefix, name in kinds.items():
+        rows += [(kv.key, name, kv.value) for kv in (await fake_etcd.list(prefix))[0]]
+    errors = decode(rows)
+    # A leader takes the last announcement of a node that it can read.
+    read = [key for key, error in errors.items() if key.startswith(KEYS.alive) and not error]
+    assert read[-1] == (KEYS.alive_plain(node) if release == FIRST else KEYS.alive_node(node))
+    del errors[KEYS.alive_node(node)]
+    assert set(errors.values()) == {""}, errors
