@@ -203,12 +203,16 @@ class CorruptError(TerminalError):
         self.blocks = tuple(blocks)
 
 
-class NoSpaceError(TerminalError):
-    """Only the reserve is left on the disk."""
+class ShortageError(TerminalError):
+    """A node lacks a resource, and nothing is broken. Only subclasses are raised."""
 
     code = ErrorCode.NO_SPACE
     status = Status.NO_SPACE
     errno = errno.ENOSPC
+
+
+class NoSpaceError(ShortageError):
+    """Only the reserve is left on the disk."""
 
 
 class DiskError(TerminalError):

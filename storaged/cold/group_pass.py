@@ -26,10 +26,10 @@ from sheepfs.core.cold_records import NO_POOL, ColdPolicy, ColdPoolRecord
 from sheepfs.core.errors import (
     CorruptError,
     DiskError,
-    NoSpaceError,
     ObjectNotFoundError,
     RetryableError,
     SheepError,
+    ShortageError,
 )
 from sheepfs.core.geometry import describe_oid, is_map_object, layer_of
 from sheepfs.core.stripe_placement import is_writable, nodes_in
@@ -168,7 +168,7 @@ class GroupPass:
         if type(error) is CorruptError and error.blocks:
             self._replica.trust.repair_soon(oid, error)
         log.debug("%s: %s", describe_oid(oid), error)
-        self._failures += isinstance(error, RetryableError | NoSpaceError)
+        self._failures += isinstance(error, RetryableError | ShortageError)
         self._outcome.waits = str(error)
 
     async def _tend_object(self, info: ObjectInfo) -> None:

@@ -21,7 +21,7 @@ from typing import Any
 import trio
 
 from sheepfs.core.clustermap import NodeState
-from sheepfs.core.errors import DiskError, NoSpaceError, SheepError
+from sheepfs.core.errors import DiskError, SheepError, ShortageError
 from sheepfs.core.wire import Op
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.tasks import sleep_about
@@ -139,7 +139,7 @@ class Tiering:
     async def _repeat(self, work: Callable[[], Awaitable[bool]]) -> None:
         """Do some work at each tick, and again at once if it says that there is more."""
         try:
-            with suppress(NoSpaceError):  # Then it is recorded before the first adoption.
+            with suppress(ShortageError):  # Then it is recorded before the first adoption.
                 await self._replica.local.disk.write(self._replica.store.directory.allow_packs)
             while True:
                 if not await work():

@@ -14,7 +14,7 @@ from typing import Protocol
 
 import trio
 
-from sheepfs.core.errors import NoSpaceError, SheepError
+from sheepfs.core.errors import SheepError, ShortageError
 from sheepfs.core.keys import Keys
 from sheepfs.core.seen import HighestSeen
 from sheepfs.metadata import restored
@@ -43,7 +43,7 @@ class Directory(Protocol):
         """Return the highest token of each VDI."""
 
     def set_epoch(self, epoch: int) -> None:
-        """Record an epoch. Blocks. Raises NoSpaceError, DiskError."""
+        """Record an epoch. Blocks. Raises ShortageError, DiskError."""
 
 
 def seen_by(directory: Directory, epoch: int = 0) -> HighestSeen:
@@ -87,7 +87,7 @@ class EpochMemory:
             self._news = trio.Event()
             try:
                 await trio.to_thread.run_sync(self._directory.set_epoch, self._epoch)
-            except NoSpaceError as error:
+            except ShortageError as error:
                 self._news.set()
                 if complaint.due():
                     log.warning("cannot save the epoch, retrying: %s", error)

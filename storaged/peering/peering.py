@@ -15,8 +15,8 @@ Always holds:
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Collection, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 
 import trio
@@ -30,6 +30,7 @@ from sheepfs.core.errors import (
     RecoveringError,
     RetryableError,
     SheepError,
+    ShortageError,
 )
 from sheepfs.core.geometry import describe_oid, is_map_object
 from sheepfs.core.wire import FLAG_SALVAGE
@@ -42,7 +43,6 @@ from storaged.peering.named_objects import NamedObjects
 from storaged.peering.peer_queries import Holdings, PeerQueries
 from storaged.peering.peering_notes import Notes
 from storaged.replica.replica import Replica
-from storaged.store.disk import NoDescriptorsError
 
 log = logging.getLogger(__name__)
 
@@ -158,7 +158,7 @@ class Peering:
     async def _note_rollback(self, oid: int, version: int) -> None:
         """Correct the baselines, which took the index's word for an object's version."""
         self._notes.lower_baselines(self._gate.place_of(oid), {oid: version})
-        with suppress(NoSpaceError):
+        with suppress(ShortageError):
             await self._notes.save()
 
     def _begin(self, group: Group, wait: _Wait) -> None:
@@ -349,15 +349,12 @@ class Peering:
                     return
 
 
-@contextmanager
-def _unless_full() -> Iterator[None]:
-    """Go on without the block's work if the disk is full (I14)."""
-    try:
-        yield
-    except NoDescriptorsError:
-        raise  # It passes, and going on could give up flushed data.
-    except NoSpaceError:
-        pass
+def _unless_full() -> suppress:
+    """Go on without the block's work if the disk is full (I14).
+
+    Other shortages pass by themselves, and going on could give up flushed data.
+    """
+    return suppress(NoSpaceError)
 
 
 def _has_all(holdings: Holdings, oids: Iterable[int]) -> bool:

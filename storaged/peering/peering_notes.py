@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import trio
 from xxhash import xxh3_64_hexdigest
 
-from sheepfs.core.errors import MALFORMED, DiskError, NoSpaceError, SheepError
+from sheepfs.core.errors import MALFORMED, DiskError, SheepError, ShortageError
 from storaged.peering.evidence import Baseline, Group, Served
 from storaged.replica.local import Local
 
@@ -130,7 +130,7 @@ class Notes:
             self._news = trio.Event()
             try:
                 await self.save()
-            except NoSpaceError:
+            except ShortageError:
                 self._news.set()
                 await trio.sleep(FULL_PAUSE_S)
             except DiskError as error:
@@ -139,7 +139,7 @@ class Notes:
             await trio.sleep(PAUSE_S)
 
     async def save(self) -> None:
-        """Make all changes durable. Raises NoSpaceError, DiskError."""
+        """Make all changes durable. Raises ShortageError, DiskError."""
         async with self._saving:
             for name in list(self._unsaved):
                 content = self._unsaved[name]

@@ -23,12 +23,12 @@ import trio.lowlevel
 from sheepfs.core.errors import (
     MALFORMED,
     CorruptError,
-    NoSpaceError,
     ObjectNotFoundError,
     ProtocolError,
     RecoveringError,
     RetryableError,
     SheepError,
+    ShortageError,
     UnreachableError,
 )
 from sheepfs.core.geometry import OBJECT_SIZE, describe_oid
@@ -276,7 +276,7 @@ class Recovery:
         if not all(join.is_durable for join in joins):
             try:
                 await self._replica.fences.save()
-            except NoSpaceError as error:
+            except ShortageError as error:
                 log.error("cannot join: %s", error)
                 return False
             await self._replica.durability.flush()

@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable
 
 import trio
 
-from sheepfs.core.errors import NoSpaceError, SheepError
+from sheepfs.core.errors import SheepError, ShortageError
 from storaged.replica.local import Local
 
 LONGEST_S = 5.0
@@ -83,7 +83,7 @@ class Checkpoints:
             try:
                 if not await self._disk.write(self._store.grow_log):
                     return False
-            except NoSpaceError:
+            except ShortageError:
                 self._full_until = trio.current_time() + FULL_DISK_RETRY_S
         return True
 

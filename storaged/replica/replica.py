@@ -19,10 +19,10 @@ import trio
 from sheepfs.core.errors import (
     CorruptError,
     DiskError,
-    NoSpaceError,
     RecoveringError,
     RetryableError,
     SheepError,
+    ShortageError,
     Status,
 )
 from sheepfs.core.geometry import OBJECT_SIZE, describe_oid, is_map_object, layer_of, serial_of
@@ -305,7 +305,7 @@ class Replica:
             if change.parent is not None:
                 self.trust.repair_soon(change.parent, error)
             raise
-        except NoSpaceError:
+        except ShortageError:
             if join is None or join.is_complete:
                 raise
             # A joining node's lack of space must not fail clients' writes.

@@ -23,11 +23,11 @@ from sheepfs.core.clustermap import PlacementGroup
 from sheepfs.core.errors import (
     CorruptError,
     InDoubtError,
-    NoSpaceError,
     ObjectNotFoundError,
     RecoveringError,
     RetryableError,
     SheepError,
+    ShortageError,
     UnreachableError,
     UsageError,
 )
@@ -125,7 +125,7 @@ class Resyncer:
             try:
                 await self._copy_from(node, oid, exact=exact and source is not None)
                 return None
-            except NoSpaceError as error:
+            except ShortageError as error:
                 return error  # This node is full, so another source cannot help.
             except CorruptError as error:
                 problem = error
@@ -511,7 +511,7 @@ class Transfer:
 
         Raises:
             RecoveringError: the peer lacks a change that this node has acknowledged.
-            NoSpaceError, DiskError: as `Local.patch`.
+            ShortageError, DiskError: as `Local.patch`.
         """
         oid, local = self.oid, self._local
         join = local.joins.of(oid)
@@ -558,7 +558,7 @@ class Children:
         """Give all children of an object their own copies of what they share with it, in threads.
 
         A child that stays held is skipped: `ObjectStore.delete` unshares it.
-        Raises NoSpaceError, DiskError.
+        Raises ShortageError, DiskError.
         """
 
         def unshare(child: int) -> None:

@@ -20,7 +20,7 @@ from typing import Any
 
 import trio
 
-from sheepfs.core.errors import DiskError, NoSpaceError, ProtocolError, UsageError
+from sheepfs.core.errors import DiskError, ProtocolError, ShortageError, UsageError
 from sheepfs.core.records import ScrubRecord
 from sheepfs.core.stripes import COLD_POOLS
 from sheepfs.core.wire import Buffer, Header
@@ -293,7 +293,7 @@ class Scrubber:
         try:
             await trio.to_thread.run_sync(self._replica.store.directory.write_note, NOTE, state)
             self._saved = comparable
-        except NoSpaceError as error:
+        except ShortageError as error:
             log.debug("cannot save %s: %s", NOTE, error)
 
     # -- reporting --------------------------------------------------------------------------

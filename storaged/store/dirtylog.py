@@ -13,7 +13,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Collection, Iterable, Sequence
 
-from sheepfs.core.errors import NoSpaceError
+from sheepfs.core.errors import ShortageError
 from storaged.store.disk import Disk, DiskHealth
 from storaged.store.recordlog import RecordLog
 
@@ -63,7 +63,7 @@ class DirtyLog:
         """Mark objects durably. Blocks.
 
         Raises:
-            NoSpaceError: the log cannot grow; nothing is marked.
+            ShortageError: the log cannot grow; nothing is marked.
             DiskError: the disk failed; the store is out of use.
         """
         with self._io_lock:
@@ -111,7 +111,7 @@ class DirtyLog:
         Args:
             unclean: returns the objects whose marks must stay; called under `lock`.
             remember: records durably which objects will not be marked any more; if it raises
-                NoSpaceError, all stay marked.
+                ShortageError, all stay marked.
 
         Raises DiskError: the disk failed; the store is out of use.
         """
@@ -129,12 +129,12 @@ class DirtyLog:
                     self._spare &= self.marked
                     keep = sorted(self.marked)
                 self._log.rewrite((oid,) for oid in keep)
-            except NoSpaceError:
+            except ShortageError:
                 pass
             except OSError as error:
                 # On a full disk the old file, with its extra marks, stays in use.
                 refused = self._health.refuse(error, "dirty log")
-                if not isinstance(refused, NoSpaceError):
+                if not isinstance(refused, ShortageError):
                     raise refused from error
             self._floor = self._log.count
 

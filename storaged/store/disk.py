@@ -26,7 +26,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple, Protocol, TypeVar
 
-from sheepfs.core.errors import CorruptError, DiskError, NoSpaceError, SheepError
+from sheepfs.core.errors import CorruptError, DiskError, NoSpaceError, SheepError, ShortageError
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT
 from sheepfs.core.wire import Buffer
 
@@ -53,7 +53,7 @@ _UNREADABLE = frozenset({errno.EIO, errno.ENODATA, errno.EILSEQ, errno.EUCLEAN, 
 """Errors from a bad sector, or from damage that the file system has detected."""
 
 
-class NoDescriptorsError(NoSpaceError):
+class NoDescriptorsError(ShortageError):
     """No file can be opened just now. Unlike a full disk, that stops reads too."""
 
 
@@ -451,7 +451,7 @@ def make_directory(disk: Disk, path: str) -> bool:
 
 
 def disk_error(error: OSError, what: str) -> SheepError:
-    """Translate an OSError into NoSpaceError or DiskError."""
+    """Translate an OSError into NoSpaceError, NoDescriptorsError or DiskError: disjoint classes."""
     if error.errno in _NO_SPACE:
         return NoSpaceError(f"{what}: the disk is full")
     if error.errno in _NO_DESCRIPTORS:
@@ -527,4 +527,4 @@ class DiskHealth:
     def refuse(self, error: OSError, what: str) -> SheepError:
         """Return the error for a change that failed: a full disk goes on working (I14)."""
         refused = disk_error(error, what)
-        return refused if isinstance(refused, NoSpaceError) else self.fail(error, what)
+        return refused if isinstance(refused, ShortageError) else self.fail(error, what)

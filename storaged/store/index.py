@@ -25,7 +25,7 @@ from operator import ge, itemgetter
 
 from xxhash import xxh3_64, xxh3_64_intdigest
 
-from sheepfs.core.errors import NoSpaceError
+from sheepfs.core.errors import ShortageError
 from sheepfs.core.wire import Buffer
 from storaged.store.disk import Disk, DiskHealth, read_if_good, replacing, write_all
 from storaged.store.entry import base_named, name_of
@@ -105,7 +105,7 @@ class Index:
         """Record durably that the index is stale for these objects.
 
         Raises:
-            NoSpaceError: nothing was recorded.
+            ShortageError: nothing was recorded.
             DiskError: the disk failed; the store is out of use.
         """
         if not oids:
@@ -130,7 +130,7 @@ class Index:
         except OSError as error:
             # On a full disk the old one stays in use.
             refused = self._health.refuse(error, RUNNING)
-            if not isinstance(refused, NoSpaceError):
+            if not isinstance(refused, ShortageError):
                 raise refused from error
 
     def write_final(self) -> None:

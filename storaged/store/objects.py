@@ -30,7 +30,7 @@ from sheepfs.core.geometry import BLOCK_SIZE, format_oid, layer_of, pg_of
 from sheepfs.core.room import Room
 from storaged.store import startup
 from storaged.store.directory import DataDirectory
-from storaged.store.disk import NoDescriptorsError, check_descriptors, disk_error
+from storaged.store.disk import disk_error
 from storaged.store.doubts import Doubter
 from storaged.store.entry import OK, ObjectInfo, StoredObject
 from storaged.store.patch import Patch
@@ -225,7 +225,7 @@ class ObjectStore:
         If it shares blocks with bases or heirs, these are copied first. The call blocks for
         that, and to sync unflushed data. It goes on naming its packs.
 
-        Raises NoSpaceError: it stays where it is; DiskError: the store is out of use.
+        Raises ShortageError: it stays where it is; DiskError: the store is out of use.
         """
         self.health.check()
         entry = self._catalog.get(oid)
@@ -235,8 +235,6 @@ class ObjectStore:
             self._sharing.before_change(entry)
             try:
                 self._sharing.on_its_own(entry)
-            except NoDescriptorsError:
-                raise
             except NoSpaceError as error:
                 log.error("object %s is quarantined incomplete: %s", format_oid(oid), error)
         if self._tracker.is_unclean(entry):
@@ -247,8 +245,7 @@ class ObjectStore:
         try:
             self._disk.rename(entry.path, startup.quarantine_path(self._disk, entry))
         except OSError as error:
-            check_descriptors(error, f"quarantine of {format_oid(oid)}")
-            raise self.health.fail(error, f"quarantine of {format_oid(oid)}") from error
+            raise self.health.refuse(error, f"quarantine of {format_oid(oid)}") from error
         self._tracker.directory_changed("quarantine")
         self._writer.forget(entry)
         self._quarantined += 1
@@ -263,14 +260,14 @@ class ObjectStore:
         return [PutAside(name, *parsed) for name in names if (parsed := quarantined(name))]
 
     def remove_put_aside(self, item: PutAside) -> None:
-        """Remove an object from quarantine for good, if it is there. Raises DiskError."""
+        """Remove an object from quarantine for good, if it is there. Raises as `quarantine`."""
         self.health.check()
         try:
             self.removed.take(f"quarantine/{item.name}")
         except FileNotFoundError:
             return
         except OSError as error:
-            raise self.health.fail(error, f"removal of {item.name}") from error
+            raise self.health.refuse(error, f"removal of {item.name}") from error
         self._tracker.directory_changed("quarantine")
         self._quarantined -= 1
 

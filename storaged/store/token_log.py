@@ -12,7 +12,7 @@ import logging
 import threading
 from collections.abc import Mapping
 
-from sheepfs.core.errors import CorruptError, NoSpaceError
+from sheepfs.core.errors import CorruptError, ShortageError
 from storaged.store.disk import Disk, DiskHealth
 from storaged.store.recordlog import RecordLog
 
@@ -74,7 +74,7 @@ class TokenLog:
         """Raise the tokens of some VDIs durably, with as few syncs as for one. Blocks.
 
         Raises:
-            NoSpaceError: the files cannot grow; nobody may count on the tokens.
+            ShortageError: the files cannot grow; nobody may count on the tokens.
             DiskError: the disk failed; the store is out of use.
         """
         with self._lock:
@@ -93,7 +93,7 @@ class TokenLog:
             except OSError as error:
                 refused = self._health.refuse(error, "tokens.log")
                 # Without space to compact the files, the long ones stay in use.
-                if not (known and isinstance(refused, NoSpaceError)):
+                if not (known and isinstance(refused, ShortageError)):
                     raise refused from error
 
     def repair(self) -> None:
@@ -109,7 +109,7 @@ class TokenLog:
                     self._rewrite()
             except OSError as error:
                 refused = self._health.refuse(error, "tokens.log")
-                if not isinstance(refused, NoSpaceError):
+                if not isinstance(refused, ShortageError):
                     raise refused from error
 
     def close(self) -> None:

@@ -19,7 +19,7 @@ import logging
 from collections.abc import Container, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 
-from sheepfs.core.errors import NoSpaceError, RetryableError, SheepError, UsageError
+from sheepfs.core.errors import RetryableError, SheepError, ShortageError, UsageError
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, format_oid
 from sheepfs.core.wire import Buffer
 from storaged.store.directory import DataDirectory
@@ -76,7 +76,7 @@ class Writer:
             RetryableError: the object is not marked (any more); `mark` and try again.
             ObjectNotFoundError, RecoveringError, CorruptError: as `read`; not with `create`.
             PacksNeededError: an edge of the range is inside a packed block.
-            NoSpaceError: only the reserve is left. Nothing has changed, unless the system ran
+            ShortageError: only the reserve is left. Nothing has changed, unless the system ran
                 out of space itself half-way: the object is a suspect then.
             DiskError: the disk failed; the store is out of use.
         """
@@ -381,7 +381,7 @@ class Writer:
 
         Raises:
             UsageError: the object is there.
-            RetryableError, NoSpaceError, DiskError: as `write` with `create`.
+            RetryableError, ShortageError, DiskError: as `write` with `create`.
         """
         self._health.check()
         self._space.check(META_SIZE + len(copy.own) * BLOCK_SIZE)
@@ -393,7 +393,7 @@ class Writer:
         entry = self.make(oid, pool, pg)
         try:
             self._begin_anew(entry, 0, copy, True)
-        except NoSpaceError:
+        except ShortageError:
             if self._health.failed is None:
                 self.delete(oid)
             raise
@@ -403,7 +403,7 @@ class Writer:
     def delete(self, oid: int) -> None:
         """Remove an object, if it is there; durable with the next flush of everything.
 
-        Blocks if others inherit from it. Raises DiskError, and NoSpaceError (nothing changed).
+        Blocks if others inherit from it. Raises DiskError, and ShortageError (nothing changed).
         """
         self._health.check()
         entry = self._catalog.get(oid)
@@ -510,7 +510,7 @@ class Writer:
             if grown == count:
                 self._undo(file, first, count)
                 refused = disk_error(error, f"write to {format_oid(entry.oid)}")
-                if isinstance(refused, NoSpaceError) and self._health.failed is None:
+                if isinstance(refused, ShortageError) and self._health.failed is None:
                     raise refused from error
             raise self._broken(entry, error) from error
         finally:

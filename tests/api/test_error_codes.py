@@ -27,7 +27,7 @@ CODES = {
     " InDoubtError NotLeaderError UnreachableError",
     "outcome_unknown": "OutcomeUnknownError",
     "fenced": "FencedError",
-    "no_space": "NoSpaceError",
+    "no_space": "ShortageError NoSpaceError",
     "corrupt": "CorruptError",
     "data_lost": "ObjectNotFoundError LostWritesError",
     "io_error": "DiskError",

@@ -44,7 +44,7 @@ def test_without_descriptors_the_disk_is_not_failed(number: int) -> None:
     store = open_store(disk)
     put(store, FIRST, 0, b"x", create=True)
     disk.faults["open"] = number
-    with pytest.raises(NoSpaceError, match="file descriptors"):
+    with pytest.raises(NoDescriptorsError, match="file descriptors"):
         put(store, LAST, 0, b"y", create=True)
     disk.faults.clear()
     assert store.health.failed is None
