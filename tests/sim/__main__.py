@@ -2,6 +2,7 @@
 
 8: one fault at a time, and no virtual machine notices it but by a wait. h8: faults come on top of
 each other. f8: rollbacks, copies, the trash, and what else is done to families of VDIs.
+a8: weeks of schedules, templates and backups, in which nothing may grow.
 """
 
 from __future__ import annotations
@@ -17,12 +18,12 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from sim import family
+from sim import ageing, family
 from sim.packing import EXPECTED
 from sim.planted import ALL
 from sim.scenario import Outcome, Size, harsh, one_by_one, run
 
-KINDS = {"": one_by_one, "h": harsh, "f": family.scenario}
+KINDS = {"": one_by_one, "h": harsh, "f": family.scenario, "a": ageing.scenario}
 """What stands in front of a seed's number -> what it does."""
 SHOWN = 300
 
@@ -44,6 +45,8 @@ def _names(text: str) -> tuple[str, ...]:
 
 def _run(size: Size, seed: str) -> Outcome:
     kind, number = _split(seed)
+    if kind == "a":
+        return run(int(number), replace(size, nodes=3, packs=False), KINDS[kind], ageing.prepare)
     return run(int(number), replace(size, harsh=bool(kind)), KINDS[kind])
 
 
@@ -62,8 +65,9 @@ def _is_untested(packing: Counter[str], seeds: int) -> bool:
 
 def _arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m sim", description=__doc__)
-    parser.add_argument("seeds", nargs="*", default=["0-9"], metavar="[h|f]FIRST[-LAST]")
+    parser.add_argument("seeds", nargs="*", default=["0-9"], metavar="[h|f|a]FIRST[-LAST]")
     parser.add_argument("--operations", type=int, default=Size.operations)
+    parser.add_argument("--runs", type=int, default=Size.runs, help="of an ageing seed's schedule")
     parser.add_argument("--faults", type=int, default=Size.faults)
     parser.add_argument("--nodes", type=int, default=Size.nodes)
     parser.add_argument("--clients", type=int, default=Size.clients)
@@ -75,7 +79,10 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument("--first", action="store_true", help="end with the first seed that fails")
     parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1)
     parser.add_argument("--history", metavar="FILE", help="write the last seed's history there")
-    return parser.parse_args()
+    arguments = parser.parse_args()
+    if arguments.runs < Size.runs:
+        parser.error(f"--runs: fewer than {Size.runs} show no trend")
+    return arguments
 
 
 def main() -> int:
@@ -95,6 +102,7 @@ def main() -> int:
         bug=arguments.bug,
         has_write_cache=not arguments.writethrough,
         packs=arguments.packing,
+        runs=arguments.runs,
     )
     seeds = [seed for text in arguments.seeds for seed in _seeds(text)]
     # A simulated cluster is many small objects that live long: looking through them for circles at
@@ -107,6 +115,8 @@ def main() -> int:
             f"seed {seed}: {'FAILED' if outcome.problem else 'ok'},"
             f" {outcome.operations} operations, {outcome.faults} faults,"
             f" {outcome.simulated_s:.0f} s simulated in {outcome.took_s:.1f} s",
+            *outcome.report,
+            sep="\n",
             flush=True,
         )
         packing += outcome.packing

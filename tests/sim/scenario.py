@@ -67,6 +67,8 @@ class Outcome:
     history: list[str]
     packing: Counter[str] = field(default_factory=Counter)
     """How often what happened to packs."""
+    report: list[str] = field(default_factory=list)
+    """Figures to print."""
 
 
 @dataclass(frozen=True)
@@ -88,6 +90,8 @@ class Size:
     """Name of a planted one."""
     has_write_cache: bool = True
     packs: bool = False
+    runs: int = 100
+    """Of an ageing seed's hourly schedule."""
 
     def of(self, seed: int) -> Size:
         """Return what a seed does."""
@@ -101,14 +105,18 @@ Main = Callable[[World, Size, Outcome], Awaitable[None]]
 """What a seed does, and finds out at its end. Raises AssertionError."""
 
 
-def run(seed: int, size: Size, scenario: Main) -> Outcome:
-    """Run a seed."""
+def run(
+    seed: int, size: Size, scenario: Main, prepare: Callable[[World], None] = lambda world: None
+) -> Outcome:
+    """Run a seed; `prepare` may overrule what it has drawn."""
     size = size.of(seed)
+    length = size.runs / Size.runs
     world = World(seed, size.nodes, harsh=size.harsh)
     world.has_write_cache = size.has_write_cache
     if not size.harsh:
         # Each take-over would read the map in 1,024 requests, for disks that fill one page.
         del world.knobs[vdimap, "PAGES_PER_LOAD"]
+    prepare(world)
     handlers = (HistoryLog(world.history), ScrubWatch(world))
     root = logging.getLogger()
     level = root.level
@@ -123,7 +131,7 @@ def run(seed: int, size: Size, scenario: Main) -> Outcome:
 
     async def main() -> None:
         start = trio.current_time()
-        with trio.fail_after(LIMIT_S):
+        with trio.fail_after(LIMIT_S * length):
             await scenario(world, size, outcome)
             if world.problem is not None:
                 raise world.problem
@@ -135,7 +143,7 @@ def run(seed: int, size: Size, scenario: Main) -> Outcome:
     former = {number: signal.signal(number, too_slow) for number in _LIMITS}
     for timer, limit_s in _LIMITS.values():
         # More than once: what it is raised in may be code that lets nothing out.
-        signal.setitimer(timer, limit_s, 1)
+        signal.setitimer(timer, limit_s * length, 1)
     try:
         with (
             determined(world, seed),

@@ -1,0 +1,142 @@
+"""Compares a site with the model: its bytes, its space, and what grows. Raises AssertionError."""
+
+from __future__ import annotations
+
+import os
+from collections import Counter, defaultdict
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
+
+import trio
+
+from ageing import growth
+from ageing.model import KIB, Image, Live
+from ageing.site import Site
+from sheepfs.core.geometry import BLOCK_SIZE
+
+POLL_S = 0.05
+SETTLE_S = 120.0
+RISE_BYTES = (256 + 32) * KIB
+"""What a deletion may take for a moment: one step of merging a base, and appends to logs."""
+READ_BLOCKS = 256
+RINGS = ("curves", "events")
+"""Their keys in etcd are the slots of ring buffers."""
+
+
+class Oracle:
+    """`images` and `trash`: name -> what it must read as. The workload keeps them up to date."""
+
+    def __init__(self, site: Site) -> None:
+        self.images: dict[str, Image] = {}
+        self.trash: dict[str, Image] = {}
+        self.weeks: list[growth.Figures] = []
+        self.counts = Counter[str]()
+        self._site = site
+        self._costs: dict[str, list[Counter[str]]] = defaultdict(list)
+        self._rise_bytes = 0
+        self._fullest = 0.0
+
+    @property
+    def live(self) -> Live:
+        """All that can be read or restored."""
+        return Live.of([*self.images.values(), *self.trash.values()])
+
+    async def verify(self, name: str) -> None:
+        """Read all of a disk or a snapshot."""
+        image = self.images[name]
+        file = await self._site.open(name, os.O_RDONLY)
+        for region in image.regions:
+            for at in range(0, len(region), READ_BLOCKS):
+                blocks = region[at : at + READ_BLOCKS]
+                data = await file.read(blocks.start * BLOCK_SIZE, len(blocks) * BLOCK_SIZE)
+                image.check(name, blocks, data)
+        await file.close()
+        self.counts["verified images"] += 1
+
+    @contextmanager
+    def costing(self, operation: str) -> Iterator[None]:
+        """Count the block's requests as those of one operation."""
+        with self._site.requests() as requests:
+            yield
+        self._costs[operation].append(requests)
+
+    @asynccontextmanager
+    async def deleting(self, what: str) -> AsyncIterator[None]:
+        """Watch the drives while the block deletes something, and until its space is back."""
+        site = self._site
+        site.say(f"deleting {what}")
+        before = site.usage()
+        async with site.peaks() as peaks:
+            with self.costing("deletion"):
+                yield
+                await self._wait_reclaimed()
+        for node, peak in peaks.items():
+            rise = peak - before[node].bytes
+            self._rise_bytes = max(self._rise_bytes, rise)
+            assert rise <= RISE_BYTES, (
+                f"deleting {what} raises the usage of {node}"
+                f" from {before[node].bytes // KIB:,} to {peak // KIB:,} KiB"
+            )
+        self.counts["deletions"] += 1
+        await self.check_space()
+
+    async def _wait_reclaimed(self) -> None:
+        with trio.move_on_after(SETTLE_S):
+            while await self._site.client.catalog.reclaim.all():
+                await trio.sleep(POLL_S)
+            usage = None
+            while usage != (usage := self._site.usage()):
+                await trio.sleep(POLL_S)
+            return
+        raise AssertionError(f"reclaim has not ended after {SETTLE_S:g} s")
+
+    async def check_space(self) -> None:
+        """Wait until no node holds more than the live data allows."""
+        live, deadline = self.live, trio.current_time() + SETTLE_S
+        allowed = live.allowed_bytes + self._site.log_bytes
+        while True:
+            node, usage = max(self._site.usage().items(), key=lambda item: item[1])
+            if usage.bytes <= allowed:
+                self._fullest = max(self._fullest, usage.bytes / allowed)
+                return
+            assert trio.current_time() < deadline, (
+                f"{node} holds {usage.bytes // KIB:,} KiB in {usage.files} files,"
+                f" but {live} allow {allowed // KIB:,} KiB"
+            )
+            await trio.sleep(10 * POLL_S)
+
+    async def end_week(self) -> None:
+        """Take all figures, of a cluster at rest."""
+        site = self._site
+        figures = site.memory() + await self._etcd()
+        for node, usage in site.usage().items():
+            figures["KiB", node], figures["files", node] = usage.bytes // KIB, usage.files
+        figures["KiB", "live blocks"] = self.live.blocks * BLOCK_SIZE // KIB
+        for operation, costs in self._costs.items():
+            for kind, count in sum(costs, Counter()).items():
+                figures["requests", f"{kind} of one {operation}"] = count / len(costs)
+        self._costs.clear()
+        self.weeks.append(figures)
+        site.say(f"week {len(self.weeks)} ends with {self.live}: {site.usage()}")
+
+    async def _etcd(self) -> growth.Figures:
+        session, figures = self._site.client.session, growth.Figures()
+        for kv in (await session.store.list("/"))[0]:
+            kind = kv.key.removeprefix(session.keys.root).lstrip("/").partition("/")[0]
+            if kind not in RINGS:
+                figures["etcd keys", kind] += 1
+                figures["etcd bytes", kind] += len(kv.value)
+        return figures
+
+    def report(self) -> list[str]:
+        """Return the main figures, as a table."""
+        rows: dict[str, tuple[float, float]] = defaultdict(lambda: (0.0, 0.0))
+        for (unit, what), (early, late) in growth.compare(self.weeks).items():
+            name = unit if unit.startswith(("etcd", "items")) else f"{unit}, {what}"
+            rows[name] = rows[name][0] + early, rows[name][1] + late
+        return [
+            f"{'':48}{'early':>9}{'late':>9}",
+            *(f"{name:48}{early:9,.0f}{late:9,.0f}" for name, (early, late) in rows.items()),
+            f"{self.live}; nodes held at most {self._fullest:.0%} of their bound,"
+            f" and {self._rise_bytes // KIB} KiB more during a deletion",
+        ]

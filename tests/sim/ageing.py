@@ -1,0 +1,153 @@
+"""Ageing seeds: the workload of tests/ageing on a simulated cluster.
+
+Idle hours are not simulated: the wall clock jumps from one run of a schedule to the next.
+"""
+
+from __future__ import annotations
+
+import tempfile
+import time
+from collections import Counter
+from contextlib import asynccontextmanager, contextmanager
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from pathlib import Path
+
+import pytest
+import trio
+from ageing.model import KIB
+from ageing.site import Usage
+from ageing.workload import RUNS_PER_WEEK, Workload
+
+from sheepfs.api.backups.retention import Keep
+from sheepfs.api.client import Client
+from sheepfs.cluster.connecting import join
+from sheepfs.net.link import connect_node
+from sim import meters
+from sim import world as worlds
+from sim.kernel import SimMount
+from sim.machine import HOST
+from sim.scenario import Outcome, Size
+from sim.world import CLUSTER, PORT, World
+from storaged.store import dirtylog, index, intent_log, token_log
+
+MONDAY = datetime(2024, 1, 1, tzinfo=UTC)
+LIMITS = {
+    (intent_log, "MIN_BLOCKS"): 32,
+    (intent_log, "MAX_BLOCKS"): 32,
+    (dirtylog, "MAX_MARKS"): 16,
+    (dirtylog, "MAX_BYTES"): 16 * KIB,
+    (index, "MAX_CHANGES"): 32,
+    (token_log, "_SLACK"): 32,
+}
+"""What grows up to a limit gets one that it reaches in the first weeks."""
+FENCES = ()
+"""No fence is ever forgotten (I6), so these keep an item for each disk that there ever was."""
+
+
+class SimSite:
+    """See `ageing.site.Site`."""
+
+    keep = Keep(hourly=3, daily=3, weekly=3)
+    log_bytes = 256 * KIB
+
+    def __init__(self, world, client, directory, put):
+        self.client = client
+        self.directory = directory
+        self.mount = SimMount(world, "mount")
+        self.open = self.mount.open
+        self.wait_whole = world.wait_whole
+        self._world = world
+        self._replaced, self._restarted = (n for n in world.nodes if n is not world.leader())
+        self._requests = Counter()
+        meters.count_requests(put, self._requests)
+
+    def say(self, what):
+        self._world.history.say("-", what)
+
+    def set_clock(self, day, hour):
+        jump_s = (MONDAY + timedelta(days=day, hours=hour)).timestamp() - time.time()
+        for host in self._world.network.hosts.values():
+            host.clock_s += jump_s
+
+    def usage(self):
+        return {node.name: Usage(*node.disk.usage()) for node in self._world.nodes}
+
+    @asynccontextmanager
+    async def peaks(self):
+        peaks = Counter()
+        for node in self._world.nodes:
+            node.disk.peak_bytes = 0
+        yield peaks
+        for node in self._world.nodes:
+            peaks[node.name], node.disk.peak_bytes = node.disk.peak_bytes, None
+
+    @contextmanager
+    def requests(self):
+        counts = Counter()
+        self._requests.clear()
+        for node in self._world.nodes:
+            node.disk.calls.clear()
+        yield counts
+        counts.update(self._requests)
+        counts["system calls"] = sum(len(node.disk.calls) for node in self._world.nodes)
+
+    def memory(self):
+        found = meters.items_in_memory()
+        return Counter({("items in memory", n): found[n] for n in found if not n.endswith(FENCES)})
+
+    async def replace_drive(self):
+        address = f"{self._replaced.name}:{PORT}"
+        (former,) = (n.id for n in self._world.map().nodes.values() if n.address == address)
+        await self._replaced.replace_disk()
+        while len(self._world.map().nodes.keys() - self._world.gone) < len(self._world.nodes):
+            await trio.sleep(0.1)
+        return former
+
+    async def cut_power(self):
+        epoch = self._world.map().epoch
+        await self._restarted.kill(power=True)
+        while self._world.map().epoch == epoch:
+            await trio.sleep(0.1)
+
+
+def prepare(world: World) -> None:
+    """Choose the product's defaults, but for `LIMITS`, in place of what the seed has drawn."""
+    world.pg_count, world.scrub_every_s, world.out_after_s = 2, 0.0, 600.0
+    world.knobs = {
+        **LIMITS,
+        (worlds, "FaultyDisk"): meters.MeteredDisk,
+        (trio._path, "run_sync"): world.threads.run_sync,
+    }
+
+
+async def scenario(world: World, size: Size, outcome: Outcome) -> None:
+    """Age a cluster by `size.runs` runs of its hourly schedule."""
+    async with world.running():
+        await world.wait_nodes()
+        host = world.network.host("admin")
+        HOST.set(host)
+        async with join(world.etcd_client(host), CLUSTER, "admin", network=host) as cluster:
+            client = Client.over(cluster, await cluster.catalog.config())
+            session = replace(client.session, connect=partial(connect_node, network=host))
+            with tempfile.TemporaryDirectory() as path, pytest.MonkeyPatch.context() as patch:
+                site = SimSite(world, replace(client, session=session), Path(path), patch.setattr)
+                try:
+                    await _age(site, size, outcome)
+                except AssertionError as problem:
+                    world.fail(problem)
+
+
+async def _age(site: SimSite, size: Size, outcome: Outcome) -> None:
+    await site.mount.start()
+    workload = Workload(site, outcome.seed)
+    await workload.start()
+    for _ in range(0, size.runs, RUNS_PER_WEEK):
+        await workload.week()
+    counts = workload.oracle.counts
+    outcome.faults = counts["power cuts"] + counts["replaced drives"]
+    outcome.operations = counts.total() - outcome.faults
+    outcome.report = workload.oracle.report()
+    await workload.finish()
+    await site.mount.unmount()
