@@ -114,6 +114,7 @@ def calm_garbage_collector() -> None:
 
     Call this once all long-lived objects exist; they are never scanned again.
     """
+    gc.unfreeze()  # A daemon that starts anew calls this again.
     gc.collect()
     gc.freeze()
     gc.set_threshold(50_000, 20, 50)

@@ -3,6 +3,7 @@
 Start: open the data directory, learn the cluster from etcd, listen, announce, follow the map.
 Clean stop: withdraw (the leader votes this node out, so nobody waits for it), flush, close.
 A disk error ends the daemon at once and uncleanly: its peers have the data (I5).
+A full disk never does (I14). If it fails a sync, the node starts anew, as after a crash.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from pathlib import Path
 import trio
 
 from sheepfs.core.clustermap import SECURE, SSD
-from sheepfs.core.errors import SheepError, UsageError
+from sheepfs.core.errors import DiskError, NoSpaceError, SheepError, UsageError
 from sheepfs.core.keys import Keys
 from sheepfs.core.records import ClusterConfig
 from sheepfs.core.room import FULL, NEARLY_FULL
@@ -27,9 +28,9 @@ from sheepfs.metadata.event_log import events_kept
 from sheepfs.metadata.store import NO_ANSWER, Store
 from sheepfs.metadata.transactions import Records
 from sheepfs.monitoring.exporter import Exporter
-from sheepfs.monitoring.logs import fields, watch_slow
+from sheepfs.monitoring.logs import Complaint, fields, watch_slow
 from sheepfs.net.transport import TCP, Network
-from sheepfs.tasks import sleep_about
+from sheepfs.tasks import first_error, sleep_about
 from storaged.leader.ping import ping
 from storaged.membership.device_class import detect_class
 from storaged.membership.epoch_memory import refuse_restored
@@ -53,6 +54,7 @@ from storaged.membership.unmounted import note_place, refuse_unmounted
 from storaged.store.directory import DataDirectory
 from storaged.store.disk import Disk
 from storaged.store.objects import ObjectStore
+from storaged.store.reserve import SpaceGuard
 from storaged.wiring import Services
 
 log = logging.getLogger(__name__)
@@ -104,18 +106,57 @@ class Daemon:
         self._machine = machine or Machine()
         self._stop = trio.Event()
         self._disk_error: SheepError | None = None
+        self._objects: ObjectStore | None = None
+        self._is_stopping = False
         self._is_removed = False
         self._twin: TwinError | None = None
 
     def stop(self) -> None:
         """Begin a clean stop."""
+        self._is_stopping = True
         self._stop.set()
 
     async def run(self, ready: Callable[[str], None]) -> None:
-        """Serve until stopped; `ready` is called once with a line that says where the node serves.
+        """Serve until stopped; `ready` is called at each start, with where the node serves.
 
         Raises SheepError: it could not start, or the disk failed.
         """
+        while True:
+            try:
+                await self._run_once(ready)
+                return
+            except (DiskError, ExceptionGroup) as raised:
+                error = first_error(raised)
+                if not (self._was_short and isinstance(error, DiskError)):
+                    raise
+                if self._is_stopping:
+                    raise NoSpaceError(str(error)) from error
+            self._stop, self._disk_error, self._objects = trio.Event(), None, None
+            await trio.sleep(START_RETRY_S)
+
+    @property
+    def _was_short(self) -> bool:
+        return self._objects is not None and self._objects.health.was_short
+
+    async def _open(self, cluster: str, is_new: bool) -> ObjectStore | None:
+        """Open the data directory, and wait for room if that needs some; None if stopped."""
+        path, disk = self._options.data_dir, self._machine.disk
+        complaint = Complaint()
+        while not self._is_stopping:
+            try:
+                return ObjectStore(
+                    DataDirectory.open(path, cluster=cluster, create=True, disk=disk)
+                )
+            except NoSpaceError as error:
+                if is_new:
+                    raise
+                if complaint.due():
+                    log.error("waiting for room to start; free a few MiB of other files: %s", error)
+            with trio.move_on_after(ROOM_EVERY_S):
+                await self._stop.wait()
+        return None
+
+    async def _run_once(self, ready: Callable[[str], None]) -> None:
         options = self._options
         keys = Keys(options.cluster)
         store = self._machine.etcd(options.etcd)
@@ -125,11 +166,9 @@ class Daemon:
             config = await self._config(store, keys, known)
             if self._machine.disk is None and not known:
                 await refuse_unmounted(store, keys, options.data_dir)
-            objects = ObjectStore(
-                DataDirectory.open(
-                    options.data_dir, cluster=config.cluster, create=True, disk=self._machine.disk
-                )
-            )
+            objects = self._objects = await self._open(config.cluster, is_new=not known)
+            if objects is None:
+                return
             try:
                 await refuse_restored(store, keys, objects.directory)
                 known_as = objects.directory.superblock
@@ -210,6 +249,8 @@ class Daemon:
             parts.replica.gate.set_incarnation(objects.directory.run)
             parts.start(nursery)
             nursery.start_soon(_watch_room, objects)
+            if self._machine.disk is None:
+                nursery.start_soon(_keep_ballast, objects.directory.space)
             if not advertise and is_everywhere(options.listen):
                 nursery.start_soon(follow_address, announcer, options.etcd)
             if options.weight is None:
@@ -256,13 +297,20 @@ class Daemon:
             await parts.notes.save()
 
     def _fail(self, error: SheepError) -> None:
-        if self._disk_error is None:
+        if self._disk_error is not None:
+            return
+        if self._was_short:
+            log.error(
+                "starting anew, as after a crash: %s", error,
+                extra=fields(event="disk-full", directory=self._options.data_dir),
+            )  # fmt: skip
+        else:
             log.critical(
                 "the disk failed, leaving the cluster for good: %s", error,
                 extra=fields(event="disk-failed", directory=self._options.data_dir),
             )  # fmt: skip
-            self._disk_error = error
-            self._stop.set()
+        self._disk_error = error
+        self._stop.set()
 
     def _removed(self) -> None:
         log.warning("leaving: this node was removed from the cluster")
@@ -281,6 +329,14 @@ async def _follow_capacity(objects: ObjectStore, announcer: Announcer) -> None:
         await sleep_about(CAPACITY_EVERY_S)
         with suppress(SheepError):  # A failed disk ends the daemon by itself.
             announcer.change_weight(_capacity(objects))
+
+
+async def _keep_ballast(space: SpaceGuard) -> None:
+    while True:
+        with suppress(OSError):  # A failed disk ends the daemon by itself.
+            if space.wants_ballast():
+                await trio.to_thread.run_sync(space.make_ballast)
+        await sleep_about(ROOM_EVERY_S)
 
 
 async def _watch_room(objects: ObjectStore) -> None:

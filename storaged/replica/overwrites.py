@@ -42,6 +42,7 @@ class Overwrites:
         comparing: Comparing,
     ) -> None:
         self._overwrite = local.store.overwrite
+        self._take_room = local.store.directory.space.take_for_batch
         self._gate = local.gate
         self._counters = local.counters
         self._handle = requests.handle
@@ -55,7 +56,7 @@ class Overwrites:
     ) -> Iterator[tuple[Header, memoryview]]:
         """Apply and acknowledge what needs no judgment; yield the rest. Raises ProtocolError."""
         batch, data = decode_columns(count, payload)
-        if not self._passes(client, batch):
+        if not (self._passes(client, batch) and self._take_room(len(data))):
             yield from decode_writes(count, payload)
             return
         rows = zip(batch.oid, batch.offset, batch.span, batch.prev, batch.version, strict=True)

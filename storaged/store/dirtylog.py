@@ -51,12 +51,16 @@ class DirtyLog:
         return self._log.was_torn
 
     def reset(self, oids: Iterable[int]) -> None:
-        """Make the log hold exactly these objects, durably (OSError)."""
+        """Make the log hold exactly these objects, durably (OSError).
+
+        At a start on a full disk the file keeps its other marks, which are of absent objects.
+        """
         with self._io_lock, self.lock:
             self.marked = set(oids)
             self._fresh.clear()
             self._spare.clear()
-            self._log.rewrite((oid,) for oid in sorted(self.marked))
+            write = self._log.rewrite if self._log.is_started else self._log.start
+            write([(oid,) for oid in sorted(self.marked)])
             self._floor = self._log.count
 
     def mark(self, oids: Sequence[int]) -> None:
@@ -71,8 +75,8 @@ class DirtyLog:
             self._health.check()
             if new:
                 try:
-                    self._log.append([(oid,) for oid in new])
-                    self._log.confirm()
+                    self._health.insist(self._log.append, [(oid,) for oid in new])
+                    self._health.insist(self._log.confirm)
                 except OSError as error:
                     raise self._health.refuse(error, "dirty log") from error
             with self.lock:

@@ -20,11 +20,12 @@ import errno
 import fcntl
 import logging
 import os
+import struct
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol, TypeVar, TypeVarTuple
 
 from sheepfs.core.errors import CorruptError, DiskError, NoSpaceError, SheepError, ShortageError
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT
@@ -35,7 +36,12 @@ _PUNCH_HOLE_KEEP_SIZE = 0x02 | 0x01
 """FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE. Source: linux/falloc.h."""
 _WRITE_AND_WAIT = 0x02 | 0x04
 """SYNC_FILE_RANGE_WRITE | SYNC_FILE_RANGE_WAIT_AFTER. Source: linux/fs.h."""
-_RELIABLE_SYNCFS = frozenset({0xEF53, 0x58465342, 0x9123683E})
+_BTRFS = 0x9123683E
+_COPY_ON_WRITE = frozenset({_BTRFS, 0x2FC12FC1, 0xCA451A4E})
+"""btrfs, ZFS and bcachefs."""
+_GET_FLAGS, _SET_FLAGS, _NO_COW = 0x80086601, 0x40086602, 0x00800000
+"""FS_IOC_GETFLAGS, FS_IOC_SETFLAGS and FS_NOCOW_FL. Source: linux/fs.h."""
+_RELIABLE_SYNCFS = frozenset({0xEF53, 0x58465342, _BTRFS})
 """ext4, XFS and btrfs. Source: linux/magic.h. Not ZFS, whose syncfs may succeed on a suspended
 pool (openzfs/zfs issue 17416)."""
 _SYNC_LOCKS = 251
@@ -47,6 +53,7 @@ _PREFETCH_SIZE = 128 << 10
 _WRITES = (4, 11, 15)
 """Columns of writes, discards and flushes in a block device's statistics."""
 _Target = TypeVar("_Target", int, str)
+_Arguments = TypeVarTuple("_Arguments")
 _NO_SPACE = frozenset({errno.ENOSPC, errno.EDQUOT})
 _NO_DESCRIPTORS = frozenset({errno.EMFILE, errno.ENFILE})
 _UNREADABLE = frozenset({errno.EIO, errno.ENODATA, errno.EILSEQ, errno.EUCLEAN, errno.EBADMSG})
@@ -55,6 +62,10 @@ _UNREADABLE = frozenset({errno.EIO, errno.ENODATA, errno.EILSEQ, errno.EUCLEAN, 
 
 class NoDescriptorsError(ShortageError):
     """No file can be opened just now. Unlike a full disk, that stops reads too."""
+
+
+class SyncError(OSError):
+    """A sync failed. Whatever its errno, data may be lost: nobody may go on, or retry it (I5)."""
 
 
 class DiskSpace(NamedTuple):
@@ -176,6 +187,8 @@ class FileDisk:
         statfs = (ctypes.c_ulong * 32)()  # Room for a struct statfs, which begins with the type.
         self._libc.fstatfs(self._root_fd, statfs)
         self.has_reliable_syncfs = statfs[0] in _RELIABLE_SYNCFS
+        self.copies_on_write = statfs[0] in _COPY_ON_WRITE
+        self._is_btrfs = statfs[0] == _BTRFS
 
     def __del__(self) -> None:
         for fd in (getattr(self, "_root_fd", -1), getattr(self, "_spare_fd", -1)):
@@ -196,6 +209,8 @@ class FileDisk:
         if truncate:
             flags |= os.O_TRUNC
         fd = os.open(path, flags, 0o600, dir_fd=self._root_fd)
+        if create and self._is_btrfs:
+            _overwrite_in_place(fd)
         with suppress(OSError):  # It is no regular file, which its first use reports.
             os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_RANDOM)
         return fd
@@ -310,6 +325,17 @@ class FileDisk:
         return fd
 
 
+def _overwrite_in_place(fd: int) -> None:
+    """Do `chattr +C`, which btrfs ignores unless the file is empty.
+
+    Otherwise an extent keeps all its room until its last block is overwritten. The file loses the
+    checksums of btrfs, but has its own (I11).
+    """
+    with suppress(OSError):
+        (flags,) = struct.unpack_from("I", fcntl.ioctl(fd, _GET_FLAGS, bytes(8)))
+        fcntl.ioctl(fd, _SET_FLAGS, struct.pack("I4x", flags | _NO_COW))
+
+
 @contextmanager
 def closed_on_error(disk: Disk, fd: int) -> Iterator[None]:
     """Close a descriptor that has no owner yet if the block raises."""
@@ -323,6 +349,11 @@ def closed_on_error(disk: Disk, fd: int) -> Iterator[None]:
 def trusts_syncfs(disk: Disk) -> bool:
     """Return `Disk.has_reliable_syncfs`; an implementation that does not say is not trusted."""
     return getattr(disk, "has_reliable_syncfs", False)
+
+
+def copies_on_write(disk: Disk) -> bool:
+    """Return whether an overwrite may need room: on btrfs, of old files and after a snapshot."""
+    return getattr(disk, "copies_on_write", False)
 
 
 def inodes_of(disk: Disk) -> Inodes:
@@ -408,12 +439,12 @@ def _read_until_bad(disk: Disk, fd: int, length: int, offset: int) -> bytes | No
         return None
 
 
-def must_succeed(sync: Callable[[_Target], None], target: _Target) -> None:
-    """Sync; any failure means lost data, even if the kernel says "no space" (OSError EIO)."""
+def must_succeed(sync: Callable[[*_Arguments], None], *target: *_Arguments) -> None:
+    """Sync; any failure means lost data, even if the kernel says "no space" (SyncError)."""
     try:
-        sync(target)
+        sync(*target)
     except OSError as error:
-        raise OSError(errno.EIO, f"sync failed ({error.strerror or error})") from error
+        raise SyncError(error.errno, f"sync failed ({error.strerror or error})") from error
 
 
 @contextmanager
@@ -422,16 +453,20 @@ def replacing(disk: Disk, path: str) -> Iterator[int]:
 
     After a crash it is the old or the new one, as a whole.
 
-    Raises OSError: ENOSPC is only raised when the old file is still in place.
+    Raises OSError: unless it is a SyncError, the old file is still in place.
     """
     temporary = "tmp/" + path.replace("/", ".")
     fd = disk.open(temporary, create=True, truncate=True)
     try:
         yield fd
         disk.fdatasync(fd)
+        disk.rename(temporary, path)
+    except OSError:
+        with suppress(OSError):  # It may hold the last free blocks.
+            disk.unlink(temporary)
+        raise
     finally:
         disk.close(fd)
-    disk.rename(temporary, path)
     must_succeed(disk.fsync_dir, path.rpartition("/")[0])
 
 
@@ -446,6 +481,22 @@ def make_directory(disk: Disk, path: str) -> bool:
     try:
         disk.mkdir(path)
     except FileExistsError:
+        return False
+    return True
+
+
+def is_full(error: OSError) -> bool:
+    """Return whether a call was refused for lack of room, and nothing earlier was lost."""
+    return error.errno in _NO_SPACE and not isinstance(error, SyncError)
+
+
+def fits(call: Callable[[*_Arguments], object], *arguments: *_Arguments) -> bool:
+    """Make a call; return False if the disk had no room for it. Raises any other OSError."""
+    try:
+        call(*arguments)
+    except OSError as error:
+        if not is_full(error):
+            raise
         return False
     return True
 
@@ -479,10 +530,17 @@ class DiskHealth:
     """Whether the disk can still be trusted; one failed write fails it permanently (I5).
 
     An unreadable block is only damage: most disks remap the sector when it is rewritten.
+
+    Attributes:
+        was_short: the cause of `failed` is a shortage, at a step that cannot be refused. The open
+            store is out of use all the same, but the disk may be opened again, as after a crash.
+        make_room: frees something that the store can do without; returns whether it did.
     """
 
     def __init__(self) -> None:
         self.failed: DiskError | None = None
+        self.was_short = False
+        self.make_room: Callable[[], bool] = lambda: False
         self.unreadable = 0
         """Failed block reads. Approximate: threads count without a lock."""
         self._syncing = [threading.RLock() for _ in range(_SYNC_LOCKS)]
@@ -513,6 +571,16 @@ class DiskHealth:
         except OSError as error:
             raise self.fail(error, "flush") from error
 
+    def insist(self, call: Callable[[*_Arguments], object], *arguments: *_Arguments) -> None:
+        """Make a repeatable call that a flush or the freeing of space depends on (OSError).
+
+        On a full disk it gets all room that can be made, which may block.
+        """
+        while not fits(call, *arguments):
+            if not self.make_room():
+                call(*arguments)  # Another thread may just have made room.
+                return
+
     def check(self) -> None:
         """Raise DiskError once the disk has failed."""
         if self.failed is not None:
@@ -521,10 +589,14 @@ class DiskHealth:
     def fail(self, error: OSError, what: str) -> DiskError:
         """Record that writing failed; the data may be gone, so nothing is ever retried."""
         if self.failed is None:
-            self.failed = DiskError(f"{what}: {error.strerror or error}; the disk is out of use")
+            self.was_short = isinstance(disk_error(error, what), ShortageError)
+            outcome = "unflushed data may be lost" if self.was_short else "the disk is out of use"
+            self.failed = DiskError(f"{what}: {error.strerror or error}; {outcome}")
         return DiskError(str(self.failed))
 
     def refuse(self, error: OSError, what: str) -> SheepError:
         """Return the error for a change that failed: a full disk goes on working (I14)."""
         refused = disk_error(error, what)
-        return refused if isinstance(refused, ShortageError) else self.fail(error, what)
+        if isinstance(refused, ShortageError) and not isinstance(error, SyncError):
+            return refused
+        return self.fail(error, what)

@@ -8,7 +8,8 @@ Always holds:
 - After a clean stop the index is in the top directory and is fully valid, including which objects
   exist. While the store is open it is in `tmp/`, which older versions, unaware of `changes`, empty
   at startup.
-- A missing or damaged index means reading all headers, never a different result.
+- A missing or damaged index means reading all headers, never a different result. So a store that
+  has no room for it runs without one.
 """
 
 from __future__ import annotations
@@ -27,7 +28,15 @@ from xxhash import xxh3_64, xxh3_64_intdigest
 
 from sheepfs.core.errors import ShortageError
 from sheepfs.core.wire import Buffer
-from storaged.store.disk import Disk, DiskHealth, read_if_good, replacing, write_all
+from storaged.store.disk import (
+    Disk,
+    DiskHealth,
+    fits,
+    must_succeed,
+    read_if_good,
+    replacing,
+    write_all,
+)
 from storaged.store.entry import base_named, name_of
 from storaged.store.object_catalog import ObjectCatalog
 from storaged.store.recordlog import RecordLog
@@ -75,11 +84,12 @@ class Index:
         if found is None:
             _remove(self._disk, INDEX)
         else:
-            self._changes.rewrite(())
             # Before anything may change.
-            self._disk.rename(INDEX, RUNNING)
-            self._disk.fsync_dir("tmp")
-            self._disk.fsync_dir("")
+            if not (fits(self._changes.start, ()) and fits(self._disk.rename, INDEX, RUNNING)):
+                _remove(self._disk, RUNNING)
+                _remove(self._disk, INDEX)
+            must_succeed(self._disk.fsync_dir, "tmp")
+            must_succeed(self._disk.fsync_dir, "")
             self._catalog.load(*found)
             return IndexKind.CLEAN
         found = None if is_damaged or marked is None else _read(self._disk, RUNNING)
@@ -87,7 +97,8 @@ class Index:
             # Remove it before the logs are rewritten, which would make it look valid again.
             _remove(self._disk, RUNNING)
             return IndexKind.NOTHING
-        self._changes.rewrite(changed)
+        if not fits(self._changes.start, changed):
+            _remove(self._disk, RUNNING)
         self._catalog.load(*found)
         for oid in marked | {oid for (oid,) in changed}:
             entry = self._catalog.get(oid)
@@ -96,10 +107,10 @@ class Index:
         return IndexKind.RUNNING
 
     def begin(self) -> None:
-        """Write the index of a store that has none (OSError)."""
+        """Write the index of a store that has none, if there is room (OSError)."""
         _remove(self._disk, RUNNING)
-        self._changes.rewrite(())
-        self._write(RUNNING)
+        if fits(self._changes.rewrite, ()):
+            fits(self._write, RUNNING)
 
     def add_changed(self, oids: Collection[int]) -> None:
         """Record durably that the index is stale for these objects.
@@ -108,7 +119,7 @@ class Index:
             ShortageError: nothing was recorded.
             DiskError: the disk failed; the store is out of use.
         """
-        if not oids:
+        if not (oids and self._changes.is_started):
             return
         try:
             self._changes.append([(oid,) for oid in oids])
@@ -122,11 +133,12 @@ class Index:
 
         Raises DiskError: the disk failed; the store is out of use.
         """
-        if self._changes.count <= MAX_CHANGES:
-            return
         try:
-            self._write(RUNNING)
-            self._changes.rewrite(())
+            if not self._changes.is_started:
+                self.begin()
+            elif self._changes.count > MAX_CHANGES:
+                self._write(RUNNING)
+                self._changes.rewrite(())
         except OSError as error:
             # On a full disk the old one stays in use.
             refused = self._health.refuse(error, RUNNING)
@@ -171,7 +183,7 @@ def _remove(disk: Disk, path: str) -> None:
     """Remove a file durably, if it is there (OSError)."""
     with suppress(FileNotFoundError):
         disk.unlink(path)
-        disk.fsync_dir(path.rpartition("/")[0])
+        must_succeed(disk.fsync_dir, path.rpartition("/")[0])
 
 
 def stopped_cleanly(disk: Disk) -> bool:

@@ -163,7 +163,7 @@ class IntentLog:
                 self._promised -= self._queue_cost
                 self._queue_cost = 0
             try:
-                self._write(places, self._encode(queue, places, end))
+                self._health.insist(self._write, places, self._encode(queue, places, end))
             except OSError as error:
                 raise self._health.fail(error, NAME) from error
             self._health.sync(self._disk.fdatasync, self._fd)

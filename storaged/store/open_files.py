@@ -255,7 +255,7 @@ class OpenFiles:
             )
             sources = None if file.overlay is None else file.overlay.on_disk()
             meta = encode_meta(header, file.table, sources)
-            write_all(self._disk, file.fd, meta, META_OFFSET)
+            self._health.insist(write_all, self._disk, file.fd, meta, META_OFFSET)
             entry.changed = False
 
     def overlay_of(self, entry: StoredObject, fd: int) -> Overlay | None:

@@ -13,11 +13,12 @@ from __future__ import annotations
 
 import os
 import struct
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
+from contextlib import suppress
 
 from xxhash import xxh3_64_intdigest
 
-from storaged.store.disk import Disk, must_succeed, read_if_good, replace_file, write_all
+from storaged.store.disk import Disk, fits, must_succeed, read_if_good, replace_file, write_all
 
 _HEADER = struct.Struct("<8sQQ")
 """magic, nonce, number of records known to be durable; then the xxh3 of these."""
@@ -39,6 +40,10 @@ class RecordLog:
         self._size = self._fields.size + _TAIL.size
         self._fd = -1
         self._nonce = 0
+        self._whole = 0
+        """Records before the first bad one, as `load` found them."""
+        self.is_started = False
+        """Whether records may be appended."""
         self.count = 0
         """Records in the file."""
         self.was_torn = False
@@ -47,7 +52,7 @@ class RecordLog:
     def load(self) -> tuple[list[tuple[int, ...]], bool]:
         """Return the good records in order, and whether any durable one is damaged or missing.
 
-        `rewrite` must follow before anything is appended. A file that is missing, or that the disk
+        `start` must follow before anything is appended. A file that is missing, or that the disk
         cannot read, counts as damaged. Raises OSError.
         """
         data = read_if_good(self._disk, self._path)
@@ -71,18 +76,21 @@ class RecordLog:
         self.was_torn = first_bad is not None
         if first_bad is None:
             first_bad = total
+        self._whole = first_bad
         return good, first_bad < durable
 
     def is_intact(self) -> bool:
         """Return whether the disk has all records of the open file (OSError)."""
-        self._disk.drop_cache(self._fd)
+        if not self.is_started:
+            return False
+        self._disk.drop_cache(self._opened())
         records, is_damaged = self.load()
         return len(records) == self.count and not is_damaged
 
     def append(self, records: Sequence[tuple[int, ...]]) -> None:
-        """Add records durably (OSError; after ENOSPC nothing was added)."""
+        """Add records durably (OSError; after a shortage nothing was added)."""
         data = self._encode(self._nonce, records, self.count)
-        write_all(self._disk, self._fd, data, _HEADER_SIZE + self.count * self._size)
+        write_all(self._disk, self._opened(), data, _HEADER_SIZE + self.count * self._size)
         must_succeed(self._disk.fdatasync, self._fd)
         self.count += len(records)
 
@@ -103,9 +111,44 @@ class RecordLog:
         header = self._header(nonce, len(kept))
         replace_file(self._disk, self._path, header + self._encode(nonce, kept, 0))
         self.close()
-        self._fd = self._disk.open(self._path)
         self._nonce = nonce
         self.count = len(kept)
+        self.is_started = True
+        with suppress(OSError):  # The next append tries again.
+            self._opened()
+
+    def start(self, records: Collection[tuple[int, ...]]) -> None:
+        """Like `rewrite`; but on a full disk an undamaged file stays, with its other records."""
+        if not fits(self.rewrite, records) and not self._resume(records):
+            self.rewrite(records)
+
+    def _resume(self, records: Collection[tuple[int, ...]]) -> bool:
+        """Go on with the file as the disk has it; False if it is damaged (OSError)."""
+        try:
+            fd = self._opened()
+        except FileNotFoundError:
+            return False
+        must_succeed(self._disk.fdatasync, fd)
+        # After a failed sync the kernel calls pages clean that it never wrote (I5).
+        self._disk.drop_cache(fd)
+        found, is_damaged = self.load()
+        if is_damaged:
+            return False
+        _, self._nonce, _ = _HEADER.unpack(self._disk.pread(fd, _HEADER.size, 0))
+        self.count = self._whole
+        kept = set(found[: self.count])
+        # This overwrites a torn append, and the rest of that is cut off.
+        self.append([record for record in records if record not in kept])
+        if self.was_torn:
+            self._disk.truncate(fd, self.size_bytes)
+            must_succeed(self._disk.fdatasync, fd)
+        self.is_started = True
+        return True
+
+    def _opened(self) -> int:
+        if self._fd < 0:
+            self._fd = self._disk.open(self._path)
+        return self._fd
 
     def close(self) -> None:
         """Close the file."""

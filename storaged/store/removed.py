@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 
-from storaged.store.disk import Disk, DiskHealth
+from storaged.store.disk import Disk, DiskHealth, fits
 
 _PREFIX = "removed."
 _AT_ONCE = 8
@@ -56,8 +56,10 @@ class RemovedFiles:
         """
         self._count += 1
         name = f"tmp/{_PREFIX}{self._count}"
-        self._disk.rename(path, name)
-        self._files.append(name)
+        if fits(self._disk.rename, path, name):
+            self._files.append(name)
+        else:
+            self._health.insist(self._disk.unlink, path)  # A new name may need a block.
         self.on_removal()
 
     @property

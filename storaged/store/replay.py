@@ -10,7 +10,8 @@ Always holds:
 - A block whose logged data is damaged still gets its checksum, so that peers are asked for it.
   If entries may be lost, no marked object's table is trusted. A revocation may be among them, so
   a block that is intact under a later header then stays.
-- The log stays as it is until all of this is durable, so a crash during replay changes nothing.
+- All that counts in the log stays until this is durable, so a crash during replay changes nothing.
+  Its other blocks are freed first: on a full disk, they are the room that the replay needs.
 """
 
 from __future__ import annotations
@@ -24,8 +25,9 @@ from xxhash import xxh3_64_intdigest
 
 from sheepfs.core.errors import CorruptError
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT
+from sheepfs.core.runs import ranges
 from storaged.store import startup
-from storaged.store.disk import Disk, read_around, write_all
+from storaged.store.disk import Disk, copies_on_write, fits, must_succeed, read_around, write_all
 from storaged.store.entry import StoredObject
 from storaged.store.format import (
     EMPTY_TABLE,
@@ -84,6 +86,7 @@ class Replay:
         self._disk = disk
         self._cluster = cluster
         self._data = b""
+        self._unused: list[int] = []
         self.objects: dict[int, list[Entry]] = {}
         self.is_damaged = False
         if not nonce:
@@ -93,12 +96,17 @@ class Replay:
             if fd is not None:
                 self._data, unreadable = _read_all(disk, fd)
         size = len(self._data) // BLOCK_SIZE
-        frames = (decode_frame(nonce, self._block(i)) for i in range(size))
-        entries, has_gaps = _in_order([frame for frame in frames if frame is not None])
+        frames = {i: frame for i in range(size) if (frame := decode_frame(nonce, self._block(i)))}
+        entries, has_gaps = _in_order(frames.values())
         labels = [decode_label(nonce, self._block(i)) or 0 for i in range(LABELS)]
         # The loss of the newest frame leaves no gap, and two blocks may be both of its headers.
         self.is_damaged = has_gaps or not 0 < max(labels) <= size or unreadable > 1
         self.objects = _unrevoked(entries)
+        if not self.is_damaged:
+            floor = max(frames.values(), key=lambda frame: frame.end).floor
+            used = {i for i, frame in frames.items() if frame.end >= floor}
+            used.update(entry.place for each in self.objects.values() for entry in each)
+            self._unused = [i for i in range(LABELS, size) if i not in used]
 
     def _block(self, place: int) -> bytes:
         return self._data[place * BLOCK_SIZE : (place + 1) * BLOCK_SIZE]
@@ -205,6 +213,7 @@ class Replay:
 
     def apply(self, marked: Collection[int] | None) -> None:
         """Replay durably, once what a killed process left is synced. Blocks. Raises OSError."""
+        self._free_unused()
         if self.is_damaged:
             log.error("%s is damaged: all that was being written is compared with peers", NAME)
         elif not self.objects:
@@ -223,8 +232,18 @@ class Replay:
         startup.sync_leftovers(self._disk, changed)
         log.info("%d objects were replayed from %s", len(self.objects), NAME)
 
+    def _free_unused(self) -> None:
+        with _opened(self._disk, NAME) as fd:
+            if fd is not None and self._unused:
+                # The append that made these blocks void must not be lost after them.
+                must_succeed(self._disk.fdatasync, fd)
+                for start, end in ranges(self._unused):
+                    fits(self._disk.punch, fd, start * BLOCK_SIZE, (end - start) * BLOCK_SIZE)
+
     def _put_blocks(self, fd: int, blocks: dict[int, bytes]) -> None:
         for number, data in blocks.items():
+            if copies_on_write(self._disk) and self._own(fd, number) == data:
+                continue
             if data == ZERO_BLOCK:
                 self._disk.punch(fd, number * BLOCK_SIZE, BLOCK_SIZE)
             else:

@@ -3,6 +3,9 @@
 A write that was acknowledged early can no longer be refused. Mounts stop acknowledging early when
 less than `_EARLY_ROOM` is left, and such writes in flight may use half of the reserve.
 
+Three quarters of it are lent for what VMs cannot do without: overwrites on a copy-on-write file
+system, and the resync of a group that takes no writes, and so no discards either.
+
 The space of removed files counts as free: a writer that finds the disk full frees some first.
 
 Inodes have a reserve, too: without one, no log could be replaced. Each stands for one more object.
@@ -10,9 +13,10 @@ Inodes have a reserve, too: without one, no log could be replaced. Each stands f
 
 from __future__ import annotations
 
-from sheepfs.core.errors import NoSpaceError
-from sheepfs.core.geometry import OBJECT_SIZE
-from storaged.store.disk import Disk, DiskSpace, Inodes, inodes_of
+from sheepfs.core.errors import NoSpaceError, SheepError
+from sheepfs.core.geometry import OBJECT_SIZE, is_map_object
+from storaged.store import ballast
+from storaged.store.disk import Disk, DiskSpace, Inodes, copies_on_write, inodes_of
 from storaged.store.removed import RemovedFiles
 
 _MAX_RESERVE = 1 << 30
@@ -21,6 +25,8 @@ _STRIDE = 64 << 20
 """The most bytes handed out between two checks of free space, which others may use too."""
 _EARLY_ROOM = 64 << 20
 """Bytes above the reserve, as much as the write caches of four mounts; or half of the reserve."""
+_ROOM_FOR_CLIENTS = 64 << 20
+"""Recovery stops this far above the reserve, or at a hundredth of a smaller disk."""
 _ROOM_TO_START = 64 << 20
 """Bytes that a start may need for its logs and the index: enough for a million objects."""
 _FREED_FOR_ONE = 8
@@ -38,6 +44,10 @@ class SpaceGuard:
             reserve_bytes = min(_MAX_RESERVE, disk.space().total // 20)
         self._reserve = reserve_bytes
         self._budget = 0
+        self._ballast = ballast.Ballast(disk)
+        self.copies_on_write = copies_on_write(disk)
+        self.urgent_floor = -reserve_bytes * 3 // 4
+        self.recovery_floor = min(_ROOM_FOR_CLIENTS, disk.space().total // 100)
         self._early_room = max(_EARLY_ROOM, reserve_bytes // 2)
         self.has_room = False
         """Whether mounts may acknowledge a write before this node has it."""
@@ -51,6 +61,25 @@ class SpaceGuard:
         while self._removed.left and self._disk.space().free < _ROOM_TO_START:
             self._removed.free(1)
 
+    def make_room(self) -> bool:
+        """Free a removed file, or else the ballast; return False if there is neither. Blocks."""
+        self._budget = 0
+        try:
+            if self._removed.left:
+                self._removed.free(1)
+                return True
+        except SheepError:
+            pass  # The caller's own call tells what is wrong.
+        return self._ballast.release()
+
+    def wants_ballast(self) -> bool:
+        """Return whether there is no ballast, but room for one (OSError)."""
+        return not self._ballast.is_there and self._disk.space().free > 3 * ballast.SIZE
+
+    def make_ballast(self) -> None:
+        """Set room aside for `make_room`. Blocks."""
+        self._ballast.make()
+
     def take(self, need_bytes: int, *, early: bool = False) -> None:
         """Take `need_bytes` of new space. Loop only.
 
@@ -59,30 +88,46 @@ class SpaceGuard:
 
         Raises NoSpaceError: only the reserve is left; nothing changed.
         """
+        self._take(need_bytes, -self._reserve // 2 if early else 0)
+
+    def take_to_overwrite(self, oid: int, size_bytes: int) -> None:
+        """Like `take`, for an overwrite on a file system that `copies_on_write`."""
+        if size_bytes and not is_map_object(oid):  # A discard overwrites the map.
+            self._take(size_bytes, self.urgent_floor)
+
+    def take_for_batch(self, size_bytes: int) -> bool:
+        """Take the space for a batch of overwrites; False: each must ask by itself. Loop only."""
+        if self.copies_on_write:
+            try:
+                self._take(size_bytes, 0)
+            except NoSpaceError:
+                return False
+        return True
+
+    def _take(self, need_bytes: int, floor: int) -> None:
         self._budget -= need_bytes
         if self._budget < 0:
             self._budget = 0
-            available = self.check(need_bytes, early=early)
+            available = self.check(need_bytes, floor)
             # The fuller the disk, the more often it is checked.
             self._budget = min(_STRIDE, max(available, 0) // 8)
 
-    def check(self, need_bytes: int, *, early: bool = False) -> int:
+    def check(self, need_bytes: int, floor: int = 0) -> int:
         """Check free space; return what is left above the reserve after `need_bytes`. Any thread.
 
-        Raises NoSpaceError: only the reserve is left.
+        Raises NoSpaceError: that is less than `floor` bytes; a negative one lends of the reserve.
         """
-        least = -self._reserve // 2 if early else 0
         try:
             available = self._disk.space().free - self._reserve - need_bytes
             for _ in range(_FREED_FOR_ONE):
-                if available >= least or not self._removed.left:
+                if available >= floor or not self._removed.left:
                     break
                 self._removed.free(1)
                 available = self._disk.space().free - self._reserve - need_bytes
         except OSError as error:
             raise NoSpaceError(f"cannot read the disk's free space: {error}") from error
         self.has_room = available > self._early_room
-        if available < least:
+        if available < floor:
             raise NoSpaceError("only the reserve is left on the disk")
         return available
 
@@ -116,5 +161,6 @@ class SpaceGuard:
         total, free = self._disk.space()
         self.has_room = free > self._reserve + self._early_room
         free = max(0, free - self._reserve)
+        self._budget = min(self._budget, free)
         inodes = self.inodes()
         return DiskSpace(total, min(free, inodes.free * OBJECT_SIZE) if inodes.total else free)

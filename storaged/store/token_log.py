@@ -1,7 +1,8 @@
 """Fencing tokens: the highest one seen for each VDI, which outlives every crash (I6).
 
 Always holds:
-- Each token is in two files before it is acknowledged, so one bad sector loses none.
+- Each token is in two files before it is acknowledged, so one bad sector loses none. Only if
+  the second was missing at a start on a full disk does it wait for room.
 - The second file is in `tmp/`, which older versions empty at startup: they do not update it, so it
   must not survive them.
 """
@@ -13,7 +14,7 @@ import threading
 from collections.abc import Mapping
 
 from sheepfs.core.errors import CorruptError, ShortageError
-from storaged.store.disk import Disk, DiskHealth
+from storaged.store.disk import Disk, DiskHealth, fits
 from storaged.store.recordlog import RecordLog
 
 log = logging.getLogger(__name__)
@@ -28,6 +29,7 @@ class TokenLog:
     def __init__(self, disk: Disk, health: DiskHealth) -> None:
         paths = ("tokens.log", SECOND)
         self._logs = [RecordLog(disk, path, b"SHEEPTOK", "<QQ") for path in paths]
+        self._disk = disk
         self._health = health
         self._lock = threading.Lock()
         self._tokens: dict[int, int] = {}
@@ -59,7 +61,12 @@ class TokenLog:
         self._tokens, damaged = self.read()
         if damaged:
             raise CorruptError("tokens.log is damaged: recreate the data directory")
-        self._rewrite()
+        first, second = self._logs
+        first.start(self._tokens.items())
+        if SECOND.removeprefix("tmp/") in self._disk.listdir("tmp"):
+            second.start(self._tokens.items())
+        else:
+            fits(second.rewrite, self._tokens.items())
 
     def all(self) -> dict[int, int]:
         """Return a copy: VDI -> highest token."""
@@ -85,10 +92,11 @@ class TokenLog:
             known = False
             try:
                 for records in self._logs:
-                    records.append(list(new.items()))
+                    if records.is_started:
+                        self._health.insist(records.append, list(new.items()))
                 self._tokens.update(new)
                 known = True
-                if self._logs[0].count > len(self._tokens) + _SLACK:
+                if self._logs[0].count > len(self._tokens) + _SLACK or not self._logs[1].is_started:
                     self._rewrite()
             except OSError as error:
                 refused = self._health.refuse(error, "tokens.log")
