@@ -155,6 +155,7 @@ class Services:
         for part in (
             *(self.router, self.recovery, self.follower, self.leader, self.rooms),
             *(self.hearsay, self.curves, self.notes, self.divergence, self.observing),
+            self.removal.compaction,
             *(self.reclaimer, self.leftovers, self.quarantine, self.scrubber, self.shards),
             *(self.disk_watch, self.disk_patience, self.security),
             *(self.recovery_setting, self.quarantine_setting),

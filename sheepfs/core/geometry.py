@@ -40,6 +40,9 @@ MAX_OBJECTS = 1 << _INDEX_BITS
 MAX_VDI_SIZE = OBJECT_SIZE << _INDEX_BITS
 """Largest VDI in bytes: 1 PiB."""
 
+RETIRED = ".base"
+"""Ends the path of a deleted object whose blocks others still inherit."""
+
 MAP_ENTRY_SIZE = 8
 MAP_ENTRIES_PER_BLOCK = BLOCK_SIZE // MAP_ENTRY_SIZE
 MAP_ENTRIES_PER_OBJECT = OBJECT_SIZE // MAP_ENTRY_SIZE
@@ -104,6 +107,11 @@ def kind_and_layer(oid: int) -> int:
 def index_of(oid: int) -> int:
     """Return an object's index within its layer and kind."""
     return oid & _INDEX_MASK
+
+
+def place_of(oid: int) -> int:
+    """Return what an object has in common with all that it can share blocks with."""
+    return oid & _PLACE_MASK
 
 
 def format_oid(oid: int) -> str:

@@ -32,6 +32,7 @@ import trio
 from sheepfs.core.errors import ProtocolError, SheepError
 from sheepfs.core.geometry import (
     BLOCKS_PER_OBJECT,
+    RETIRED,
     data_object,
     describe_oid,
     index_of,
@@ -289,8 +290,10 @@ async def _open(paths: dict[int, str], limiter: trio.CapacityLimiter) -> dict[in
     def open_all() -> None:
         files = {0: CachedFile(paths[0])}
         for number in paths.keys() - {0}:
-            with suppress(OSError):
-                files[number] = CachedFile(paths[number])
+            for path in paths[number], paths[number] + RETIRED:
+                with suppress(OSError):
+                    files[number] = CachedFile(path)
+                    break
         opened.set_result(files)
 
     try:

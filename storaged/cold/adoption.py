@@ -15,16 +15,15 @@ from __future__ import annotations
 
 import logging
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import contextmanager
-from itertools import filterfalse
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from itertools import chain
 
 import trio
 
 from sheepfs.core.errors import (
     CorruptError,
     NoSpaceError,
-    ObjectNotFoundError,
     RecoveringError,
     RetryableError,
 )
@@ -34,6 +33,7 @@ from sheepfs.core.stripes import is_pack
 from sheepfs.core.wire import FLAG_PACKS, Buffer, Header, Op
 from storaged.cold.pack_reader import PackReader
 from storaged.replica.layouts import Layout
+from storaged.replica.rebaser import Check
 from storaged.replica.replica import Replica
 from storaged.server import Client
 from storaged.store.entry import Place, sibling
@@ -43,8 +43,6 @@ from storaged.store.patch import Difference, Patch, PatchBuilder
 
 log = logging.getLogger(__name__)
 
-Check = Callable[[], None]
-"""Raises RecoveringError once the group has changed."""
 Places = Mapping[int, Place]
 
 
@@ -58,6 +56,7 @@ class Adoption:
         self._gate = replica.gate
         self._requests = replica.requests
         self._trust = replica.trust
+        self._rebaser = replica.rebaser
         self._flush = replica.durability.flush_objects
 
     @contextmanager
@@ -83,34 +82,49 @@ class Adoption:
 
         Durability: all of it, on return. Ordering: each object is held while it is changed.
         """
-        rebasing = self._store.rebasing
-        for heir in self._store.dependents(oid) if wanted else ():
+        store = self._store
+        bases = await self._local.disk.read(store.rebasing.bases_of, oid, wanted)
+        # A retired base adopts nothing itself, so all its heirs follow the first one.
+        retired = set(store.retired.among(set(bases.values())))
+        moves = {i: (bases[i] if bases[i] in retired else oid, new) for i, new in wanted.items()}
+        heirs = {
+            heir for base in {old for old, _ in moves.values()} for heir in store.dependents(base)
+        }
+        for heir in sorted(heirs - {oid}):
             try:
-                inherited = [
-                    i for i, place in (await self.places(heir)).items() if place.base == oid
-                ]
-                if moves := {i: wanted[i] for i in inherited if i in wanted}:
-                    async with self._requests.holding(heir):
-                        rebasing.keep_age(heir, await self._rebase(heir, moves, check))
-            except (RetryableError, CorruptError, ObjectNotFoundError) as error:
-                log.info("%s gets a copy of its base's blocks: %s", describe_oid(heir), error)
+                await self._rebaser.follow(heir, moves, check)
+            except (RetryableError, CorruptError) as error:
+                log.info("%s does not follow its base's blocks: %s", describe_oid(heir), error)
         async with self._requests.holding(oid):
-            changed = await self._rebase(oid, wanted, check)
-            # A heir that is being patched must not be given copies meanwhile.
-            while held := list(filter(self._requests.is_held, self._store.dependents(oid))):
-                await self._requests.until_free(held[0])
-            rebasing.shed(oid)
-            rebasing.keep_age(oid, changed)
+            changed = await self._rebaser.rebase(oid, wanted, check)
+            await self._rebaser.shed(oid)
+            store.rebasing.keep_age(oid, changed)
 
-    async def _rebase(self, oid: int, wanted: Places, check: Check) -> float:
-        """Rebase a held object durably; return when it had last changed."""
-        objects = set(filterfalse(is_pack, {place.base for place in wanted.values()}))
-        await self._flush(oid, *objects)
-        changed = await self._local.disk.read(self._store.rebasing.prepare, oid, objects)
-        check()
-        self._store.rebasing.rebase(oid, wanted)
-        await self._flush(oid)
-        return changed
+    async def unpack_to_bases(self, oid: int, wanted: Places, check: Check) -> None:
+        """Unpack the blocks that are wanted in retired bases, where other objects share them."""
+        store, disk, group = self._store, self._local.disk, self._gate.place_of(oid)
+        for base in store.retired.among(sorted({place.base for place in wanted.values()})):
+            needs = await self._to_unpack(oid, {i for i in wanted if wanted[i].base == base})
+            async with self._local.packs.fetched(oid, needs), self._requests.holding(oid):
+                # What was written meanwhile must reach no other object.
+                now = await disk.read(store.rebasing.bases_of, oid, chain(*needs.values()))
+                blocks = {i for i in now if is_pack(now[i])}
+                patch = await trio.to_thread.run_sync(_patch_of, *await self.copy_out(oid, blocks))
+                data = {i: block for i, block in patch.content().items() if block}
+                async with self._requests.holding(base):
+                    store.retired.due[base] = group  # In case that nothing comes to name it.
+                    filled = await disk.read(store.shared.fill, base, group, data)
+                    await self._rebaser.rebase(oid, {i: wanted[i] for i in filled}, check, filled)
+
+    async def _to_unpack(self, oid: int, blocks: Collection[int]) -> dict[int, list[int]]:
+        """Return pack -> those of some blocks that lie in it."""
+        if self._store.room().used > NEARLY_FULL:
+            raise NoSpaceError(f"node {self._gate.node} is too full to unpack")
+        needs: dict[int, list[int]] = defaultdict(list)
+        for block, place in (await self.places(oid)).items():
+            if block in blocks and is_pack(place.base):
+                needs[place.base].append(block)
+        return needs
 
     async def copy_out(self, oid: int, blocks: Collection[int]) -> tuple[bytes, Difference]:
         """Read some blocks of an object; return them, and its table without them.
@@ -124,12 +138,8 @@ class Adoption:
 
     async def unpack(self, oid: int, packs: Collection[int]) -> None:
         """Give an object its own copy of what it has in some packs, durably."""
-        if self._store.room().used > NEARLY_FULL:
-            raise NoSpaceError(f"node {self._gate.node} is too full to unpack")
-        needs: dict[int, list[int]] = defaultdict(list)
-        for block, place in (await self.places(oid)).items():
-            if place.base in packs:
-                needs[place.base].append(block)
+        packed = await self._to_unpack(oid, range(BLOCKS_PER_OBJECT))
+        needs = {pack: blocks for pack, blocks in packed.items() if pack in packs}
         blocks = set[int]().union(*needs.values())
         # In this order: writes wait while the object is held, and must not wait for shards (C7).
         async with self._local.packs.fetched(oid, needs), self._requests.holding(oid):
@@ -166,6 +176,8 @@ class Adoption:
                 if i not in wanted and sources[i] and is_pack(place.base):
                     wanted[i] = Place(sibling(oid, names[sources[i] - 1]), place.checksum)
             await self.adopt(oid, wanted, check)
+            with suppress(PackLostError):  # It is repaired below.
+                await self.unpack_to_bases(oid, wanted, check)
         kept = {place.base for place in wanted.values()}
         if others := set(self._store.packs_of(oid)) - kept:
             if any(others.intersection(self._store.packs_of(base)) for base in kept):

@@ -31,7 +31,15 @@ from sheepfs.core.errors import (
     SheepError,
     ShortageError,
 )
-from sheepfs.core.geometry import describe_oid, is_map_object, layer_of
+from sheepfs.core.geometry import (
+    copies_of,
+    describe_oid,
+    is_map_object,
+    layer_of,
+    make_layer,
+    serial_of,
+    tag_of,
+)
 from sheepfs.core.stripe_placement import is_writable, nodes_in
 from sheepfs.core.wire import Op
 from sheepfs.net.object_lists import list_objects
@@ -42,7 +50,7 @@ from storaged.cold.pack_format import pool_of_pack
 from storaged.cold.packer import Packer
 from storaged.cold.policies import Policies
 from storaged.replica.replica import Replica
-from storaged.store.entry import ObjectInfo
+from storaged.store.entry import ObjectInfo, sibling
 from storaged.store.packed import PackLostError
 
 log = logging.getLogger(__name__)
@@ -172,9 +180,10 @@ class GroupPass:
         self._outcome.waits = str(error)
 
     async def _tend_object(self, info: ObjectInfo) -> None:
-        """Pack an object's own blocks, if they are many and old enough."""
+        """Pack an object's own blocks and those charged to it, if they are many and old enough."""
         oid, entry = info.oid, self._store.get(info.oid)
-        if entry is None or not entry.blocks:
+        charged = self._store.retired.charged_to(oid)
+        if entry is None or not (entry.blocks or charged):
             return
         policy = await self._policies.of_layer(layer_of(oid))
         if policy is not None and policy.pool == NO_POOL:
@@ -182,11 +191,12 @@ class GroupPass:
         for node, theirs in self._theirs.items():
             if theirs.get(oid, set()).difference(self._store.packs_of(oid)):
                 await self._learn(node, oid)
-        if policy is None or entry.blocks < LEAST_BLOCKS or not await self._is_due(policy, oid):
+        if policy is None or not (charged or entry.blocks >= LEAST_BLOCKS):
             return
-        if pool := self._may_change(policy.pool):
-            own = [i for i, place in (await self._adoption.places(oid)).items() if not place.base]
-            if own:
+        if await self._is_due(policy, oid):
+            places = await self._adoption.places(oid)
+            own = [i for i, place in places.items() if not place.base or place.base in charged]
+            if len(own) >= LEAST_BLOCKS and (pool := self._may_change(policy.pool)):
                 await self._packer.pack({oid: own}, pool)
 
     async def _learn(self, node: int, oid: int) -> None:
@@ -194,7 +204,9 @@ class GroupPass:
         with self._adoption.learning(oid) as check:
             packed = (await self._adoption.layout_at(node, oid)).packed()
             mine = await self._adoption.places(oid)
-            if wanted := {i: p for i, p in packed.items() if mine.get(i) == (0, p.checksum)}:
+            bases = {0, *self._store.retired.charged_to(oid)}
+            own = {i: place.checksum for i, place in mine.items() if place.base in bases}
+            if wanted := {i: p for i, p in packed.items() if own.get(i) == p.checksum}:
                 await self._adoption.adopt(oid, wanted, check)
 
     async def _tend_pack(self, *infos: ObjectInfo, pack: int) -> None:
@@ -221,10 +233,21 @@ class GroupPass:
             if policy.pool == NO_POOL or (used < LEAST_BLOCKS and len(users) == 1):
                 self._outcome.changes += 1
                 frozen = await self._policies.frozen_in_family(layer_of(infos[0].oid))
-                await self._packer.unpack(users, pack, frozen)
+                spare = await self._spare_base(min(users)) if len(users) > 1 else 0
+                await self._packer.unpack(users, pack, frozen, spare)
             elif pool := self._may_change(policy.pool):
                 await self._packer.pack(users, pool)
                 self._packer.totals.repacked += 1
+
+    async def _spare_base(self, oid: int) -> int:
+        """Return an unused id for a retired base of an object, or 0."""
+        layer = layer_of(oid)
+        for serial in reversed(range(serial_of(layer))):
+            base = sibling(oid, make_layer(serial, tag_of(layer), copies_of(layer)))
+            is_used = self._store.has(base) or self._store.dependents(base)
+            if not is_used and await self._policies.is_gone(layer_of(base)):
+                return base
+        return 0
 
     async def _users(self, pack: int, infos: Sequence[ObjectInfo]) -> dict[int, list[int]]:
         """Return each object's blocks in a pack; one that has none left stops naming it."""

@@ -8,9 +8,11 @@ Always holds:
 from __future__ import annotations
 
 import secrets
+from collections import Counter
 from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from itertools import chain
 
 import trio
 
@@ -115,23 +117,28 @@ class Packer:
         if not all(i in places and is_pack(places[i].base) for i in blocks):
             raise RetryableError("an object was written while it was being repacked")
 
-    async def unpack(self, users: Users, pack: int, frozen: Collection[int]) -> None:
+    async def unpack(self, users: Users, pack: int, frozen: Collection[int], spare: int) -> None:
         """Give the users of a pack their own copies; they inherit from older ones where they can.
 
         Args:
             frozen: layers that take no writes. A base that did would have to wait for its heirs.
+            spare: the id for a retired base, which gets what only other layers share; or 0.
         """
         async with self._paced(users):
-            await self._unpack(users, pack, frozen)
+            await self._unpack(users, pack, frozen, spare)
 
-    async def _unpack(self, users: Users, pack: int, frozen: Collection[int]) -> None:
+    async def _unpack(self, users: Users, pack: int, frozen: Collection[int], spare: int) -> None:
         holders: dict[int, int] = {}
+        uses = Counter(chain(*users.values()))
         for oid, blocks in users.items():
+            if spare and layer_of(oid) not in frozen:
+                holders = {i: spare for i in blocks if uses[i] > 1} | holders
             places = await self._adoption.places(oid)
             shared = (i for i in blocks if i in holders and i in places)
             if wanted := {i: Place(holders[i], places[i].checksum) for i in shared}:
                 with self._adoption.learning(oid) as check:
                     await self._adoption.adopt(oid, wanted, check)
+                    await self._adoption.unpack_to_bases(oid, wanted, check)
             await self._adoption.unpack(oid, [pack])
             if layer_of(oid) in frozen:
                 holders = dict.fromkeys(blocks, oid) | holders

@@ -61,6 +61,10 @@ class Policies:
         family = await self._catalog.layers.family_of(layer)
         return set() if family is None else (await self._catalog.roots.of(family)).frozen
 
+    async def is_gone(self, layer: int) -> bool:
+        """Return whether an old layer has no objects, and never will. Raises SheepError."""
+        return await self._catalog.layers.family_of(layer) is None
+
     async def of_layer(self, layer: int) -> ColdPolicy | None:
         """Return the policy for a layer's objects, if there is one. Raises SheepError."""
         if not (self._of_vdi or self.setting.default_pool):

@@ -41,6 +41,7 @@ from storaged.store.format import (
 )
 from storaged.store.index import stopped_cleanly
 from storaged.store.replay import Replay
+from storaged.store.retired import open_base
 from storaged.store.superblock import Superblock
 from storaged.store.token_log import TokenLog
 
@@ -270,7 +271,7 @@ class OfflineDirectory:
     def _open_source(self, copy: StoredCopy, source: int) -> int:
         """Open the file of a source number; -1 if it is not there or cannot be opened."""
         try:
-            return self._disk.open(_path_of(copy, source))
+            return open_base(self._disk, _path_of(copy, source))
         except OSError:
             return -1
 

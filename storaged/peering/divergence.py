@@ -109,7 +109,6 @@ class Divergence:
         await self._notes.save()
         turn = Turn()
         for oid, version in sorted(kept, reverse=True):
-            await replica.children.part(oid)
             await replica.requests.until_free(oid)
             if replica.local.version(oid) == version and not replica.local.is_in_sync(oid):
                 replica.store.quarantine(oid)

@@ -52,7 +52,6 @@ class DroppedPacks:
 
     async def put_aside(self, oid: int, check_unchanged: Callable[[], None]) -> None:
         """Quarantine such an object that nothing names, or its pack would be reported as lost."""
-        await self._replica.children.part(oid)
         async with self._replica.requests.holding(oid):
             check_unchanged()
             self._store.quarantine(oid)

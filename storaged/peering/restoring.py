@@ -21,7 +21,7 @@ from sheepfs.core.errors import (
     RetryableError,
     UsageError,
 )
-from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, OBJECT_SIZE, describe_oid
+from sheepfs.core.geometry import describe_oid
 from sheepfs.core.wire import Buffer, Header, Op
 from sheepfs.monitoring.logs import fields
 from storaged.peering.divergence import Divergence
@@ -29,18 +29,10 @@ from storaged.peering.peering_notes import Notes
 from storaged.replica.replica import Replica
 from storaged.server import Client, json_object
 from storaged.store import put_aside
-from storaged.store.disk import read_around
-from storaged.store.entry import open_overlay
 from storaged.store.format import (
     EMPTY_TABLE,
-    META_OFFSET,
-    META_SIZE,
-    SUMS,
-    block_sum,
-    cluster_hash,
-    decode_meta,
 )
-from storaged.store.patch import Difference, Patch, PatchBuilder
+from storaged.store.patch import Patch, PatchBuilder
 from storaged.store.startup import quarantined
 
 log = logging.getLogger(__name__)
@@ -104,27 +96,9 @@ class Restoring:
         return await self._local.packs.read(self._read, *item, name)
 
     def _read(self, oid: int, version: int, name: str) -> bytes:
-        directory = self._local.store.directory
-        with put_aside.opened(directory.disk, name) as fd:
-            meta, _ = read_around(directory.disk, fd, META_SIZE, META_OFFSET)
-            data, unreadable = read_around(directory.disk, fd, OBJECT_SIZE, 0)
-        _, table, sources = decode_meta(oid, cluster_hash(directory.superblock.cluster), meta)
         kept = self._notes.diverged.get((oid, version))
-        packed = directory.reader.packed_blocks(
-            open_overlay(oid, sources), range(BLOCKS_PER_OBJECT)
-        )
-        may_differ = kept is not None and kept.was_suspect and not unreadable
-        good, damaged = {}, {}
-        for i, flushed in enumerate(SUMS[OBJECT_SIZE // BLOCK_SIZE].unpack(table)):
-            if flushed:
-                block = packed.get(i) or data[i * BLOCK_SIZE : (i + 1) * BLOCK_SIZE]
-                found = block_sum(block)
-                is_own = sources is None or not sources.sources[i]
-                if found == flushed or (may_differ and found and is_own):
-                    good[i] = block
-                else:
-                    damaged[i] = flushed
-        return Difference(0, 0, list(good), (), damaged, list(good.values())).encode()
+        was_suspect = kept is not None and kept.was_suspect
+        return put_aside.content(self._local.store, oid, name, was_suspect=was_suspect).encode()
 
     async def _restore(self, client: Client, header: Header, copies: list[tuple[int, str]]) -> None:
         replica, oid = self._replica, header.oid
@@ -133,7 +107,6 @@ class Restoring:
         if any(quarantined(name) != (oid, header.version) for _, name in copies):
             raise UsageError("these files are not copies of that object and version")
         patch = await self._best(header, copies)
-        await replica.children.part(oid)
         async with replica.requests.holding(oid):
             replica.gate.check_sync(header)
             if self._local.version(oid) != header.prev or replica.gate.group_of(oid).joining:

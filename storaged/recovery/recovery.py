@@ -375,13 +375,14 @@ class Recovery:
         began = trio.current_time()
         sizes, todo = await self._compare(join)
         self._compared_s += trio.current_time() - began
+        # First, so that what is copied shares the blocks of deleted bases, as at the source.
+        await self._put_aside(todo.strays, join)
         for wave in waves(todo.resync, join.missed):
             await self._resync_all(wave, sizes, join)
             if join.in_sync.isdisjoint(wave):
                 break  # The source went away: do not wait for each of its objects in turn.
         if missing := [oid for oid in todo.resync if oid not in join.in_sync] or [*join.missed]:
             raise RecoveringError(f"{len(missing)} objects could not be resynced yet")
-        await self._put_aside(todo.strays, join)
 
     async def _put_aside(self, strays: list[int], join: Join) -> None:
         """Quarantine stray objects, except those that clients have recreated since."""
@@ -392,9 +393,7 @@ class Recovery:
             return self._joins.is_current(join) and not is_known and not is_held
 
         turn = Turn()
-        for oid in strays:
-            if is_stray(oid):
-                await self._replica.children.part(oid)
+        for oid in sorted(strays, reverse=True):
             if is_stray(oid):
                 self._replica.store.quarantine(oid)
                 log.info("%s: no sync member has it; quarantined", describe_oid(oid))
@@ -491,7 +490,7 @@ class Fetcher:
         replica, store = self._replica, self._replica.store
         join = replica.local.joins.of(oid)
         link = replica.peers.source(*replica.gate.place_of(oid))
-        transfer = Transfer(replica.local, replica.children, link, oid)
+        transfer = Transfer(replica.local, replica.requests, link, oid)
         if store.get(oid) is None:
             async with replica.requests.holding(oid):
                 await transfer.share_blocks()

@@ -38,8 +38,9 @@ from storaged.replica.joining import Join
 from storaged.replica.local import Local
 from storaged.replica.overwrites import Overwrites
 from storaged.replica.pacing import Pacer
+from storaged.replica.rebaser import Rebaser
 from storaged.replica.requests import Requests
-from storaged.replica.resync_from_peer import Children, Resyncer
+from storaged.replica.resync_from_peer import Resyncer
 from storaged.replica.trust import Copies, Trust, copy_map
 from storaged.server import Client
 from storaged.store.disk import NoDescriptorsError
@@ -96,8 +97,8 @@ class Replica:
         self.pacer = Pacer(lambda: self.counters.client_requests)
         self.fences = Fences(local, requests, hearsay)
         self.durability = Durability(local, requests, self.fences.tokens)
-        self.children = Children(local, requests)
-        self.resyncer = Resyncer(local, self.children)
+        self.rebaser = Rebaser(local, requests, self.durability)
+        self.resyncer = Resyncer(local, requests)
         self.trust = Trust(local, requests, self.resyncer)
         self.comparing = Comparing(local, requests, self.trust, self.pacer, self.fences)
         self.overwrites = Overwrites(
@@ -110,8 +111,6 @@ class Replica:
         self._waiting = requests.waiting
         self._tokens = self.fences.tokens
         self._awaited = self.comparing.awaited
-        self._parted: set[int] = set()
-        """Objects whose children have their own copies, about to be deleted."""
         self.handlers: dict[int, Callable[[Client, Header, Buffer], None]] = {
             Op.READ: self._read,
             Op.WRITE: self._change,
@@ -246,19 +245,12 @@ class Replica:
         if not self._is_due(change):
             return
         if header.op == Op.DELETE:
-            if oid not in self._parted and self.store.dependents(oid):
-                self.requests.after(client, header, payload, self._part_children, oid)
-            else:
-                # Its data does not change: if a power cut brings it back, it is as it was.
-                self._carry_out(change)
+            # Its data does not change: if a power cut brings it back, it is as it was.
+            self._carry_out(change)
         elif not self.store.is_marked(oid):
             self.durability.mark_first(client, header, payload)
         else:
             self._carry_out(change)
-
-    async def _part_children(self, oid: int) -> None:
-        await self.children.part(oid)
-        self._parted.add(oid)
 
     def _is_due(self, change: _Change) -> bool:
         """Return whether a change applies to this copy; else reply, or start its prerequisite."""
@@ -337,7 +329,6 @@ class Replica:
         elif header.op == Op.PUNCH:
             self.store.punch(oid, offset, header.span, version, pool=pool, pg=pg, base=parent)
         else:
-            self._parted.discard(oid)
             self.store.delete(oid)
 
 

@@ -32,6 +32,7 @@ from sheepfs.core.errors import (
     UsageError,
 )
 from sheepfs.core.geometry import BLOCKS_PER_OBJECT, describe_oid
+from sheepfs.core.stripes import is_pack
 from sheepfs.core.wire import FLAG_PACKS, FLAG_SALVAGE, Header, Op
 from sheepfs.monitoring.logs import fields
 from sheepfs.net.link import Link
@@ -66,14 +67,14 @@ class Resyncer:
     `on_rollback` is awaited before an object goes on with an older version than the index named.
     """
 
-    def __init__(self, local: Local, children: Children) -> None:
+    def __init__(self, local: Local, requests: Requests) -> None:
         self.asking: set[int] = set()
         self.on_rollback: Callable[[int, int], Awaitable[None]] | None = None
         self.last_copy = LastCopy(local)
         self._local = local
         self._gate = local.gate
         self._peers = local.peers
-        self._children = children
+        self._requests = requests
 
     async def resync(self, oid: int, source: int | None = None, *, exact: bool = True) -> None:
         """Make the copy of a held object equal to a sync member's (`source`'s, if given).
@@ -171,7 +172,7 @@ class Resyncer:
             raise InDoubtError(f"{describe_oid(oid)}: an earlier member's copy comes first")
 
     async def _copy_from(self, node: int, oid: int, *, exact: bool = False, flags: int = 0) -> None:
-        transfer = Transfer(self._local, self._children, self._peers.link(node), oid)
+        transfer = Transfer(self._local, self._requests, self._peers.link(node), oid)
         if not flags & FLAG_SALVAGE:
             await transfer.share_blocks()
         await transfer.begin()
@@ -429,13 +430,13 @@ class Transfer:
     object may change; the changes are then pulled too.
     """
 
-    def __init__(self, local: Local, children: Children, link: Link, oid: int) -> None:
+    def __init__(self, local: Local, requests: Requests, link: Link, oid: int) -> None:
         self.oid = oid
         self.link = link
         self._local = local
         self._store = local.store
         self._peers = local.peers
-        self._children = children
+        self._requests = requests
         self._builder = PatchBuilder(EMPTY_TABLE)
         self._changed = local.gate.group_of(oid).changed
         self._made: StoredObject | None = None
@@ -460,15 +461,18 @@ class Transfer:
 
     async def _inherit(self, layout: Layout) -> None:
         oid, store, disk = self.oid, self._store, self._local.disk
-        parents = [base_named(oid, layer) for layer in layout.sources.layers]
-        # A layout may name a layer that does not exist, and so has no group (lost_sources.py).
-        equal = {each for each in parents if store.get(each) and self._local.is_in_sync(each)}
+        # A layout may name layer 0, which does not exist, and so has no group (lost_sources.py).
+        parents = [base_named(oid, n) for n in layout.sources.layers if n and not is_pack(n)]
+        equal = {each for each in parents if not store.get(each) or self._local.is_in_sync(each)}
         if not (equal or layout.table) or store.get(oid) is not None:
             return
         copy = await disk.read(store.compose, oid, layout.sources, equal, layout.table)
         if copy.overlay is None:
             return
         await disk.write(store.mark, [oid])
+        # One that is being trimmed may lose blocks after they were compared.
+        while held := list(filter(self._requests.is_held, store.retired.among(copy.overlay.bases))):
+            await self._requests.until_free(held[0])
         pool, pg = self._local.gate.place_of(oid)
         store.inherit(oid, copy, pool=pool, pg=pg)
         self._made = store.get(oid)
@@ -515,6 +519,8 @@ class Transfer:
         """
         oid, local = self.oid, self._local
         join = local.joins.of(oid)
+        patch = self._builder.patch(header.version, header.span)
+        filled = await self._fill_bases(patch)
         own = self._store.get(oid)
         is_good = own is not None and not own.suspect and local.is_in_sync(oid)
         if self._store.packs_of(oid) and local.gate.group_of(oid).changed != self._changed:
@@ -526,13 +532,29 @@ class Transfer:
                 raise RecoveringError(
                     f"node {self.link.node} lacks a change of {describe_oid(oid)}"
                 )
-        patch = self._builder.patch(header.version, header.span)
-        await local.patch(oid, patch)
+        await local.patch(oid, patch.without(filled) if filled else patch)
         join.resynced(oid)
         local.counters.pulled_objects += 1
         local.counters.pulled_bytes += patch.size
         if is_good:
             local.counters.repaired_blocks += len(patch.differs)
+
+    async def _fill_bases(self, patch: Patch) -> set[int]:
+        """Write inherited blocks of a patch where all heirs find them (I18); return these."""
+        own, shared, disk = self._store.get(self.oid), self._store.shared, self._local.disk
+        if own is None or not own.bases or not patch.size:
+            return set()
+        if not (lacking := await disk.read(shared.lacking, self.oid, patch)):
+            return set()
+        # Asked after the pull: what a client has written meanwhile must reach no other heir.
+        theirs, content = (await self._layout()).sources.sources, patch.content()
+        filled: set[int] = set()
+        for base in sorted(set(lacking.values())):
+            inherited = (i for i in lacking if lacking[i] == base and theirs[i])
+            if blocks := {i: data for i in inherited if (data := content[i])}:
+                async with self._requests.holding(base):
+                    filled |= await disk.read(shared.fill, base, (own.pool, own.pg), blocks)
+        return filled
 
     async def remove_here(self) -> None:
         """Put the object here out of the way: the peer, a sync member, does not have it."""
@@ -541,34 +563,5 @@ class Transfer:
             self._store.delete(oid)  # It was only a placeholder.
         join = local.joins.of(oid)
         if local.joins.is_current(join):
-            await self._children.part(oid)
             self._store.quarantine(oid)
         join.resynced(oid)
-
-
-class Children:
-    """Unshares children from parents that are about to be removed."""
-
-    def __init__(self, local: Local, requests: Requests) -> None:
-        self._store = local.store
-        self._disk = local.disk
-        self._requests = requests
-
-    async def part(self, parent: int) -> None:
-        """Give all children of an object their own copies of what they share with it, in threads.
-
-        A child that stays held is skipped: `ObjectStore.delete` unshares it.
-        Raises ShortageError, DiskError.
-        """
-
-        def unshare(child: int) -> None:
-            self._store.mark([child])
-            self._store.unshare(child, parent)
-
-        for child in self._store.dependents(parent):
-            try:
-                await self._requests.until_free(child)
-            except RecoveringError:
-                continue
-            async with self._requests.holding(child):
-                await self._disk.read(unshare, child)

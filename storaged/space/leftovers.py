@@ -90,14 +90,11 @@ class Leftovers:
         if self._examine is not None and not await self._examine(source, [(copies, pg)]):
             raise UnreachableError("the group is peering")
         ours = await replica.local.list_group(copies, pg)
-        # Children before their parents: then nothing has to be copied for them.
+        # Children before their parents: then none has to be retired.
         ours = sorted(ours, key=lambda own: serial_of(layer_of(own.oid)), reverse=True)
         removed = quarantined = 0
         turn = Turn()
         for own in ours:
-            if store.dependents(own.oid):
-                await replica.children.part(own.oid)
-                turn.begin()
             if self._gate.map.pools[copies][pg] != group or not self._has_left(copies, pg):
                 raise UnreachableError("the group changed meanwhile")
             now = store.get(own.oid)

@@ -135,7 +135,8 @@ class Reclaimer:
         """
         named = await self._families.read(family)
         complete = True
-        for order in orders(named.family, named.live):
+        # Heirs first: then a base that goes with them need not be retired.
+        for order in reversed(orders(named.family, named.live)):
             before = self._router.map
             outcome = await self._tell_all(order)
             if outcome is not None and outcome.removed:

@@ -1,8 +1,7 @@
 """This node's part in reclaim: removing dead objects, and reporting its inventory.
 
 Always holds:
-- An object is removed only after its children have their own copies of what they share with it,
-  durably. Threads copy, one object at a time; only requests on that object wait meanwhile.
+- Nothing is copied: an object with heirs is retired, and left to compaction.py (I18).
 - Removal is idempotent: after a retry or a crash half-way, the rest is removed the next time.
 """
 
@@ -12,16 +11,18 @@ import json
 import logging
 import struct
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import NamedTuple
 
 import trio
 
-from sheepfs.core.errors import UsageError
+from sheepfs.core.errors import ShortageError, UsageError
 from sheepfs.core.geometry import index_of, is_map_object
 from sheepfs.core.wire import FLAG_KEEP_MAPS, RANGE, USAGE, Buffer, Header, Op
 from sheepfs.turns import Turn
 from storaged.replica.replica import Replica
 from storaged.server import Client
+from storaged.space.compaction import Compaction
 from storaged.space.live import LiveIndexes, Order
 
 log = logging.getLogger(__name__)
@@ -42,6 +43,7 @@ class Removal:
     """Removes objects of frozen layers."""
 
     def __init__(self, replica: Replica) -> None:
+        self.compaction = Compaction(replica)
         self._replica = replica
         self._one_at_a_time = trio.Lock()
 
@@ -71,18 +73,19 @@ class Removal:
             turn = Turn()
             for oids in store.of_layer(order.layer):
                 for oid in _dead(oids, order, in_use):
-                    if store.dependents(oid):
-                        await self._replica.children.part(oid)
-                        turn.begin()
                     if not (self._replica.requests.is_held(oid) or self._is_uncompared(oid)):
-                        store.delete(oid)
-                        removed += 1
+                        with suppress(ShortageError):  # Removing the others makes room.
+                            store.delete(oid)
+                            removed += 1
                     await turn.give_way()
                 await turn.give_way()
             # Even if nothing was removed now: an earlier attempt may not have flushed.
             await self._replica.durability.flush()
+            self.compaction.wake()
+            self.compaction.frozen.discard(order.layer)
             left = 0
             for oids in store.of_layer(order.layer):
+                self.compaction.frozen.add(order.layer)
                 left += len(_dead(oids, order, in_use))
                 await turn.give_way()
             return RemovalCounts(removed, left)

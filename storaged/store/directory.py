@@ -30,10 +30,12 @@ from storaged.store.index import Index, IndexKind
 from storaged.store.intent_log import IntentLog
 from storaged.store.object_catalog import ObjectCatalog
 from storaged.store.open_files import OpenFiles, default_limit
+from storaged.store.quarantined_heirs import QuarantinedHeirs
 from storaged.store.reader import Reader
 from storaged.store.removed import RemovedFiles
 from storaged.store.replay import Replay
 from storaged.store.reserve import SpaceGuard
+from storaged.store.retired import RetiredBases
 from storaged.store.superblock import Superblock
 from storaged.store.token_log import TokenLog
 
@@ -84,7 +86,9 @@ class DataDirectory:
         self.repair_tokens = self._tokens.repair
         self.removed = RemovedFiles(disk, self.health)
         self.space = SpaceGuard(disk, reserve_bytes, self.removed)
-        self.reader = Reader(disk, self.health, self.catalog, self.files)
+        self.retired = RetiredBases(disk, self.health, self.catalog, max_open // 2)
+        self.quarantined_heirs = QuarantinedHeirs(disk, self.health, cluster)
+        self.reader = Reader(disk, self.health, self.catalog, self.files, self.retired)
         self.log = IntentLog(disk, self.health)
         self.tracker = FlushTracker(disk, self.health, self.marks, self.files, self.log)
         self._recording = threading.Lock()
@@ -205,7 +209,10 @@ class DataDirectory:
         self._remove_log()
         if found is IndexKind.NOTHING or headers_read > _MANY_HEADERS:
             self._index.begin()
-        self.quarantined = len(self.disk.listdir("quarantine"))
+        names = self.disk.listdir("quarantine")
+        self.quarantined = len(names)
+        for name in filter(startup.quarantined, names) if self.superblock.has_retired else ():
+            self.quarantined_heirs.add(name)
 
     def _record(self, **changes: Any) -> None:
         """Change fields of the superblock durably (OSError)."""
@@ -259,11 +266,19 @@ class DataDirectory:
     def allow_packs(self) -> None:
         """Record durably that objects may name packs. Blocks. Raises NoSpaceError, DiskError."""
         if not self.superblock.has_packs:
-            self.health.check()
-            try:
-                self._record(has_packs=True)
-            except OSError as error:
-                raise self.health.refuse(error, superblock.NAME) from error
+            self._raise_format(has_packs=True)
+
+    def allow_retired(self) -> None:
+        """Like `allow_packs`, for retired bases and heirs in quarantine."""
+        if not self.superblock.has_retired:
+            self._raise_format(has_retired=True)
+
+    def _raise_format(self, **changes: bool) -> None:
+        self.health.check()
+        try:
+            self._record(**changes)
+        except OSError as error:
+            raise self.health.refuse(error, superblock.NAME) from error
 
     def note(self, name: str) -> bytes:
         """Return the last note of a name; empty if none can be read. Blocks. Raises DiskError."""
@@ -311,6 +326,7 @@ class DataDirectory:
             raise self.health.fail(error, "close") from error
         finally:
             self.files.close()
+            self.retired.close()
             self.marks.close()
             self.log.close()
             self._index.close()

@@ -5,13 +5,14 @@ Always holds of an overlay (an object that inherits blocks from others):
   then it names the base (`Overlay.pending`). So whatever mix of old and new header sectors a power
   cut leaves, each block is found where it was flushed to.
 - Before an object's first flush that is not needed: no map that names it is durable.
-- A base is an older object, or a pack (packed.py).
+- A base is an older object, a retired one (retired.py), or a pack (packed.py).
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
+from itertools import compress
 from typing import NamedTuple
 
 from sheepfs.core.geometry import (
@@ -103,6 +104,11 @@ class Overlay:
         former = (n for n in self.former() if not is_pack(self.bases[n - 1]))
         numbers = {*self.sources, *former} - {0}
         return tuple(self.bases[number - 1] for number in sorted(numbers))
+
+    def inherited(self, base: int) -> set[int]:
+        """Return the blocks that lie in one base."""
+        is_it = bytes([0, *(each == base for each in self.bases)]).ljust(256, b"\0")
+        return set(compress(range(BLOCKS_PER_OBJECT), self.sources.translate(is_it)))
 
     def packed(self, blocks: Iterable[int] = range(BLOCKS_PER_OBJECT)) -> dict[int, int]:
         """Return block -> pack, for those of some blocks that lie in one."""

@@ -23,6 +23,7 @@ from sheepfs.core.stripes import is_pack
 from storaged.store.disk import Disk, read_around
 from storaged.store.entry import StoredObject, sibling
 from storaged.store.format import MAX_BASES, UNKNOWN_SUM, Sources, block_sums
+from storaged.store.retired import open_base
 
 _NOWHERE = 0
 """A layer that does not exist: what is inherited from it reads as damaged."""
@@ -72,7 +73,7 @@ def find_sources(
 
 def _sums_of(disk: Disk, path: str) -> list[int]:
     try:
-        fd = disk.open(path)
+        fd = open_base(disk, path)
     except FileNotFoundError:
         return [UNKNOWN_SUM] * BLOCKS_PER_OBJECT
     try:

@@ -147,6 +147,12 @@ class ObjectCatalog:
             if self._in_use.get(entry.oid) is entry:
                 self._set_bases(entry, bases)
 
+    def drop_base(self, entry: StoredObject, base: int) -> None:
+        """Record that an object inherits nothing from a base any more, on disk either."""
+        with self._lock:
+            if self._in_use.get(entry.oid) is entry:
+                self._set_bases(entry, tuple(each for each in entry.bases if each != base))
+
     def bases(self, oid: int) -> tuple[int, ...]:
         """Return the objects that one inherits blocks from, perhaps more."""
         with self._lock:

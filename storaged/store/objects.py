@@ -14,33 +14,29 @@ an `unshare` or `accept_unverified` of it runs.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
 from sheepfs.core.errors import (
-    CorruptError,
-    NoSpaceError,
-    ObjectNotFoundError,
-    RecoveringError,
     SheepError,
 )
 from sheepfs.core.geometry import BLOCK_SIZE, format_oid, layer_of, pg_of
 from sheepfs.core.room import Room
+from sheepfs.core.stripes import is_pack
 from storaged.store import startup
 from storaged.store.directory import DataDirectory
 from storaged.store.disk import disk_error
 from storaged.store.doubts import Doubter
 from storaged.store.entry import OK, ObjectInfo, StoredObject
+from storaged.store.lifecycle import Lifecycle
 from storaged.store.patch import Patch
 from storaged.store.patcher import Patcher
 from storaged.store.rebasing import Rebasing
+from storaged.store.shared_blocks import SharedBlocks
 from storaged.store.sharing import Sharing
 from storaged.store.startup import quarantined
 from storaged.store.writer import Writer
-
-log = logging.getLogger(__name__)
 
 
 class Usage(NamedTuple):
@@ -79,7 +75,8 @@ class ObjectStore:
         self._space = directory.space
         self.removed = directory.removed
         self._sharing = Sharing(directory)
-        self._writer = Writer(directory, self._sharing)
+        self._lifecycle = Lifecycle(directory, self._sharing)
+        self._writer = Writer(directory, self._sharing, self._lifecycle)
         self._quarantined = directory.quarantined
         self.suspects = self._catalog.troubled
         """All objects to be resolved with peers, those with a corrupt header included."""
@@ -94,13 +91,15 @@ class ObjectStore:
         self.write = self._writer.write
         self.overwrite = self._writer.overwrite
         self.punch = self._writer.punch
-        self.delete = self._writer.delete
+        self.delete = self._lifecycle.delete
 
         self.dependents = self._catalog.dependents
         self.unshare = self._sharing.unshare
         self.compose = self._sharing.compose
         self.open_heirs = self._sharing.open_heirs
         self.inherit = self._writer.inherit
+        self.retired = directory.retired
+        self.shared = SharedBlocks(directory)
 
         self.packed = self._reader.packed
         self.packs_of = self._catalog.packs_of
@@ -123,7 +122,7 @@ class ObjectStore:
         self._bind_repairs(directory)
 
     def _bind_repairs(self, directory: DataDirectory) -> None:
-        patcher = Patcher(directory, self._sharing, self._writer)
+        patcher = Patcher(directory, self._sharing, self._lifecycle)
         self.digests = patcher.digests
         self.difference = patcher.difference
         self.begin_patch = patcher.begin_patch
@@ -222,8 +221,8 @@ class ObjectStore:
     def quarantine(self, oid: int) -> None:
         """Move an object to quarantine, if it exists; durable after a full flush.
 
-        If it shares blocks with bases or heirs, these are copied first. The call blocks for
-        that, and to sync unflushed data. It goes on naming its packs.
+        It goes on naming its bases and packs (quarantined_heirs.py). Blocks to sync unflushed
+        data, and if it has heirs.
 
         Raises ShortageError: it stays where it is; DiskError: the store is out of use.
         """
@@ -231,24 +230,27 @@ class ObjectStore:
         entry = self._catalog.get(oid)
         if entry is None:
             return
-        if entry.linked:
-            self._sharing.before_change(entry)
-            try:
-                self._sharing.on_its_own(entry)
-            except NoSpaceError as error:
-                log.error("object %s is quarantined incomplete: %s", format_oid(oid), error)
-        if self._tracker.is_unclean(entry):
-            # No later flush knows of this file.
-            with suppress(CorruptError, ObjectNotFoundError, RecoveringError):
-                self._files.acquire(entry)  # It may have been closed without a sync.
-            self._files.sync(entry)
+        has_heirs, heirs = self._sharing.has_heirs(oid), self.directory.quarantined_heirs
+        if is_heir := has_heirs or not all(map(is_pack, entry.bases)):
+            self.directory.allow_retired()
+        for each in filter(None, (entry, *map(self._catalog.get, entry.bases))):
+            self._lifecycle.sync(each)
         try:
-            self._disk.rename(entry.path, startup.quarantine_path(self._disk, entry))
+            path = startup.quarantine_path(self._disk, entry)
+            if has_heirs:
+                heirs.write_stand_in(entry, path)
+            else:
+                self._disk.rename(entry.path, path)
         except OSError as error:
             raise self.health.refuse(error, f"quarantine of {format_oid(oid)}") from error
         self._tracker.directory_changed("quarantine")
-        self._writer.forget(entry)
         self._quarantined += 1
+        if is_heir:
+            heirs.add(path.removeprefix("quarantine/"))
+        if has_heirs:
+            self.delete(oid)
+        else:
+            self._lifecycle.forget(entry)
 
     def put_aside(self) -> list[PutAside]:
         """Return what is in quarantine. Blocks. Raises DiskError."""
@@ -263,6 +265,10 @@ class ObjectStore:
         """Remove an object from quarantine for good, if it is there. Raises as `quarantine`."""
         self.health.check()
         try:
+            bases = self.directory.quarantined_heirs.bases_of(item.name)
+        except OSError as error:
+            raise self.health.refuse(error, f"removal of {item.name}") from error
+        try:
             self.removed.take(f"quarantine/{item.name}")
         except FileNotFoundError:
             return
@@ -270,6 +276,8 @@ class ObjectStore:
             raise self.health.refuse(error, f"removal of {item.name}") from error
         self._tracker.directory_changed("quarantine")
         self._quarantined -= 1
+        self.directory.quarantined_heirs.remove(item.name)
+        self.retired.due.update(bases)
 
     def list(
         self,
@@ -299,7 +307,7 @@ class ObjectStore:
         """Return (id, version, blocks in its own file, blocks of data) of objects, by id. Blocks.
 
         Up to `count` objects of these layers (None: all), with ids above `after`. Inherited blocks
-        of an unreadable object are not counted.
+        of an unreadable object are not counted. Those in a retired base count as its oldest heir's.
         """
         found: list[tuple[int, int, int, int]] = []
         for oids in self._catalog.ids(after):
@@ -309,6 +317,7 @@ class ObjectStore:
                 if self._catalog.bases(info.oid):
                     with suppress(SheepError):
                         data = int.from_bytes(self._reader.extents(info.oid)).bit_count()
+                        own += len(self.rebasing.charged(info.oid))
                 found.append((info.oid, info.version, own, data))
             if len(found) == count:
                 break
@@ -338,4 +347,5 @@ class ObjectStore:
     def usage(self) -> Usage:
         """Return how full the disk is and how much of it objects use. Raises DiskError."""
         total, free = self.room()
-        return Usage(total, free, self._catalog.used_bytes, len(self._catalog), self._quarantined)
+        used = self._catalog.used_bytes + self.retired.used_bytes
+        return Usage(total, free, used, len(self._catalog), self._quarantined)

@@ -74,6 +74,29 @@ class Patch(NamedTuple):
         """Bytes to write."""
         return sum(len(data) for _, _, data in self.steps if data is not None)
 
+    def content(self) -> dict[int, memoryview | None]:
+        """Return the data of each block that is written; None for a hole."""
+        return {
+            i: data and data[(i - start) * BLOCK_SIZE : (i - start + 1) * BLOCK_SIZE]
+            for start, end, data in self.steps
+            for i in range(start, end)
+        }
+
+    def without(self, blocks: AbstractSet[int]) -> Patch:
+        """Return the patch for a copy that has got some blocks in another way."""
+        steps = [
+            (first, stop, data and data[(first - start) * BLOCK_SIZE : (stop - start) * BLOCK_SIZE])
+            for start, end, data in self.steps
+            for first, stop in ranges(i for i in range(start, end) if i not in blocks)
+        ]
+        return self._replace(differs=self.differs - blocks, steps=steps)
+
+    def with_holes(self) -> Patch:
+        """Return the patch of an absent copy for a file that may have other data."""
+        holes = [i for i, checksum in enumerate(_ALL.unpack(self.table)) if not checksum]
+        steps = [*self.steps, *((start, end, None) for start, end in ranges(holes))]
+        return self._replace(differs=self.differs.union(holes), steps=steps)
+
 
 def nothing_but_damage(version: int, lineage: int, first: int, end: int) -> Difference:
     """Return the difference to a copy whose header or table is damaged: nothing of it is known."""

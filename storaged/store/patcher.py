@@ -35,9 +35,9 @@ from storaged.store.format import (
     UNKNOWN_SUM,
     SourcesLostError,
 )
+from storaged.store.lifecycle import Lifecycle
 from storaged.store.patch import Difference, Patch, nothing_but_damage
 from storaged.store.sharing import Sharing
-from storaged.store.writer import Writer
 
 log = logging.getLogger(__name__)
 _TRIES = 64
@@ -92,7 +92,7 @@ def _growth(entry: StoredObject, patch: Patch) -> int:
 class Patcher:
     """Compares and patches objects; the caller blocks writes to them meanwhile."""
 
-    def __init__(self, directory: DataDirectory, sharing: Sharing, writer: Writer) -> None:
+    def __init__(self, directory: DataDirectory, sharing: Sharing, lifecycle: Lifecycle) -> None:
         self._disk = directory.disk
         self._health = directory.health
         self._catalog = directory.catalog
@@ -101,8 +101,9 @@ class Patcher:
         self._tracker = directory.tracker
         self._marks = directory.marks
         self._space = directory.space
+        self._retired = directory.retired
         self._sharing = sharing
-        self._writer = writer
+        self._lifecycle = lifecycle
         self._synced_groups: set[tuple[int, int]] = set()
 
     def digests(self, oid: int, trusted: Mapping[int, Place] | None = None) -> bytes:
@@ -207,10 +208,13 @@ class Patcher:
         # Make it unclean first: an unmarked object is then refused untouched, and the file cannot
         # be evicted by another thread.
         is_new = entry is None
+        if entry is None and (entry := self._lifecycle.revive(oid, pool, pg)):
+            patch = patch.with_holes()
         if entry is None:
-            entry = self._writer.make(oid, pool, pg)
-        elif entry.linked:
-            self._sharing.before_patch(entry, sorted(patch.differs), patch.table)
+            entry = self._lifecycle.make(oid, pool, pg)
+        else:
+            with self._lifecycle.deleted_on_error(oid, is_new):
+                self._sharing.before_patch(entry, sorted(patch.differs), patch.table)
         self._tracker.changing(entry)
         file = self._reopened(entry)
         self._catalog.judge(entry, SUSPECT)
@@ -241,7 +245,7 @@ class Patcher:
         except OSError as error:
             problem = self._health.refuse(error, f"patch of {format_oid(entry.oid)}")
             if job.is_new and self._health.failed is None:
-                self._writer.delete(entry.oid)
+                self._lifecycle.delete(entry.oid)
             raise problem from error
         finally:
             self.leave_patch(job)
@@ -251,6 +255,7 @@ class Patcher:
     def leave_patch(self, job: PatchJob) -> None:
         """Release an object; it stays a suspect if its patch did not complete. Loop only."""
         job.file.sequence += 1
+        self._retired.release(job.entry, job.file.overlay.bases if job.file.overlay else ())
         self._tracker.needs_sync(job.entry)
         self._files.unpin(job.entry)
 

@@ -23,7 +23,6 @@ from xxhash import xxh3_64_intdigest
 
 from sheepfs.core.errors import (
     CorruptError,
-    ObjectNotFoundError,
     RecoveringError,
     RetryableError,
     SheepError,
@@ -50,6 +49,7 @@ from storaged.store.format import (
 from storaged.store.object_catalog import ObjectCatalog
 from storaged.store.open_files import OpenFiles
 from storaged.store.packed import PackedBlocks, PackLostError
+from storaged.store.retired import RetiredBases, open_base
 
 log = logging.getLogger(__name__)
 _NOTHING = bytes(OBJECT_SIZE)
@@ -89,12 +89,18 @@ class Reader:
     """Reads objects. Every method but `read(wait=False)` may be called from any thread."""
 
     def __init__(
-        self, disk: Disk, health: DiskHealth, catalog: ObjectCatalog, files: OpenFiles
+        self,
+        disk: Disk,
+        health: DiskHealth,
+        catalog: ObjectCatalog,
+        files: OpenFiles,
+        retired: RetiredBases,
     ) -> None:
         self._disk = disk
         self._health = health
         self._catalog = catalog
         self._files = files
+        self._retired = retired
         self.packed = PackedBlocks()
 
     def read(self, oid: int, offset: int, length: int, *, wait: bool) -> list[Buffer] | None:
@@ -330,24 +336,23 @@ class Reader:
         Raises NoDescriptorsError.
         """
         entry = self._catalog.get(oid)
-        if entry is None:
-            return None
-        entry.used = True
-        file = entry.file
-        if file is not None or not wait:
-            return file
         try:
-            return self._files.acquire(entry)
-        except ObjectNotFoundError:
-            return None
-        except SheepError:
+            if entry is None:
+                return self._retired.file(oid, wait)
+            entry.used = True
+            file = entry.file
+            if file is not None or not wait:
+                return file
+            with suppress(SheepError):
+                return self._files.acquire(entry)
             # Heirs do not depend on the base's header.
-            try:
-                return OpenFile(self._disk.open(entry.path), bytearray(), self._disk.close)
-            except OSError as error:
-                check_descriptors(error, f"object {format_oid(oid)}")
-                log.error("object %s cannot be opened: %s", format_oid(oid), error)
-                return None
+            return OpenFile(open_base(self._disk, entry.path), bytearray(), self._disk.close)
+        except FileNotFoundError:
+            return None
+        except OSError as error:
+            check_descriptors(error, f"object {format_oid(oid)}")
+            log.error("object %s cannot be opened: %s", format_oid(oid), error)
+            return None
 
     def raw(self, fd: int, overlay: Overlay | None, first: int, count: int) -> list[Buffer | None]:
         """Read own or inherited blocks, unchecked; None for each that is unavailable.
@@ -365,9 +370,13 @@ class Reader:
                     result += [None] * size
                     continue
             data, bad = self._read_around(fd if holder is None else holder.fd, first + start, size)
-            view = memoryview(data.ljust(size * BLOCK_SIZE, b"\0"))
+            data = data.ljust(size * BLOCK_SIZE, b"\0")
+            if place and overlay is not None and overlay.bases[place - 1] not in self._catalog:
+                # A hole in a retired base is a block that it lacks (I3).
+                bad += [i for i in range(size) if data.startswith(ZERO_BLOCK, i * BLOCK_SIZE)]
+            view, lost = memoryview(data), set(bad)
             result += [
-                None if i in bad else view[i * BLOCK_SIZE : (i + 1) * BLOCK_SIZE]
+                None if i in lost else view[i * BLOCK_SIZE : (i + 1) * BLOCK_SIZE]
                 for i in range(size)
             ]
         return result
@@ -435,6 +444,10 @@ class Reader:
         try:
             if not entry.changed:
                 self._disk.drop_cache(file.fd)
+            # A retired base has no check of its own.
+            for base in self._retired.charged_to(entry.oid):
+                if holder := self.base_file(base, True):
+                    self._disk.drop_cache(holder.fd)
             # Opening a file checks header and table, so only a cached one needs this.
             is_header_bad = is_open and not self._files.is_as_written(entry, file)
             blocks = self._bad_blocks(file, settled)

@@ -11,7 +11,7 @@ Always holds:
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 
 from sheepfs.core.errors import RetryableError, SheepError
@@ -48,12 +48,27 @@ class Rebasing:
             i: Place(bases[sources[i]], checksum) for i, checksum in enumerate(sums) if checksum
         }
 
-    def prepare(self, oid: int, bases: Iterable[int]) -> float:
+    def bases_of(self, oid: int, blocks: Iterable[int]) -> dict[int, int]:
+        """Return the base of each of some blocks, or 0. Blocks. Raises as `Reader.read`."""
+        overlay = self._files.peek(self._catalog.good(oid)).overlay
+        if overlay is None:
+            return dict.fromkeys(blocks, 0)
+        bases = [0, *overlay.bases]
+        return {i: bases[overlay.sources[i]] for i in blocks}
+
+    def charged(self, oid: int) -> set[int]:
+        """Return an object's blocks in the retired bases that are charged to it. As `places`."""
+        bases = self._directory.retired.charged_to(oid)
+        overlay = self._files.peek(self._catalog.good(oid)).overlay if bases else None
+        return set().union(*map(overlay.inherited, bases)) if overlay else set()
+
+    def prepare(self, oid: int, bases: Collection[int]) -> float:
         """Do all that `rebase` would have to wait for. Blocks. Raises as `Reader.read`.
 
         Returns when the object last changed, for `keep_age`.
         """
-        self._directory.allow_packs()
+        if any(map(is_pack, bases)):
+            self._directory.allow_packs()
         self._directory.marks.mark([oid])
         for base in bases:
             with suppress(SheepError):
@@ -86,10 +101,11 @@ class Rebasing:
             with suppress(OSError):
                 self._directory.disk.set_changed(file.fd, changed)
 
-    def rebase(self, oid: int, wanted: Mapping[int, Place]) -> None:
+    def rebase(self, oid: int, wanted: Mapping[int, Place], filled: Collection[int] = ()) -> None:
         """Move the blocks that can be moved, and forget packs that no block is in. Loop only.
 
-        Durable when the object is flushed.
+        Durable when the object is flushed. `filled`: blocks whose place is a retired base, which
+        the caller holds and has filled with them.
 
         Raises:
             RetryableError: it is not clean, marked and open, or has too many bases.
@@ -102,7 +118,7 @@ class Rebasing:
             block: place.base
             for block, place in wanted.items()
             if sums[block] == place.checksum != 0
-            and (place.base in packs or self._can_supply(oid, block, place))
+            and (place.base in packs or block in filled or self._can_supply(oid, block, place))
         }
         overlay = _moved(file.overlay, moves)
         self._tracker.changing(entry, is_write=True)
@@ -111,6 +127,7 @@ class Rebasing:
         file.overlay = overlay
         file.sequence += 1
         self._catalog.grow(entry, -list((overlay.pending or {}).values()).count(0))
+        self._directory.retired.release(entry, [overlay.bases[n - 1] for n in overlay.former()])
         self._catalog.set_bases(entry, overlay.used())
         try:
             # Now, because any sync from here on ends the wait of pending blocks.
@@ -138,15 +155,17 @@ class Rebasing:
     def shed(self, oid: int) -> None:
         """Give back the space of a clean object's packed blocks. Loop only.
 
-        Blocks if heirs still inherit them. Raises RetryableError, NoSpaceError, DiskError.
+        Those that the quarantine needs stay. Blocks if other heirs still inherit them.
+        Raises RetryableError, NoSpaceError, DiskError.
         """
         entry = self._catalog.good(oid)
         if self._tracker.is_unclean(entry):
             raise RetryableError(f"object {format_oid(oid)} is not flushed")
         file = self._files.acquire(entry)
-        blocks = list(file.overlay.packed()) if file.overlay else []
-        self._sharing.before_change(entry, blocks)
         try:
+            kept = self._directory.quarantined_heirs.needed(oid)
+            blocks = [i for i in file.overlay.packed() if i not in kept] if file.overlay else []
+            self._sharing.before_change(entry, blocks)
             for start, end in ranges(blocks):
                 self._directory.disk.punch(file.fd, start * BLOCK_SIZE, (end - start) * BLOCK_SIZE)
         except OSError as error:

@@ -1,14 +1,14 @@
 """Sharing of blocks between objects: making copies, and giving heirs blocks of their own.
 
 Always holds:
-- Before a block changes on disk or its object is deleted, each heir gets a durable copy of its
-  current bytes: data first, then the header. The exception is an heir that expects exactly the new
-  content: the block is being repaired, and it keeps inheriting it.
+- Before a block changes on disk, each heir gets a durable copy of its current bytes: data first,
+  then the header. The exception is an heir that expects exactly the new content: the block is
+  being repaired, and it keeps inheriting it. A deleted base stays for its heirs (retired.py).
 - Sources are resolved when a copy is made, so an heir names the object that really holds a block,
   and a read through any number of copies is one table lookup.
 - A block that an heir names is also claimed by its holder's header on disk. Otherwise, after a
   crash, the holder could consider that part of its file unused and overwrite it.
-- Copied blocks may use the reserve, so that deletes work on a full disk (I14).
+- Copied blocks may use the reserve, so that a resync works on a full disk (I14).
 """
 
 from __future__ import annotations
@@ -18,7 +18,6 @@ import threading
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from itertools import filterfalse
 from typing import NamedTuple
 from weakref import WeakValueDictionary
 
@@ -64,6 +63,8 @@ class Sharing:
         self._reader = directory.reader
         self._tracker = directory.tracker
         self._marks = directory.marks
+        self._retired = directory.retired
+        self._quarantined = directory.quarantined_heirs
         self._allow_packs = directory.allow_packs
         self._locks: WeakValueDictionary[int, threading.RLock] = WeakValueDictionary()
         self._locks_lock = threading.Lock()
@@ -114,6 +115,7 @@ class Sharing:
 
         `wanted` is the peer's `layout`. Blocks are inherited only from `trusted` objects, which
         equal the peer's, and from packs, with the checksums in the peer's table `sums`.
+        A trusted base that is no object here is a retired one, which may yet have to be filled.
         Raises NoSpaceError, DiskError.
         """
         allowed = set(trusted)
@@ -127,7 +129,11 @@ class Sharing:
             overlay = None
             if is_pack(base):
                 self._allow_packs()
-            elif base in allowed and base != oid and (file := self._good(base)):
+            elif base not in allowed or base == oid:
+                continue
+            elif base not in self._catalog:
+                known = _UNREADABLE
+            elif file := self._good(base):
                 known, overlay = file.table, file.overlay
             else:
                 continue
@@ -189,15 +195,35 @@ class Sharing:
 
         Raises NoSpaceError, DiskError.
         """
+        file = entry.file
+        if blocks is None or file is None:
+            self._retired.release(entry, entry.bases)
+        elif (overlay := file.overlay) and (lost := {overlay.sources[i] for i in blocks} - {0}):
+            self._retired.release(entry, [overlay.bases[number - 1] for number in lost])
+        self._preserve(entry, range(BLOCKS_PER_OBJECT) if blocks is None else blocks)
         for heir in self._catalog.dependents(entry.oid):
             self._marks.mark([heir])
             self.unshare(heir, entry.oid, blocks)
+
+    def _preserve(self, entry: StoredObject, blocks: Sequence[int], table: bytes = b"") -> None:
+        try:
+            self._quarantined.preserve(entry.oid, entry.path, blocks, table)
+        except OSError as error:
+            raise self._health.refuse(error, f"heirs of {format_oid(entry.oid)}") from error
+
+    def has_heirs(self, oid: int) -> bool:
+        """Return whether an object or a copy in quarantine may inherit from a base. May block."""
+        try:
+            return bool(self._catalog.dependents(oid) or self._quarantined.of(oid))
+        except OSError as error:
+            raise self._health.refuse(error, f"heirs of {format_oid(oid)}") from error
 
     def before_patch(self, entry: StoredObject, blocks: Sequence[int], table: bytes) -> None:
         """Like `before_change`, but blocks that the patch repairs for an heir stay shared.
 
         `table`: the checksums that the object will have.
         """
+        self._preserve(entry, blocks, table)
         for oid in self._catalog.dependents(entry.oid):
             # The table of an heir that a thread is accepting says nothing yet.
             with self._lock_of(oid):
@@ -222,17 +248,11 @@ class Sharing:
                 with suppress(SheepError):
                     self._files.acquire(entry)
 
-    def on_its_own(self, entry: StoredObject) -> None:
-        """Give an object its own copy of all that it inherits from objects. As `before_change`."""
-        for base in filterfalse(is_pack, entry.bases):
-            self._marks.mark([entry.oid])
-            self.unshare(entry.oid, base)
-
     def unshare(self, oid: int, base: int, blocks: Sequence[int] | None = None) -> None:
         """Give a marked object its own copy of all it inherits from `base`, durably. Blocks.
 
         Nothing else may change the object meanwhile. Afterwards it is independent of `base`.
-        Deleting or changing `base` unshares any remaining heirs.
+        Changing `base` unshares any remaining heirs.
 
         Args:
             blocks: only these blocks.

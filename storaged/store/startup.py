@@ -12,11 +12,11 @@ from array import array
 from collections.abc import Iterator
 from collections.abc import Set as AbstractSet
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
+from functools import cache, partial
 from itertools import islice
 
 from sheepfs.core.errors import CorruptError
-from sheepfs.core.geometry import format_oid, is_map_object
+from sheepfs.core.geometry import RETIRED, format_oid, is_map_object
 from storaged.store import index, superblock, token_log
 from storaged.store.disk import Disk, read_around, trusts_syncfs
 from storaged.store.entry import CORRUPT, StoredObject, open_overlay
@@ -32,6 +32,7 @@ from storaged.store.lost_sources import possible_bases
 from storaged.store.object_catalog import ObjectCatalog
 from storaged.store.packed import UNKNOWN_PACK
 from storaged.store.removed import is_removed
+from storaged.store.retired import retired_in
 
 log = logging.getLogger(__name__)
 _LOG_EVERY = 50_000
@@ -56,7 +57,7 @@ def sync_leftovers(disk: Disk, marked: AbstractSet[int] | None) -> None:
     for entry in object_files(disk):
         if marked is None or entry.oid in marked:
             _sync_file(disk, entry.path)
-    groups = [f"objects/{pool}/{pg:04x}" for pool, pg in _groups(disk)]
+    groups = [f"objects/{pool}/{pg:04x}" for pool, pg in stored_groups(disk)]
     pools = sorted({group.rpartition("/")[0] for group in groups})
     for directory in (*groups, *pools, "objects", "quarantine", "tmp", ""):
         disk.fsync_dir(directory)
@@ -77,10 +78,12 @@ def assume_bases(
 
     So none of these changes or goes before the object has its blocks (lost_sources.py). Blocks.
     """
+    retired = cache(partial(retired_in, disk))
     for oid in list(catalog.troubled):
         entry = catalog.get(oid)
         if entry is not None and not entry.bases and _has_lost_sources(disk, cluster, entry):
-            older = possible_bases(oid, catalog.members(entry.pool, entry.pg))
+            group = entry.pool, entry.pg
+            older = possible_bases(oid, sorted({*catalog.members(*group), *retired(group)}))
             packs = (UNKNOWN_PACK,) if has_packs and not is_map_object(oid) else ()
             catalog.set_bases(entry, older + packs)
 
@@ -117,7 +120,7 @@ def complete(
 
     Returns how many headers were read.
     """
-    places = list(_groups(disk))
+    places = list(stored_groups(disk))
     with ThreadPoolExecutor(_READERS) as readers:
         lists = readers.map(partial(_objects_in, disk), places)
         groups = {
@@ -166,12 +169,12 @@ def _with_headers(
 
 def object_files(disk: Disk) -> Iterator[StoredObject]:
     """Yield an entry for each object file, by its name alone (OSError)."""
-    for pool, pg in _groups(disk):
+    for pool, pg in stored_groups(disk):
         for oid in _objects_in(disk, (pool, pg)):
             yield StoredObject(oid, pool, pg)
 
 
-def _groups(disk: Disk) -> Iterator[tuple[int, int]]:
+def stored_groups(disk: Disk) -> Iterator[tuple[int, int]]:
     """Return the pools and numbers of the placement groups that have a directory (OSError)."""
     for pool in _numbers(disk, "objects", 10, 1, range(1, 256)):
         for pg in _numbers(disk, f"objects/{pool}", 16, 4, range(1 << 16)):
@@ -257,6 +260,6 @@ def _numbers(disk: Disk, path: str, base: int, width: int, allowed: range) -> li
         digits = f"{number:0{width}{'x' if base == 16 else 'd'}}"
         if number in allowed and digits == name:
             result.append(number)
-        else:
+        elif not name.endswith(RETIRED):
             log.warning("%s/%s is not ours and is left alone", path, name)
     return result

@@ -10,6 +10,7 @@ Always holds:
   the log holds.
 - Before an object first names a pack it gets format 4, for good: older versions would take
   packed blocks for damaged ones.
+- Likewise format 5, before a base is first retired or an heir goes to quarantine.
 """
 
 from __future__ import annotations
@@ -34,6 +35,8 @@ WITH_LOG = 3
 """The format of a directory that is as `FORMAT` says, and has an intent log."""
 WITH_PACKS = 4
 """The format of a directory whose objects may name packs, with or without an intent log."""
+WITH_RETIRED = 5
+"""The format of a directory that may have retired bases; a field says if it has packs too."""
 _DIRECTORIES = ("objects", "quarantine", "tmp")
 _SKELETON = {*_DIRECTORIES, LOCK, "dirty.log", "tokens.log", "lost+found"}
 
@@ -50,6 +53,7 @@ class Superblock:
             index of the last stop exists.
         log: the nonce of the intent log; 0: there is none.
         has_packs: objects may name packs.
+        has_retired: there may be retired bases, and heirs in quarantine.
     """
 
     cluster: str
@@ -59,10 +63,13 @@ class Superblock:
     ended: tuple[int, ...] = ()
     log: int = 0
     has_packs: bool = False
+    has_retired: bool = False
 
     @property
     def format(self) -> int:
         """The directory's format number."""
+        if self.has_retired:
+            return WITH_RETIRED
         return WITH_PACKS if self.has_packs else WITH_LOG if self.log else FORMAT
 
 
@@ -72,7 +79,8 @@ def _checksum(fields: dict[str, object]) -> str:
 
 def _encode(superblock: Superblock) -> bytes:
     fields: dict[str, object] = {"format": superblock.format, **asdict(superblock)}
-    del fields["has_packs"]
+    if not fields.pop("has_retired"):
+        del fields["has_packs"]
     if not superblock.log:
         del fields["log"]
     fields["check"] = _checksum(fields)
@@ -129,12 +137,12 @@ def _decode(data: bytes) -> Superblock:
         found = int(fields["format"])
         # Another format may have another checksum, but one flipped bit also makes a 3 of a 2.
         check = fields.pop("check", None)
-        others = {FORMAT, WITH_LOG, WITH_PACKS} - {found}
+        others = {FORMAT, WITH_LOG, WITH_PACKS, WITH_RETIRED} - {found}
         if any(check == _checksum(fields | {"format": other}) for other in others):
             raise CorruptError(f"{NAME}: the checksum does not match format {found}")
-        if found > WITH_PACKS:
+        if found > WITH_RETIRED:
             raise WrongClusterError(
-                f"the data directory has format {found}; this version knows up to {WITH_PACKS}"
+                f"the data directory has format {found}; this version knows up to {WITH_RETIRED}"
             )
         if found < FORMAT:
             raise WrongClusterError(
@@ -151,7 +159,8 @@ def _decode(data: bytes) -> Superblock:
             int(fields.get("epoch", 0)),
             tuple(int(run) for run in fields.get("ended", ())),
             int(fields["log"] if found == WITH_LOG else fields.get("log", 0)),
-            found == WITH_PACKS,
+            bool(fields["has_packs"]) if found == WITH_RETIRED else found == WITH_PACKS,
+            found == WITH_RETIRED,
         )
     except MALFORMED as error:
         raise CorruptError(f"{NAME} is damaged: {cause(error)}") from error

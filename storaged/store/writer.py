@@ -15,7 +15,6 @@ Always holds:
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Container, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 
@@ -23,12 +22,11 @@ from sheepfs.core.errors import RetryableError, SheepError, ShortageError, Usage
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, format_oid
 from sheepfs.core.wire import Buffer
 from storaged.store.directory import DataDirectory
-from storaged.store.disk import WRITE_SIZE, Disk, disk_error, make_directory, write_all
+from storaged.store.disk import WRITE_SIZE, disk_error, write_all
 from storaged.store.entry import OK, SUSPECT, OpenFile, Overlay, StoredObject
 from storaged.store.format import EMPTY_TABLE, META_SIZE, SUMS, block_sum, block_sums
+from storaged.store.lifecycle import Lifecycle
 from storaged.store.sharing import Copy, Sharing
-
-log = logging.getLogger(__name__)
 
 Row = tuple[int, int, int, int, int]
 """One write of a batch: object, offset, length, previous and new version."""
@@ -37,7 +35,7 @@ Row = tuple[int, int, int, int, int]
 class Writer:
     """Changes objects. Loop only; blocks only to read uncached headers and edge blocks."""
 
-    def __init__(self, directory: DataDirectory, sharing: Sharing) -> None:
+    def __init__(self, directory: DataDirectory, sharing: Sharing, lifecycle: Lifecycle) -> None:
         self._disk = directory.disk
         self._health = directory.health
         self._catalog = directory.catalog
@@ -47,7 +45,7 @@ class Writer:
         self._unlogged = directory.tracker.unlogged
         self._space = directory.space
         self._sharing = sharing
-        self._removed = directory.removed
+        self._lifecycle = lifecycle
         self._marks = directory.marks
 
     def write(
@@ -277,8 +275,9 @@ class Writer:
         self._health.check()
         if oid not in self._marks.marked:
             raise RetryableError(f"object {format_oid(oid)} is not marked as dirty")
+        lifecycle = self._lifecycle
         entry = self._catalog.get(oid)
-        if entry is not None and entry.linked:
+        if entry is not None:
             self._sharing.before_change(entry)
         copy = None
         if base is not None:
@@ -289,50 +288,30 @@ class Writer:
         freed = entry.blocks * BLOCK_SIZE if entry is not None else 0
         self._space.check(max(0, need_bytes + META_SIZE - freed))
         if entry is not None and (entry.pool, entry.pg) != (pool, pg):
-            self.delete(oid)
+            lifecycle.delete(oid)
             entry = None
-        made = entry is None
-        entry = self.make(oid, pool, pg) if entry is None else entry
-        # Until the new content is whole, a thread that compares the object must not see it.
-        self._catalog.judge(entry, SUSPECT)
-        try:
+        with lifecycle.deleted_on_error(oid, entry is None):
+            if entry is None and (entry := lifecycle.revive(oid, pool, pg)):
+                self._sharing.before_change(entry)
+                # Its base may have been one of those heirs.
+                copy = None if base is None else self._sharing.copy_of(base)
+            made = entry is None
+            entry = entry or lifecycle.make(oid, pool, pg)
+            # Until the new content is whole, a thread that compares the object must not see it.
+            self._catalog.judge(entry, SUSPECT)
             yield entry, self._begin_anew(entry, version, copy, made)
-        except SheepError:
-            if made and self._health.failed is None:
-                self.delete(oid)
-            raise
         self._catalog.judge(entry, OK)
-
-    def make(self, oid: int, pool: int, pg: int) -> StoredObject:
-        """Make an empty object file and its entry; nothing of it is durable yet."""
-        self._space.check_inode()
-        entry = StoredObject(oid, pool, pg, state=SUSPECT)
-        try:
-            try:
-                fd = self._disk.open(entry.path, create=True)
-            except FileNotFoundError:
-                for made in make_directories(self._disk, pool, pg):
-                    self._tracker.directory_changed(made)
-                fd = self._disk.open(entry.path, create=True)
-        except OSError as error:
-            raise self._health.refuse(error, f"creation of {format_oid(oid)}") from error
-        self._tracker.directory_changed(entry.directory)
-        self._files.evict()
-        self._files.adopt(entry, fd, bytearray(EMPTY_TABLE))
-        self._catalog.add(entry)
-        return entry
 
     def _begin_anew(
         self, entry: StoredObject, version: int, copy: Copy | None, is_new: bool
     ) -> OpenFile:
         """Make an object read as zeros, or as a copy, whatever it held; return its open file.
 
-        Its heirs must already have their own blocks.
+        Unless it `is_new`, its file is replaced: its heirs must already have their own blocks.
         """
         self._tracker.let_go()
         self._tracker.changing(entry, is_new=is_new)
-        # A thread may have closed the file of a new object until now.
-        file = (entry.file if is_new else None) or self._with_new_file(entry)
+        file = (entry.file or self._reopened(entry)) if is_new else self._with_new_file(entry)
         file.sequence += 1
         try:
             if copy is not None:
@@ -355,6 +334,13 @@ class Writer:
         finally:
             file.sequence += 1
         return file
+
+    def _reopened(self, entry: StoredObject) -> OpenFile:
+        """Open the file of a new object, which a thread has closed."""
+        try:
+            return self._files.adopt(entry, self._disk.open(entry.path), bytearray(EMPTY_TABLE))
+        except OSError as error:
+            raise self._health.refuse(error, f"write to {format_oid(entry.oid)}") from error
 
     def _with_new_file(self, entry: StoredObject) -> OpenFile:
         """Put an empty file in the place of an object's own, and open it."""
@@ -390,42 +376,11 @@ class Writer:
             raise UsageError(f"object {format_oid(oid)} is there already")
         if oid not in self._marks.marked:
             raise RetryableError(f"object {format_oid(oid)} is not marked as dirty")
-        entry = self.make(oid, pool, pg)
-        try:
+        entry = self._lifecycle.revive(oid, pool, pg) or self._lifecycle.make(oid, pool, pg)
+        with self._lifecycle.deleted_on_error(oid, True):
+            if copy.own:
+                self._sharing.before_change(entry, [number for number, _ in copy.own])
             self._begin_anew(entry, 0, copy, True)
-        except ShortageError:
-            if self._health.failed is None:
-                self.delete(oid)
-            raise
-
-    # -- removing them ----------------------------------------------------------------------
-
-    def delete(self, oid: int) -> None:
-        """Remove an object, if it is there; durable with the next flush of everything.
-
-        Blocks if others inherit from it. Raises DiskError, and ShortageError (nothing changed).
-        """
-        self._health.check()
-        entry = self._catalog.get(oid)
-        if entry is None:
-            return
-        if entry.linked:
-            self._sharing.before_change(entry)
-        # Close the file first: the last close of an unlinked file has to free its space.
-        self.forget(entry)
-        try:
-            self._removed.take(entry.path)
-        except FileNotFoundError:
-            log.warning("object %s: its file was gone already", format_oid(oid))
-        except OSError as error:
-            raise self._health.fail(error, f"delete of {format_oid(oid)}") from error
-
-    def forget(self, entry: StoredObject) -> None:
-        """Drop an object whose file is about to lose its name."""
-        self._tracker.deleted(entry)
-        self._catalog.remove(entry)
-        self._files.drop(entry)
-        entry.changed = False
 
     # -- parts of changes -------------------------------------------------------------------
 
@@ -583,13 +538,3 @@ class Writer:
 def _inherited(overlay: Overlay, first: int, count: int) -> int:
     """Count the blocks of a range that lie in other objects."""
     return count - overlay.sources.count(0, first, first + count)
-
-
-def make_directories(disk: Disk, pool: int, pg: int) -> list[str]:
-    """Create a placement group's directories; return the parents that changed (OSError)."""
-    changed = []
-    if make_directory(disk, f"objects/{pool}"):
-        changed.append("objects")
-    if make_directory(disk, f"objects/{pool}/{pg:04x}"):
-        changed.append(f"objects/{pool}")
-    return changed

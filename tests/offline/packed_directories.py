@@ -59,6 +59,7 @@ def adopt(store: ObjectStore, oids: Iterable[int], blocks: Mapping[int, bytes], 
     """Move some blocks into a pack, and punch them; heirs must come first."""
     sums = image(blocks)[1]
     for oid in oids:
+        store.directory.allow_packs()
         store.rebasing.prepare(oid, ())
         store.rebasing.rebase(oid, {number: Place(pack, sums[number]) for number in blocks})
         flush(store)

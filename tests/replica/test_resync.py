@@ -18,8 +18,8 @@ class Stuck(Resyncer):
 
     def __init__(self) -> None:
         local: Any = SimpleNamespace(gate=None, peers=None, map_changed=trio.Event())
-        children: Any = None
-        super().__init__(local, children)
+        requests: Any = None
+        super().__init__(local, requests)
         self.tries = 0
 
     async def try_once(

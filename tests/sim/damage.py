@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from fakes.faulty_disk import BLOCK, FaultyDisk
 from sheepfs.core.errors import CorruptError
-from sheepfs.core.geometry import BLOCKS_PER_OBJECT
+from sheepfs.core.geometry import BLOCKS_PER_OBJECT, RETIRED
 from sim.world import PORT, SimNode, World
 from storaged.store import superblock
 from storaged.store.format import (
@@ -37,7 +37,7 @@ def at_rest(world: World) -> Spot | None:
     assert found is not None
     nodes = {f"{node.name}:{PORT}": node for node in world.nodes}
     node = world.rng.choice(world.nodes)
-    paths = node.disk.paths("objects")
+    paths = [path for path in node.disk.paths("objects") if not path.endswith(RETIRED)]
     for path in world.rng.sample(paths, len(paths)):
         _, copies, number, _ = path.split("/")
         group = found.pools[int(copies)][int(number, 16)]

@@ -17,7 +17,7 @@ from offline.rescuing import salvage_of
 
 from sheepfs.core.cold_records import NO_POOL, ColdPolicy, ColdPoolRecord, PackingRecord
 from sheepfs.core.errors import CorruptError
-from sheepfs.core.geometry import BLOCKS_PER_OBJECT, index_of, object_path
+from sheepfs.core.geometry import BLOCKS_PER_OBJECT, RETIRED, index_of, object_path
 from sheepfs.core.kv import Put, Transaction
 from sheepfs.core.records import NodeWish
 from sheepfs.core.stripe_placement import is_writable, nodes_in
@@ -58,6 +58,7 @@ def packs_named_in(disk, directory, cluster):
         return {
             pack
             for name in disk.names_after_power_cut(directory)
+            if not name.endswith(RETIRED)
             for overlay in filter(None, headers(disk, f"{directory}/{name}", cluster))
             for pack in overlay.packed().values()
         }
@@ -158,7 +159,7 @@ class Packing:
         self._seen["partial_writes"] += header.op != Op.READ
         return call()
 
-    def _adopting(self, call, rebasing, oid, wanted):
+    def _adopting(self, call, rebasing, oid, *_):
         call()
         entry = rebasing._catalog.get(oid)
         for pack in set(filter(is_pack, entry.bases)) - self._ever:
@@ -187,8 +188,8 @@ class Packing:
         call()
         punched = before - disk.blocks_of(entry.path)
         for name in disk.listdir(entry.directory):
-            other = int(name, 16)
-            if index_of(other) == index_of(oid):
+            other = int(name[:16], 16)
+            if index_of(other) == index_of(oid) and not name.endswith(RETIRED):
                 for overlay in headers(disk, f"{entry.directory}/{name}", self.cluster):
                     bases = [other, *(overlay.bases if overlay else ())]
                     if any(bases[overlay.sources[i] if overlay else 0] == oid for i in punched):

@@ -28,6 +28,7 @@ from storaged.cold.shards import ShardStore
 from storaged.leader import cold_decision
 from storaged.recovery.recovery import Recovery
 from storaged.replica.comparing import Comparing
+from storaged.replica.rebaser import Rebaser
 from storaged.store import rebasing
 from storaged.store.packed import Fetched
 from storaged.store.rebasing import Rebasing
@@ -103,7 +104,7 @@ def adopt_other_version(put):
 @bug
 def punch_before_header(put):
     """An adoption does not flush. Second guard: only a clean object is punched."""
-    edit(put, Adoption, "_rebase", "await self._flush(oid)\n", "pass\n")
+    edit(put, Rebaser, "rebase", "await self._flush(oid)\n", "pass\n")
     edit(put, Rebasing, "shed", "self._tracker.is_unclean(entry)", "False")
 
 
@@ -116,7 +117,7 @@ def base_and_sources_in_one_write(put):
 @bug
 def heir_forgotten_at_punch(put):
     """Heirs do not adopt. Second guard: they get copies of what is punched."""
-    edit(put, Adoption, "adopt", "self._store.dependents(oid) if wanted else ()", "()")
+    edit(put, Adoption, "adopt", "sorted(heirs - {oid})", "()")
     edit(put, Rebasing, "shed", "self._sharing.before_change(entry, blocks)", "pass")
 
 

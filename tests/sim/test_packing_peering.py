@@ -14,8 +14,8 @@ from sheepfs.core.geometry import BLOCK_SIZE
 from sim.directories import copy_of, remove_file
 from sim.packed_cluster import BLOCKS, DISK, POOL, noise, told
 from sim.world import down
-from storaged.replica.resync_from_peer import Children
 from storaged.store.format import META_OFFSET
+from storaged.store.objects import ObjectStore
 
 HOT = BLOCKS * BLOCK_SIZE
 """The offset of a block that is in no pack."""
@@ -91,12 +91,12 @@ async def test_a_node_that_is_too_full_to_quarantine_such_a_copy_still_serves(wo
     await cold.until("its pack is dropped", lambda: not cold.stored())
     refused = []
 
-    async def part(self, parent):
-        refused.append(parent)
-        raise NoSpaceError("its heirs find no room")
+    def quarantine(self, oid):
+        refused.append(oid)
+        raise NoSpaceError("its header finds no room")
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Children, "part", part)
+        patch.setattr(ObjectStore, "quarantine", quarantine)
         with down(*others):
             with down(stale):
                 for node in world.nodes:

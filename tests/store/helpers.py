@@ -95,6 +95,16 @@ def flush(store: ObjectStore, *layers: int) -> None:
     finish(store, store.begin_flush(*layers))
 
 
+def trim(store: ObjectStore) -> None:
+    """Free what no heir needs of all retired bases, as compaction does."""
+    shared = store.shared
+    store.retired.due.clear()
+    surveys = [shared.survey(base, g) for g in shared.groups() for base in shared.retired_in(g)]
+    flush(store)
+    for survey in filter(shared.confirm, filter(None, surveys)):
+        shared.trim(survey)
+
+
 def finish(store: ObjectStore, job: FlushJob | None) -> None:
     while job is not None:
         job.run()

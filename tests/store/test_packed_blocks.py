@@ -280,7 +280,7 @@ def test_a_file_that_went_back_to_before_it_was_packed_counts_its_blocks(then: s
 
 def test_a_file_that_lost_the_last_header_of_its_packing_counts_its_blocks() -> None:
     store = plain(disk := FaultyDisk())
-    store.rebasing.prepare(BASE, ())
+    store.rebasing.prepare(BASE, [P])
     store.rebasing.rebase(BASE, places(P))
     fd = disk.open(PATH)
     halfway = disk.pread(fd, META_OFFSET + META_SIZE, 0)

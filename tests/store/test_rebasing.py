@@ -22,7 +22,17 @@ from storaged.store.entry import Place
 from storaged.store.format import MAX_BASES, META_OFFSET, block_sum
 from storaged.store.objects import ObjectStore
 from storaged.store.put_aside import named_packs
-from store.helpers import DyingDisk, Killed, apply, commit, copy, finish, flush, open_store, put
+from store.helpers import (
+    DyingDisk,
+    Killed,
+    apply,
+    commit,
+    copy,
+    flush,
+    open_store,
+    put,
+    trim,
+)
 from store.packs import (
     BASE,
     DATA,
@@ -341,7 +351,7 @@ def test_a_base_waits_for_the_header_of_an_heir_that_has_discarded_its_blocks() 
     store.punch(HEIR, 2 * BLOCK_SIZE, 1022 * BLOCK_SIZE, 100)
     store.punch(HEIR, 0, BLOCK_SIZE, 101)
     store.delete(BASE)
-    finish(store, store.begin_deletions())
+    trim(store)
     disk.lose_dirty_pages()
     disk.kill()
     assert content(recovered(disk), HEIR) == {1: NEW}
@@ -392,7 +402,7 @@ def test_a_pack_is_named_until_its_last_object_lets_go() -> None:
 def test_the_directory_gets_format_4_before_its_first_pack_and_keeps_it() -> None:
     store = family(disk := FaultyDisk())
     assert superblock.read(disk).format == 2
-    store.rebasing.prepare(BASE, ())
+    store.rebasing.prepare(BASE, [P])
     sync_only(disk)
     assert superblock.read(disk).format == 4
     open_store(disk).close()

@@ -31,6 +31,7 @@ from store.helpers import (
     level,
     open_store,
     put,
+    trim,
     trust,
 )
 
@@ -170,6 +171,7 @@ def test_a_header_on_disk_names_no_base_that_is_gone(disk: FaultyDisk, store: Ob
     put(store, A, 0, b"a", create=True)
     copy(store, A, B, 0, b"b")
     store.delete(A)
+    trim(store)
     disk.kill()
     store = open_store(disk)
     store.accept_unverified(B, 1)
@@ -337,17 +339,6 @@ def test_inherited_blocks_are_read_from_the_page_cache(disk: FaultyDisk) -> None
     assert store.read(B, _BLOCK, _BLOCK, wait=False) is None, "the base is not open"
 
 
-def test_quarantined_copies_are_whole(disk: FaultyDisk, store: ObjectStore) -> None:
-    put(store, A, 0, _DATA, create=True)
-    copy(store, A, B, 0, b"x")
-    copy(store, B, C)
-    store.quarantine(B)
-    store.delete(A)
-    assert get(store, C, 0, len(_DATA)) == b"x" + _DATA[1:]
-    name = next(n for n in disk.listdir("quarantine") if n.startswith(f"{B:016x}"))
-    assert disk.pread(disk.open(f"quarantine/{name}"), 65_536, 0) == b"x" + _DATA[1:]
-
-
 @pytest.mark.parametrize("clean", [True, False])
 def test_who_inherits_is_known_after_a_restart(disk: FaultyDisk, clean: bool) -> None:
     store = open_store(disk)
@@ -432,9 +423,9 @@ def _reclaim_all(store: ObjectStore) -> None:
     store.mark([C])
     store.unshare(C, A)
     store.delete(A)
-    flush(store)
+    trim(store)
     store.delete(B)
-    flush(store)
+    trim(store)
 
 
 @pytest.mark.parametrize("power", [True, False])

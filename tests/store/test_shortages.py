@@ -95,8 +95,9 @@ def test_an_heir_waits_for_a_descriptor_for_its_base(monkeypatch, has_header) ->
 
     with monkeypatch.context() as patched:
         patched.setattr(disk, "open", all_but_the_base)
+        work, argument = (store.accept_unverified, 7) if has_header else (store.unshare, packs.BASE)
         with pytest.raises(NoDescriptorsError):
-            store.accept_unverified(packs.HEIR, 7) if has_header else store.delete(packs.BASE)
+            work(packs.HEIR, argument)
     store.accept_unverified(packs.HEIR, 7)
     assert packs.content(store, packs.HEIR) == before
 

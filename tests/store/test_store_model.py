@@ -23,7 +23,7 @@ from sheepfs.core.geometry import (
 from storaged.store import flush as flushing
 from storaged.store import index, intent_log
 from storaged.store.entry import CORRUPT, sibling
-from store.helpers import bad_blocks, commit, flush, get, level, open_store, trust
+from store.helpers import bad_blocks, commit, flush, get, level, open_store, trim, trust
 
 _SIZE = 40_960
 """Only the object's first bytes are written to; the rest stays zeros."""
@@ -239,6 +239,11 @@ class StoreMachine(RuleBasedStateMachine):
             is_base = model.content is not None and oid not in unclean
             if not layers or layer_of(oid) in layers or is_base:
                 self._durable(model)
+
+    @rule()
+    def trim_retired(self) -> None:
+        trim(self.store)
+        self.flush([])
 
     @rule(layer=st.sampled_from(_LAYERS))
     def commit(self, layer: int) -> None:
