@@ -4,6 +4,7 @@ Always holds:
 - Strays (objects that the sync member does not have) go to quarantine, they are not deleted (I4).
 - The leader is told of a group only after everything that was patched in it is durable.
 - What is copied leaves the reserve of the disk alone, and some room for clients above it (I14).
+  Only a group that takes no writes borrows from it. What needs no new room never waits for room.
 - Fences are learned in a separate task: a client's change must not wait for other groups.
 - A group that is complete is not compared again: from then on the node misses nothing of it.
 - No group waits for all others to be compared. Groups that cannot take writes without this node
@@ -23,6 +24,7 @@ import trio.lowlevel
 from sheepfs.core.errors import (
     MALFORMED,
     CorruptError,
+    NoSpaceError,
     ObjectNotFoundError,
     ProtocolError,
     RecoveringError,
@@ -64,8 +66,6 @@ FINAL_TRIES = 4
 YIELD_S = 0.05
 YIELD_PATIENCE_S = 10.0
 """Retry interval and timeout for a piece whose source is busy with clients."""
-ROOM_FOR_CLIENTS = 64 << 20
-"""Recovery stops this far above the reserve, or at a hundredth of a smaller disk."""
 
 
 class Recovery:
@@ -402,6 +402,9 @@ class Recovery:
     async def _resync_all(self, wave: list[int], sizes: dict[int, int], join: Join) -> None:
         """Resync objects, as many in parallel as the setting allows."""
         store, pacer = self._replica.store, self._replica.pacer
+        if self.progress.waits == NO_ROOM:
+            # These may need none, and some shrink.
+            wave = sorted(wave, key=lambda oid: not store.has(oid) or oid in join.too_large)
         for first in range(0, len(wave), MARK_AT_ONCE):
             oids = wave[first : first + MARK_AT_ONCE]
             to_mark = [oid for oid in oids if not store.is_marked(oid)]
@@ -409,7 +412,7 @@ class Recovery:
                 await self._local.disk.write(store.mark, to_mark)
             async with trio.open_nursery() as nursery:
                 for oid in oids:
-                    if pacer.setting.paused or not self._has_room(sizes.get(oid, 0)):
+                    if pacer.setting.paused or not self._may_fit(oid, sizes.get(oid, 0), join):
                         return
                     self._slots.total_tokens = pacer.setting.parallel
                     await self._slots.acquire_on_behalf_of((join.group, oid))
@@ -424,6 +427,9 @@ class Recovery:
                 await self._try_to_resync(oid, join)
         except ObjectNotFoundError:
             log.debug("%s: no longer exists", describe_oid(oid))
+        except NoSpaceError:
+            join.too_large[oid] = size_bytes
+            self._note_room(False)
         except SheepError as error:
             log.debug("%s: cannot be resynced yet: %s", describe_oid(oid), error)
         finally:
@@ -456,11 +462,20 @@ class Recovery:
         if problem is not None:
             raise problem
 
-    def _has_room(self, size_bytes: int) -> bool:
-        """Return whether the disk has room for an object and for what clients write meanwhile."""
-        usage = self._replica.store.usage()
-        keep = min(ROOM_FOR_CLIENTS, usage.total // 100)
-        room = usage.free >= size_bytes + META_SIZE + keep
+    def _may_fit(self, oid: int, size_bytes: int, join: Join) -> bool:
+        """Return whether an object is worth fetching, as far as room is concerned."""
+        own = self._replica.store.get(oid)
+        if own is not None and join.too_large.get(oid) != size_bytes:
+            return True  # Only its patch tells whether it needs any.
+        missing = max(0, size_bytes - (own.info().allocated if own else 0))
+        floor = self._local.resync_floor(join.group.pool, join.group.pg)
+        try:
+            self._replica.store.directory.space.check(missing + META_SIZE, floor)
+        except NoSpaceError:
+            return self._note_room(False)
+        return self._note_room(True)
+
+    def _note_room(self, room: bool) -> bool:
         if room and self.progress.waits == NO_ROOM:
             self.progress.waits = ""
             log.warning("recovery goes on: there is room on the disk")

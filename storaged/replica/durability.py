@@ -12,7 +12,7 @@ from functools import partial
 
 import trio
 
-from sheepfs.core.errors import SheepError, Status
+from sheepfs.core.errors import SheepError, ShortageError, Status
 from sheepfs.core.geometry import OBJECT_SIZE
 from sheepfs.core.wire import FLAG_BEHIND, Buffer, Header
 from sheepfs.tasks import sleep_about
@@ -119,6 +119,9 @@ class Durability:
                 if job is not None:
                     await trio.to_thread.run_sync(job.run)
                     self._store.end_flush(job)
+            except ShortageError:
+                await trio.to_thread.run_sync(self._store.health.make_room)
+                self._removed.set()
             except SheepError as error:
                 self._disk.failed(error)
                 return

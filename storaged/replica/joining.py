@@ -44,6 +44,8 @@ class Join:
     is_complete: bool = False
     is_durable: bool = False
     """The copied data is durable too, so the node reports the group as resynced."""
+    too_large: dict[int, int] = field(default_factory=dict)
+    """Objects whose patches found no room -> their sizes at the source then."""
 
     def resynced(self, oid: int) -> None:
         """An object equals a sync member's."""

@@ -186,6 +186,13 @@ class Local:
                 del self._damage[oid]
         return sum(self._damage.values())
 
+    def resync_floor(self, pool: int, pg: int) -> int:
+        """Return the bytes above the reserve that copies of a group's objects must leave (I14)."""
+        space, join = self.store.directory.space, self.joins.of_group(pool, pg)
+        if not self.gate.map.writable(pool, pg):
+            return space.urgent_floor  # Until it is, no discard can make room.
+        return space.recovery_floor if self.joins.is_current(join) and not join.is_complete else 0
+
     async def patch(self, oid: int, patch: Patch, *, data_first: bool = False) -> None:
         """Change a held object. Cancellation: it is a suspect. Raises NoSpaceError, DiskError.
 
@@ -198,7 +205,7 @@ class Local:
         if not store.is_marked(oid):
             await self.disk.write(store.mark, [oid])
         pool, pg = self.gate.place_of(oid)
-        job = store.begin_patch(oid, patch, pool=pool, pg=pg)
+        job = store.begin_patch(oid, patch, pool=pool, pg=pg, floor=self.resync_floor(pool, pg))
         job.data_first = store.health if data_first else None
         try:
             await self.disk.write(job.run)

@@ -474,7 +474,7 @@ class Transfer:
         while held := list(filter(self._requests.is_held, store.retired.among(copy.overlay.bases))):
             await self._requests.until_free(held[0])
         pool, pg = self._local.gate.place_of(oid)
-        store.inherit(oid, copy, pool=pool, pg=pg)
+        store.inherit(oid, copy, pool=pool, pg=pg, floor=self._local.resync_floor(pool, pg))
         self._made = store.get(oid)
 
     async def begin(self) -> None:

@@ -18,11 +18,20 @@ from pathlib import Path
 from typing import Any, Self
 
 from sheepfs import durable
-from sheepfs.core.errors import UsageError, WrongClusterError
+from sheepfs.core.errors import ShortageError, UsageError, WrongClusterError
 from sheepfs.core.geometry import serial_of
 from storaged.store import intent_format, startup, superblock
 from storaged.store.dirtylog import DirtyLog
-from storaged.store.disk import Disk, DiskHealth, FileDisk, disk_error, read_if_good, replace_file
+from storaged.store.disk import (
+    Disk,
+    DiskHealth,
+    FileDisk,
+    disk_error,
+    fits,
+    must_succeed,
+    read_if_good,
+    replace_file,
+)
 from storaged.store.entry import SUSPECT
 from storaged.store.flush import FlushTracker
 from storaged.store.format import cluster_hash
@@ -86,6 +95,7 @@ class DataDirectory:
         self.repair_tokens = self._tokens.repair
         self.removed = RemovedFiles(disk, self.health)
         self.space = SpaceGuard(disk, reserve_bytes, self.removed)
+        self.health.make_room = self.space.make_room
         self.retired = RetiredBases(disk, self.health, self.catalog, max_open // 2)
         self.quarantined_heirs = QuarantinedHeirs(disk, self.health, cluster)
         self.reader = Reader(disk, self.health, self.catalog, self.files, self.retired)
@@ -146,7 +156,11 @@ class DataDirectory:
                 _check_identity(block, cluster, node_uuid)
                 superblock.make_directories(disk)
                 store = cls(disk, block, reserve_bytes, max_open or default_limit())
-                store._load(made)
+                try:
+                    store._load(made)
+                except Exception:
+                    store.close(clean=False)
+                    raise
             except BaseException:
                 disk.close(lock_fd)
                 raise
@@ -218,15 +232,23 @@ class DataDirectory:
         """Change fields of the superblock durably (OSError)."""
         with self._recording:
             block = dataclasses.replace(self.superblock, **changes)
-            superblock.write(self.disk, block)
+            self.health.insist(superblock.write, self.disk, block)
             self.superblock = block
 
     def _remove_log(self) -> None:
         """Remove an intent log that nothing depends on any more (OSError)."""
-        if self.superblock.log:
+        disk = self.disk
+        if self.superblock.log and not fits(lambda: self._record(log=0)):
+            # A copy-on-write file system needs the log's own room for that.
+            with suppress(FileNotFoundError):
+                disk.rename(intent_format.NAME, intent_format.SPENT)
+                must_succeed(disk.fsync_dir, "")
+            with suppress(FileNotFoundError):
+                disk.close(disk.open(intent_format.SPENT, truncate=True))
             self._record(log=0)
-        with suppress(FileNotFoundError):
-            self.disk.unlink(intent_format.NAME)
+        for name in intent_format.NAME, intent_format.SPENT:
+            with suppress(FileNotFoundError):
+                disk.unlink(name)
 
     @property
     def epoch(self) -> int:
@@ -322,8 +344,8 @@ class DataDirectory:
         try:
             if clean:
                 self._stop_cleanly()
-        except OSError as error:
-            raise self.health.fail(error, "close") from error
+        except ShortageError as error:
+            log.warning("%s; all is flushed, but the next start is as after a crash", error)
         finally:
             self.files.close()
             self.retired.close()
@@ -341,12 +363,18 @@ class DataDirectory:
         while job is not None:
             job.run()
             job = self.tracker.end(job)
-        self._index.add_changed(self.marks.marked)
-        self.marks.reset(self._suspects())
+        try:
+            self.health.insist(self._record_stop)
+        except OSError as error:
+            raise self.health.refuse(error, "close") from error
+
+    def _record_stop(self) -> None:
         # Write this first: the final index validates the list, so it must not be a stale one.
         ended = (*self.ended, self.run)[-KEPT_RUNS:] if self.run else self.ended
         self._record(ended=ended, log=0)
         self._remove_log()
+        self._index.add_changed(self.marks.marked)
+        self.marks.reset(self._suspects())
         self._index.write_final()
 
     def _suspects(self) -> list[int]:

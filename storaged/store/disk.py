@@ -20,7 +20,6 @@ import errno
 import fcntl
 import logging
 import os
-import struct
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -30,20 +29,13 @@ from typing import NamedTuple, Protocol, TypeVar, TypeVarTuple
 from sheepfs.core.errors import CorruptError, DiskError, NoSpaceError, SheepError, ShortageError
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT
 from sheepfs.core.wire import Buffer
+from storaged.store import file_systems
 
 log = logging.getLogger(__name__)
 _PUNCH_HOLE_KEEP_SIZE = 0x02 | 0x01
 """FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE. Source: linux/falloc.h."""
 _WRITE_AND_WAIT = 0x02 | 0x04
 """SYNC_FILE_RANGE_WRITE | SYNC_FILE_RANGE_WAIT_AFTER. Source: linux/fs.h."""
-_BTRFS = 0x9123683E
-_COPY_ON_WRITE = frozenset({_BTRFS, 0x2FC12FC1, 0xCA451A4E})
-"""btrfs, ZFS and bcachefs."""
-_GET_FLAGS, _SET_FLAGS, _NO_COW = 0x80086601, 0x40086602, 0x00800000
-"""FS_IOC_GETFLAGS, FS_IOC_SETFLAGS and FS_NOCOW_FL. Source: linux/fs.h."""
-_RELIABLE_SYNCFS = frozenset({0xEF53, 0x58465342, _BTRFS})
-"""ext4, XFS and btrfs. Source: linux/magic.h. Not ZFS, whose syncfs may succeed on a suspended
-pool (openzfs/zfs issue 17416)."""
 _SYNC_LOCKS = 251
 WRITE_SIZE = 64 << 10
 """The most that one call writes. The page cache makes folios as large as the write, and every later
@@ -186,9 +178,9 @@ class FileDisk:
         self._libc.fallocate.argtypes = [ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64]
         statfs = (ctypes.c_ulong * 32)()  # Room for a struct statfs, which begins with the type.
         self._libc.fstatfs(self._root_fd, statfs)
-        self.has_reliable_syncfs = statfs[0] in _RELIABLE_SYNCFS
-        self.copies_on_write = statfs[0] in _COPY_ON_WRITE
-        self._is_btrfs = statfs[0] == _BTRFS
+        self.has_reliable_syncfs = statfs[0] in file_systems.RELIABLE_SYNCFS
+        self.copies_on_write = statfs[0] in file_systems.COPY_ON_WRITE
+        self._is_btrfs = statfs[0] == file_systems.BTRFS
 
     def __del__(self) -> None:
         for fd in (getattr(self, "_root_fd", -1), getattr(self, "_spare_fd", -1)):
@@ -210,7 +202,7 @@ class FileDisk:
             flags |= os.O_TRUNC
         fd = os.open(path, flags, 0o600, dir_fd=self._root_fd)
         if create and self._is_btrfs:
-            _overwrite_in_place(fd)
+            file_systems.overwrite_in_place(fd)
         with suppress(OSError):  # It is no regular file, which its first use reports.
             os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_RANDOM)
         return fd
@@ -323,17 +315,6 @@ class FileDisk:
             os.close(fd)
             raise
         return fd
-
-
-def _overwrite_in_place(fd: int) -> None:
-    """Do `chattr +C`, which btrfs ignores unless the file is empty.
-
-    Otherwise an extent keeps all its room until its last block is overwritten. The file loses the
-    checksums of btrfs, but has its own (I11).
-    """
-    with suppress(OSError):
-        (flags,) = struct.unpack_from("I", fcntl.ioctl(fd, _GET_FLAGS, bytes(8)))
-        fcntl.ioctl(fd, _SET_FLAGS, struct.pack("I4x", flags | _NO_COW))
 
 
 @contextmanager

@@ -55,6 +55,7 @@ class Patch(NamedTuple):
         differs: all blocks that change.
         steps: what to do, in this order: (first block, end, their data or None for a hole).
         damaged: some blocks had no good copy at the source, and have none after this.
+        overwritten: those of `differs` that are known to hold data before.
     """
 
     version: int
@@ -63,6 +64,7 @@ class Patch(NamedTuple):
     differs: frozenset[int]
     steps: Sequence[tuple[int, int, memoryview | None]]
     damaged: bool
+    overwritten: frozenset[int] = frozenset()
 
     @property
     def blocks(self) -> int:
@@ -111,7 +113,8 @@ class PatchBuilder:
     """
 
     def __init__(self, digests: bytes) -> None:
-        self._sums = list(_ALL.unpack(digests))
+        self._before = _ALL.unpack(digests)
+        self._sums = list(self._before)
         self._changed: set[int] = set()
         self._damaged: set[int] = set()
         self._steps: list[tuple[int, int, memoryview | None]] = []
@@ -165,6 +168,7 @@ class PatchBuilder:
             frozenset(self._changed),
             self._steps,
             bool(self._damaged),
+            frozenset(filter(self._before.__getitem__, self._changed)),
         )
 
 

@@ -37,6 +37,7 @@ from storaged.store.format import (
 )
 from storaged.store.lifecycle import Lifecycle
 from storaged.store.patch import Difference, Patch, nothing_but_damage
+from storaged.store.retired import opened
 from storaged.store.sharing import Sharing
 
 log = logging.getLogger(__name__)
@@ -76,17 +77,19 @@ def _write(disk: Disk, fd: int, patch: Patch) -> None:
             write_all(disk, fd, data, start * BLOCK_SIZE)
 
 
-def _growth(entry: StoredObject, patch: Patch) -> int:
+def _growth(entry: StoredObject, overlay: Overlay | None, patch: Patch) -> int:
     """Return an upper bound of the bytes that a patch adds to an object.
 
     0 for the rollback of a change that another member had no room for: that must work on a full
     disk, too.
     """
-    held = entry.blocks
-    if entry.file is not None and entry.file.overlay is not None:
-        sources = enumerate(entry.file.overlay.sources)
-        held += sum(1 for i, source in sources if source and i not in patch.differs)
-    return min(patch.size, max(0, patch.blocks - held) * BLOCK_SIZE)
+    inherited = {i for i, source in enumerate(overlay.sources if overlay else ()) if source}
+    by_count = patch.blocks - entry.blocks - len(inherited - patch.differs)
+    # After a crash the count lacks what was not flushed.
+    sums = _ALL.unpack(patch.table)
+    replaced = (patch.overwritten & patch.differs) - inherited
+    by_content = sum(1 for i in patch.differs if sums[i]) - len(replaced)
+    return max(0, min(by_count, by_content)) * BLOCK_SIZE
 
 
 class Patcher:
@@ -190,10 +193,12 @@ class Patcher:
                 return Difference(version, lineage, good, zeros, damaged, blocks)
         raise RetryableError(f"object {format_oid(oid)} changes too fast to be compared")
 
-    def begin_patch(self, oid: int, patch: Patch, *, pool: int, pg: int) -> PatchJob:
+    def begin_patch(
+        self, oid: int, patch: Patch, *, pool: int, pg: int, floor: int = 0
+    ) -> PatchJob:
         """Start to patch a marked object, creating it if absent. Loop only.
 
-        Run the job in a thread, then `end_patch`, or `leave_patch`.
+        Run the job in a thread, then `end_patch`, or `leave_patch`. `floor`: as `SpaceGuard.check`.
 
         Raises:
             RetryableError: the object is not marked (any more); nothing changed.
@@ -202,9 +207,8 @@ class Patcher:
         """
         self._health.check()
         entry = self._catalog.get(oid)
-        need = patch.size + META_SIZE if entry is None else _growth(entry, patch)
-        if need:
-            self._space.check(need)
+        if need := self._need_bytes(entry, patch):
+            self._space.check(need, floor)
         # Make it unclean first: an unmarked object is then refused untouched, and the file cannot
         # be evicted by another thread.
         is_new = entry is None
@@ -221,6 +225,18 @@ class Patcher:
         file.sequence += 1
         self._files.pin(entry)
         return PatchJob(self._disk, entry, file, patch, is_new)
+
+    def _need_bytes(self, entry: StoredObject | None, patch: Patch) -> int:
+        if entry is None:
+            return patch.size + META_SIZE
+        overlay = None
+        if entry.bases and patch.size:
+            try:
+                with opened(self._disk, entry.path) as fd:
+                    overlay = self._files.overlay_of(entry, fd)
+            except (OSError, SourcesLostError):
+                return patch.size
+        return _growth(entry, overlay, patch)
 
     def end_patch(self, job: PatchJob) -> None:
         """Make what a job has written the object's content. Loop only; durable when flushed.
@@ -350,7 +366,7 @@ class Patcher:
     def _put(self, entry: StoredObject, fd: int, overlay: Overlay | None, patch: Patch) -> None:
         """Write blocks in place and sync them, before the old table is overwritten."""
         try:
-            _write(self._disk, fd, patch)
+            self._health.insist(_write, self._disk, fd, patch)
             self._health.sync(self._disk.fdatasync, fd)
         except OSError as error:
             raise self._health.refuse(error, f"object {format_oid(entry.oid)}") from error

@@ -70,7 +70,7 @@ class RemovedFiles:
     def free(self, count: int = _AT_ONCE) -> None:
         """Free some of the files, oldest first. Blocks; any thread.
 
-        Raises DiskError: the disk failed; the store is out of use.
+        Raises DiskError; NoSpaceError if even that needs room: the file stays queued.
         """
         self._health.check()
         for _ in range(count):
@@ -82,5 +82,5 @@ class RemovedFiles:
                     with suppress(FileNotFoundError):
                         self._disk.unlink(self._files[0])
                 except OSError as error:
-                    raise self._health.fail(error, f"removal of {self._files[0]}") from error
+                    raise self._health.refuse(error, f"removal of {self._files[0]}") from error
                 self._files.popleft()

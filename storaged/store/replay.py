@@ -49,6 +49,7 @@ from storaged.store.intent_format import (
     LABELS,
     NAME,
     REVOKE,
+    SPENT,
     Entry,
     Frame,
     decode_frame,
@@ -95,6 +96,8 @@ class Replay:
         with suppress(*self._ignored), _opened(disk, NAME) as fd:
             if fd is not None:
                 self._data, unreadable = _read_all(disk, fd)
+            elif SPENT in disk.listdir(""):
+                return
         size = len(self._data) // BLOCK_SIZE
         frames = {i: frame for i in range(size) if (frame := decode_frame(nonce, self._block(i)))}
         entries, has_gaps = _in_order(frames.values())

@@ -13,6 +13,8 @@ Inodes have a reserve, too: without one, no log could be replaced. Each stands f
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 from sheepfs.core.errors import NoSpaceError, SheepError
 from sheepfs.core.geometry import OBJECT_SIZE, is_map_object
 from storaged.store import ballast
@@ -58,8 +60,9 @@ class SpaceGuard:
 
         Raises OSError, and DiskError: the disk failed.
         """
-        while self._removed.left and self._disk.space().free < _ROOM_TO_START:
-            self._removed.free(1)
+        with suppress(NoSpaceError):
+            while self._removed.left and self._disk.space().free < _ROOM_TO_START:
+                self._removed.free(1)
 
     def make_room(self) -> bool:
         """Free a removed file, or else the ballast; return False if there is neither. Blocks."""

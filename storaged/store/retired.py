@@ -122,7 +122,7 @@ class RetiredBases:
 
     def retire(self, entry: StoredObject) -> None:
         """Rename the synced file of an object that is being deleted (OSError). Loop only."""
-        self._disk.rename(entry.path, entry.path + RETIRED)
+        self._health.insist(self._disk.rename, entry.path, entry.path + RETIRED)
         self.forget(entry.oid)
         self.count(entry.oid, max(entry.blocks, 0))
         self.due[entry.oid] = entry.pool, entry.pg

@@ -159,7 +159,9 @@ class SharedBlocks:
                 # Also if it is removed: a mount on this host may keep it open for a while.
                 disk.truncate(fd, OBJECT_SIZE if survey.needed else 0)
                 for start, end in ranges(sorted(survey.needed and _EVERY_BLOCK - survey.needed)):
-                    disk.punch(fd, start * BLOCK_SIZE, (end - start) * BLOCK_SIZE)
+                    self._health.insist(
+                        disk.punch, fd, start * BLOCK_SIZE, (end - start) * BLOCK_SIZE
+                    )
         except FileNotFoundError:
             self._retired.forget(base)
             return 0

@@ -3,7 +3,8 @@
 Always holds:
 - It is written last when a store is created, so a directory without it holds none of our data. Such
   a directory is refused unless it is empty or a half-created store.
-- It is replaced as a whole, and carries a checksum.
+- It is replaced as a whole, and carries a checksum. On a full disk it is overwritten instead, one
+  copy after the other, so that a crash tears at most one.
 - A second copy, which is never older, stands in for a damaged one. It is in `tmp/`, which older
   versions empty at startup: they do not update it, so it must not survive them.
 - While there is an intent log it has format 3, which older versions refuse: they would lose what
@@ -24,7 +25,15 @@ from xxhash import xxh3_64_hexdigest
 
 from sheepfs.core.errors import MALFORMED, CorruptError, WrongClusterError
 from sheepfs.core.quoting import cause
-from storaged.store.disk import Disk, make_directory, read_if_good, replace_file
+from storaged.store.disk import (
+    Disk,
+    fits,
+    make_directory,
+    must_succeed,
+    read_if_good,
+    replace_file,
+    write_all,
+)
 from storaged.store.format import FORMAT
 
 log = logging.getLogger(__name__)
@@ -90,13 +99,27 @@ def _encode(superblock: Superblock) -> bytes:
 def write(disk: Disk, superblock: Superblock) -> None:
     """Replace both copies of the superblock durably (OSError)."""
     for path in (SECOND, NAME):
-        replace_file(disk, path, _encode(superblock))
+        if not fits(replace_file, disk, path, _encode(superblock)):
+            _overwrite(disk, path, _encode(superblock))
+
+
+def _overwrite(disk: Disk, path: str, data: bytes) -> None:
+    old = read_if_good(disk, path)
+    if not old:
+        replace_file(disk, path, data)
+    else:
+        fd = disk.open(path)
+        try:
+            write_all(disk, fd, data.ljust(len(old)), 0)
+            must_succeed(disk.fdatasync, fd)
+        finally:
+            disk.close(fd)
 
 
 def repair(disk: Disk, superblock: Superblock) -> None:
-    """Rewrite both copies, unless both are this superblock (OSError)."""
+    """Rewrite both copies, unless both are this superblock or the disk is full (OSError)."""
     if any(read_if_good(disk, path) != _encode(superblock) for path in (SECOND, NAME)):
-        write(disk, superblock)
+        fits(write, disk, superblock)
 
 
 def read(disk: Disk) -> Superblock | None:
@@ -123,6 +146,7 @@ def _read_start(disk: Disk, path: str) -> bytes:
     """Read far more than a superblock holds, but not all of a large file in its place."""
     fd = disk.open(path)
     try:
+        disk.drop_cache(fd)  # It may have what a failed sync never wrote (I5).
         data = b""
         while len(data) < 1 << 20 and (piece := disk.pread(fd, 1 << 20, len(data))):
             data += piece

@@ -18,11 +18,11 @@ from __future__ import annotations
 from collections.abc import Container, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 
-from sheepfs.core.errors import RetryableError, SheepError, ShortageError, UsageError
+from sheepfs.core.errors import RetryableError, SheepError, UsageError
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, format_oid
 from sheepfs.core.wire import Buffer
 from storaged.store.directory import DataDirectory
-from storaged.store.disk import WRITE_SIZE, disk_error, write_all
+from storaged.store.disk import WRITE_SIZE, disk_error, is_full, write_all
 from storaged.store.entry import OK, SUSPECT, OpenFile, Overlay, StoredObject
 from storaged.store.format import EMPTY_TABLE, META_SIZE, SUMS, block_sum, block_sums
 from storaged.store.lifecycle import Lifecycle
@@ -360,7 +360,7 @@ class Writer:
         self._catalog.grow(entry, -entry.blocks)
         return self._files.adopt(entry, fd, bytearray(EMPTY_TABLE))
 
-    def inherit(self, oid: int, copy: Copy, *, pool: int, pg: int) -> None:
+    def inherit(self, oid: int, copy: Copy, *, pool: int, pg: int, floor: int = 0) -> None:
         """Create an absent, marked object from what `Sharing.compose` found.
 
         It is a suspect of version 0 then: `digests` and a patch make it equal to the peer's.
@@ -370,7 +370,7 @@ class Writer:
             RetryableError, ShortageError, DiskError: as `write` with `create`.
         """
         self._health.check()
-        self._space.check(META_SIZE + len(copy.own) * BLOCK_SIZE)
+        self._space.check(META_SIZE + len(copy.own) * BLOCK_SIZE, floor)
         entry = self._catalog.get(oid)
         if entry is not None:
             raise UsageError(f"object {format_oid(oid)} is there already")
@@ -442,6 +442,8 @@ class Writer:
             grown += _inherited(overlay, first, count)
         if grown and empty < count:
             self._space.take(grown * BLOCK_SIZE, early=early)
+        if self._space.copies_on_write and empty < count:
+            self._space.take_to_overwrite(entry.oid, (count - grown) * BLOCK_SIZE)
         if not entry.changed:
             file = self._begin(entry, file)
         length = len(data)
@@ -462,11 +464,8 @@ class Writer:
             if grown != empty:
                 self._catalog.grow(entry, grown - empty)
         except OSError as error:
-            if grown == count:
-                self._undo(file, first, count)
-                refused = disk_error(error, f"write to {format_oid(entry.oid)}")
-                if isinstance(refused, ShortageError) and self._health.failed is None:
-                    raise refused from error
+            if grown == count and is_full(error) and self._undo(file, first, count):
+                raise disk_error(error, f"write to {format_oid(entry.oid)}") from error
             raise self._broken(entry, error) from error
         finally:
             file.sequence += 1
@@ -518,15 +517,17 @@ class Writer:
         """Punch the span of blocks that newly become holes (OSError)."""
         gone = [i for i, entry in enumerate(new) if not entry and old[i]]
         if gone:
-            start, stop = gone[0], gone[-1] + 1
-            self._disk.punch(file.fd, (first + start) * BLOCK_SIZE, (stop - start) * BLOCK_SIZE)
+            start, count = first + gone[0], gone[-1] + 1 - gone[0]
+            self._health.insist(self._disk.punch, file.fd, start * BLOCK_SIZE, count * BLOCK_SIZE)
 
-    def _undo(self, file: OpenFile, first: int, count: int) -> None:
-        """Make blocks that were holes before a failed write holes again."""
+    def _undo(self, file: OpenFile, first: int, count: int) -> bool:
+        """Make blocks that were holes before a failed write holes again; say if that worked."""
         try:
             self._disk.punch(file.fd, first * BLOCK_SIZE, count * BLOCK_SIZE)
         except OSError as error:
-            self._health.fail(error, "undoing a write")
+            self._health.refuse(error, "undoing a write")
+            return False
+        return True
 
     def _broken(self, entry: StoredObject, error: OSError) -> SheepError:
         """Return the error for a change that failed half-way: only peers know the object now."""

@@ -1,0 +1,129 @@
+"""Full is a state that a cluster can leave, also after a crash of all its nodes (I14)."""
+
+import errno
+
+import pytest
+import trio
+
+from sheepfs.callbacks import completion, read_bytes
+from sim.test_stories import MIB, change, tell, write
+from sim.world import down
+from storaged.store.reserve import SpaceGuard
+
+RESERVE = 1 << 30
+BLOCK = 4096
+
+
+async def two_disks(cluster):
+    for name in "kept.raw", "hog.raw":
+        await cluster.catalog.vdis.create(name, 16 * MIB, 3)
+    await change(cluster, "kept.raw", 0, b"k" * BLOCK)
+    await change(cluster, "hog.raw", 0, b"h" * MIB)
+
+
+async def crash(world, left_bytes):
+    """Kill all nodes; their drives have so much room when they start again."""
+    with down(*world.nodes):
+        for node in world.nodes:
+            await node.kill(power=False)
+            node.disk.fill(left_bytes)
+        await trio.sleep(10)
+    await trio.sleep(10)
+
+
+async def first_block(cluster, name):
+    async with cluster.opened((await cluster.lookup(name)).id) as volume:
+        return await read_bytes(volume, 0, BLOCK)
+
+
+async def discard(cluster):
+    async with cluster.opened((await cluster.lookup("hog.raw")).id) as volume:
+        await volume.attach()
+        await volume.punch(0, MIB)
+        await completion(volume.flush)
+
+
+async def delete(cluster):
+    await cluster.catalog.vdis.delete("hog.raw", keep_s=0)
+
+
+@pytest.fixture(autouse=True)
+def large_reserve(monkeypatch):
+    """A drive shrinks when it is filled; its reserve must not."""
+    real = SpaceGuard.__init__
+    monkeypatch.setattr(SpaceGuard, "__init__", lambda s, d, _, r: real(s, d, RESERVE, r))
+
+
+@pytest.mark.parametrize("free", [discard, delete])
+def test_a_cluster_without_a_free_byte_resyncs_and_frees_space(free):
+    async def story(world, cluster):
+        await two_disks(cluster)
+        await crash(world, 0)
+        await world.wait_whole()
+        for node in world.nodes:
+            node.disk.fill(0)
+        await change(cluster, "kept.raw", 0, b"n" * BLOCK)
+        await free(cluster)
+        while any(node.disk.space().free < MIB // 2 for node in world.nodes):
+            await trio.sleep(1)
+        assert await first_block(cluster, "kept.raw") == b"n" * BLOCK
+
+    tell(story, groups=2)
+
+
+def test_a_group_that_takes_no_writes_borrows_from_the_reserve():
+    async def story(world, cluster):
+        await two_disks(cluster)
+        behind, gone, _ = world.nodes
+        with down(behind):
+            await behind.kill(power=False)
+            await change(cluster, "hog.raw", MIB, b"h" * BLOCK)
+            await change(cluster, "hog.raw", 4 * MIB, b"h" * BLOCK)
+            behind.disk.fill(RESERVE // 2)
+        await trio.sleep(20)
+        assert not world.is_whole(), "a third copy is no reason to borrow"
+        with down(gone):
+            await gone.kill(power=False)
+            await discard(cluster)
+
+    tell(story, groups=1, as_it_is=True)
+
+
+@pytest.mark.parametrize("number", [errno.ENOSPC, errno.EDQUOT])
+def test_a_sync_without_room_ends_the_run_but_not_the_daemon(number):
+    async def story(world, cluster):
+        await two_disks(cluster)
+        node, runs = world.nodes[2], {n.incarnation for n in world.map().nodes.values()}
+        process = node.process
+        async with cluster.opened((await cluster.lookup("kept.raw")).id) as volume:
+            await volume.attach()
+            await write(volume, 0, b"n" * BLOCK)
+            process.fail_next["fdatasync"] = number
+            await completion(volume.flush)
+        while runs == {n.incarnation for n in world.map().nodes.values()}:
+            await trio.sleep(1)
+        await world.wait_whole()
+        assert process.alive
+        with down(*world.nodes[:2]):
+            for other in world.nodes[:2]:
+                await other.kill(power=True)
+            assert await first_block(cluster, "kept.raw") == b"n" * BLOCK
+
+    tell(story, groups=2)
+
+
+def test_a_daemon_that_cannot_start_without_room_waits_for_it():
+    async def story(world, cluster):
+        await two_disks(cluster)
+        node = world.nodes[2]
+        await node.kill(power=False)
+        node.disk.faults["pwrite"] = errno.ENOSPC
+        await trio.sleep(10)
+        process = node.process
+        await trio.sleep(20)
+        assert not world.is_whole()
+        node.disk.faults.clear()
+        await world.wait_whole()
+        assert process.alive
+
+    tell(story, groups=2)
