@@ -102,7 +102,7 @@ class Adoption:
 
     async def unpack_to_bases(self, oid: int, wanted: Places, check: Check) -> None:
         """Unpack the blocks that are wanted in retired bases, where other objects share them."""
-        store, disk, group = self._store, self._local.disk, self._gate.place_of(oid)
+        store, disk = self._store, self._local.disk
         for base in store.retired.among(sorted({place.base for place in wanted.values()})):
             needs = await self._to_unpack(oid, {i for i in wanted if wanted[i].base == base})
             async with self._local.packs.fetched(oid, needs), self._requests.holding(oid):
@@ -111,10 +111,7 @@ class Adoption:
                 blocks = {i for i in now if is_pack(now[i])}
                 patch = await trio.to_thread.run_sync(_patch_of, *await self.copy_out(oid, blocks))
                 data = {i: block for i, block in patch.content().items() if block}
-                async with self._requests.holding(base):
-                    store.retired.due[base] = group  # In case that nothing comes to name it.
-                    filled = await disk.read(store.shared.fill, base, group, data)
-                    await self._rebaser.rebase(oid, {i: wanted[i] for i in filled}, check, filled)
+                await self._rebaser.move_to_base(oid, base, data, check)
 
     async def _to_unpack(self, oid: int, blocks: Collection[int]) -> dict[int, list[int]]:
         """Return pack -> those of some blocks that lie in it."""

@@ -18,6 +18,7 @@ import logging
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 
 import trio
 
@@ -333,6 +334,7 @@ class Peering:
 
     async def _take(self, group: Group, oid: int, offers: list[Offer], unpack: bool) -> None:
         """Fetch the newest copy. A damaged one beats an older one: an error, not a wrong byte."""
+        resyncer = self._replica.resyncer
         tries = [(offer, 0) for offer in offers]
         # Damage at the same version would take the place of blocks that are good here.
         same = self._replica.local.version(oid) if unpack else 0
@@ -342,9 +344,9 @@ class Peering:
                 if group not in self._gate.peering:
                     raise RetryableError("this node has left the group")
                 with suppress(CorruptError, ObjectNotFoundError):
-                    await self._replica.resyncer.adopt(
-                        oid, offer.node, offer.version, flags, unpack
-                    )
+                    patch = await resyncer.adopt(oid, offer.node, offer.version, flags, unpack)
+                    sources = partial(resyncer.sources_at, offer.node, oid)
+                    await self._replica.rebaser.share(oid, patch, sources)
                     log.warning("%s: took the newer copy of node %d", describe_oid(oid), offer.node)
                     return
 

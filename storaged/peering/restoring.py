@@ -26,11 +26,13 @@ from sheepfs.core.wire import Buffer, Header, Op
 from sheepfs.monitoring.logs import fields
 from storaged.peering.divergence import Divergence
 from storaged.peering.peering_notes import Notes
+from storaged.replica.layouts import Layout, decode_layout
 from storaged.replica.replica import Replica
 from storaged.server import Client, json_object
 from storaged.store import put_aside
 from storaged.store.format import (
     EMPTY_TABLE,
+    Sources,
 )
 from storaged.store.patch import Patch, PatchBuilder
 from storaged.store.startup import quarantined
@@ -54,8 +56,8 @@ class Restoring:
         request = json_object(payload)
         answer = self._replica.requests.answer
         try:
-            if "read" in request:
-                answer(client, header, self._send, str(request["read"]))
+            if what := next((key for key in ("read", "layout") if key in request), ""):
+                answer(client, header, self._send, what, str(request[what]))
             elif "restore" in request:
                 copies = [(int(node), str(name)) for node, name in request["restore"]]
                 answer(client, header, self._restore, copies)
@@ -85,20 +87,25 @@ class Restoring:
         await self._notes.save()
         client.reply(header)
 
-    async def _send(self, client: Client, header: Header, name: str) -> None:
-        client.reply(header, await self._content(name))
+    async def _send(self, client: Client, header: Header, what: str, name: str) -> None:
+        client.reply(header, await self._ask(self._local.gate.node, what, name))
 
-    async def _content(self, name: str) -> bytes:
-        """Return a file in quarantine, as the reply to a PULL of an absent object."""
+    async def _ask(self, node: int, what: str, name: str) -> bytes:
+        """Return a file in a node's quarantine as the reply to a PULL ("read"), or its "layout"."""
         item = quarantined(name)
         if item is None:
             raise UsageError("not the name of a file in quarantine")
-        return await self._local.packs.read(self._read, *item, name)
+        if node == self._local.gate.node:
+            return await self._local.packs.read(self._read, *item, what, name)
+        peers, request = self._local.peers, json.dumps({what: name}).encode()
+        return (await peers.ask(peers.link(node), Op.QUARANTINE, item[0], request))[1]
 
-    def _read(self, oid: int, version: int, name: str) -> bytes:
-        kept = self._notes.diverged.get((oid, version))
+    def _read(self, oid: int, version: int, what: str, name: str) -> bytes:
+        store, kept = self._local.store, self._notes.diverged.get((oid, version))
+        if what == "layout":
+            return Layout(put_aside.sources_of(store, oid, name)).encode(with_packs=False)
         was_suspect = kept is not None and kept.was_suspect
-        return put_aside.content(self._local.store, oid, name, was_suspect=was_suspect).encode()
+        return put_aside.content(store, oid, name, was_suspect=was_suspect).encode()
 
     async def _restore(self, client: Client, header: Header, copies: list[tuple[int, str]]) -> None:
         replica, oid = self._replica, header.oid
@@ -106,13 +113,18 @@ class Restoring:
         replica.gate.check_object(header)
         if any(quarantined(name) != (oid, header.version) for _, name in copies):
             raise UsageError("these files are not copies of that object and version")
-        patch = await self._best(header, copies)
+        patch, node, name = await self._best(header, copies)
+
+        async def sources() -> Sources:
+            return decode_layout(await self._ask(node, "layout", name))
+
         async with replica.requests.holding(oid):
             replica.gate.check_sync(header)
             if self._local.version(oid) != header.prev or replica.gate.group_of(oid).joining:
                 raise RecoveringError(f"{describe_oid(oid)} is being written or resynced")
             replica.store.quarantine(oid)
             await self._local.patch(oid, patch, data_first=True)
+            await replica.rebaser.share(oid, patch, sources)
         await replica.durability.flush()
         replica.counters.restored_objects += 1
         log.warning(
@@ -121,22 +133,17 @@ class Restoring:
         )  # fmt: skip
         client.reply(header)
 
-    async def _best(self, header: Header, copies: list[tuple[int, str]]) -> Patch:
+    async def _best(self, header: Header, copies: list[tuple[int, str]]) -> tuple[Patch, int, str]:
         """Read the copy with the most good blocks; every member chooses the same one."""
         patches = []
         for node, name in copies:
             with suppress(CorruptError):
-                if node == self._local.gate.node:
-                    body = await self._content(name)
-                else:
-                    peers, request = self._local.peers, json.dumps({"read": name}).encode()
-                    _, body = await peers.ask(peers.link(node), Op.QUARANTINE, header.oid, request)
                 builder = PatchBuilder(EMPTY_TABLE)
-                builder.add(body)
+                builder.add(await self._ask(node, "read", name))
                 # A new lineage: other copies of this version may hold other unflushed writes.
-                patches.append(builder.patch(header.version, header.epoch))
-                if not patches[-1].damaged:
+                patches.append((builder.patch(header.version, header.epoch), node, name))
+                if not patches[-1][0].damaged:
                     break
         if not patches:
             raise CorruptError(f"{describe_oid(header.oid)}: no copy in quarantine can be read")
-        return max(patches, key=lambda patch: len(patch.differs))
+        return max(patches, key=lambda each: len(each[0].differs))

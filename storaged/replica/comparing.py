@@ -155,8 +155,11 @@ class Comparing:
         return len(body)
 
     def adopt(self, client: Client, header: Header, payload: Buffer) -> None:
-        """ADOPT: a PULL by a sync member that has less than this node, which need not be one."""
-        if len(payload) != TABLE_SIZE or header.offset or header.span:
+        """ADOPT: a PULL by a sync member that has less than this node, which need not be one.
+
+        Without hashes, it stands for LAYOUT.
+        """
+        if len(payload) not in (0, TABLE_SIZE) or header.offset or header.span:
             raise Refusal(Status.BAD_REQUEST, "an adoption carries the hashes of all blocks")
         if not self._gate.is_known or header.epoch > self._gate.map.epoch:
             raise Refusal(Status.BUSY, f"this node only knows epoch {self._gate.map.epoch}")
@@ -171,7 +174,11 @@ class Comparing:
             if self._entry(oid).state == SUSPECT:
                 better = await resyncer.last_copy.verify(oid, wait_for_away=False)
                 await resyncer.accept_unverified(oid, better)
-            await self._export(client, header, hashes)
+            if hashes:
+                await self._export(client, header, hashes)
+            else:
+                layout = Layout(await self._local.disk.read(self._store.layout, oid))
+                client.reply(header, layout.encode(with_packs=False))
 
     def vouch(self, client: Client, header: Header, payload: Buffer) -> None:
         """VOUCH: a peer has blocks in doubt. Any copy may answer, held or not, member or not."""

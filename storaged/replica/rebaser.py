@@ -6,16 +6,23 @@ durable on return. All methods raise SheepError, and may then be repeated.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+import logging
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import suppress
 from itertools import filterfalse
 
-from sheepfs.core.errors import ObjectNotFoundError
+from sheepfs.core.errors import ObjectNotFoundError, SheepError
+from sheepfs.core.geometry import describe_oid
 from sheepfs.core.stripes import is_pack
+from sheepfs.core.wire import Buffer
 from storaged.replica.durability import Durability
 from storaged.replica.local import Local
 from storaged.replica.requests import Requests
-from storaged.store.entry import Place
+from storaged.store.entry import Place, base_named
+from storaged.store.format import Sources, block_sum
+from storaged.store.patch import Patch
+
+log = logging.getLogger(__name__)
 
 Check = Callable[[], None]
 """Raises SheepError if an object must not be changed after all."""
@@ -26,6 +33,7 @@ class Rebaser:
 
     def __init__(self, local: Local, requests: Requests, durability: Durability) -> None:
         self._disk = local.disk
+        self._gate = local.gate
         self._store = local.store
         self._rebasing = local.store.rebasing
         self._requests = requests
@@ -54,9 +62,43 @@ class Rebaser:
                 if wanted := {i: new for i, (old, new) in moves.items() if bases[i] == old}:
                     await self.rebase(heir, wanted, check)
 
-    async def shed(self, oid: int) -> None:
+    async def move_to_base(
+        self, oid: int, base: int, blocks: Mapping[int, Buffer], check: Check = lambda: None
+    ) -> set[int]:
+        """Let a held object inherit blocks from a base, which gets them if need be; return those.
+
+        They must stem from a common origin: what a client wrote must reach no other object.
+        """
+        store, group = self._store, self._gate.place_of(oid)
+        async with self._requests.holding(base):
+            if not store.has(base):
+                store.retired.due[base] = group  # In case that nothing comes to name it.
+            filled = await self._disk.read(store.shared.fill, base, group, blocks)
+            if wanted := {i: Place(base, block_sum(blocks[i])) for i in filled}:
+                await self.rebase(oid, wanted, check, filled)
+        return filled
+
+    async def share(
+        self, oid: int, patch: Patch, sources: Callable[[], Awaitable[Sources]]
+    ) -> None:
+        """Let a held object that a patch made whole share the blocks that its original does.
+
+        If that fails, as with a peer of an earlier release, it only takes more space.
+        """
+        try:
+            (numbers, layers), content = await sources(), patch.content()
+            for number, layer in enumerate(layers, 1):
+                base = base_named(oid, layer)
+                blocks = {i: data for i, data in content.items() if data and numbers[i] == number}
+                if blocks and layer and not is_pack(base) and base != oid:
+                    await self.shed(oid, await self.move_to_base(oid, base, blocks))
+        except SheepError as error:
+            self._store.health.check()
+            log.info("%s keeps its own copy of shared blocks: %s", describe_oid(oid), error)
+
+    async def shed(self, oid: int, moved: Collection[int] = ()) -> None:
         """Do `Rebasing.shed` for a held object."""
         # A heir that is being patched must not be given copies meanwhile.
         while held := list(filter(self._requests.is_held, self._store.dependents(oid))):
             await self._requests.until_free(held[0])
-        self._rebasing.shed(oid)
+        self._rebasing.shed(oid, moved)

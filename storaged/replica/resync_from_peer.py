@@ -43,7 +43,7 @@ from storaged.replica.local import PATIENCE_S, RETRY_DELAY_S, Local
 from storaged.replica.requests import Requests
 from storaged.store.doubts import Doubts
 from storaged.store.entry import CORRUPT, SUSPECT, Place, StoredObject, base_named
-from storaged.store.format import EMPTY_TABLE, SUMS, SourcesLostError
+from storaged.store.format import EMPTY_TABLE, SUMS, Sources, SourcesLostError
 from storaged.store.patch import Patch, PatchBuilder
 
 log = logging.getLogger(__name__)
@@ -185,8 +185,8 @@ class Resyncer:
 
     async def adopt(
         self, oid: int, node: int, version: int, flags: int = 0, unpack: bool = False
-    ) -> None:
-        """Make a held object equal to any node's copy of at least this version.
+    ) -> Patch:
+        """Make a held object equal to any node's copy of at least this version; return how.
 
         With `unpack`, its own packs count for nothing. Durability: none until the next flush.
         Raises ObjectNotFoundError: that node has none; other SheepErrors as `Link.call`.
@@ -199,8 +199,14 @@ class Resyncer:
             self._peers.link(node), Op.ADOPT, oid, builder.digests, version=version, flags=flags
         )
         await trio.to_thread.run_sync(builder.add, body)
-        await local.patch(oid, builder.patch(header.version, header.span), data_first=True)
+        patch = builder.patch(header.version, header.span)
+        await local.patch(oid, patch, data_first=True)
         local.counters.restored_objects += 1
+        return patch
+
+    async def sources_at(self, node: int, oid: int) -> Sources:
+        """Return what any node's copy inherits from objects. Raises as `Link.call`."""
+        return decode_layout((await self._peers.ask(self._peers.link(node), Op.ADOPT, oid))[1])
 
     async def _undo_rollback(self, own: StoredObject) -> bool:
         """Fetch the version that the index names, if the file is older; return whether it did.

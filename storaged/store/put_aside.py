@@ -22,6 +22,7 @@ from storaged.store.format import (
     META_SIZE,
     SUMS,
     Header,
+    Sources,
     block_sum,
     cluster_hash,
     decode_header,
@@ -76,6 +77,14 @@ def content(store: ObjectStore, oid: int, name: str, *, was_suspect: bool = Fals
     return Difference(0, 0, list(good), (), damaged, list(good.values()))
 
 
+def sources_of(store: ObjectStore, oid: int, name: str) -> Sources:
+    """Return where a file's blocks lie. Raises SheepError."""
+    disk, cluster = store.directory.disk, cluster_hash(store.directory.superblock.cluster)
+    with opened(disk, name) as fd:
+        meta, _ = read_around(disk, fd, META_SIZE, META_OFFSET)
+    return decode_header(oid, cluster, meta)[1] or Sources(bytes(BLOCKS_PER_OBJECT), ())
+
+
 def _inherited(disk: Disk, header: Header, overlay: Overlay) -> dict[int, bytes]:
     """Read the blocks that a file has in bases, unchecked. Raises as `read_error`."""
     found = {}
@@ -96,14 +105,10 @@ def _inherited(disk: Disk, header: Header, overlay: Overlay) -> dict[int, bytes]
 
 def named_packs(store: ObjectStore, is_wanted: Callable[[int], bool]) -> set[int]:
     """Return the packs that the wanted objects in quarantine name. Raises SheepError."""
-    disk, cluster = store.directory.disk, cluster_hash(store.directory.superblock.cluster)
     packs: set[int] = set()
     for item in (each for each in store.put_aside() if is_wanted(each.oid)):
-        with suppress(ObjectNotFoundError):
-            with opened(disk, item.name) as fd:
-                meta, _ = read_around(disk, fd, META_SIZE, META_OFFSET)
-            # Without its header it cannot be restored.
-            with suppress(CorruptError):
-                overlay = open_overlay(item.oid, decode_header(item.oid, cluster, meta)[1])
-                packs.update(overlay.packed().values() if overlay else ())
+        # Without its header it cannot be restored.
+        with suppress(ObjectNotFoundError, CorruptError):
+            overlay = open_overlay(item.oid, sources_of(store, item.oid, item.name))
+            packs.update(overlay.packed().values() if overlay else ())
     return packs

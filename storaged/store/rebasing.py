@@ -104,8 +104,8 @@ class Rebasing:
     def rebase(self, oid: int, wanted: Mapping[int, Place], filled: Collection[int] = ()) -> None:
         """Move the blocks that can be moved, and forget packs that no block is in. Loop only.
 
-        Durable when the object is flushed. `filled`: blocks whose place is a retired base, which
-        the caller holds and has filled with them.
+        Durable when the object is flushed. `filled`: blocks whose base the caller holds, and has
+        filled with them (shared_blocks.py).
 
         Raises:
             RetryableError: it is not clean, marked and open, or has too many bases.
@@ -152,8 +152,8 @@ class Rebasing:
             raise RetryableError(f"object {format_oid(oid)} is busy")
         return entry, file
 
-    def shed(self, oid: int) -> None:
-        """Give back the space of a clean object's packed blocks. Loop only.
+    def shed(self, oid: int, moved: Iterable[int] = ()) -> None:
+        """Give back the space of a clean object's packed blocks, and `moved` ones. Loop only.
 
         Those that the quarantine needs stay. Blocks if other heirs still inherit them.
         Raises RetryableError, NoSpaceError, DiskError.
@@ -162,9 +162,11 @@ class Rebasing:
         if self._tracker.is_unclean(entry):
             raise RetryableError(f"object {format_oid(oid)} is not flushed")
         file = self._files.acquire(entry)
+        if (overlay := file.overlay) is None:
+            return
+        unused = {*overlay.packed(), *(i for i in moved if overlay.sources[i])}
         try:
-            kept = self._directory.quarantined_heirs.needed(oid)
-            blocks = [i for i in file.overlay.packed() if i not in kept] if file.overlay else []
+            blocks = sorted(unused - self._directory.quarantined_heirs.needed(oid))
             self._sharing.before_change(entry, blocks)
             for start, end in ranges(blocks):
                 self._directory.disk.punch(file.fd, start * BLOCK_SIZE, (end - start) * BLOCK_SIZE)

@@ -182,7 +182,7 @@ class Packing:
                 missing.append(index)
         return missing
 
-    def _shedding(self, call, rebasing, oid):
+    def _shedding(self, call, rebasing, oid, *_):
         entry, disk = rebasing._catalog.get(oid), rebasing._directory.disk.disk
         before = disk.blocks_of(entry.path)
         call()

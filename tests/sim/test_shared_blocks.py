@@ -11,11 +11,13 @@ from functools import partial
 import pytest
 import trio
 
+from sheepfs.api.analysis.cluster_check import ClusterCheck
 from sheepfs.callbacks import completion
 from sheepfs.core.cold_records import NO_POOL
 from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.core.names import split_name
 from sheepfs.core.records import QuarantineRecord
+from sim.directories import copy_of
 from sim.packed_cluster import BLOCKS, DISK, POOL, noise, told, with_packs
 from sim.world import down
 
@@ -185,6 +187,36 @@ def test_one_repair_serves_all_clones(is_deleted, is_gone):
         await family.until_stored_once()
 
     with_packs(story)
+
+
+@told()
+async def test_what_is_restored_from_quarantine_is_shared_again(world, cold):
+    family = await clones_of_a_deleted_template(cold)
+    for node in world.nodes:
+        store = cold.at(node).replica.store
+        for oid in cold.objects(node):
+            (store.quarantine if node is world.nodes[0] else store.delete)(oid)
+    await trio.sleep(10)
+    assert len(await ClusterCheck(cold.mount).restore()) == len(CLONES)
+    await family.until_stored_once(200)
+
+
+@told()
+async def test_an_old_directory_that_starts_first_shares_what_it_adopts(world, cold):
+    stale, *others = cold.members
+    await trio.sleep(10)
+    old = copy_of(stale.disk)
+    family = await clones_of_a_deleted_template(cold)
+    with down(*others):
+        with down(stale):
+            for node in world.nodes:
+                await node.kill(power=False)
+            stale.disk = old
+        await trio.sleep(3)
+    await trio.sleep(10)
+    await world.wait_whole()
+    assert cold.at(stale).replica.counters.restored_objects
+    await family.until_stored_once()
 
 
 @told()
