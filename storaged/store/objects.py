@@ -238,9 +238,9 @@ class ObjectStore:
         try:
             path = startup.quarantine_path(self._disk, entry)
             if has_heirs:
-                heirs.write_stand_in(entry, path)
+                self.health.insist(heirs.write_stand_in, entry, path)
             else:
-                self._disk.rename(entry.path, path)
+                self.health.insist(self._disk.rename, entry.path, path)
         except OSError as error:
             raise self.health.refuse(error, f"quarantine of {format_oid(oid)}") from error
         self._tracker.directory_changed("quarantine")

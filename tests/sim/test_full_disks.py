@@ -71,6 +71,21 @@ def test_a_cluster_without_a_free_byte_resyncs_and_frees_space(free):
     tell(story, groups=2)
 
 
+def test_without_a_free_byte_a_template_gives_up_what_its_clone_has_replaced():
+    async def story(world, cluster):
+        await two_disks(cluster)
+        await cluster.clone((await cluster.lookup("hog.raw")).id, "clone.raw")
+        await change(cluster, "clone.raw", BLOCK, b"c" * MIB)
+        for node in world.nodes:
+            node.disk.fill(0)
+        await delete(cluster)
+        while any(node.disk.space().free < MIB // 2 for node in world.nodes):
+            await trio.sleep(1)
+        assert await first_block(cluster, "clone.raw") == b"h" * BLOCK
+
+    tell(story, groups=2)
+
+
 def test_a_group_that_takes_no_writes_borrows_from_the_reserve():
     async def story(world, cluster):
         await two_disks(cluster)

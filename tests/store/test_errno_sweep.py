@@ -2,6 +2,7 @@
 
 import errno
 import random
+import sys
 
 import pytest
 
@@ -9,7 +10,7 @@ from fakes.faulty_disk import FaultyDisk
 from sheepfs.core.errors import CorruptError, DiskError, NoSpaceError, SheepError, Status
 from sheepfs.core.geometry import BLOCK_SIZE, data_object
 from storaged.store.disk import NoDescriptorsError, disk_error
-from store.helpers import commit, copy, flush, get, level, open_store, put, trust
+from store.helpers import commit, copy, flush, get, level, open_store, put, trim, trust
 from store.packs import noise
 
 SYNCS = {"fdatasync", "fsync_dir", "syncfs"}
@@ -32,6 +33,8 @@ NEW, PULLED = data_object(7, 1), data_object(7, 2)
 class OneFault(dict):
     """`FaultyDisk.faults` that fail the nth of some calls."""
 
+    is_final = False
+
     def __init__(self, number, calls, nth):
         self.number, self.calls, self.left, self.hit = number, calls, nth, ""
 
@@ -40,6 +43,8 @@ class OneFault(dict):
         if self.left >= 0 or self.hit:
             return None
         self.hit = name
+        # A temporary file may fail its sync: it is thrown away.
+        self.is_final = name in SYNCS and sys._getframe(2).f_code.co_name != "replacing"
         return self.number
 
 
@@ -89,9 +94,12 @@ class Life:
         yield lambda: self.write(noise(5), flush)
         yield lambda: level(store, BASE, PULLED, 99, pg=2)
         yield lambda: store.quarantine(PULLED)
+        yield lambda: store.quarantine(BASE)
+        yield lambda: level(store, KEPT, BASE, 99)
         yield lambda: [store.remove_put_aside(item) for item in store.put_aside()]
         yield lambda: store.delete(BASE)
         yield lambda: store.delete(NEW)
+        yield lambda: trim(store)
         yield store.trim_marks
         yield store.close
 
@@ -142,9 +150,10 @@ def test_each_call_may_fail(name, monkeypatch):
         error = life.run()
         where = f"call {nth}, {fault.hit}: {error!r}"
         health = life.store and life.store.health
+        assert not (fault.is_final and health and not health.failed), where
         if health and health.failed:
             assert health.was_short == (expected is not DiskError), where
-            assert expected is DiskError or fault.hit in SYNCS, where
+            assert expected is DiskError or fault.is_final, where
         elif error is not None:
             assert isinstance(error, expected | CorruptError if name == "EIO" else expected), where
         life.assert_nothing_flushed_is_lost(nth)
