@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import signal
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
@@ -20,6 +19,10 @@ from storaged.replica import local
 
 if TYPE_CHECKING:
     from fakes.s3_server import S3Server
+
+pytest_plugins = [
+    f"harness.{name}" for name in ("prerequisites", "reporting", "selection", "stalls")
+]
 
 # Only a soak draws new examples. How long one takes only tells how busy the machine is.
 settings.register_profile(
@@ -54,8 +57,6 @@ def fake_etcd() -> FakeEtcd:
 @pytest.fixture(scope="session")
 def etcd_process(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdProcess]:
     """One real etcd for the whole run: tests keep to keys of their own and leave it running."""
-    if shutil.which("etcd") is None:
-        pytest.skip("etcd is not installed")
     process = EtcdProcess(tmp_path_factory.mktemp("etcd"))
     process.start()
     yield process

@@ -31,7 +31,7 @@ as_root() {
 
 apt_update() {
     [ -z "$apt_updated" ] || return 0
-    as_root apt-get -qq update >&2 || say "apt-get update failed; trying with the lists that are here"
+    (as_root apt-get -qq update) >&2 || say "apt-get update failed; trying with the lists that are here"
     apt_updated=yes
 }
 
@@ -129,9 +129,30 @@ want_test_tools() {
 
 want_slow_test_tools() {
     want debootstrap has_command debootstrap
+    # What tools/package would install while tests run.
+    want debhelper has_command dh
+    want build-essential has_package build-essential
+    want fakeroot has_command fakeroot
     want systemd-container has_command systemd-nspawn
     # 120 MB with the browser that it drives, for the tests of the console alone.
     want chromium-driver has_command chromedriver
+}
+
+# install_for_tests quick|all. Only the virtual environment is a must: a test names what it lacks.
+install_for_tests() {
+    local step steps=(fetch_guest_kernel fetch_prometheus fetch_seaweedfs)
+    want_runtime
+    want_test_tools
+    if [ "$1" = all ]; then
+        want_slow_test_tools
+        steps+=(fetch_kubernetes)
+    fi
+    (install_missing) || say "Going on without: ${missing[*]}"
+    missing=()
+    install_venv dev
+    for step in "${steps[@]}"; do
+        ("$step") || say "Going on without ${step#fetch_}"
+    done
 }
 
 # What the virtual environment was made from: another Python, place or pyproject.toml means anew.

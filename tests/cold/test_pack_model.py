@@ -97,6 +97,7 @@ def test_search_finds_a_planted_bug():
     assert explore(config)[1][-1] == "0: punch"
 
 
+@pytest.mark.planted
 @pytest.mark.parametrize("bug", BUGS)
 def test_story_ends_unsafe_only_with_its_bug(bug):
     assert False in ends(STORIES[bug], bug)

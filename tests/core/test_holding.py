@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 import pytest
 
+from e2e.soak import slow
 from sheepfs.core.errors import UsageError
 from sheepfs.core.holding import (
     DEAD,
@@ -176,6 +177,7 @@ def explore(handles=((1, 2), (1,))):
     return seen
 
 
+@slow
 def test_two_mounts_that_may_die_at_every_step_never_write_over_each_other():
     mounts = {mount for world in explore() for mount in world.mounts}
     assert {mount.disk for mount in mounts} == set(Disk)

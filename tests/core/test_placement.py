@@ -180,12 +180,12 @@ def test_placement_is_pinned() -> None:
 
 
 @pytest.mark.parametrize("zones", quick_or_slow([40], [1, 1000]))
-def test_a_thousand_nodes_are_placed_within_seconds(zones: int) -> None:
+def test_a_thousand_nodes_are_placed_within_seconds(zones: int, record_stall) -> None:
     nodes = nodes_of(1000, zones)
     start = time.process_time()
     rows = place(nodes, 3, 8192)
     # 2 to 6 s, as busy as the machine is. What grows faster than nodes and groups takes minutes.
-    assert time.process_time() - start < 30
+    record_stall("placing 1,000 nodes", time.process_time() - start, 30)
     assert_spread(nodes, 3, rows)
     assert_even(rows, nodes)
     del nodes[500]

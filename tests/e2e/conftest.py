@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator
-from pathlib import Path
 
 import pytest
 
@@ -18,16 +17,15 @@ from e2e.soak import SOAK
 from sheepctl.quickstart.local_cluster import LocalCluster
 from sheepfs.net.transport import TCP
 
-HERE = Path(__file__).parent
 SECURE = os.environ.get("SHEEPFS_SECURE") == "1"
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Everything in this directory is end-to-end, and comes last: the fast tests fail first."""
-    ours = [item for item in items if item.path.is_relative_to(HERE)]
+    ours = {item for item in items if item.nodeid.startswith("tests/e2e/")}
     for item in ours:
         item.add_marker(pytest.mark.e2e)
-    items[:] = [item for item in items if item not in ours] + ours
+    items.sort(key=lambda item: item in ours)
 
 
 @pytest.hookimpl(wrapper=True)

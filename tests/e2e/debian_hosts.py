@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import fcntl
 import os
+import platform
 import shutil
 import signal
 import subprocess
@@ -18,6 +19,8 @@ from functools import partial
 from hashlib import sha256
 from pathlib import Path
 
+from e2e.soak import SOAK
+from harness.scratch import SCRATCH
 from sheepctl.quickstart.local_cluster import is_mounted
 from sheepctl.quickstart.processes import wait_for
 
@@ -30,7 +33,7 @@ KEPT_S = 24 * 3600
 """For packages, which bring what PyPI has at the time."""
 PROGRAMS = ("sheepfs", "storaged", "systemd", "tools", "pyproject.toml")
 """What packages are made of, but for documentation."""
-QUICK_XZ = "DPKG_DEB_COMPRESSOR_LEVEL=1"
+QUICK_XZ = "DPKG_DEB_COMPRESSOR_LEVEL=0"
 CERTIFICATES = "etc/ssl/certs/ca-certificates.crt"
 SETTINGS = ("etc/resolv.conf", "etc/pip.conf", CERTIFICATES)
 """Files that a system needs from this machine to reach the same mirrors."""
@@ -61,7 +64,10 @@ def bare_tree(suite: str) -> Path:
     with _making(tree.name):
         if not made.exists():
             shutil.rmtree(tree, ignore_errors=True)
-            make_tree(tree, suite)
+            # debootstrap mounts /proc, and leaves it there if it is killed.
+            new = SCRATCH / f"sheepfs-bare-{os.getpid()}"
+            make_tree(new, suite)
+            _run_ahead("mv", new, tree)
             made.touch()
     return tree
 
@@ -70,6 +76,7 @@ def packages(suite: str, directory: Path) -> Path:
     """Return a directory with what `tools/package` makes, there.
 
     Packages are kept until a program changes. What git knows counts, committed or not.
+    This machine builds those for its own release, but in a soak a bare Debian builds all.
 
     Args:
         directory: for a system that makes them; it is not there yet.
@@ -78,17 +85,38 @@ def packages(suite: str, directory: Path) -> Path:
     changed = subprocess.check_output([*git, "stash", "create"], text=True).strip() or "HEAD"
     programs = [f"{changed}:{name}" for name in PROGRAMS]
     state = sha256(subprocess.check_output([*git, "rev-parse", *programs])).hexdigest()[:16]
+    is_here = not SOAK and platform.freedesktop_os_release().get("VERSION_CODENAME") == suite
+    state += "-here" if is_here else ""
     made, unfinished = CACHE / f"{suite}-packages-{state}", CACHE / f"{suite}-packages-new"
     with _making(f"{suite}-packages"):
         for kept in CACHE.glob(f"{suite}-packages-*"):
             if kept == unfinished or kept.stat().st_mtime < time.time() - KEPT_S:
                 shutil.rmtree(kept)
         if not made.exists():
-            _build(
-                subprocess.check_output([*git, "archive", changed]), suite, directory, unfinished
-            )
+            archive = subprocess.check_output([*git, "archive", changed])
+            if is_here:
+                _build_here(archive, directory, unfinished)
+            else:
+                _build(archive, suite, directory, unfinished)
             unfinished.rename(made)
     return made
+
+
+def _run_ahead(*line: str | Path) -> None:
+    """Run a step that other tests wait for: Linux shares the processors among sessions."""
+    done = subprocess.run(
+        line, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, start_new_session=True
+    )
+    assert done.returncode == 0, f"{line[-1]}\n{done.stdout[-5000:]}"
+
+
+def _build_here(archive: bytes, directory: Path, output: Path) -> None:
+    source = directory / "source"
+    source.mkdir(parents=True)
+    subprocess.run(["tar", "-C", source, "-x"], input=archive, check=True)
+    settings = (QUICK_XZ, f"PATH={PATH}", f"TMPDIR={directory}")
+    _run_ahead("env", *settings, source / "tools/package", output)
+    shutil.rmtree(directory)
 
 
 def _build(archive: bytes, suite: str, directory: Path, output: Path) -> None:
@@ -110,13 +138,12 @@ def make_tree(root: Path, suite: str, *options: str) -> None:
     CACHE.mkdir(parents=True, exist_ok=True)
     mirror = [os.environ["DEBIAN_MIRROR"]] if "DEBIAN_MIRROR" in os.environ else []
     more = "--include=ca-certificates,dbus"
-    line = ["debootstrap", more, *options, f"--cache-dir={CACHE}", suite, str(root), *mirror]
-    done = subprocess.run(line, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
-    assert done.returncode == 0, done.stdout[-3000:]
+    _run_ahead("debootstrap", more, *options, f"--cache-dir={CACHE}", suite, root, *mirror)
     for name in SETTINGS:
         if Path("/", name).exists():
             shutil.copy(Path("/", name), root / name)
     (root / "etc/apt/apt.conf.d/90yes").write_text('APT::Get::Assume-Yes "true";\n')
+    (root / "etc/dpkg/dpkg.cfg.d/no-sync").write_text("force-unsafe-io\n")
 
 
 def run_in_tree(root: Path, command: str) -> None:
@@ -125,10 +152,7 @@ def run_in_tree(root: Path, command: str) -> None:
     own = [f"{name}={value}" for name, value in os.environ.items()]
     environment = [*(line for line in own if line.startswith(taken)), f"PATH={PATH}", "HOME=/root"]
     line = ["env", "-i", *environment, "DEBIAN_FRONTEND=noninteractive", "chroot", str(root)]
-    done = subprocess.run(
-        [*line, "bash", "-ec", command], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
-    )
-    assert done.returncode == 0, f"{command}\n{done.stdout[-5000:]}"
+    _run_ahead(*line, "bash", "-ec", command)
 
 
 class Layer:

@@ -18,7 +18,9 @@ from sheepctl.quickstart.local_cluster import LocalCluster, unmount_lazily
 from sheepctl.quickstart.processes import StartError, process_start, wait_for
 from sheepfs.core.geometry import OBJECT_SIZE
 
-SETTLE_S = 60.0
+SETTLE_S = 120.0
+POLL_S = 0.4
+"""Between equal commands: without it, a test that waits takes half a processor."""
 FEW_GROUPS = "--pgs=32"
 """Outside soaks: each group costs a few rounds at every change of the map, however empty it is."""
 
@@ -31,6 +33,7 @@ class QuickCluster(LocalCluster):
     """
 
     admin_network: Path | None = None
+    _last_command: tuple[Sequence[str], float] = ((), 0.0)
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
@@ -39,7 +42,12 @@ class QuickCluster(LocalCluster):
     def _run_sheepctl(
         self, arguments: Sequence[str], timeout_s: float
     ) -> subprocess.CompletedProcess[str]:
-        return forked.sheepctl([*self.options, *arguments], timeout_s, self.admin_network)
+        former, ended = self._last_command
+        if arguments == former:
+            time.sleep(max(0.0, ended + POLL_S - time.monotonic()))
+        done = forked.sheepctl([*self.options, *arguments], timeout_s, self.admin_network)
+        self._last_command = arguments, time.monotonic()
+        return done
 
     def replace_mount(self, path: Path) -> None:
         """Have another process go on with a mount and all open files, as an upgrade does."""
@@ -183,6 +191,8 @@ def missing_for_mount() -> str:
     """Say why no mount can be made here; empty when it can."""
     if shutil.which("etcd") is None:
         return "etcd is not installed"
-    if not os.path.exists("/dev/fuse"):
-        return "there is no /dev/fuse"
+    if not os.access("/dev/fuse", os.R_OK | os.W_OK):
+        return "/dev/fuse cannot be opened"
+    if os.geteuid() != 0 and shutil.which("fusermount3") is None:
+        return "fusermount3 is not installed"
     return ""

@@ -1,4 +1,4 @@
-"""Whether tests run at the lengths that the project promises, or cut to fit into `tools/test`."""
+"""When a test runs, and whether at full length: see docs/testing.md."""
 
 from __future__ import annotations
 
@@ -10,8 +10,10 @@ import pytest
 SOAK = os.environ.get("SHEEPFS_SOAK") == "1"
 slow = pytest.mark.slow
 """Left out by `tools/test`; run by `tools/test --all`, and whenever it is named."""
-only_at_full_length = pytest.mark.skipif(not SOAK, reason="only with SHEEPFS_SOAK=1")
-"""For more seeds or a greater length of what another test does, and for nothing else."""
+in_soak = pytest.mark.soak
+"""Left out by `tools/test --all` too; run in a soak, and whenever it is named."""
+only_at_full_length = pytest.mark.full_length
+"""Run only in a soak: for more seeds or a greater length of what another test does."""
 
 
 def quick_or_slow(quick, more):
@@ -19,6 +21,11 @@ def quick_or_slow(quick, more):
     return [*quick, *(pytest.param(value, marks=slow) for value in more)]
 
 
+def always_or_in_soak(always, more):
+    """Return the values to parametrize with; `more` are the rest of a matrix."""
+    return [*always, *(pytest.param(value, marks=in_soak) for value in more)]
+
+
 def always_or_at_full_length(always: Iterable[object], more: Iterable[object]) -> list[object]:
-    """Return the values to parametrize with; `more` are skipped in a run that is cut."""
+    """Return the values to parametrize with; `more` are left out of a run that is cut."""
     return [*always, *(pytest.param(value, marks=only_at_full_length) for value in more)]

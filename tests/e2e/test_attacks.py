@@ -115,16 +115,14 @@ def attacked(
 
 
 @pytest.fixture
-def site(attacked: Site) -> Iterator[Site]:
+def site(attacked: Site, record_stall) -> Iterator[Site]:
     """The cluster; its writer must not notice the test."""
     writer, began = attacked.writer, now()
     yield attacked
     ended = now()
     wait_for(lambda: writer.synced_after(ended), 30, "the writer to go on")
     assert writer.failed() is None
-    waited_s = writer.longest_wait_s(began, ended)
-    print(f"the writer waited {waited_s:.3f} s at most, of {ended - began:.1f}")
-    assert waited_s < LONGEST_WAIT_S
+    record_stall("I/O during an attack", writer.longest_wait_s(began, ended), LONGEST_WAIT_S)
 
 
 Attack = Callable[[Site], None]

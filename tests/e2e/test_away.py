@@ -12,7 +12,7 @@ import pytest
 
 from e2e.load import longest_wait_s, verifying
 from e2e.mounted_cluster import Mounted, QuickCluster, missing_for_mount
-from e2e.soak import slow
+from e2e.soak import in_soak, slow
 from e2e.test_kill_under_load import LONGEST_STALL_S
 from sheepctl.quickstart.processes import wait_for
 
@@ -88,8 +88,9 @@ def has_mark(file: Path) -> bool:
         return data.read(BLOCK) == MARK
 
 
+@in_soak
 def test_a_node_that_stays_away_under_load_is_made_up_for_by_the_others(
-    five: Mounted, soak: bool
+    five: Mounted, soak: bool, record_stall
 ) -> None:
     cluster = five.cluster
     runtime_s = 300.0 if soak else 15.0
@@ -101,6 +102,7 @@ def test_a_node_that_stays_away_under_load_is_made_up_for_by_the_others(
         wait_for(lambda: not lacking(five), runtime_s * 2, "all copies to be there again")
         assert row_of(five, 5)["state"] == "down"
         print(f"whole again {'beside' if fio.poll() is None else 'after'} fio")
-        assert longest_wait_s(fio, runtime_s * 3 + 120) < LONGEST_STALL_S
+        waited_s = longest_wait_s(fio, runtime_s * 3 + 120)
+        record_stall("I/O while copies are rebuilt", waited_s, LONGEST_STALL_S)
     done = cluster.sheepctl("vdi", "check", "load", "--deep", check=False, timeout_s=300)
     assert done.returncode == 0, done.stdout + done.stderr

@@ -10,9 +10,12 @@ import trio
 from backend_conformance import BackendConformance, Mounts
 
 from e2e.mounted_cluster import Mounted
+from e2e.soak import slow
 from sheepfs.cluster.connecting import connect
 from sheepfs.core.backend import Namespace
 from sheepfs.core.errors import HeldElsewhereError
+
+pytestmark = slow
 
 CLEAN_UP_S = 20
 

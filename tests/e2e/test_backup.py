@@ -9,10 +9,10 @@ from random import Random
 import pytest
 
 from e2e.mounted_cluster import Mounted, run
-from e2e.soak import slow
+from e2e.soak import in_soak
 from sheepfs.core.geometry import OBJECT_SIZE
 
-pytestmark = slow
+pytestmark = in_soak
 
 SIZE = 5 * OBJECT_SIZE + 4096
 

@@ -20,14 +20,14 @@ import pytest
 import trio
 
 from e2e import forked
-from e2e.soak import SOAK, slow
+from e2e.soak import SOAK, in_soak
 from fakes.s3_proxy import FULL, SLOW_DOWN, Fault, S3Proxy
 from sheepctl.quickstart.processes import wait_for
 from sheepfs.api.backups import restoring, targets
 from sheepfs.api.backups.repository import Repository
 from sheepfs.api.backups.s3 import S3Store
 
-pytestmark = slow
+pytestmark = in_soak
 forked.preload("sheepctl.commands.backup", "sheepfs.api.backups.s3")
 
 SIZE = (9 << 20) + 512

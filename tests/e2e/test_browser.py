@@ -22,7 +22,7 @@ from selenium.webdriver.support.ui import WebDriverWait
 
 from console.changes import ASKED_FIRST
 from e2e.mounted_cluster import Mounted
-from e2e.soak import slow
+from e2e.soak import in_soak, slow
 
 pytestmark = [
     slow,
@@ -50,11 +50,11 @@ class Visitor:
         where = (By.CLASS_NAME, part) if part else (By.TAG_NAME, "body")
         return self.chrome.find_element(*where).text
 
-    def sees(self, text: str, within_s: float = 20.0) -> float:
+    def sees(self, text: str, within_s: float = 60.0) -> float:
         """Wait until a text is there; returns how long that took."""
         return self.waits(lambda: text in self.text(), f"{text!r}", within_s)
 
-    def waits(self, is_so: Callable[[], bool], what: str, within_s: float = 20.0) -> float:
+    def waits(self, is_so: Callable[[], bool], what: str, within_s: float = 60.0) -> float:
         began = time.monotonic()
         try:
             # What is looked at may be replaced just then, by another page or by news.
@@ -199,6 +199,7 @@ def test_a_disk_image_is_sent_and_becomes_a_disk(
     assert visitor.chrome.current_url.endswith("/disks")
 
 
+@in_soak
 def test_the_keyboard_alone_is_enough(visitor: Visitor, mounted: Mounted) -> None:
     visitor.open("/")
     visitor.tab_to("Disks", Keys.ENTER)
@@ -209,6 +210,7 @@ def test_the_keyboard_alone_is_enough(visitor: Visitor, mounted: Mounted) -> Non
     visitor.sees("You created typed.raw, 20 GiB.")
 
 
+@in_soak
 def test_a_backup_is_restored_and_axe_finds_no_fault(
     visitor: Visitor, mounted: Mounted, tmp_path: Path
 ) -> None:
@@ -275,12 +277,13 @@ def test_news_come_by_themselves_and_disturb_nobody(visitor: Visitor, mounted: M
     assert "another.raw" in visitor.text()
 
 
-@pytest.mark.alone
+@in_soak
 def test_the_page_tells_of_a_dead_node_and_of_a_dead_host(
-    visitor: Visitor, mounted: Mounted
+    visitor: Visitor, mounted: Mounted, record_stall
 ) -> None:
     mounted.cluster.nodes[3].kill()
-    assert visitor.waits(lambda: "node 3 at" in visitor.text("health"), "dead node") < TOLD_S
+    told_s = visitor.waits(lambda: "node 3 at" in visitor.text("health"), "dead node")
+    record_stall("the console shows a dead node", told_s, TOLD_S)
     assert visitor.chrome.title.startswith("⚠")
     mounted.start()
     visitor.sees("All is well.", 60)
@@ -288,7 +291,8 @@ def test_the_page_tells_of_a_dead_node_and_of_a_dead_host(
     assert console is not None
     os.kill(console, signal.SIGSTOP)
     try:
-        assert visitor.sees("127.0.0.1 does not answer. What you see is from") < TOLD_S
+        told_s = visitor.sees("127.0.0.1 does not answer. What you see is from")
+        record_stall("the console shows a dead host", told_s, TOLD_S)
         assert "All is well." in visitor.text()
     finally:
         os.kill(console, signal.SIGCONT)

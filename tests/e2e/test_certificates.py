@@ -19,7 +19,7 @@ import trio
 
 from e2e.load import end_fio, longest_wait_s, start_fio
 from e2e.mounted_cluster import Mounted
-from e2e.soak import slow
+from e2e.soak import in_soak, slow
 from e2e.test_attacks import authority_of
 from e2e.witness import StampingWriter, now
 from sheepctl.quickstart.local_cluster import LocalCluster
@@ -32,8 +32,10 @@ pytestmark = slow
 LONGEST_WAIT_S = 10.0
 
 
+@in_soak
 def test_a_cluster_goes_over_to_certificates_under_a_writer(
     new_cluster: Callable[[], Mounted],
+    record_stall,
 ) -> None:
     mounted = new_cluster()
     cluster = mounted.cluster
@@ -52,7 +54,7 @@ def test_a_cluster_goes_over_to_certificates_under_a_writer(
         cluster.replace_mount(mounted.path)
         wait_for(lambda: not strangers(mounted), 10, "the former mount to be gone")
         cluster.sheepctl("cluster", "security", "--require")
-        assert longest_wait_s(fio, 120) < LONGEST_WAIT_S
+        record_stall("I/O while certificates come", longest_wait_s(fio, 120), LONGEST_WAIT_S)
     finally:
         end_fio(fio)
     mounted.assert_replicas_agree("vm")
@@ -68,7 +70,9 @@ def secure(new_cluster: Callable[[bool], Mounted]) -> Mounted:
     return new_cluster(True)
 
 
-def test_another_authority_takes_over_under_a_writer(secure: Mounted, tmp_path: Path) -> None:
+def test_another_authority_takes_over_under_a_writer(
+    secure: Mounted, tmp_path: Path, record_stall
+) -> None:
     cluster = secure.cluster
     thief = tmp_path / "thief"
     trio.run(authority_of, cluster).issue(
@@ -111,8 +115,7 @@ def test_another_authority_takes_over_under_a_writer(secure: Mounted, tmp_path: 
         wait_for(lambda: writer.synced_after(ended), 30, "the writer to go on")
         assert writer.failed() is None
         waited_s = writer.longest_wait_s(began, ended)
-        print(f"the writer waited {waited_s:.3f} s at most, of {ended - began:.1f}")
-        assert waited_s < LONGEST_WAIT_S
+        record_stall("I/O while the authority changes", waited_s, LONGEST_WAIT_S)
     finally:
         writer.kill()
     secure.wait_healthy()

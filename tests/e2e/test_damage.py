@@ -10,9 +10,12 @@ from typing import Any
 import pytest
 
 from e2e.mounted_cluster import Mounted, object_bytes, run
+from e2e.soak import slow
 from e2e.test_monitoring import metrics
 from sheepctl.quickstart.processes import wait_for
 from sheepfs.core.geometry import OBJECT_SIZE
+
+pytestmark = slow
 
 BLOCK = 4096
 PATTERN = (bytes(range(1, 251)) * 16778)[:OBJECT_SIZE]

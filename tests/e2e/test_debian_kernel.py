@@ -16,9 +16,9 @@ from pathlib import Path
 import pytest
 
 from e2e import guest
-from e2e.soak import slow
+from e2e.soak import in_soak
 
-pytestmark = slow
+pytestmark = in_soak
 
 IMPORTS = "import fakes.memory_mount, mount.test_without_resend"
 ALWAYS = (

@@ -13,7 +13,10 @@ from typing import Any
 import pytest
 
 from e2e.mounted_cluster import Mounted, run
+from e2e.soak import slow
 from sheepctl.quickstart.processes import wait_for
+
+pytestmark = slow
 
 PROGRAM = """
 import os, sys

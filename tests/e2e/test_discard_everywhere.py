@@ -15,9 +15,12 @@ import pytest
 
 from e2e import slow_disk
 from e2e.mounted_cluster import Mounted, QuickCluster, missing_for_mount, running
+from e2e.soak import in_soak
 from e2e.test_full_disk import discard
 from sheepctl.quickstart.processes import wait_for
 from sheepfs.core.geometry import OBJECT_SIZE
+
+pytestmark = in_soak
 
 BLOCK = b"\x07" * 4096
 STANDSTILL_S = 2.0
@@ -77,8 +80,9 @@ def mounted(tmp_path: Path, soak: bool) -> Iterator[Mounted]:
         yield mounted
 
 
-@pytest.mark.alone
-def test_a_vm_writes_on_while_another_one_discards_its_disk(mounted: Mounted, soak: bool) -> None:
+def test_a_vm_writes_on_while_another_one_discards_its_disk(
+    mounted: Mounted, soak: bool, record_stall
+) -> None:
     """At full length 32 GiB on disks as they are; else few objects, each of which takes long."""
     count = 8192 if soak else 600
     fd = os.open(mounted.create("big", f"{count * OBJECT_SIZE}"), os.O_RDWR)
@@ -97,5 +101,4 @@ def test_a_vm_writes_on_while_another_one_discards_its_disk(mounted: Mounted, so
     finally:
         os.close(fd)
     longest_s = max(writer.waits_s[before:])
-    print(f"longest wait {longest_s * 1000:.0f} ms, {quiet_s * 1000:.0f} ms before")
-    assert longest_s < quiet_s + STANDSTILL_S
+    record_stall("a commit beside a discard", longest_s, quiet_s + STANDSTILL_S)

@@ -15,7 +15,7 @@ import pytest
 
 from e2e.failing_disk import FailingDisk, missing
 from e2e.mounted_cluster import Mounted, QuickCluster, missing_for_mount, object_bytes, run
-from e2e.soak import slow
+from e2e.soak import always_or_in_soak, slow
 from e2e.stamped_writer import Writer, check
 from sheepctl.quickstart.processes import wait_for
 from sheepfs.core.geometry import OBJECT_SIZE
@@ -125,7 +125,7 @@ class Site:
         self.disk.destroy()
 
 
-@pytest.fixture(scope="module", params=["ext4", "xfs"])
+@pytest.fixture(scope="module", params=always_or_in_soak(["ext4"], ["xfs"]))
 def site(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Site]:
@@ -168,7 +168,7 @@ def until_fsyncs(writer: Writer, count: int) -> None:
 
 
 def test_a_disk_that_hangs_stops_nobody_for_long_and_its_node_comes_back(
-    site: Site, tmp_path: Path
+    site: Site, tmp_path: Path, record_stall
 ) -> None:
     mounted = site.mounted
     path, log = mounted.create("hung", "32M"), tmp_path / "writer"
@@ -193,16 +193,14 @@ def test_a_disk_that_hangs_stops_nobody_for_long_and_its_node_comes_back(
     assert site.cluster.nodes[VICTIM].exit_code is None
     written, _ = writer.end()
     assert not writer.errors()
-    stall_s = longest_stall_s(log)
-    print(f"longest stall {stall_s:.2f} s, attach {attach_s:.2f} s")
-    assert stall_s < LONGEST_HANG_S
-    assert attach_s < LONGEST_STALL_S
+    record_stall("I/O while a disk hangs", longest_stall_s(log), LONGEST_HANG_S)
+    record_stall("opening while a disk hangs", attach_s, LONGEST_STALL_S)
     check(path, written)
     site.wait_restored("hung")
 
 
 def test_a_daemon_that_hangs_in_a_write_or_at_its_start_says_so_and_stops_nobody(
-    site: Site, tmp_path: Path
+    site: Site, tmp_path: Path, record_stall
 ) -> None:
     mounted, daemon = site.mounted, site.cluster.nodes[VICTIM]
 
@@ -233,13 +231,13 @@ def test_a_daemon_that_hangs_in_a_write_or_at_its_start_says_so_and_stops_nobody
     mounted.wait_healthy()
     written, _ = writer.end()
     assert not writer.errors()
-    stall_s = longest_stall_s(log)
-    print(f"longest stall {stall_s:.2f} s")
-    assert stall_s < LONGEST_HANG_S
+    record_stall("I/O while a file system is frozen", longest_stall_s(log), LONGEST_HANG_S)
     check(path, written)
 
 
-def test_what_a_disk_cannot_read_is_served_from_others_and_written_anew(site: Site) -> None:
+def test_what_a_disk_cannot_read_is_served_from_others_and_written_anew(
+    site: Site, record_stall
+) -> None:
     data = random.Random(1).randbytes(16 * MIB)
     path = site.mounted.create("read", "16M")
     daemon = site.cluster.nodes[VICTIM]
@@ -258,8 +256,7 @@ def test_what_a_disk_cannot_read_is_served_from_others_and_written_anew(site: Si
         )
         site.disk.fail()
     assert found == data
-    print(f"longest read: {stall_s:.2f} s")
-    assert stall_s < LONGEST_STALL_S
+    record_stall("reading an unreadable block", stall_s, LONGEST_STALL_S)
     site.mounted.wait_healthy()
     assert daemon.exit_code is None
     assert read_all(path)[0] == data
@@ -268,7 +265,7 @@ def test_what_a_disk_cannot_read_is_served_from_others_and_written_anew(site: Si
 
 @pytest.mark.parametrize(("kind", "once"), [("write", False), ("flush", True)])
 def test_a_disk_that_cannot_write_or_sync_leaves_and_its_successor_gets_everything(
-    site: Site, tmp_path: Path, soak: bool, kind: str, once: bool
+    site: Site, tmp_path: Path, soak: bool, kind: str, once: bool, record_stall
 ) -> None:
     name = f"no-{kind}"
     path = site.mounted.create(name, "32M")
@@ -286,9 +283,7 @@ def test_a_disk_that_cannot_write_or_sync_leaves_and_its_successor_gets_everythi
         until_fsyncs(writer, 20)
         assert not writer.errors()
         written, number = writer.end()
-        stall_s = longest_stall_s(log)
-        print(f"{kind}: longest stall {stall_s:.2f} s")
-        assert stall_s < LONGEST_STALL_S
+        record_stall(f"I/O while a {kind} fails", longest_stall_s(log), LONGEST_STALL_S)
         for block, numbers in written.items():
             former = durable.get(block, {0}) if 0 in numbers else set()
             durable[block] = numbers - {0} | former

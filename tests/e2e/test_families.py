@@ -7,12 +7,12 @@ import trio
 
 from e2e.family_oracle import Families, seed_of
 from e2e.mounted_cluster import Mounted
-from e2e.soak import always_or_at_full_length, slow
+from e2e.soak import always_or_at_full_length, in_soak
 from sheepfs.api.analysis.cluster_check import CheckFindings, ClusterCheck
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.cluster.connecting import connect
 
-pytestmark = slow
+pytestmark = in_soak
 
 RECLAIM_S = 60.0
 

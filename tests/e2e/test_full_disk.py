@@ -14,7 +14,7 @@ import pytest
 from e2e.guest import DONE, build_guest, control, missing_for_guest
 from e2e.mounted_cluster import Mounted, QuickCluster, run
 from e2e.power import LosableDisk, missing
-from e2e.soak import slow
+from e2e.soak import in_soak, slow
 from sheepctl.quickstart.processes import wait_for
 
 pytestmark = slow
@@ -159,6 +159,7 @@ def test_a_deletion_makes_room_and_nothing_that_was_flushed_is_lost(small: Small
     mounted.assert_replicas_agree("kept")
 
 
+@in_soak
 def test_a_guest_on_full_disks_stops_and_goes_on_when_there_is_room(
     small: SmallDisks, tmp_path: Path
 ) -> None:

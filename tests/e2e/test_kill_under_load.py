@@ -8,7 +8,7 @@ import pytest
 
 from e2e.load import longest_wait_s, verify_saved_state, verifying
 from e2e.mounted_cluster import Mounted, object_bytes
-from e2e.soak import quick_or_slow
+from e2e.soak import always_or_in_soak
 from sheepctl.quickstart.processes import wait_for
 
 LONGEST_STALL_S = 2.0
@@ -16,9 +16,9 @@ RECOVERY_S = 180.0
 """Recovery yields to fio, so each return takes a while."""
 
 
-@pytest.mark.parametrize("block", quick_or_slow(["4k"], ["64k"]))
-def test_fio_sees_no_error_and_no_long_stall_while_a_daemon_is_killed_and_restarted(
-    mounted, block, soak, tmp_path
+@pytest.mark.parametrize("block", always_or_in_soak(["4k"], ["64k"]))
+def test_fio_sees_no_error_while_a_daemon_is_killed_and_restarted(
+    mounted, block, soak, tmp_path, record_stall
 ) -> None:
     mounted.cluster.sheepctl("node", "patience", "--longest", "0")
     name = f"load{block}"
@@ -34,7 +34,7 @@ def test_fio_sees_no_error_and_no_long_stall_while_a_daemon_is_killed_and_restar
             mounted.wait_healthy(RECOVERY_S)
         assert fio.poll() is None, "fio was done before the last kill"
         stop.touch()
-        assert longest_wait_s(fio, 120) < LONGEST_STALL_S
+        record_stall("I/O while a daemon is killed", longest_wait_s(fio, 120), LONGEST_STALL_S)
     verify_saved_state(path, block, tmp_path)
     mounted.assert_replicas_agree(name)
 

@@ -21,7 +21,7 @@ import trio
 
 from e2e.family_oracle import seed_of
 from e2e.mounted_cluster import Mounted
-from e2e.soak import always_or_at_full_length, slow
+from e2e.soak import always_or_at_full_length, in_soak
 from e2e.test_families import check_clean
 from sheepctl.quickstart.processes import wait_for
 from sheepfs.cluster.abandoned import abandoned
@@ -32,7 +32,7 @@ from sheepfs.core.geometry import OBJECT_SIZE
 from sheepfs.core.names import snapshot_file
 from sheepfs.core.records import Purpose
 
-pytestmark = slow
+pytestmark = in_soak
 
 MAX_VDIS = 8
 MAX_SIZE = OBJECT_SIZE + 200_001

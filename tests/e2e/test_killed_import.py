@@ -10,6 +10,9 @@ import sys
 import pytest
 
 from e2e.mounted_cluster import Mounted
+from e2e.soak import slow
+
+pytestmark = slow
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])

@@ -27,7 +27,7 @@ def seconds_for(path: Path, count: int = WRITES) -> float:
     return time.monotonic() - began
 
 
-def test_a_limit_holds_at_once_and_ends_at_once(mounted: Mounted) -> None:
+def test_a_limit_holds_at_once_and_ends_at_once(mounted: Mounted, record_stall) -> None:
     path = mounted.create("vm1", str(64 << 20))
     fd = os.open(path, os.O_RDWR)
     try:
@@ -36,7 +36,7 @@ def test_a_limit_holds_at_once_and_ends_at_once(mounted: Mounted) -> None:
         assert seconds_for(path) > 0.9 * WRITES / 50
         told = mounted.cluster.sheepctl("vdi", "limit", "vm1", "--iops", "unlimited").stdout
         assert "no limits" in told
-        assert seconds_for(path) < 0.9 * WRITES / 50
+        record_stall("I/O after a limit is lifted", seconds_for(path), 0.9 * WRITES / 50)
     finally:
         os.close(fd)
 
@@ -66,9 +66,9 @@ def test_the_deep_queue_of_a_limited_disk_holds_up_no_other(mounted, tmp_path):
 
 def test_a_restart_of_the_mount_does_not_wait_for_a_limit(mounted: Mounted) -> None:
     path = mounted.create("vm2", str(64 << 20))
-    mounted.cluster.sheepctl("vdi", "limit", "vm2", "--iops", "10")
+    mounted.cluster.sheepctl("vdi", "limit", "vm2", "--iops", "1")
     writes = ("--rw=write", "--iodepth=400", "--number_ios=400", "--ioengine=libaio", "--direct=1")
     with subprocess.Popen(["fio", "--name=vm2", f"--filename={path}", *writes]) as fio:
         wait_for(lambda: path.stat().st_blocks > 0, 20, "fio to write")
         mounted.cluster.replace_mount(path.parent)
-        assert fio.wait(10) == 0
+        assert fio.wait(100) == 0

@@ -17,6 +17,7 @@ from e2e.debian_hosts import REPOSITORY, Layer, System, run_in_tree
 from e2e.partition import Hosts
 from e2e.power_cycles import Writer
 from e2e.soak import always_or_at_full_length, slow
+from harness.scratch import SCRATCH
 from sheepctl.quickstart.processes import wait_for
 from sheepctl.setup.enrollment import read_key
 from sheepfs import kernels
@@ -237,8 +238,7 @@ def layer(directory: Path, tree: Path) -> Iterator[Path]:
 
 @slow
 def test_packages_are_made_installed_and_removed(suite: str) -> None:
-    # An overlay cannot lie on another one, as /tmp may.
-    directory = Path("/var/tmp", f"sheepfs-packages-{os.getpid()}")
+    directory = Path(SCRATCH, f"sheepfs-packages-{os.getpid()}")
     built = debian_hosts.packages(suite, directory / "builds").glob("*.deb")
     made = {deb.name.partition("_")[0]: deb for deb in built}
     assert sorted(made) == ["sheepctl", "sheepfs", "sheepfs-pve"]

@@ -21,7 +21,7 @@ from e2e import partition
 from e2e.load import end_fio, longest_wait_s, start_fio
 from e2e.mounted_cluster import Mounted, missing_for_mount
 from e2e.partition import ADMIN, Hosts, HostsCluster
-from e2e.soak import SOAK, always_or_at_full_length, slow
+from e2e.soak import SOAK, always_or_at_full_length, always_or_in_soak, in_soak, slow
 from e2e.witness import StampingWriter, Taker, assert_nothing_lost, now
 from sheepctl.quickstart.processes import wait_for
 from sheepfs.cluster.abandoned import PAUSE_S
@@ -189,10 +189,18 @@ PAIRS = (
     ("client1", "all"),
     ("etcd", "all"),
 )
-CUTS = [
-    *((Cut("client1", "etcd", "both", 0), Cut("leader", "follower", "there", 4)),),
-    *((long_cut(*pair, how),) for pair in PAIRS for how in ("both", "there", "back", "refused")),
+MATRIX = [(long_cut(*pair, how),) for pair in PAIRS for how in ("both", "there", "back", "refused")]
+SAMPLE = [
+    (Cut("client1", "etcd", "both", 0), Cut("leader", "follower", "there", 4)),
+    (long_cut("client1", "follower", "refused"),),
+    (long_cut("client1", "leader", "back"),),
+    (long_cut("leader", "follower", "refused"),),
+    (long_cut("follower", "etcd", "there"),),
+    (long_cut("leader", "etcd", "refused"),),
+    (long_cut("leader", "all", "back"),),
+    (long_cut("client1", "all", "both"),),
 ]
+CUTS = always_or_in_soak(SAMPLE, [cuts for cuts in MATRIX if cuts not in SAMPLE])
 OTHER_LENGTHS = [(Cut(*pair, "both", lasts),) for pair in PAIRS for lasts in (3, 7, 90)]
 
 
@@ -202,7 +210,7 @@ OTHER_LENGTHS = [(Cut(*pair, "both", lasts),) for pair in PAIRS for lasts in (3,
     ids=lambda cuts: "+".join(map(str, cuts)),
 )
 def test_a_cut_loses_nothing_and_service_is_back_soon_after_it(
-    place: Partitioned, mounted: Mounted, cuts: tuple[Cut, ...], capsys: pytest.CaptureFixture[str]
+    place: Partitioned, mounted: Mounted, cuts: tuple[Cut, ...], record_stall
 ) -> None:
     name = place.new_vdi("stamped")
     lasts_s = max(cut.lasts_s for cut in cuts)
@@ -230,15 +238,14 @@ def test_a_cut_loses_nothing_and_service_is_back_soon_after_it(
             "stall_s": round(writer.longest_wait_s(began, healed), 2),
             "taken_after_s": taker.taken and round(taker.taken - began, 2),
         }
-        with capsys.disabled():
-            print(f"\n  {'+'.join(map(str, cuts))}: {figures}")
+        print(figures)
         assert any(cut.frees for cut in cuts) or taker.taken is None, (
             "two holders: the first one could reach etcd"
         )
         _check_holders(writer, taker)
         if not any(cut.hides for cut in cuts):
             longest_wait_s(fio, 120)
-        assert back - healed < BACK_S
+        record_stall("I/O after a cut has healed", back - healed, BACK_S)
     finally:
         place.hosts.heal()
         for process in (writer, taker):
@@ -252,8 +259,9 @@ def test_a_cut_loses_nothing_and_service_is_back_soon_after_it(
     assert checked.returncode == 0, checked.stdout + checked.stderr
 
 
+@in_soak
 def test_a_leader_that_only_reaches_etcd_stops_nobody_for_long(
-    place: Partitioned, mounted: Mounted, capsys: pytest.CaptureFixture[str]
+    place: Partitioned, mounted: Mounted, record_stall
 ) -> None:
     """Its network to the others is broken, the one to etcd is not."""
     name = place.new_vdi("stamped")
@@ -269,10 +277,8 @@ def test_a_leader_that_only_reaches_etcd_stops_nobody_for_long(
         wait_for(lambda: writer.synced_after(out), 60, "an fsync behind that")
         states = [node["state"] for node in mounted.status()["nodes"]]
         wait_s = writer.longest_wait_s(began, now())
-        with capsys.disabled():
-            print(f"\n  the leader only reaches etcd: longest wait {wait_s:.1f} s")
         assert states.count("down") == 1
-        assert wait_s < LONGEST_WAIT_S
+        record_stall("I/O while the leader reaches only etcd", wait_s, LONGEST_WAIT_S)
         assert writer.failed() is None
     finally:
         place.hosts.heal()
@@ -280,6 +286,7 @@ def test_a_leader_that_only_reaches_etcd_stops_nobody_for_long(
     mounted.assert_replicas_agree(name)
 
 
+@in_soak
 def test_a_disk_of_one_copy_keeps_no_other_from_being_opened_when_a_node_is_dead(
     place: Partitioned, mounted: Mounted
 ) -> None:
@@ -303,10 +310,9 @@ def test_a_disk_of_one_copy_keeps_no_other_from_being_opened_when_a_node_is_dead
     mounted.wait_healthy(REBALANCE_S)
 
 
-@pytest.mark.alone
-@pytest.mark.parametrize("how", ["paused", "killed"])
+@pytest.mark.parametrize("how", always_or_in_soak(["paused"], ["killed"]))
 def test_io_goes_on_while_etcd_is_away_and_nothing_changes_when_it_is_back(
-    place: Partitioned, mounted: Mounted, how: str, soak: bool, capsys: pytest.CaptureFixture[str]
+    place: Partitioned, mounted: Mounted, how: str, soak: bool, record_stall
 ) -> None:
     calm_s, away_s = (30.0, 300.0) if soak else (2.0, LEASE_TTL_S + 1.0)
     etcd = place.cluster.etcd
@@ -324,17 +330,14 @@ def test_io_goes_on_while_etcd_is_away_and_nothing_changes_when_it_is_back(
         etcd.signal(signal.SIGCONT)
         place.cluster.start_etcd()
         back = now()
-        wait_for(lambda: mounted.holder(name), BACK_S, "the hold on the VDI to be back in etcd")
-        back_s = now() - back
+        wait_for(lambda: mounted.holder(name), 60, "the hold on the VDI to be back in etcd")
+        record_stall("the hold after etcd is back", now() - back, BACK_S)
         mounted.wait_healthy()
         baseline_s = writer.longest_wait_s(calm, began)
         stall_s = writer.longest_wait_s(began, now())
-        with capsys.disabled():
-            figures = f"longest wait {stall_s:.2f} s, before {baseline_s:.2f} s"
-            print(f"\n  etcd {how} for {away_s:g} s: {figures}, hold back after {back_s:.1f} s")
         assert writer.failed() is None
-        assert stall_s < baseline_s + STALL_S
-        assert longest_wait_s(fio, 120) < baseline_s + STALL_S
+        record_stall("commits without etcd", stall_s, baseline_s + STALL_S)
+        record_stall("I/O without etcd", longest_wait_s(fio, 120), baseline_s + STALL_S)
         assert mounted.status()["epoch"] == epoch
         writer.kill()
         taker = place.taker(name)
@@ -348,16 +351,16 @@ def test_io_goes_on_while_etcd_is_away_and_nothing_changes_when_it_is_back(
     mounted.assert_replicas_agree(name)
 
 
-@pytest.mark.parametrize("what", ["etcd", "all"])
+@pytest.mark.parametrize("what", always_or_in_soak(["all"], ["etcd"]))
 def test_a_host_that_is_cut_off_keeps_its_disk_though_others_look_at_it(
-    place: Partitioned, mounted: Mounted, what: str
+    place: Partitioned, mounted: Mounted, what: str, record_stall
 ) -> None:
     name = place.new_vdi("kept")
     writer = place.writer(name)
     there = place.other / name
     try:
         place.hosts.isolate("client1") if what == "all" else place.hosts.cut("client1", "etcd")
-        wait_for(lambda: not mounted.holder(name), LEASE_TTL_S + 5, "the lease to end")
+        wait_for(lambda: not mounted.holder(name), 60, "the lease to end")
         # Nothing to wait for: the other mount has looked for disks of dead hosts by then.
         time.sleep(2 * PAUSE_S)
         with there.open("rb") as file:
@@ -366,8 +369,11 @@ def test_a_host_that_is_cut_off_keeps_its_disk_though_others_look_at_it(
         assert "in use" in refused.stderr
         healed = now()
         place.hosts.heal()
-        wait_for(lambda: writer.synced_after(healed), BACK_S, "the writer to go on")
-        wait_for(lambda: mounted.holder(name), BACK_S, "the hold on the VDI to be back in etcd")
+        wait_for(lambda: writer.synced_after(healed), 60, "the writer to go on")
+        went_on = now()
+        wait_for(lambda: mounted.holder(name), 60, "the hold on the VDI to be back in etcd")
+        record_stall("I/O after a cut has healed", went_on - healed, BACK_S)
+        record_stall("the hold after a cut has healed", now() - went_on, BACK_S)
         assert writer.failed() is None
     finally:
         place.hosts.heal()
@@ -384,7 +390,7 @@ def test_what_ran_on_a_host_that_lost_power_has_ended_once_the_host_is_back(
         place.hosts.isolate("client1")
         place.cluster.kill_mount(mounted.path)
         writer.kill()
-        wait_for(lambda: not mounted.holder(name), LEASE_TTL_S + 5, "the lease to end")
+        wait_for(lambda: not mounted.holder(name), 60, "the lease to end")
         assert mounted.cluster.sheepctl("vdi", "delete", name, check=False).returncode == 1
         place.hosts.heal()
         mounted.start()
@@ -439,7 +445,7 @@ def _wait_back(writer: StampingWriter, healed: float) -> float:
     return found
 
 
-@pytest.mark.parametrize("fault", ["cut from the mount", "lossy link"])
+@pytest.mark.parametrize("fault", always_or_in_soak(["cut from the mount"], ["lossy link"]))
 def test_a_sick_node_is_taken_out_and_returns(
     place: Partitioned, mounted: Mounted, fault: str
 ) -> None:

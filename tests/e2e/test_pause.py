@@ -13,11 +13,11 @@ from pathlib import Path
 import pytest
 
 from e2e.mounted_cluster import Mounted
-from e2e.soak import slow
+from e2e.soak import in_soak
 from e2e.stamped_writer import Writer, check
 from sheepctl.quickstart.processes import ManagedProcess, wait_for
 
-pytestmark = slow
+pytestmark = in_soak
 
 WRITE_S = 30.0
 

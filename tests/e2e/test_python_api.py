@@ -16,7 +16,10 @@ import pytest
 
 import sheepfs
 from e2e.mounted_cluster import Mounted
+from e2e.soak import slow
 from sheepctl.quickstart.processes import wait_for
+
+pytestmark = slow
 
 REPOSITORY = Path(__file__).parents[2]
 EXAMPLES = re.findall(r"```python\n(.*?)```", (REPOSITORY / "docs/python.md").read_text(), re.S)

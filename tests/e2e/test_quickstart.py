@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from e2e.mounted_cluster import missing_for_mount, run
+from e2e.soak import slow
 from sheepctl.quickstart.local_cluster import LocalCluster, is_mounted, unmount_lazily
 from sheepctl.quickstart.processes import wait_for
 
@@ -98,6 +99,7 @@ def test_detached_quickstart_ends_in_a_mounted_disk_and_stop_leaves_nothing_but_
     quickstart.assert_nothing_left()
 
 
+@slow
 def test_ctrl_c_stops_everything(quickstart: Quickstart) -> None:
     script = subprocess.Popen(
         quickstart.argv(), stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
@@ -113,6 +115,7 @@ def test_ctrl_c_stops_everything(quickstart: Quickstart) -> None:
     quickstart.assert_nothing_left()
 
 
+@slow
 def test_stop_takes_away_a_mount_whose_process_was_killed(quickstart: Quickstart) -> None:
     quickstart.run("--detach")
     cluster = LocalCluster(quickstart.directory)
@@ -121,6 +124,7 @@ def test_stop_takes_away_a_mount_whose_process_was_killed(quickstart: Quickstart
     quickstart.assert_nothing_left()
 
 
+@slow
 def test_the_console_starts_and_stops_with_the_cluster(quickstart: Quickstart) -> None:
     output = quickstart.run("--console", "--detach")
     cluster = LocalCluster(quickstart.directory)
@@ -130,6 +134,7 @@ def test_the_console_starts_and_stops_with_the_cluster(quickstart: Quickstart) -
     quickstart.assert_nothing_left()
 
 
+@slow
 def test_the_ebs_api_starts_and_stops_with_the_cluster(quickstart: Quickstart) -> None:
     output = quickstart.run("--ebs", "--detach")
     assert 'eval "$(sheepctl ebs key create ci --env' in output

@@ -9,7 +9,7 @@ import pytest
 
 from e2e.mounted_cluster import Mounted
 from e2e.oracle import Oracle
-from e2e.soak import always_or_at_full_length, slow
+from e2e.soak import always_or_at_full_length, in_soak, slow
 
 pytestmark = slow
 
@@ -37,6 +37,7 @@ def test_random_operations_on_the_mount_do_what_they_do_in_memory(
     mounted.assert_replicas_agree(name)
 
 
+@in_soak
 def test_random_direct_operations_on_the_mount_do_what_they_do_in_memory(
     mounted: Mounted, soak: bool
 ) -> None:
@@ -46,6 +47,7 @@ def test_random_direct_operations_on_the_mount_do_what_they_do_in_memory(
     mounted.assert_replicas_agree("direct")
 
 
+@in_soak
 def test_the_oracle_agrees_with_a_local_file_system(local_file: Path) -> None:
     oracle = Oracle(local_file, 7)
     oracle.run(1_000)

@@ -14,12 +14,12 @@ from pathlib import Path
 import pytest
 
 from e2e.mounted_cluster import Mounted, QuickCluster, missing_for_mount, run
-from e2e.soak import slow
+from e2e.soak import in_soak
 from e2e.stamped_writer import Writer, check
 from e2e.test_pause import until_fsyncs
 from sheepctl.quickstart.processes import wait_for
 
-pytestmark = slow
+pytestmark = in_soak
 
 BLOCK = 4096
 SERVED_S = 30.0

@@ -16,7 +16,7 @@ from e2e import oracle
 from e2e.committing import Machine
 from e2e.guest import build_guest, missing_for_guest
 from e2e.mounted_cluster import Mounted, QuickCluster
-from e2e.soak import slow
+from e2e.soak import in_soak, slow
 from e2e.stamped_writer import Writer, check
 from e2e.test_failing_disk import until_fsyncs
 from sheepctl.quickstart.processes import process_start, wait_for
@@ -44,6 +44,7 @@ def test_what_was_committed_is_there_and_no_program_fails(
     soak: bool,
     restart: Callable[[QuickCluster, Path], None],
     limit_s: float,
+    record_stall,
 ) -> None:
     path, log = mounted.create(restart.__name__, "32M"), tmp_path / "writer"
     writer = Writer(path, log, 1, 0)
@@ -54,10 +55,7 @@ def test_what_was_committed_is_there_and_no_program_fails(
     written, _ = writer.end()
     assert not writer.errors()
     check(path, written)
-    waited_s = longest_wait_s(log)
-    print(f"{restart.__name__}: the longest wait was {waited_s:.2f} s")
-    # Else most of it is the time in which a busy machine starts a program.
-    assert waited_s < limit_s or not soak
+    record_stall("I/O while the mount restarts", longest_wait_s(log), limit_s)
 
 
 def test_sigterm_unmount_from_a_hand_over_on_loses_no_acknowledged_write(
@@ -142,6 +140,7 @@ def test_a_restart_without_etcd_waits_for_it_and_programs_do_not(
     check(path, written)
 
 
+@in_soak
 def test_a_guest_that_commits_notices_nothing(mounted: Mounted, tmp_path: Path, soak: bool) -> None:
     if reason := missing_for_guest():
         pytest.skip(reason)

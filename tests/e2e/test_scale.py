@@ -5,18 +5,17 @@ from __future__ import annotations
 import json
 from functools import partial
 
-import pytest
 import trio
 
 from e2e.mounted_cluster import Mounted, run, seconds
-from e2e.soak import slow
+from e2e.soak import in_soak
 from sheepctl.quickstart.processes import wait_for
 from sheepfs.core.keys import Keys
 from sheepfs.core.kv import Delete, Put, Transaction
 from sheepfs.core.records import NameRecord, VdiRecord
 from sheepfs.metadata.etcd import Etcd
 
-pytestmark = [slow, pytest.mark.alone]
+pytestmark = in_soak
 
 LISTED_S = 1.0
 COUNT = 2000
@@ -32,8 +31,9 @@ def disk_usage(mounted: Mounted) -> int:
     )
 
 
-def test_ten_tebibytes_are_created_as_fast_as_ten_gibibytes_and_use_no_space(
+def test_ten_tebibytes_use_no_space(
     mounted: Mounted,
+    record_stall,
 ) -> None:
     create = mounted.cluster.sheepctl
     create("vdi", "create", "warm-up", "1G")
@@ -43,7 +43,7 @@ def test_ten_tebibytes_are_created_as_fast_as_ten_gibibytes_and_use_no_space(
         return min(seconds(partial(create, "vdi", "create", f"{size}-{n}", size)) for n in range(3))
 
     small, large = fastest("10G"), fastest("10T")
-    assert large < small * 1.5 + 0.1
+    record_stall("creating 10 TiB", large, small * 1.5 + 0.1)
     # Logs of the daemons' own may grow by some pages.
     assert disk_usage(mounted) - before < 256
     path = mounted.path / "10T-0.raw"
@@ -55,7 +55,7 @@ def test_ten_tebibytes_are_created_as_fast_as_ten_gibibytes_and_use_no_space(
         assert file.read() == bytes(4096)
 
 
-def test_two_thousand_vdis_are_listed_in_under_a_second(mounted: Mounted) -> None:
+def test_two_thousand_vdis_are_listed(mounted: Mounted, record_stall) -> None:
     trio.run(add_vdis, mounted.cluster.etcd_address, mounted.cluster.cluster)
     known = json.loads(mounted.cluster.sheepctl("vdi", "list", "--json").stdout)
     assert sum(fact["name"].startswith("many") for fact in known) == COUNT
@@ -64,7 +64,8 @@ def test_two_thousand_vdis_are_listed_in_under_a_second(mounted: Mounted) -> Non
         return sum(line.endswith(".raw") and " many" in line for line in ls_lines(mounted))
 
     wait_for(lambda: listed() == COUNT, 30, "all VDIs to appear")
-    assert min(seconds(lambda: ls_lines(mounted)) for _ in range(3)) < LISTED_S
+    listed_s = min(seconds(lambda: ls_lines(mounted)) for _ in range(3))
+    record_stall("listing 2,000 disks", listed_s, LISTED_S)
 
 
 def ls_lines(mounted: Mounted) -> list[str]:

@@ -18,7 +18,7 @@ import pytest
 import trio
 
 from e2e.mounted_cluster import Mounted, run, seconds
-from e2e.soak import slow
+from e2e.soak import in_soak, slow
 from sheepctl.quickstart.processes import wait_for
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.cluster.connecting import connect
@@ -143,8 +143,9 @@ def worst_of(process: subprocess.Popen[str]) -> float:
     return max(float(job[side]["clat_ns"]["max"]) for side in ("read", "write")) / 1e9
 
 
+@in_soak
 async def test_snapshots_under_fio_cause_no_error_and_no_long_stall(
-    mounted: Mounted, soak: bool
+    mounted: Mounted, soak: bool, record_stall
 ) -> None:
     path = mounted.create("fio", "128M")
     run("dd", "if=/dev/urandom", f"of={path}", "bs=1M", "count=128", "conv=fsync,notrunc")
@@ -164,7 +165,7 @@ async def test_snapshots_under_fio_cause_no_error_and_no_long_stall(
         worst_s = await trio.to_thread.run_sync(worst_of, load)
     print(f"longest request: {baseline_s:.3f} s alone, {worst_s:.3f} s with {made} snapshots")
     if soak:
-        assert worst_s < baseline_s + STALL_ALLOWED_S
+        record_stall("I/O during snapshots", worst_s, baseline_s + STALL_ALLOWED_S)
     mounted.assert_replicas_agree("fio")
 
 
@@ -187,7 +188,9 @@ def full_disk(mounted: Mounted, soak: bool) -> Iterator[tuple[str, Path]]:
     mounted.cluster.sheepctl("vdi", "delete", "full-clone", "full", "--now", check=False)
 
 
-def test_cp_and_sheep_cp_of_a_full_disk_share_its_data(mounted: Mounted, soak: bool) -> None:
+def test_cp_and_sheep_cp_of_a_full_disk_share_its_data(
+    mounted: Mounted, soak: bool, record_stall
+) -> None:
     size = 4 << 30 if soak else 128 << 20
     base = mounted.create("base", str(size), copies=1 if soak else 3)
     chunk = Random(4).randbytes(4 << 20)
@@ -210,7 +213,7 @@ def test_cp_and_sheep_cp_of_a_full_disk_share_its_data(mounted: Mounted, soak: b
     print(f"{size >> 20} MiB: {took}, {taken} bytes taken by both")
     for path in copies.values():
         run("cmp", base, path, timeout_s=600)
-    assert max(took.values()) < 5
+    record_stall("copying a full disk", max(took.values()), 5)
     assert taken < 5_000_000
     with copies["cp"].open("r+b", buffering=0) as file:
         file.write(b"changed")
@@ -222,8 +225,9 @@ def used(mounted: Mounted) -> int:
     return sum(int(node["used"]) for node in mounted.status()["nodes"])
 
 
+@in_soak
 def test_a_snapshot_and_a_clone_of_a_full_disk_are_instant_and_take_no_space(
-    mounted: Mounted, full_disk: tuple[str, Path]
+    mounted: Mounted, full_disk: tuple[str, Path], record_stall
 ) -> None:
     name, _ = full_disk
     before = used(mounted)
@@ -233,7 +237,7 @@ def test_a_snapshot_and_a_clone_of_a_full_disk_are_instant_and_take_no_space(
     print(f"snapshot {snapshot_s:.2f} s, clone {clone_s:.2f} s, {taken} bytes taken by both")
     assert taken < 5_000_000
     # Alone, each takes 0.2 s; at full length a copy of the data would take minutes.
-    assert max(snapshot_s, clone_s) < 5
+    record_stall("a snapshot or clone of a full disk", max(snapshot_s, clone_s), 5)
 
 
 async def requests_served(cluster: Cluster) -> int:
@@ -243,7 +247,7 @@ async def requests_served(cluster: Cluster) -> int:
 
 
 async def test_a_thousand_snapshots_cost_as_little_each_as_ten(
-    mounted: Mounted, soak: bool
+    mounted: Mounted, soak: bool, record_stall
 ) -> None:
     count, size = (1_000, 16 * OBJECT_SIZE) if soak else (60, 4 * OBJECT_SIZE)
     cluster = mounted.cluster
@@ -287,6 +291,7 @@ async def test_a_thousand_snapshots_cost_as_little_each_as_ten(
     # Background work only adds requests, so the cheapest of ten is the snapshot's own cost.
     assert 0 < min(cost[-10:]) <= min(cost[5:15]), cost
     if soak:
-        assert late < 2 * early
-        assert ratio < 1.1
-        assert min(seconds(lambda: os.close(os.open(path, os.O_RDONLY))) for _ in range(5)) < 0.1
+        record_stall("the last snapshot of a chain", late, 2 * early)
+        record_stall("reading behind a chain", sum(behind[:20]), 1.1 * sum(without[:20]))
+        open_s = min(seconds(lambda: os.close(os.open(path, os.O_RDONLY))) for _ in range(5))
+        record_stall("opening behind a chain", open_s, 0.1)

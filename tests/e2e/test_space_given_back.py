@@ -8,11 +8,11 @@ from contextlib import suppress
 from random import Random
 
 from e2e.mounted_cluster import Mounted
-from e2e.soak import slow
+from e2e.soak import in_soak
 from sheepctl.quickstart.processes import wait_for
 from sheepfs.core.geometry import OBJECT_SIZE
 
-pytestmark = slow
+pytestmark = in_soak
 
 DEADLINE_S = 30.0
 

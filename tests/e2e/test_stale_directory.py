@@ -10,7 +10,10 @@ import sys
 import pytest
 
 from e2e.mounted_cluster import Mounted, QuickCluster, missing_for_mount, run
+from e2e.soak import in_soak
 from sheepctl.quickstart.processes import wait_for
+
+pytestmark = in_soak
 
 
 @pytest.fixture

@@ -29,7 +29,8 @@ from e2e.guest import build_guest, control, missing_for_guest
 from e2e.mounted_cluster import run
 from e2e.partition import Hosts
 from e2e.power_cycles import PATIENCE_S, Writer, lose_power, power_off_in_order, power_on
-from e2e.soak import always_or_at_full_length, slow
+from e2e.soak import always_or_at_full_length, in_soak, slow
+from harness.scratch import SCRATCH
 from sheepctl.quickstart.processes import StartError, wait_for
 from sheepfs.core.records import Rotation
 from sheepfs.identity.credentials import TOKEN
@@ -95,7 +96,7 @@ def trees(request: pytest.FixtureRequest) -> Iterator[list[Path]]:
     """What all hosts have in common."""
     if reason := debian_hosts.missing() or partition.missing() or missing_for_guest():
         pytest.skip(reason)
-    directory = Path("/var/tmp", f"sheepfs-installed-{os.getpid()}")
+    directory = Path(SCRATCH, f"sheepfs-installed-{os.getpid()}")
     try:
         yield installed(read_steps(), request.param, directory)
     finally:
@@ -105,7 +106,7 @@ def trees(request: pytest.FixtureRequest) -> Iterator[list[Path]]:
 @pytest.fixture
 def systems(trees: list[Path]) -> Iterator[list[System]]:
     """Five hosts on which the README's first command was typed."""
-    directory = Path("/var/tmp", f"sheepfs-three-hosts-{os.getpid()}")
+    directory = Path(SCRATCH, f"sheepfs-three-hosts-{os.getpid()}")
     names = (*NAMES, SPARE, GUESTS)
     hosts = Hosts(names, "10.0.0")
     layers: list[Layer] = []
@@ -258,18 +259,26 @@ def test_the_steps_are_those_that_are_tried() -> None:
     assert read_steps().install.startswith("apt")
 
 
-@pytest.mark.alone
+def found_cluster(systems: list[System], steps: Steps) -> None:
+    power_on(systems)
+    systems[0].type(f"echo STORAGED_OPTIONS=--pgs={GROUPS} >/etc/default/sheepfs-storaged-disk1")
+    set_up(systems, steps)
+    wait_healthy(systems[1], steps)
+
+
 @slow
+def test_hosts_are_set_up_and_keep_all_commits_through_power_cycles(systems, steps):
+    *storage, _, guests = systems
+    found_cluster([*storage, guests], steps)
+    cycle_power(storage, guests, steps)
+
+
+@in_soak
 def test_hosts_die_leave_and_join_under_a_virtual_machine(
-    systems: list[System], steps: Steps, tmp_path: Path
+    systems: list[System], steps: Steps, tmp_path: Path, record_stall
 ) -> None:
     first, second, third, spare, guests = systems
-    for system in (first, second, third, guests):
-        system.boot()
-    first.type(f"echo STORAGED_OPTIONS=--pgs={GROUPS} >/etc/default/sheepfs-storaged-disk1")
-    set_up([first, second, third, guests], steps)
-    wait_healthy(second, steps)
-    cycle_power([first, second, third], guests, steps)
+    found_cluster([first, second, third, guests], steps)
     for system in (first, guests):
         renew(system)
     rotate([first, second, third, guests])
@@ -278,11 +287,11 @@ def test_hosts_die_leave_and_join_under_a_virtual_machine(
     try:
         machine.boot()
         machine.wait_commits(COMMITS)
-        die(first, machine)
+        die(first, machine, record_stall)
         assert [node["answers"] for node in status(second, steps)["nodes"]].count(True) == 2
         first.boot()
         wait_healthy(first, steps)
-        leave(first, spare, machine, steps)
+        leave(first, spare, machine, steps, record_stall)
         assert known_hosts(third) == {"host2": True, "host3": True, "host4": True}
         typed(guests, "sheepctl leave --json")
         names = {who["name"] for who in json.loads(third.type("sheepctl identity list --json"))}
@@ -320,8 +329,7 @@ def cycle_power(storage: Sequence[System], guests: System, steps: Steps) -> None
         writer.remove()
 
 
-@pytest.mark.alone
-@slow
+@in_soak
 def test_any_one_of_two_hosts_and_a_witness_may_die(
     systems: list[System], steps: Steps, loop_device: Path
 ) -> None:
@@ -381,17 +389,16 @@ def add_disk(system: System, device: Path, steps: Steps) -> None:
     wait_for(lambda: serving() == 2, SETTLE_S, "the new disk to be a node")
 
 
-def die(system: System, machine: Machine) -> None:
+def die(system: System, machine: Machine, record_stall) -> None:
     """Switch a host off; the virtual machine on another one hardly waits."""
     with longest_waits_s(machine) as longest:
         system.switch_off()
         off = time.monotonic()
         wait_for(lambda: time.monotonic() > off + 20, 60, "20 s without the host")
-    print(f"{system.name} is switched off; the longest waits for a commit: {longest}")
-    assert max(longest.values()) <= LONGEST_WAIT_S
+    record_stall("a commit while a host dies", max(longest.values()), LONGEST_WAIT_S)
 
 
-def leave(system: System, heir: System, machine: Machine, steps: Steps) -> None:
+def leave(system: System, heir: System, machine: Machine, steps: Steps, record_stall) -> None:
     """Have a host leave for good, once another one has what it is needed for."""
     with paused(machine):
         assert "nowhere to go" in system.type("! sheepctl leave 2>&1")
@@ -404,8 +411,7 @@ def leave(system: System, heir: System, machine: Machine, steps: Steps) -> None:
         typed(heir, f"{join} --replaces 10.0.0.1")
     with longest_waits_s(machine) as longest:
         typed(system, "sheepctl leave")
-    print(f"the longest waits for a commit: {longest}")
-    assert max(longest.values()) <= LONGEST_WAIT_S
+    record_stall("a commit while a host leaves", max(longest.values()), LONGEST_WAIT_S)
     wait_healthy(heir, steps)
     assert "has left" in system.type("! sheepctl leave 2>&1")
     services = "systemctl list-units --plain --no-legend --state=active,failed 'sheepfs-*' etcd"

@@ -13,7 +13,7 @@ from torture.real_faults import FAULTS
 
 from e2e import partition, power
 from e2e.mounted_cluster import missing_for_mount
-from e2e.soak import SOAK, slow
+from e2e.soak import SOAK, in_soak, slow
 
 ROOT = Path(__file__).parents[2]
 QUICK = ["kill_mount", "take_over", "power_cut_after_flush"]
@@ -49,8 +49,9 @@ def wait_for_line(process, word):
 @pytest.mark.parametrize(
     ("filesystem", "faults"),
     [
-        pytest.param("xfs", QUICK, id="quick"),
-        pytest.param("ext4,xfs", POWER, id="power", marks=slow),
+        pytest.param("xfs", QUICK, id="quick", marks=slow),
+        pytest.param("ext4", POWER, id="power", marks=slow),
+        pytest.param("xfs", POWER, id="power-xfs", marks=in_soak),
         pytest.param("ext4", OTHERS, id="others", marks=slow),
     ],
 )
@@ -86,7 +87,7 @@ def test_wrong_data_fails_the_run_and_keeps_the_logs(tmp_path):
     assert (kept / "ext4/logs/node1.log").stat().st_size
 
 
-@slow
+@in_soak
 def test_ctrl_c_while_a_mount_is_away_leaves_nothing(tmp_path):
     with torture(tmp_path, "1", "600", "--moves=locks", "--faults=late_mount") as process:
         wait_for_line(process, "late_mount")
@@ -97,6 +98,7 @@ def test_ctrl_c_while_a_mount_is_away_leaves_nothing(tmp_path):
     assert not list(tmp_path.iterdir())
 
 
+@slow
 @pytest.mark.parametrize(
     ("arguments", "hint"),
     [

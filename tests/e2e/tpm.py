@@ -17,7 +17,7 @@ _COUNT = re.compile(r"^TPM (?:FOUND|COUNTED) (\d+)\r?\n", re.MULTILINE)
 def missing_for_tpm():
     """Say why a guest can have no TPM here; empty when it can."""
     if IS_ARM:
-        return "the guest's TPM is a PC's device"
+        return "not applicable: the guest's TPM is a PC's device"
     return "" if shutil.which("swtpm") else "swtpm is not installed"
 
 

@@ -13,6 +13,8 @@ import urllib.request
 from collections.abc import Iterable
 from pathlib import Path
 
+import pytest
+
 from sheepfs.identity.credentials import Identity
 
 START_S = 20.0
@@ -47,6 +49,8 @@ class EtcdProcess:
         advertised: str = "",
         identity: Path | None = None,
     ) -> None:
+        if shutil.which("etcd") is None:
+            pytest.skip("etcd is not installed")
         self._directory = directory
         directory.mkdir(exist_ok=True)
         client, peer = free_ports(2)

@@ -22,7 +22,7 @@ def new_ring() -> Any:
     try:
         return kernels.compiled("block_reads").Ring()
     except OSError as error:
-        pytest.skip(f"io_uring is not available: {error}")
+        pytest.skip(f"not applicable: io_uring is not available: {error}")
 
 
 @pytest.fixture

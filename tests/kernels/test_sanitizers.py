@@ -6,7 +6,10 @@ import subprocess
 import sys
 from pathlib import Path
 
+from e2e.soak import slow
 from sheepfs import kernels
+
+pytestmark = slow
 
 FOLDER = Path(__file__).parent
 CFLAGS = "-g -Werror -fsanitize=address,undefined -fno-sanitize-recover=all -fno-omit-frame-pointer"

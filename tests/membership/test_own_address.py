@@ -33,7 +33,7 @@ def test_etcd_at_an_ipv6_address_gives_an_ipv6_address() -> None:
         with socket.socket(socket.AF_INET6) as sock:
             sock.bind(("::1", 0))
     except OSError:
-        pytest.skip("this host has no IPv6")
+        pytest.skip("not applicable: this host has no IPv6")
     assert own_host("0.0.0.0:7000", "https://[::1]:2379") == "::1"
 
 
@@ -58,7 +58,7 @@ async def test_the_same_run_announces_another_address_when_its_own_is_gone(
     fake_etcd: FakeEtcd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if not own_address._is_gone(NOT_OURS, socket.AF_INET):
-        pytest.skip("this host binds to any address")
+        pytest.skip("not applicable: this host binds to any address")
     monkeypatch.setattr(own_address, "CHECK_EVERY_S", 0.01)
     put_config(fake_etcd)
     announcer = Announcer(fake_etcd, KEYS, CLUSTER, 1, f"tls://{NOT_OURS}:7000", "zone", 1.0)

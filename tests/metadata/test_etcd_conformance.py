@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import shutil
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from pathlib import Path
@@ -470,8 +469,6 @@ def backup(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[FakeBacku
     if request.param == "fake":
         yield FakeBackup()
         return
-    if shutil.which("etcd") is None:
-        pytest.skip("etcd is not installed")
     process = EtcdProcess(tmp_path)
     process.start()
     yield RealBackup(process)

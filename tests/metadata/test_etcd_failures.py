@@ -204,14 +204,15 @@ async def test_keeper_waits_for_an_etcd_that_comes_later(tmp_path: Path) -> None
             process.stop()
 
 
-async def test_cancelled_call_returns_at_once(own_etcd: EtcdProcess) -> None:
-    async with Etcd(own_etcd.endpoint, deadline_s=4) as etcd:
+async def test_cancelled_call_returns_at_once(own_etcd: EtcdProcess, record_stall) -> None:
+    async with Etcd(own_etcd.endpoint, deadline_s=86_400) as etcd:
         await put(etcd, "a")
         own_etcd.pause()
         started = time.monotonic()
-        with trio.move_on_after(0.1):
+        with trio.move_on_after(0.1) as call:
             await etcd.get("a")
-        assert time.monotonic() - started < 3  # Not the deadline.
+        assert call.cancelled_caught
+        record_stall("a cancelled call to etcd", time.monotonic() - started, 3)
         own_etcd.resume()
 
 

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from fakes.mount_process import MountProcess, can_mount
+from harness.scratch import SCRATCH
 
 NOBODY = 65534
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can be another user")
@@ -21,7 +22,7 @@ def mount() -> Iterator[MountProcess]:
     """A mount that other users may reach: into pytest's folders they may not look."""
     if not can_mount():
         pytest.skip("/dev/fuse cannot be opened")
-    with tempfile.TemporaryDirectory() as directory:
+    with tempfile.TemporaryDirectory(dir=SCRATCH) as directory:
         Path(directory).chmod(0o755)
         mount = MountProcess(Path(directory))
         try:

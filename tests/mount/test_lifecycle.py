@@ -17,6 +17,7 @@ from pathlib import Path
 import pytest
 
 from fakes.mount_process import TESTS, TIMEOUT_S, MountProcess, environment, mounted
+from harness.scratch import SCRATCH
 
 PROGRAM = [sys.executable, str(TESTS / "fakes" / "memory_mount.py")]
 
@@ -250,7 +251,7 @@ def test_ordinary_user_mounts_through_fusermount3() -> None:
     interpreter = f"python{sys.version_info.major}.{sys.version_info.minor}"
     namespace = ["unshare", "--mount", "--propagation", "private"]
     # Not tmp_path: other users may not look into pytest's directories.
-    with tempfile.TemporaryDirectory() as directory:
+    with tempfile.TemporaryDirectory(dir=SCRATCH) as directory:
         result = subprocess.run(
             [*namespace, "sh", "-c", USER_SCRIPT, "sh", *sources, interpreter],
             env=environment(DIR=directory),

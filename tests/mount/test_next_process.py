@@ -222,7 +222,7 @@ def test_the_next_mount_gets_the_number_of_one_that_has_ended_but_not_its_keeper
     try:
         go_on(other)
         if connection_at(str(other.path)) != number:
-            pytest.skip("another program has mounted something meanwhile")
+            pytest.skip("not applicable: another program has mounted something meanwhile")
         kept = keeper.ask(number)
         assert kept is not None
         assert other.process is not None

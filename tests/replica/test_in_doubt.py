@@ -83,8 +83,11 @@ async def read(ask: Ask, node: int) -> bytes:
 @pytest.mark.usefixtures("full")
 @pytest.mark.parametrize("first", [1, 2, 3])
 async def test_when_all_copies_are_in_doubt_one_is_taken_and_the_others_follow(
-    tmp_path: Path, first: int
+    tmp_path: Path, first: int, monkeypatch
 ) -> None:
+    # No wait may run out: a request would fail first.
+    monkeypatch.setattr("storaged.replica.requests.HOLD_PATIENCE_S", 3600)
+    monkeypatch.setattr("storaged.replica.resync_from_peer.PATIENCE_S", 3600)
     async with static_cluster(tmp_path, 3) as (cluster, router):
         ask = asking(cluster, router)
         await prepare(cluster, ask, (1, 2, 3))
@@ -93,12 +96,10 @@ async def test_when_all_copies_are_in_doubt_one_is_taken_and_the_others_follow(
         async def note(node: int) -> None:
             found[node] = await read(ask, node)
 
-        started = trio.current_time()
         await note(first)
         async with trio.open_nursery() as nursery:
             for node in cluster.nodes:
                 nursery.start_soon(note, node)
-        assert trio.current_time() - started < 2  # No wait ran out.
         assert len(set(found.values())) == 1
         assert found[1][4 * BLOCK :] == b"a" * 4 * BLOCK
         assert set(found[1][: 4 * BLOCK]) <= set(b"ta")

@@ -21,7 +21,7 @@ def bytes_from_disk() -> int:
     """Return how much this thread has asked of disks, readahead included."""
     counters = Path("/proc/thread-self/io")
     if not counters.exists():
-        pytest.skip("the kernel does not count I/O")
+        pytest.skip("not applicable: the kernel does not count I/O")
     return int(counters.read_text().split("read_bytes:")[1].split()[0])
 
 
@@ -32,7 +32,7 @@ def evict(path: Path) -> None:
         os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
     with closing(CachedFile(str(path))) as probe:
         if probe.is_cached(0, BLOCK_SIZE):
-            pytest.skip("this file system keeps its files in memory")
+            pytest.skip("not applicable: this file system keeps its files in memory")
 
 
 @pytest.fixture

@@ -3,6 +3,7 @@
 import pytest
 import trio
 
+from e2e.soak import slow
 from sheepfs.core.kv import Put, Transaction
 from sheepfs.core.records import ClassesRecord, NodeWish
 from sim.cold_pool import with_cold_pool
@@ -12,6 +13,7 @@ from storaged.cold.shards import ShardName
 from storaged.scrub.schedule import Kind
 
 
+@slow
 @pytest.mark.parametrize(
     ("hard_disks", "fault", "sick"),
     [

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from e2e.soak import SOAK
+from e2e.soak import SOAK, in_soak, slow
 from sheepfs.callbacks import read_bytes
 from sim.family import is_mixture
 from sim.operations import overlay
@@ -14,12 +14,14 @@ from sim.test_holders import Two, tell_two
 from storaged import server
 
 
+@slow
 def test_no_operation_on_a_family_loses_or_leaves_anything() -> None:
     arguments = ["f0-199"] if SOAK else ["f0-3", "--operations", "600"]
     done = simulate(*arguments)
     assert done.returncode == 0, done.stdout[-20_000:] + done.stderr[-2000:]
 
 
+@in_soak
 @pytest.mark.parametrize("bug", IN_FAMILIES)
 def test_a_planted_bug_is_found_within_200_seeds(bug: str) -> None:
     done = simulate("f0-199", "--bug", bug, "--first")

@@ -9,6 +9,7 @@ from contextlib import asynccontextmanager, nullcontext
 import pytest
 import trio
 
+from e2e.soak import slow
 from sheepfs.callbacks import completion, read_bytes
 from sheepfs.cluster.group_snapshots import Wanted
 from sheepfs.cluster.holder_requests import RefusedByHolderError
@@ -85,6 +86,8 @@ def test_snapshots_of_a_group_are_of_one_moment() -> None:
     tell_machine(take_groups)
 
 
+@slow
+@pytest.mark.planted
 def test_snapshots_that_do_not_wait_for_each_other_are_found_out(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -9,6 +9,7 @@ from functools import partial
 import pytest
 import trio
 
+from e2e.soak import slow
 from sheepfs.callbacks import OperationError, completion, read_bytes
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.cluster.connecting import join
@@ -120,6 +121,7 @@ def test_a_disk_is_read_on_another_host_while_its_vm_has_no_etcd() -> None:
     tell_two(read_on_another_host)
 
 
+@pytest.mark.planted
 def test_a_reader_that_takes_the_disk_is_found_out() -> None:
     with planted(TOLD), pytest.raises(OperationError, match="EIO"):
         tell_two(read_on_another_host)
@@ -191,6 +193,7 @@ def test_a_vm_that_has_no_etcd_goes_on_when_its_disk_is_deleted_and_when_it_is_b
     tell_two(story)
 
 
+@slow
 @pytest.mark.parametrize("how", ["both", "there", "back"])
 def test_a_vm_goes_on_after_its_host_was_cut_off_for_a_minute(how: str) -> None:
     async def story(two: Two) -> None:
@@ -258,6 +261,7 @@ def test_a_disk_that_was_let_go_while_etcd_was_away_is_free_when_it_is_back() ->
     tell_two(story)
 
 
+@slow
 def test_a_disk_is_read_while_it_is_let_go_and_deleted_right_after_that() -> None:
     async def story(two: Two) -> None:
         for turn in range(100):

@@ -10,6 +10,7 @@ from contextlib import suppress
 import pytest
 import trio
 
+from e2e.soak import slow
 from sheepfs.cluster.holder_requests import ANSWER_POLL_S, HAND_OVER, RequestServer, ask_to_release
 from sheepfs.core.errors import SheepError
 from sheepfs.core.geometry import copies_of
@@ -103,6 +104,7 @@ def test_a_backing_file_is_not_shrunk():
         assert await base.read(8 * MIB, 1) == b"n"
 
 
+@slow
 @pytest.mark.parametrize("what", ["snapshot", "resize", "copies"])
 def test_a_request_that_races_the_last_close_leaves_no_lock(what):
     @on_two_hosts
@@ -167,6 +169,7 @@ def test_a_writer_without_etcd_still_refuses_a_backing_lock():
             await base.lock(BACKING)
 
 
+@slow
 def test_a_snapshot_that_races_the_unlock_does_not_fail_a_migration():
     @on_two_hosts
     async def story(a, b, tool):
@@ -253,6 +256,7 @@ def slow_down_rewrites(monkeypatch):
     )
 
 
+@slow
 @pytest.mark.parametrize("before", ["idle", "written elsewhere", "locked elsewhere"])
 def test_a_long_rewrite_follows_the_program_that_needs_the_disk(before, monkeypatch):
     slow_down_rewrites(monkeypatch)

@@ -8,6 +8,7 @@ from contextlib import suppress
 import pytest
 import trio
 
+from e2e.soak import slow
 from sheepfs.cluster import rewriting
 from sheepfs.cluster.attachments import Attachments
 from sheepfs.core.errors import SheepError, UnreachableError
@@ -187,6 +188,7 @@ def test_a_process_that_leaves_during_a_release_leaves_the_verdict_to_the_next(
     on_two_hosts(story)
 
 
+@slow
 @pytest.mark.parametrize("how", ["kill", "leave"])
 @pytest.mark.parametrize("after_s", [0.002, 0.01, 0.05, 1, 7])
 @pytest.mark.parametrize("is_whole", [False, True])
@@ -213,6 +215,7 @@ def test_a_second_restart(how, after_s, is_whole) -> None:
     on_two_hosts(story)
 
 
+@slow
 @pytest.mark.parametrize("after_s", [0, 0.002, 0.004, 0.006, 0.008, 0.012, 0.02, 0.05])
 def test_a_loss_during_the_start(after_s) -> None:
     async def story(mount, _other, _tool) -> None:

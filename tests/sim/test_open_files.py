@@ -9,6 +9,7 @@ from contextlib import contextmanager, suppress
 import pytest
 import trio
 
+from e2e.soak import slow
 from sheepfs.cluster.holder_requests import delete_vdi
 from sheepfs.core.errors import HeldElsewhereError, SheepError
 from sheepfs.tasks import plain_errors
@@ -205,6 +206,7 @@ def test_a_write_to_a_disk_held_elsewhere_is_refused_whenever_the_mount_is_kille
         assert await file.read(0, 1) == b"c"
 
 
+@slow
 @pytest.mark.parametrize("during", ["lock", "unlock", "close"])
 def test_a_disk_moves_with_locks_whenever_the_mount_is_killed(during) -> None:
     @on_two_hosts
@@ -325,6 +327,7 @@ def test_a_file_open_for_writing_sees_at_once_what_was_flushed_elsewhere() -> No
         assert await there.size() == 65 * MIB + BLOCK
 
 
+@pytest.mark.planted
 def test_a_reader_that_trusts_its_map_is_found_out() -> None:
     with planted("trust_the_map_for_a_second"), pytest.raises(AssertionError, match="== b'n'"):
         test_a_file_open_for_writing_sees_at_once_what_was_flushed_elsewhere()
@@ -496,6 +499,7 @@ def test_a_disk_in_use_is_not_handed_over(why, how) -> None:
         assert await second.read(BLOCK - 1, 2) == b"ac"
 
 
+@slow
 @pytest.mark.parametrize("killed", ["source", "target"])
 def test_a_hand_over_completes_whenever_a_mount_is_killed(killed) -> None:
     @on_two_hosts

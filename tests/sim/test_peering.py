@@ -9,6 +9,7 @@ from unittest.mock import patch
 import pytest
 import trio
 
+from e2e.soak import slow
 from sheepfs.api.analysis.cluster_check import ClusterCheck
 from sheepfs.api.analysis.health import assess
 from sheepfs.callbacks import OperationError, completion, read_bytes
@@ -94,6 +95,7 @@ def spoil(node, before, loss):
             remove_file(node.disk, path)
 
 
+@slow
 @pytest.mark.parametrize("loss", ["snapshot", "missing", "truncated", "old files"])
 @pytest.mark.parametrize(
     ("nodes", "how"), [(2, "kill"), (2, "stop"), (3, "kill"), (3, "stop in turn")]
@@ -411,6 +413,7 @@ def test_a_node_that_was_given_up_is_not_overruled_by_an_older_directory():
     tell(story, groups=1, as_it_is=True)
 
 
+@slow
 @pytest.mark.parametrize(("keep", "first"), [("current", LATER), ("quarantined", NEW)], ids="cq")
 def test_diverged_histories_are_both_kept_until_an_operator_chooses(keep, first):
     async def story(world, cluster):

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from contextlib import asynccontextmanager
 from dataclasses import replace
+from itertools import cycle
 
 import pytest
 import trio
 
+from e2e.soak import always_or_in_soak, in_soak, slow
 from sheepfs.callbacks import completion, read_bytes
 from sheepfs.cluster.connecting import join
 from sheepfs.core.clustermap import NodeState
@@ -18,6 +20,8 @@ from sim.machine import HOST
 from sim.test_stories import MIB, change, cut_off, tell, write
 from sim.world import CLUSTER, POLL_S, SimNode, down
 from storaged.leader.ejection import PROBATION_S
+
+pytestmark = slow
 
 LONGEST_WAIT_S = 6.0
 OBJECTS = 4
@@ -123,8 +127,17 @@ FAULTS = {
 }
 
 
-@pytest.mark.parametrize(("role", "nodes"), [("leader", 3), ("follower", 3), ("follower", 5)])
-@pytest.mark.parametrize("fault", FAULTS)
+LAYOUTS = [("leader", 3), ("follower", 3), ("follower", 5)]
+
+
+@pytest.mark.parametrize(
+    ("fault", "role", "nodes"),
+    [
+        pytest.param(fault, *layout, marks=() if layout == chosen else in_soak)
+        for fault, chosen in zip(FAULTS, cycle(LAYOUTS))
+        for layout in LAYOUTS
+    ],
+)
 def test_a_sick_node_is_out_until_it_is_well(fault, role, nodes):
     async def story(world, vm):
         name = pick(world, role)
@@ -266,7 +279,7 @@ def test_nobody_is_taken_out_when_all_are_slow():
     with_vm(story)
 
 
-@pytest.mark.parametrize("fault", ["slow link", "lossy link", "cut from two"])
+@pytest.mark.parametrize("fault", always_or_in_soak(["cut from two"], ["slow link", "lossy link"]))
 def test_a_sick_mount_has_nobody_taken_out(fault):
     async def story(world, vm):
         epoch = world.map().epoch

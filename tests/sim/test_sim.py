@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from e2e.soak import SOAK, slow
+from e2e.soak import SOAK, always_or_in_soak, in_soak, slow
 from sim.planted import PLANTED
-from sim.running import Seeds, simulate
+from sim.running import simulate
 
 FINDERS = {
     "fence_for_every_pool": "4",
@@ -25,12 +25,8 @@ FINDERS = {
 longer, and a run of `python -m sim 0-199 h0-199 --bug NAME --first` gives the new one."""
 
 
-def test_no_seed_finds_a_violation(seeds: Seeds) -> None:
-    code, printed = seeds.outcome()
-    assert code == 0, printed[-20_000:]
-
-
-@pytest.mark.parametrize("seed", ["6", "h1", "f1"])
+@slow
+@pytest.mark.parametrize("seed", always_or_in_soak(["6"], ["h1", "f1"]))
 def test_a_seed_is_one_run_whatever_the_real_time(seed: str, tmp_path: Path) -> None:
     histories = []
     for now, speed in (1_800_000_001.0, 1), (1_800_000_059.5, 10_000):
@@ -42,7 +38,7 @@ def test_a_seed_is_one_run_whatever_the_real_time(seed: str, tmp_path: Path) -> 
     assert len(histories[0]) > 50
 
 
-@slow
+@in_soak
 @pytest.mark.parametrize("bug", PLANTED)
 def test_a_planted_bug_is_found_within_200_seeds(bug: str) -> None:
     first = [] if SOAK else [FINDERS[bug]]

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable
 import pytest
 import trio
 
+from e2e.soak import slow
 from fakes.faulty_disk import UNFILLED
 from sheepfs.callbacks import OperationError, completion
 from sheepfs.cluster.cluster import Cluster
@@ -33,6 +34,7 @@ async def trim(cluster: Cluster, volume: Volume) -> None:
     await volume.close()
 
 
+@slow
 @pytest.mark.parametrize("free", [delete, trim])
 def test_what_was_freed_while_a_node_was_down_is_freed_there_too(
     free: Callable[[Cluster, Volume], Awaitable[None]],

@@ -2,7 +2,9 @@
 
 import re
 
-from e2e.soak import slow
+import pytest
+
+from e2e.soak import in_soak
 from sim.running import simulate
 
 CUTS = ("--only", "cut_power_of_all", "--faults", "3", "--operations", "300", "--nodes", "3")
@@ -10,7 +12,8 @@ FINDER = 58
 """To begin with, as in `test_sim.FINDERS`."""
 
 
-@slow
+@in_soak
+@pytest.mark.planted
 def test_a_seed_fails_with_syncfs_alone_and_passes_with_the_cache_flush():
     # Even seeds have the syncfs of XFS.
     seeds = [f"h{seed}" for seed in (FINDER, *range(0, 200, 2))]

@@ -44,7 +44,7 @@ def test_what_was_just_written_is_in_memory(disk: Disk) -> None:
     try:
         assert disk.pread_nowait(fd, buffer, 4096) == 4096
     except BlockingIOError:
-        pytest.skip("this file system has no RWF_NOWAIT")
+        pytest.skip("not applicable: this file system has no RWF_NOWAIT")
     assert buffer == b"x" * 4096
     disk.close(fd)
 
@@ -153,7 +153,7 @@ def test_a_disk_counts_what_it_has_written(tmp_path: Path) -> None:
     disk = FileDisk(tmp_path)
     before = disk.activity()
     if before is None:
-        pytest.skip("this file system is on no single block device")
+        pytest.skip("not applicable: this file system is on no single block device")
     fd = _make(disk, "a", b"x" * 8192)
     disk.fdatasync(fd)
     disk.close(fd)

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from e2e.soak import slow
 from fakes.faulty_disk import UNFILLED, FaultyDisk
 from sheepfs.core.errors import DiskError, NoSpaceError
 from sheepfs.core.geometry import BLOCK_SIZE, data_object, layer_of, make_layer
@@ -218,6 +219,7 @@ def life_until(calls, rng):
     return None
 
 
+@slow
 @pytest.mark.parametrize("has_reliable_syncfs", [True, False])
 @pytest.mark.parametrize("rng", [None, Unlucky(), random.Random(1), random.Random(2)])
 def test_a_crash_at_any_call_loses_nothing_flushed(rng, has_reliable_syncfs, monkeypatch):
@@ -231,6 +233,7 @@ def test_a_crash_at_any_call_loses_nothing_flushed(rng, has_reliable_syncfs, mon
     assert calls > 80
 
 
+@slow
 @pytest.mark.parametrize("has_reliable_syncfs", [True, False])
 @pytest.mark.parametrize("lived", [9, 38, 60])
 def test_two_crashes_at_any_call_of_a_replay_lose_nothing_flushed(

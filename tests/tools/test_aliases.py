@@ -19,7 +19,7 @@ def released_modules():
         ["git", "archive", RELEASE, *PACKAGES], cwd=REPOSITORY, capture_output=True
     )
     if done.returncode:
-        pytest.skip(f"this checkout does not have {RELEASE}")
+        pytest.skip(f"not applicable: this checkout does not have {RELEASE}")
     with tarfile.open(fileobj=BytesIO(done.stdout)) as archive:
         for file in archive:
             if file.name.endswith(".py"):

@@ -10,11 +10,12 @@ import pytest
 
 from benchmarks import bench_cold
 from e2e.mounted_cluster import missing_for_mount
-from e2e.soak import only_at_full_length, slow
+from e2e.soak import in_soak, only_at_full_length
 from sheepctl.quickstart.processes import wait_for
 
+pytestmark = in_soak
 
-@slow
+
 @only_at_full_length
 def test_every_part_runs(tmp_path):
     if reason := missing_for_mount():
@@ -26,7 +27,6 @@ def test_every_part_runs(tmp_path):
     assert "| shards read meanwhile | 0 files | ≤ 0 | yes |" in bench_cold.table(results)
 
 
-@slow
 def test_sigterm_leaves_no_daemon_and_no_file(tmp_path):
     if reason := missing_for_mount():
         pytest.skip(reason)

@@ -6,7 +6,7 @@ from benchmarks import bench_workloads, workloads
 from benchmarks.bench_workloads import Run, summary, table, undisturbed
 from benchmarks.machine_counters import parse
 from e2e.mounted_cluster import missing_for_mount
-from e2e.soak import slow
+from e2e.soak import in_soak
 
 
 def run(rate=1.0, steal=0.0):
@@ -49,13 +49,13 @@ def measure(directory, options=""):
     return results
 
 
-@slow
+@in_soak
 def test_every_job_runs(tmp_path):
     jobs = measure(tmp_path)["jobs"]
     assert [job["name"] for job in jobs if job["rate"] > 0] == [w.name for w in workloads.WORKLOADS]
 
 
-@slow
+@in_soak
 def test_an_encrypted_cluster_takes_turns_with_a_plain_one(tmp_path):
     results = measure(tmp_path, "--encrypted --beside-plain --only remote-reads")
     assert [len(job["ratios"]) for job in results["jobs"]] == [1]

@@ -65,11 +65,12 @@ def test_patterns_match_as_those_of_shells_do(pattern: str, text: str) -> None:
     assert bool(found) == fnmatchcase(text, pattern)
 
 
-def test_many_stars_take_no_time() -> None:
+def test_many_stars_take_no_time(record_stall) -> None:
     start = time.perf_counter()
     disk = {"Tags": [{"Key": "k", "Value": "a" * 256}]}
     assert not select([disk], [{"Name": "tag:k", "Values": ["*a" * 200 + "b"]}], PATHS)
-    assert time.perf_counter() - start < 1
+    # With backtracking it would never get here.
+    record_stall("a filter with 200 stars", time.perf_counter() - start, 1)
 
 
 @pytest.mark.parametrize("name", ["", "colour", "tag", "tag:", "tag-key:x"])

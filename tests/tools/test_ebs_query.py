@@ -13,6 +13,7 @@ from botocore.exceptions import ClientError
 from hypothesis import given
 from hypothesis import strategies as st
 
+from e2e.soak import slow
 from ebs.actions import EC2, STS
 from ebs.api_errors import ApiError, Reply, refusal
 from ebs.model import Shape, load
@@ -78,6 +79,7 @@ def test_what_botocore_writes_is_read(action: str, data: st.DataObject) -> None:
     assert parse(form, MODEL.operations[action].input) == parameters
 
 
+@slow
 @pytest.mark.parametrize("action", EC2)
 @given(data=st.data())
 def test_what_is_answered_botocore_reads(action: str, data: st.DataObject) -> None:

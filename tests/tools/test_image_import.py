@@ -17,6 +17,7 @@ import pytest
 import trio
 import trio.testing
 
+from e2e.soak import slow
 from fakes.memory_access import MemoryAccess
 from fakes.memory_backend import MemoryCluster, memory_namespace
 from sheepfs.api.feedback import SHOW_NOTE
@@ -165,6 +166,7 @@ async def refusal(how, path, **options):
     return text
 
 
+@slow
 @pytest.mark.parametrize("file", IMAGES)
 async def test_an_image_is_imported_whole_or_not_at_all(make, file):
     path = make(file, IMAGES[file])
@@ -245,6 +247,7 @@ REFUSED = {
 }  # fmt: skip
 
 
+@slow
 @both_ways
 @pytest.mark.parametrize("file", REFUSED)
 async def test_what_is_no_whole_disk_is_refused_with_the_cause(make, how, file):

@@ -161,7 +161,9 @@ def _cp_version() -> str:
     return told.partition("\n")[0]
 
 
-@pytest.mark.skipif(not _cp_version().endswith(" 9.1"), reason="other versions word it differently")
+@pytest.mark.skipif(
+    not _cp_version().endswith(" 9.1"), reason="not applicable: other versions word it differently"
+)
 @pytest.mark.parametrize(
     "arguments",
     [
@@ -207,7 +209,7 @@ def test_attributes_are_kept_if_asked(tmp_path: Path, monkeypatch: pytest.Monkey
     try:
         os.setxattr(source, "user.a", b"1")
     except OSError:
-        pytest.skip("no user attributes here")
+        pytest.skip("not applicable: no user attributes here")
     assert run(monkeypatch, source, target) == 0
     assert (target.stat().st_mode & 0o777, target.stat().st_mtime > 1e9) == (0o640, True)
     assert os.listxattr(target) == []

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -44,11 +45,13 @@ async def two_disks(path: Path) -> AsyncIterator[tuple[StaticCluster, StaticMoun
 
 
 async def test_another_vm_writes_on_while_thousands_of_objects_are_freed(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, record_stall
 ) -> None:
     unlink = FileDisk.unlink
+    freed_by = []
 
     def slowly(disk: FileDisk, path: str) -> None:
+        freed_by.append(threading.current_thread())
         time.sleep(FREE_S)
         unlink(disk, path)
 
@@ -76,5 +79,7 @@ async def test_another_vm_writes_on_while_thousands_of_objects_are_freed(
             await here.flush()
             nodes = cluster.nodes.values()
             await wait_until(lambda: all(n.store.usage().objects < 5 for n in nodes), 30)
+            await wait_until(lambda: len(freed_by) >= OBJECTS // 2, 120)
             is_over = True
-        assert longest_s < STANDSTILL_S
+        record_stall("a commit beside a discard", longest_s, STANDSTILL_S)
+        assert threading.current_thread() not in freed_by, "the loop serves nobody meanwhile"

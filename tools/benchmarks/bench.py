@@ -32,6 +32,7 @@ SUBCOMMANDS = (
     "proxmox",
     "backup",
     "cold",
+    "stalls",
 )
 EPILOG = (
     "`tools/bench recovery` measures recovery, on a cluster of its own, `tools/bench growth` what"
@@ -40,7 +41,7 @@ EPILOG = (
     " FUSE and the disk allow, `tools/bench images` the memory of an import, `tools/bench"
     " workloads` large, snapshotted and cold disks, `tools/bench proxmox` how fast Proxmox VE"
     " lists disks, `tools/bench backup` backups beside restic, `tools/bench cold` cold pools"
-    " against their targets: see their --help."
+    " against their targets, `tools/bench stalls` waits under real faults: see their --help."
 )
 
 

@@ -30,6 +30,7 @@ from e2e.csi.host import (
     start_of,
     write,
 )
+from e2e.soak import slow
 from sheepctl.quickstart.processes import wait_for
 from sheepfs.api import platform_volumes, snapshots, vdis
 from sheepfs_csi import filesystems, loop_devices, mount_table
@@ -37,6 +38,8 @@ from sheepfs_csi.controller import Controller
 from sheepfs_csi.messages import classes_of
 from sheepfs_csi.node import Node
 from sheepfs_csi.server import endpoint_in, method_of
+
+pytestmark = slow
 
 INVALID, PRECONDITION = "INVALID_ARGUMENT", "FAILED_PRECONDITION"
 

@@ -11,12 +11,13 @@ from pathlib import Path
 from e2e.ebs.conftest import Ebs
 from e2e.ebs.machines import CONTROLLER
 from e2e.ebs.test_instances import running
-from e2e.soak import slow
+from e2e.soak import in_soak
+
+pytestmark = in_soak  # What it installs has 600 MB.
 
 PLAYBOOK = Path(__file__).parents[1] / "ebs.yml"
 
 
-@slow  # What it installs has 600 MB.
 def test_a_playbook_manages_volumes_and_snapshots(ebs: Ebs, tmp_path: Path) -> None:
     venv.create(tmp_path / "venv", with_pip=True)
     programs = tmp_path / "venv/bin"

@@ -10,6 +10,9 @@ import pytest
 from botocore.exceptions import ClientError
 
 from e2e.ebs.conftest import Ebs
+from e2e.soak import slow
+
+pytestmark = slow
 
 NEW = (
     "ec2 create-volume --availability-zone us-east-1a --size 1 --volume-type gp3 --client-token t1"

@@ -14,9 +14,9 @@ from e2e.ebs.conftest import Ebs
 from e2e.ebs.machines import CONTROLLER, Machine
 from e2e.ebs.test_direct import BLOCK, complete, put
 from e2e.ebs.test_instances import eventually, instances
-from e2e.soak import SOAK, slow
+from e2e.soak import SOAK, in_soak
 
-pytestmark = slow
+pytestmark = in_soak
 
 ZONE = "us-east-1a"
 LASTS_S = 600 if SOAK else 15

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from e2e.ebs.conftest import Ebs
-from e2e.soak import slow
+from e2e.soak import in_soak, slow
 from sheepctl.quickstart.processes import wait_for
 
 pytestmark = slow
@@ -75,6 +75,7 @@ def test_strangers_get_plain_errors(ebs: Ebs, what: str) -> None:
     assert "Traceback" not in ebs.mounted.cluster.ebs.log.read_text()
 
 
+@in_soak
 def test_memory_stays_flat_whatever_comes(ebs: Ebs) -> None:
     pid = ebs.mounted.cluster.ebs.pid
     flood = HEADERS + b"Content-Length: 99999999\r\n\r\n" + b"x" * (4 * MIB)

@@ -11,11 +11,11 @@ from e2e.committing import COMMITS_S
 from e2e.guest import REPOSITORY, control
 from e2e.guests.moving_vm import Vm
 from e2e.mounted_cluster import QuickCluster, missing_for_mount, run
-from e2e.soak import slow
+from e2e.soak import in_soak
 from sheepctl.quickstart.processes import wait_for
 
 
-@slow
+@in_soak
 def test_a_guest_with_a_tpm_moves_over_loop_devices(mounted, mounts, tmp_path):
     """tests/e2e/proxmox moves one that has files."""
     with closing(Vm(mounts, tmp_path, loops=True)) as vm:
@@ -26,7 +26,7 @@ def test_a_guest_with_a_tpm_moves_over_loop_devices(mounted, mounts, tmp_path):
     mounted.assert_replicas_agree(vm.name)
 
 
-@slow
+@in_soak
 def test_a_cancelled_move_leaves_the_guest_its_disks(mounted, mounts, tmp_path):
     """Once while memory is copied, once when the guest has stopped for the switch-over."""
     with closing(Vm(mounts, tmp_path)) as vm:
@@ -45,8 +45,7 @@ def test_a_cancelled_move_leaves_the_guest_its_disks(mounted, mounts, tmp_path):
         vm.assert_nothing_lost()
 
 
-@slow
-@pytest.mark.alone  # A guest that gets no processor for a second looks like a stopped one.
+@in_soak  # A guest that gets no processor for a second looks like a stopped one.
 def test_a_guest_that_is_started_twice_runs_once_and_loses_nothing(mounted, mounts, tmp_path):
     with closing(Vm(mounts, tmp_path)) as vm:
         vm.boot()
@@ -87,7 +86,7 @@ def powered(tmp_path):
         site.destroy()
 
 
-@slow
+@in_soak
 def test_from_quickstart_a_guest_moves_and_then_survives_a_power_cut(powered, tmp_path):
     mounted, other = powered.mounted, tmp_path / "other"
     mounted.cluster.mount(other)

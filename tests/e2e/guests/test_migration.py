@@ -14,7 +14,7 @@ import pytest
 from e2e.committing import Machine
 from e2e.guest import build_guest, missing_for_guest
 from e2e.mounted_cluster import Mounted, run
-from e2e.soak import slow
+from e2e.soak import in_soak, slow
 
 pytestmark = slow
 
@@ -38,10 +38,10 @@ def machine(
     machine.kill()
 
 
-@pytest.mark.alone
+@in_soak
 @pytest.mark.parametrize("disk_format", ["raw", "qcow2"])
 def test_a_guest_that_commits_moves_to_another_host_and_back(
-    mounted: Mounted, mounts: tuple[Path, Path], machine: Machine, soak: bool
+    mounted: Mounted, mounts: tuple[Path, Path], machine: Machine, soak: bool, record_stall
 ) -> None:
     name = machine.disk.name
     machine.boot()
@@ -51,8 +51,7 @@ def test_a_guest_that_commits_moves_to_another_host_and_back(
         holder = mounted.holder(name)
         with machine.moving(there):
             standstill_s = machine.wait_migration("completed")["downtime"] / 1000
-        print(f"move {turn + 1}: the guest stood still for {standstill_s:.2f} s")
-        assert standstill_s < STANDSTILL_S
+        record_stall("a guest that migrates", standstill_s, STANDSTILL_S)
         assert not machine.wait_commits(COMMITS)
         assert mounted.holder(name) not in (holder, None)
     machine.kill()
@@ -61,6 +60,7 @@ def test_a_guest_that_commits_moves_to_another_host_and_back(
     machine.kill()
 
 
+@in_soak
 @pytest.mark.parametrize("disk_format", ["qcow2"])
 def test_a_guest_whose_move_fails_goes_on_where_it_is(
     mounted: Mounted, mounts: tuple[Path, Path], machine: Machine

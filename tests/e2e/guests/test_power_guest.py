@@ -12,10 +12,10 @@ from e2e.committing import Machine
 from e2e.guest import build_guest, missing_for_guest
 from e2e.mounted_cluster import missing_for_mount
 from e2e.power import Powered, missing
-from e2e.soak import slow
+from e2e.soak import in_soak
 from sheepctl.quickstart.processes import wait_for
 
-pytestmark = slow
+pytestmark = in_soak
 
 AGREE_S = 120.0
 HOLD_S = 60.0

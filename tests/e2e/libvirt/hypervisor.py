@@ -9,6 +9,7 @@ Always holds:
 
 from __future__ import annotations
 
+import os
 import shutil
 import subprocess
 from collections.abc import Sequence
@@ -38,7 +39,7 @@ mkdir {DISKS} {FILES}
 mount --bind "$2" {DISKS}
 mount --bind "$3" {FILES}
 # A copy of another test's mount would keep its file system alive after that test unmounts it.
-cut -d ' ' -f 2 /proc/mounts | grep /pytest-of- | grep -vxF "$2" | tac |
+cut -d ' ' -f 2 /proc/mounts | grep /pytest | grep -vxF "$2" | tac |
     xargs -r umount --lazy --no-canonicalize --internal-only || true
 cp /etc/passwd /etc/group /run
 echo libvirt-qemu:x:{QEMU_USER}:{QEMU_USER}::/var/lib/libvirt:/usr/sbin/nologin >>/run/passwd
@@ -63,6 +64,8 @@ exec libvirtd --listen
 
 def missing() -> str:
     """Say why libvirt cannot run here; empty when it can."""
+    if os.geteuid() != 0:
+        return "needs root for namespaces"
     for program in ("libvirtd", "virsh", "unshare"):
         if shutil.which(program, path="/usr/sbin:/usr/bin:/sbin:/bin") is None:
             return f"{program} is not installed"

@@ -13,10 +13,10 @@ from e2e.libvirt import hypervisor
 from e2e.libvirt.hypervisor import DISKS, FILES, QEMU_USER, Hypervisor
 from e2e.mounted_cluster import Mounted, missing_for_mount, run
 from e2e.partition import HostsCluster
-from e2e.soak import slow
+from e2e.soak import in_soak, slow
 from sheepctl.quickstart.processes import wait_for
 
-pytestmark = [slow, pytest.mark.skipif(IS_ARM, reason="its domain is a PC")]
+pytestmark = [slow, pytest.mark.skipif(IS_ARM, reason="not applicable: its domain is a PC")]
 
 COMMITS = 1
 DOMAIN = """
@@ -195,6 +195,7 @@ def test_a_vm_moves_there_and_back_and_its_snapshots_are_merged(
     vm.stop()
 
 
+@in_soak
 def test_disks_are_plugged_grown_and_copied(
     hosts: tuple[Hypervisor, Hypervisor], soak: bool
 ) -> None:

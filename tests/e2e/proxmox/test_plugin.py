@@ -13,7 +13,10 @@ import pytest
 
 from e2e.guests.moving_vm import Vm
 from e2e.proxmox.node import PATIENT, REAL_LIBS, STORE, Node, PluginError, missing_for_plugin
+from e2e.soak import slow
 from sheepctl.quickstart.processes import wait_for
+
+pytestmark = slow
 
 KIB, MIB = 1 << 10, 1 << 20
 WAIT_S = 120
@@ -83,7 +86,9 @@ def test_the_path_is_plain_and_absolute(nodes):
             checked(path)
 
 
-@pytest.mark.skipif(bool(REAL_LIBS), reason="only the stand-in's version can be changed")
+@pytest.mark.skipif(
+    bool(REAL_LIBS), reason="not applicable: only the stand-in's version can be changed"
+)
 @pytest.mark.parametrize(("host", "claimed"), [(11, 11), (15, 15), (16, 15)])
 def test_the_api_is_the_hosts_up_to_the_newest_tested(nodes, host, claimed):
     assert nodes[0].raw_call("api", variables={"PVE::Storage::VERSION_OF_API": host}) == [claimed]

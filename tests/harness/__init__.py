@@ -1,0 +1,1 @@
+"""What runs the tests: plugins for pytest, and the supervisor that `tools/test` starts."""

@@ -1,0 +1,23 @@
+"""No seed finds a violation; see docs/internals/simulation.md."""
+
+import pytest
+
+from e2e.soak import SOAK, slow
+from sim.promises import PROMISES
+from sim.running import simulate
+
+SEEDS = {
+    # Each fault comes once before any comes again.
+    "single": (f"0-{len(PROMISES) - 1} --faults 1", "0-1999"),
+    "harsh": ("h0-1", "h0-499"),
+    "writethrough": ("100-101 --faults 1 --writethrough", "0-1999 --writethrough"),
+    "packing": ("0-4 --packing", "0-499 h0-99 --packing"),
+}
+"""Kind -> its arguments, and those in a soak."""
+
+
+@slow
+@pytest.mark.parametrize("kind", SEEDS)
+def test_no_seed_finds_a_violation(kind):
+    done = simulate(*SEEDS[kind][SOAK].split(), *(() if SOAK else ("--jobs", "1")))
+    assert done.returncode == 0, done.stdout[-20_000:] + done.stderr[-2000:]
