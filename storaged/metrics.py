@@ -112,7 +112,7 @@ def cluster_metrics(cluster_map: ClusterMap) -> Iterator[str]:
     good: Counter[tuple[int, int]] = Counter()
     stopped: Counter[int] = Counter()
     joining: Counter[int] = Counter()
-    for copies, groups in cluster_map.pools.items():
+    for copies, groups in cluster_map.used_pools.items():
         needed = cluster_map.needed(copies)
         for group in groups:
             up = sum(node not in down for node in group.sync)
@@ -123,7 +123,7 @@ def cluster_metrics(cluster_map: ClusterMap) -> Iterator[str]:
         "sheepfs_cluster_groups", "gauge", "Placement groups by pool and number of good copies.",
         [
             (labels(copies=copies, good=up), good[copies, up])
-            for copies in sorted(cluster_map.pools)
+            for copies in sorted(cluster_map.used_pools)
             for up in sorted({*range(copies + 1), *(u for c, u in good if c == copies)})
         ],
     )  # fmt: skip
@@ -133,5 +133,5 @@ def cluster_metrics(cluster_map: ClusterMap) -> Iterator[str]:
     ):
         yield from family(
             f"sheepfs_cluster_groups_{name}", "gauge", about,
-            [(labels(copies=copies), counts[copies]) for copies in sorted(cluster_map.pools)],
+            [(labels(copies=copies), counts[copies]) for copies in sorted(cluster_map.used_pools)],
         )  # fmt: skip

@@ -38,5 +38,5 @@ class StrayPools:
 
     def status(self, cluster_map: ClusterMap) -> dict[str, list[int]]:
         """Return its part of STATUS; normally nothing."""
-        stray = [pool for pool in self._found if pool not in cluster_map.cold]
+        stray = sorted(set(self._found).difference(cluster_map.cold, cluster_map.deleted_cold))
         return {"stray_pools": stray} if stray else {}

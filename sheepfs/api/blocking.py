@@ -15,7 +15,7 @@ from dataclasses import dataclass, field, fields
 from functools import partial
 from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Self, TypeAlias, TypeVar
 
-from sheepfs.api import classes, cold_pools, health, nodes, snapshots, trash, vdis
+from sheepfs.api import classes, cold_deletion, cold_pools, health, nodes, snapshots, trash, vdis
 from sheepfs.api.client import Client
 from sheepfs.api.connection import connect_async
 from sheepfs.api.loop_thread import Entered, LoopThread
@@ -309,6 +309,10 @@ class Connection:
             default=default, after_s=_seconds(after), yes=yes,
         )  # fmt: skip
         return self._run(lambda client: create(client.session, name))
+
+    def delete_cold_pool(self, name: str) -> None:
+        """Delete a cold pool that holds no data, and that no policy names."""
+        self._run(lambda client: cold_deletion.delete_pool(client.session, name))
 
     def cold_status(self) -> cold_pools.ColdStatus:
         """Return the cold pools, and what packing waits for."""

@@ -11,7 +11,14 @@ from collections import Counter
 from dataclasses import replace
 
 from sheepfs.api.client import Client
-from sheepfs.api.cold_pools import DEFAULT, NONE, check_after, pool_named, pool_records
+from sheepfs.api.cold_pools import (
+    DEFAULT,
+    NONE,
+    check_after,
+    pool_named,
+    pool_records,
+    require_open,
+)
 from sheepfs.api.cold_progress import SLACK_S, Progress
 from sheepfs.api.cold_survey import Survey, stored_bytes, take_survey
 from sheepfs.api.feedback import note
@@ -138,6 +145,7 @@ async def _store(
         if policy is None:
             draft.delete(key)
             return
+        await require_open(session, draft, policy.pool)
         new = replace(old or policy, pool=policy.pool, before=policy.before)
         draft.put(key, new if after_s is None else replace(new, after_s=after_s))
 

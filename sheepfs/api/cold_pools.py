@@ -46,6 +46,7 @@ DEFAULT = "default"
 """Words that stand where a pool's name does."""
 MAP_PATIENCE_S = 60.0
 POLL_S = 0.1
+_CLOSED = "it is being deleted; if that was interrupted, repeat sheepctl cold delete"
 _NAME = re.compile(r"[A-Za-z][A-Za-z0-9_.-]{0,62}")
 
 
@@ -59,7 +60,7 @@ class ColdPoolInfo:
         data: bytes in its packs before compression; estimated from a sample of them.
         stored: bytes of its shards on the nodes that answered.
         stripes_lacking: stripes that take no packs, because a node is missing or being filled.
-        problem: what the cluster lacks to hold it; empty if nothing.
+        problem: what the cluster lacks to hold it, or that it is being deleted; else empty.
     """
 
     name: str
@@ -128,6 +129,14 @@ def pool_named(pools: Mapping[int, ColdPoolRecord], name: str) -> ColdPoolRecord
     raise VdiNotFoundError(f"there is no cold pool {excerpt(name)}: {advice}")
 
 
+async def require_open(session: Session, draft: Draft, pool: int) -> None:
+    """Have a policy that names a pool commit only while that is not being deleted (UsageError)."""
+    if pool != NO_POOL:
+        record = await draft.get(session.keys.cold_pool(pool), ColdPoolRecord)
+        if record is None or record.closed:
+            raise UsageError(f"the cold pool cannot be used: {_CLOSED}")
+
+
 def check_after(after_s: float | None) -> None:
     """Refuse what is no age in seconds (UsageError)."""
     if after_s is not None and not (
@@ -167,7 +176,7 @@ async def plan_pool(
         )
     # After an import of older metadata, disks may have shards of pools that etcd has forgotten.
     on_disk = await ask_running(session, found, lambda _, link: pools_on_disk(link))
-    used = {*pools, *found.cold}.union(*on_disk.values())
+    used = {*pools, *found.cold, *found.deleted_cold}.union(*on_disk.values())
     number = max((n for n in used if n in COLD_POOLS), default=COLD_POOLS[0] - 1) + 1
     if number not in COLD_POOLS:
         raise TerminalError(f"all {len(COLD_POOLS)} ids of cold pools are used up")
@@ -270,9 +279,12 @@ async def set_default(session: Session, pool: str | None, after_s: float | None 
         _note_copies(record)
     elif after_s is not None:
         raise UsageError("an age needs a pool")
-    await session.catalog.records.commit(
-        lambda draft: _draft_default(session, draft, number, after_s)
-    )
+
+    async def decide(draft: Draft) -> None:
+        await require_open(session, draft, number)
+        await _draft_default(session, draft, number, after_s)
+
+    await session.catalog.records.commit(decide)
     return await get_packing(session)
 
 
@@ -325,5 +337,5 @@ def _described(
     return ColdPoolInfo(
         record.name, record.id, record.code, record.device_class or ANY, record.compress, survives,
         data, stored, len(stripes), sum(not is_writable(each, code, nodes) for each in stripes),
-        shortfall(code, candidates(found, record.device_class)),
+        _CLOSED if record.closed else shortfall(code, candidates(found, record.device_class)),
     )  # fmt: skip

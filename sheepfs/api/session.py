@@ -58,14 +58,23 @@ class Session:
     async def cluster_map(self) -> ClusterMap:
         """Read the map; epoch 0 when no leader has made one yet."""
         found = await self.store.get(self.keys.map)
-        return _decoded(found.value) if found else ClusterMap(0, self.config.cluster)
+        return await self._map_of(found.value) if found else ClusterMap(0, self.config.cluster)
 
     async def known_map(self) -> tuple[ClusterMap, int]:
         """Read the map and its mod_revision. Raises UnreachableError: there is none yet."""
         found = await self.store.get(self.keys.map)
         if found is None:
             raise UnreachableError("the cluster has no map yet: no storage daemon has joined")
-        return ClusterMap.decode(found.value), found.mod_revision
+        return await self._map_of(found.value), found.mod_revision
+
+    async def _map_of(self, content: bytes) -> ClusterMap:
+        """Decode the map. A pool counts from its first disk on, before any leader says so."""
+        found = _decoded(content)
+        if not found.retired:
+            return found
+        wanted = {kv.key for kv in (await self.store.list(self.keys.pools))[0]}
+        unused = (n for n in found.retired if self.keys.pool(n) not in wanted)
+        return replace(found, retired=frozenset(unused))
 
     async def setting(self, name: str, default: Setting) -> Setting:
         """Read a cluster-wide setting."""

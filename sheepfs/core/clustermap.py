@@ -5,6 +5,7 @@ Always holds:
 - A PG's `changed` is the epoch in which its members last changed; a request made with an older
   epoch is refused by every member (the epoch gate).
 - A PG that ever had a `sync` member always has one: the last one is never voted out (I8).
+- A replicated pool never leaves the map. While nothing uses it, it is `retired`.
 - Fields added by a newer version are preserved in later maps (I17); they come last in a row.
 """
 
@@ -139,6 +140,8 @@ class ClusterMap:
         sick: nodes that run, but are slow or cannot be reached by a mount.
         cold: number of a cold pool -> its stripes.
         class_rules: `HOT`, or the number of a cold pool -> the device class of its nodes.
+        retired: pools that no VDI or snapshot used when the map was made.
+        deleted_cold: the numbers of cold pools that were deleted.
     """
 
     epoch: int
@@ -149,6 +152,13 @@ class ClusterMap:
     sick: Mapping[int, Sickness] = field(default_factory=dict)
     cold: Mapping[int, ColdPool] = field(default_factory=dict)
     class_rules: Mapping[str, str] = field(default_factory=dict)
+    retired: frozenset[int] = frozenset()
+    deleted_cold: frozenset[int] = frozenset()
+
+    @property
+    def used_pools(self) -> Mapping[int, tuple[PlacementGroup, ...]]:
+        """The pools that count, for health and for whether a node can be spared."""
+        return {n: groups for n, groups in self.pools.items() if n not in self.retired}
 
     @property
     def hot_class(self) -> str:
@@ -222,6 +232,8 @@ class ClusterMap:
             **({"sick": self.sick} if self.sick else {}),
             **({"cold": {n: pool.as_json() for n, pool in self.cold.items()}} if self.cold else {}),
             **({"classes": self.class_rules} if self.class_rules else {}),
+            **({"retired": {self.epoch: sorted(self.retired)}} if self.retired else {}),
+            **({"deleted_cold": sorted(self.deleted_cold)} if self.deleted_cold else {}),
         }
 
     @classmethod
@@ -242,7 +254,10 @@ class ClusterMap:
             cold = {int(n): ColdPool.from_json(pool) for n, pool in raw.get("cold", {}).items()}
             rules = {pool: str(name) for pool, name in raw.get("classes", {}).items()}
             epoch, cluster = int(raw["epoch"]), str(raw["cluster"])
-            return cls(epoch, cluster, nodes, pools, unknown, sick, cold, rules)
+            # By epoch, because an older leader copies the field whether it is still true or not.
+            retired = frozenset(map(int, raw.get("retired", {}).get(str(epoch), ())))
+            deleted = frozenset(map(int, raw.get("deleted_cold", ())))
+            return cls(epoch, cluster, nodes, pools, unknown, sick, cold, rules, retired, deleted)
         except (*MALFORMED, UsageError) as error:
             raise ProtocolError(f"not a cluster map: {error}") from error
 
@@ -260,7 +275,10 @@ class ClusterMap:
         )
 
 
-_FIELDS = {"format", "epoch", "cluster", "nodes", "pools", "sick", "cold", "classes"}
+_FIELDS = {
+    *("format", "epoch", "cluster", "nodes", "pools", "sick", "cold", "classes"),
+    *("retired", "deleted_cold"),
+}
 
 
 def _later_fields(node: Node) -> tuple[Any, ...]:

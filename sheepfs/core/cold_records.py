@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
-from sheepfs.core.record_format import Record
+from sheepfs.core.record_format import LATER, Record
 
 NO_POOL = 0
 DEFAULT_AFTER_S = 86_400.0
@@ -20,6 +20,8 @@ class ColdPoolRecord(Record):
     compress: bool = True
     device_class: str = ""
     """Of the nodes that hold its shards; empty: any."""
+    closed: int = field(default=0, metadata=LATER)
+    """Not 0: it is being deleted, and takes no new packs. Each attempt has another number."""
 
 
 @dataclass(frozen=True, slots=True)

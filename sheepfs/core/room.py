@@ -58,7 +58,9 @@ def hot_rooms(cluster_map: ClusterMap, rooms: Mapping[int, Room]) -> Mapping[int
     """Return the rooms for replicated data: of the hot class, and of others that have some."""
     if not cluster_map.hot_class:
         return rooms
-    used = {n for groups in cluster_map.pools.values() for group in groups for n in group.members}
+    used = {
+        n for groups in cluster_map.used_pools.values() for group in groups for n in group.members
+    }
     used |= cluster_map.of_class(cluster_map.hot_class)
     return {n: room for n, room in rooms.items() if n in used} or rooms
 
@@ -68,7 +70,7 @@ def can_relieve(cluster_map: ClusterMap, node: int, rooms: Mapping[int, Room]) -
     roomy = _roomy(cluster_map, rooms_of_class(cluster_map, cluster_map.hot_class, rooms) or rooms)
     if any(
         node in group.members and not roomy.issubset(group.members)
-        for groups in cluster_map.pools.values()
+        for groups in cluster_map.used_pools.values()
         for group in groups
     ):
         return True

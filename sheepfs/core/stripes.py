@@ -98,6 +98,8 @@ class ColdPool:
     code: Code
     stripes: tuple[Stripe, ...]
     unknown: Mapping[str, Any] = field(default_factory=dict)
+    closed: int = 0
+    """Not 0: it takes no new packs (`ColdPoolRecord.closed`)."""
 
     def as_json(self) -> dict[str, Any]:
         """Return its part of the encoded map. A filled slot is just its node."""
@@ -105,7 +107,8 @@ class ColdPool:
             [stripe.changed, *(s.node if s.is_filled else [s.node, s.former] for s in stripe.slots)]
             for stripe in self.stripes
         ]
-        return {**self.unknown, "code": str(self.code), "stripes": rows}
+        closed = {"closed": self.closed} if self.closed else {}
+        return {**self.unknown, "code": str(self.code), "stripes": rows, **closed}
 
     @classmethod
     def from_json(cls, raw: Mapping[str, Any]) -> ColdPool:
@@ -114,7 +117,8 @@ class ColdPool:
         stripes = tuple(Stripe(int(row[0]), tuple(map(_slot, row[1:]))) for row in raw["stripes"])
         if any(len(stripe.slots) != code.shards for stripe in stripes):
             raise ValueError(f"a stripe of {code} does not have {code.shards} slots")
-        return cls(code, stripes, {name: raw[name] for name in raw.keys() - {"code", "stripes"}})
+        unknown = {name: raw[name] for name in raw.keys() - {"code", "stripes", "closed"}}
+        return cls(code, stripes, unknown, int(raw.get("closed", 0)))
 
 
 def _slot(raw: Any) -> Slot:

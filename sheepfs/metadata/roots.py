@@ -19,7 +19,7 @@ import trio.lowlevel
 from sheepfs.core.errors import ProtocolError, RetryableError
 from sheepfs.core.geometry import copies_of
 from sheepfs.core.keys import Keys
-from sheepfs.core.kv import KeyValue, Unchanged
+from sheepfs.core.kv import KeyValue, Put, Unchanged
 from sheepfs.core.names import snapshot_file
 from sheepfs.core.records import LayerRecord, SnapshotRecord, TrashRecord, VdiRecord
 from sheepfs.metadata.store import Store
@@ -72,12 +72,24 @@ class Roots:
         """Layers that get no new objects; those of their objects that no map names may go."""
         return self.layers - self.open - self.building
 
+    @property
+    def pools(self) -> set[int]:
+        """The pools, by number of copies, in which the family may keep objects alive."""
+        if not (self.maps or self.building):
+            return set()
+        layers = self.layers | self.open | self.building | {root.map for root in self.maps}
+        return set(map(copies_of, layers))
+
 
 class EmptyPools(NamedTuple):
     """Pools, by number of copies, in which nothing is kept, as long as the condition holds."""
 
     pools: frozenset[int]
     condition: Unchanged
+    fence: Put
+    """Makes everybody start over who is about to create a layer, and so ask for its pool again."""
+    users: dict[int, int]
+    """Each of the other pools -> a family that uses it."""
 
 
 class RootReader:
@@ -163,15 +175,18 @@ class RootReader:
         # Whoever makes a layer takes a number for it, in the same transaction.
         counter = self._keys.counter("layer")
         last = await self._store.get(counter)
-        unused = set(among)
+        users: dict[int, list[int]] = {}
         for roots in (await self.all()).values():
-            if roots.maps or roots.building:
-                named = {root.map for root in roots.maps}
-                for layers in (roots.layers, roots.open, roots.building, named):
-                    unused.difference_update(map(copies_of, layers))
+            for pool in roots.pools.intersection(among):
+                users.setdefault(pool, []).append(roots.family)
             await trio.lowlevel.checkpoint()
-        condition = Unchanged(counter, last.mod_revision if last else 0)
-        return EmptyPools(frozenset(unused), condition)
+        return EmptyPools(
+            frozenset(among).difference(users),
+            Unchanged(counter, last.mod_revision if last else 0),
+            Put(counter, last.value if last else b"1"),
+            # It lasts, whether the oldest disks are deleted first or the newest.
+            {pool: sorted(families)[len(families) // 2] for pool, families in users.items()},
+        )
 
     async def _begin(self) -> None:
         """Find out which records there are."""

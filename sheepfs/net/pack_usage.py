@@ -58,6 +58,13 @@ class StripeUse(NamedTuple):
     blocks: int
 
 
+class Remains(NamedTuple):
+    """How often a node's objects name packs of a pool, and how many of its shards the node has."""
+
+    named: int
+    shards: int
+
+
 async def _rows(link: Link, parse: Callable[[Any], _Row], **question: object) -> list[_Row]:
     answer = await link.call_json(Op.PACK_USAGE, question, timeout_s=TIMEOUT_S)
     try:
@@ -100,6 +107,14 @@ async def stripes_of(link: Link, pool: int) -> list[StripeUse]:
     ):
         found += page
     return found
+
+
+async def remains_of(link: Link, pool: int, epoch: int) -> Remains:
+    """Return what a node has of a pool. RetryableError: it does not know that epoch yet."""
+    question = {"what": "remains", "pool": pool, "epoch": epoch}
+    if rows := await _rows(link, lambda row: Remains(*map(int, row)), **question):
+        return rows[0]
+    raise ProtocolError(f"node {link.node} sent an empty PACK_USAGE reply")
 
 
 async def pools_on_disk(link: Link) -> list[int]:

@@ -149,6 +149,10 @@ class Router:
             UnreachableError: nobody has made them within 10 s.
         """
         with trio.move_on_after(POOL_TIMEOUT_S):
+            if copies in self.map.retired:
+                # Until its first layer, the leader may have given it other nodes at any time.
+                with suppress(UnreachableError):
+                    await self.refresh()
             while copies not in self.map.pools:
                 # Maps pushed by daemons are only hints.
                 with suppress(UnreachableError):

@@ -16,7 +16,7 @@ from sheepfs.core.stripes import MAX_DATA, MAX_PARITY, Stripe
 from sheepfs.core.wire import FLAG_SLICE, Op
 from sheepfs.tasks import plain_errors
 from storaged.cold.pack_format import pool_of_pack
-from storaged.cold.shard_server import ShardServer
+from storaged.cold.shard_server import ShardServer, open_pool
 from storaged.cold.shards import ShardName
 from storaged.cold.slices import Slice, Span
 from storaged.replica.local import Local
@@ -35,7 +35,7 @@ class ShardClient:
     async def store_pack(self, pg: int, pack: int, files: Sequence[bytes]) -> None:
         """Store the shards of a new pack. RetryableError: its stripe takes none now."""
         cluster_map = self._gate.map
-        pool = cluster_map.cold[pool_of_pack(pack)]
+        pool = open_pool(cluster_map, pool_of_pack(pack))
         stripe = pool.stripes[pg]
         if not is_writable(stripe, pool.code, nodes_in(cluster_map)):
             raise RetryableError(f"stripe {pg} does not have all its {pool.code.shards} nodes")

@@ -7,7 +7,8 @@ Always holds:
   With fewer than k shards it then blocks no slot, since a packer that was killed leaves the like.
   With k or more, of which too few are good, it waits for former nodes, until they are removed.
 - What a node finds in a slot that it is given counts only once it is verified.
-- A shard is deleted only if its slot is filled, and that slot's node lists it (I4).
+- A shard is deleted only if its slot is filled, and that slot's node lists it (I4); or if the map
+  says that its pool was deleted.
 - A node with no cold pool, or with unchanged stripes, does nothing (I16).
 """
 
@@ -76,11 +77,13 @@ class ShardRecovery:
         self._verified: dict[tuple[int, int], set[ShardName]] = defaultdict(set)
         """Of stripes that are not settled: what the next attempt need not read again."""
         self._settling: dict[tuple[int, int], trio.Lock] = defaultdict(trio.Lock)
+        self._cleared: set[int] = set()
+        """Deleted pools of which nothing is left here."""
         self._wake = trio.Event()
 
     def map_changed(self) -> None:
         """Look at the stripes again."""
-        if self._gate.map.cold:
+        if self._gate.map.cold or self._gate.map.deleted_cold - self._cleared:
             self._wake.set()
 
     def _found_damage(self, name: ShardName) -> None:
@@ -150,7 +153,24 @@ class ShardRecovery:
             if trio.current_time() > reported + RETRY_S:
                 await self._report()
                 reported = trio.current_time()
+        for pool in sorted(self._gate.map.deleted_cold - self._cleared):
+            is_done &= await self._clear(pool)
         return not await self._report() and is_done
+
+    async def _clear(self, pool: int) -> bool:
+        """Forget a deleted pool, of which a node that was away may have shards; False: later."""
+        self._waits = {group: why for group, why in self._waits.items() if group[0] != pool}
+        self._damaged -= {name for name in self._damaged if pool_of_pack(name.pack) == pool}
+        try:
+            names = await self._local.disk.read(lambda: list(self.server.store.of_pool(pool)))
+            if pool in self._gate.map.deleted_cold:
+                await self.server.drop(names)
+                self._cleared.add(pool)
+        except SheepError as error:
+            if isinstance(error, DiskError):
+                self._local.disk.failed(error)
+            log.debug("deleted pool %d: %s", pool, error)
+        return pool in self._cleared
 
     async def _report(self) -> bool:
         if filled := self.filled():
@@ -161,6 +181,8 @@ class ShardRecovery:
         """Get what this node's slot lacks, and drop what is another's; return whether done."""
         async with self._settling[pool, pg]:
             cluster_map = self._gate.map
+            if pool not in cluster_map.cold:
+                return True
             code, stripe = cluster_map.cold[pool].code, cluster_map.cold[pool].stripes[pg]
             damaged = set(self._damaged)
             self._waits.pop((pool, pg), None)
@@ -314,8 +336,8 @@ class ShardRecovery:
 
     async def check(self, pg: int, pack: int) -> int:
         """Verify this node's shard of a pack; return the bytes read. Raises DiskError."""
-        stripe = self._gate.map.cold[pool_of_pack(pack)].stripes[pg]
-        for index, slot in enumerate(stripe.slots):
+        pool = self._gate.map.cold.get(pool_of_pack(pack))
+        for index, slot in enumerate(pool.stripes[pg].slots if pool else ()):
             if slot.node == self._gate.node:
                 with suppress(CorruptError, ObjectNotFoundError, NoDescriptorsError):
                     return len(await self.server.read(ShardName(pg, pack, index)))

@@ -4,6 +4,7 @@ Always holds:
 - A shard of a new pack is stored only in this node's filled slot, and only if the stripe has not
   changed since the sender's epoch. A list is given only once this node knows the sender's epoch.
   So a node that takes a slot over is told of every pack that can still be named (C2).
+- Nor is it stored once the pool is closed: a closed pool that has no shard stays empty.
 - Shards never change, so any node that has one gives it.
 """
 
@@ -14,6 +15,7 @@ from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from functools import partial
 
+from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import (
     MALFORMED,
     CorruptError,
@@ -24,7 +26,7 @@ from sheepfs.core.errors import (
     UsageError,
 )
 from sheepfs.core.geometry import OBJECT_SIZE
-from sheepfs.core.stripes import Stripe, is_pack
+from sheepfs.core.stripes import ColdPool, Stripe, is_pack
 from sheepfs.core.wire import FLAG_SLICE, Buffer, Header, Op
 from storaged.cold.pack_format import CHUNK_SIZE, CHUNKS, decode_header, pool_of_pack
 from storaged.cold.shards import ShardName, ShardStore
@@ -113,6 +115,7 @@ class ShardServer:
     def _check_slot(self, name: ShardName, epoch: int) -> None:
         """Also runs in a thread; maps never change, so it needs no lock."""
         stripe = self._stripe(pool_of_pack(name.pack), name.pg, epoch)
+        open_pool(self._gate.map, pool_of_pack(name.pack))
         if epoch < stripe.changed:
             raise StaleEpochError(f"stripe {name.pg} changed in epoch {stripe.changed}")
         slots = stripe.slots[name.slot : name.slot + 1]
@@ -149,6 +152,14 @@ class ShardServer:
                 client.reply_json(header, [[each.pack, each.slot] for each in page])
         finally:
             client.hold(-_size(header))
+
+
+def open_pool(cluster_map: ClusterMap, number: int) -> ColdPool:
+    """Return a pool for a new pack. Raises RetryableError."""
+    pool = cluster_map.cold.get(number)
+    if pool is None or pool.closed:
+        raise RetryableError(f"cold pool {number} is closed: sheepctl cold list tells more")
+    return pool
 
 
 def _size(header: Header) -> int:

@@ -42,6 +42,7 @@ from storaged.store.reserve import SpaceGuard
 
 KEPT_OPEN = 128
 """Shards that were read last, with their headers of about 60 KiB each in memory."""
+_STRIPE_NAME = re.compile(r"[0-9a-f]{4}")
 _FILE_NAME = re.compile(r"([89a-f][0-9a-f]{15})\.([0-9]|10)")
 
 
@@ -172,6 +173,18 @@ class ShardStore:
         matches = filter(None, map(_FILE_NAME.fullmatch, files))
         found = (ShardName(pg, int(each[1], 16), int(each[2])) for each in matches)
         return sorted(name for name in found if name.directory == directory)
+
+    def of_pool(self, pool: int) -> Iterator[ShardName]:
+        """Yield the shards of a pool, whether the map has it or not. Raises as `names`."""
+        try:
+            with self._names:
+                stripes = self._disk.listdir(f"packs/{pool}")
+        except FileNotFoundError:
+            return
+        except OSError as error:
+            raise self._health.refuse(error, f"packs/{pool}") from error
+        for stripe in filter(_STRIPE_NAME.fullmatch, stripes):
+            yield from self.names(pool, int(stripe, 16))
 
     def drop(self, name: ShardName) -> None:
         """Remove a shard, if it is here; after a power cut it may be back. Raises DiskError."""

@@ -1,7 +1,7 @@
 """PACK_USAGE: what this node has in packs and shards, for the figures that people see.
 
 Always holds:
-- Nothing is changed, and nothing decides about data by these figures.
+- Nothing is changed. Only `remains` is exact, and only that is used for a decision.
 - Files are looked at in threads, a page at a time (I16). A stripe's directory is counted again
   only after it has changed.
 """
@@ -23,7 +23,8 @@ import trio
 
 from sheepfs.core.errors import MALFORMED, RetryableError, SheepError, UsageError
 from sheepfs.core.wire import Buffer, Header
-from sheepfs.net.pack_usage import PAGE, ObjectUse, PackSize, StripeUse
+from sheepfs.net.pack_usage import PAGE, ObjectUse, PackSize, Remains, StripeUse
+from storaged.cold.pack_format import pool_of_pack
 from storaged.cold.shards import ShardName, ShardStore
 from storaged.replica.replica import Replica
 from storaged.server import Client
@@ -66,7 +67,7 @@ class PackUsage:
         if is_due and self._root and self._replica.gate.map.cold:
             self._counted_at_free, self._rests_until = free, inf
             self._replica.requests.nursery.start_soon(self._count)
-        return self._bytes
+        return self._bytes if self._replica.gate.map.cold else 0
 
     async def _count(self) -> None:
         began, pools = trio.current_time(), self._replica.gate.map.cold
@@ -119,7 +120,9 @@ class PackUsage:
                 return partial(self._stripes, number, groups[:STRIPES_AT_ONCE])
             case "pools":
                 return self._pools
-        raise ValueError("it asks for objects, packs, stripes or pools")
+            case "remains":
+                return partial(self._remains, int(question["pool"]), int(question["epoch"]))
+        raise ValueError("it asks for objects, packs, stripes, pools or remains")
 
     async def _reply(self, client: Client, header: Header, page: Callable[[], object]) -> None:
         client.reply(header, await trio.to_thread.run_sync(lambda: json.dumps(page()).encode()))
@@ -165,6 +168,18 @@ class PackUsage:
             blocks = tally.shards * sum(pack.blocks for pack in sample) // max(1, len(sample))
             found.append(StripeUse(pg, tally.shards, tally.size, blocks))
         return found
+
+    def _remains(self, pool: int, epoch: int) -> list[Remains]:
+        gate, catalog = self._replica.gate, self._store.directory.catalog
+        if not gate.is_known or gate.map.epoch < epoch or pool not in gate.map.cold:
+            raise RetryableError(f"node {gate.node} has another map")
+        named = sum(
+            pool_of_pack(pack) == pool and pack != UNKNOWN_PACK
+            for copies, groups in gate.map.pools.items()
+            for pg in range(len(groups))
+            for pack in catalog.packs_of_group(copies, pg)
+        )
+        return [Remains(named, sum(1 for _ in self._shards.of_pool(pool)))]
 
     def _pools(self) -> list[int]:
         """Return the pools that ever had a shard here, whether the map knows them or not."""

@@ -10,6 +10,24 @@ from sheepfs.core.stripe_placement import Filled, Nodes, needed_nodes, next_stri
 from sheepfs.core.stripes import Code, ColdPool, Stripe
 
 
+def with_deletions(current: ClusterMap, closed: Mapping[int, int]) -> ClusterMap:
+    """Close and reopen cold pools as their records say; drop the closed ones that have none.
+
+    Args:
+        closed: each pool that has a record -> its `closed`.
+    """
+    # A record that is merely lost costs no data: only a closed pool was seen to be empty.
+    gone = {n for n, pool in current.cold.items() if pool.closed and n not in closed}
+    kept = {n: pool for n, pool in current.cold.items() if n not in gone}
+    return replace(
+        current,
+        cold={n: replace(pool, closed=closed.get(n, 0)) for n, pool in kept.items()},
+        class_rules={n: rule for n, rule in current.class_rules.items() if n not in map(str, gone)},
+        # An older sheepctl does not know which numbers were used.
+        deleted_cold=current.deleted_cold.union(gone).difference(closed),
+    )
+
+
 def next_cold_pools(
     current: ClusterMap,
     wanted: Mapping[int, Code],

@@ -4,7 +4,7 @@ Pure. Always holds, for every map made here from a map made here:
 - The epoch is one higher, and something besides the epoch differs.
 - A PG that has a `sync` member keeps one. If all of them fail at once, all stay in `sync` although
   they are down, and the PG waits for the first that comes back: each has all that was flushed (I8).
-  Only an empty pool is recreated on other nodes.
+  Only a retired pool is recreated on other nodes.
 - A `joining` member becomes `sync` only after it reported a complete resync as of the PG's
   `changed`. A restarted node (another incarnation) does not stay `sync`, unless it has one of the
   last copies, or it stopped cleanly and is back before it was voted out: then it has every
@@ -42,7 +42,7 @@ from sheepfs.core.placement import Candidate, place
 from sheepfs.core.records import AcceptedLoss, AliveRecord, Patience
 from sheepfs.core.stripe_placement import Filled, Nodes, NodeStatus
 from sheepfs.core.stripes import Code, ColdPool
-from storaged.leader.cold_decision import named_by_stripes, next_cold_pools
+from storaged.leader.cold_decision import named_by_stripes, next_cold_pools, with_deletions
 from storaged.leader.ejection import ejected
 from storaged.leader.flapping import held_out
 from storaged.leader.moves import Move, to_begin
@@ -142,6 +142,7 @@ def decide(
     sick: Mapping[int, Sickness] | None = None,
     cold_wanted: Mapping[int, Code] | None = None,
     classes: Mapping[str, str] | None = None,
+    cold_closed: Mapping[int, int] | None = None,
 ) -> ClusterMap | None:
     """Return the next map, or None when there is nothing to change.
 
@@ -159,11 +160,15 @@ def decide(
         patience: the limits for flapping nodes.
         relief: what changes for nodes that are nearly full, or were.
         ended: former runs that stopped cleanly, and all of whose changes their nodes have.
-        empty: pools without data: they are recreated on the running nodes.
+        empty: pools that were just found unused: they are retired until they are wanted again.
         sick: the nodes to do without (storaged.leader.ejection).
         cold_wanted: the cold pools that operators ask for.
         classes: changes to the map's `class_rules`; an empty class ends a rule.
+        cold_closed: see `with_deletions`.
     """
+    before = current
+    retired = current.retired.difference(pools_wanted).union(empty)
+    current = with_deletions(replace(current, retired=retired), cold_closed or {})
     wishes = wishes or {}
     # One that is switched off is merely down.
     sick = {n: s for n, s in (sick or {}).items() if n in alive}
@@ -175,15 +180,17 @@ def decide(
     ruled = _with_rules(replace(current, nodes=nodes), classes or {})
     view = _view(current, live, nodes, wishes, ended, overdue)
     view = replace(view, aside=aside, hot=ruled.of_class(ruled.hot_class))
-    used = {copies: groups for copies, groups in current.pools.items() if copies not in empty}
-    kept = replace(current, pools=used) if live else current
-    pools = _next_pools(kept, view, joined, _words(kept, live, accepted))
-    for copies in sorted({*current.pools, *pools_wanted} - pools.keys()) if live else ():
+    renewed = _renewed(current, view)
+    kept = replace(current, pools={n: g for n, g in current.pools.items() if n not in renewed})
+    pools = _next_pools(kept, view, joined, _words(kept, live, accepted)) | renewed
+    for copies in sorted({*pools_wanted} - pools.keys()) if live else ():
         pools[copies] = _new_groups(copies, pg_count, view.of_pool(copies))
     holders, filled = _shard_holders(nodes, live, view), _filled(current, view, joined)
     cold = next_cold_pools(ruled, cold_wanted or {}, pg_count, holders, filled)
     nodes = without_removed(_with_activity(nodes, pools), wishes, _named(pools, cold, holders))
-    return _if_changed(current, nodes, dict(sorted(pools.items())), sick, cold, ruled.class_rules)
+    sick = {n: s for n, s in sick.items() if n in nodes and nodes[n].incarnation == s.incarnation}
+    after = replace(ruled, nodes=nodes, pools=dict(sorted(pools.items())), sick=sick, cold=cold)
+    return None if after == before else after.with_changes()
 
 
 def _with_rules(current: ClusterMap, classes: Mapping[str, str]) -> ClusterMap:
@@ -197,19 +204,18 @@ def _named(pools: Mapping[int, Groups], cold: Mapping[int, ColdPool], holders: N
     return named | named_by_stripes(cold, holders)
 
 
-def _if_changed(
-    current: ClusterMap,
-    nodes: Mapping[int, Node],
-    pools: Mapping[int, Groups],
-    sick: Mapping[int, Sickness],
-    cold: Mapping[int, ColdPool],
-    rules: Mapping[str, str],
-) -> ClusterMap | None:
-    sick = {n: s for n, s in sick.items() if n in nodes and nodes[n].incarnation == s.incarnation}
-    before = (current.nodes, current.pools, current.sick, current.cold, current.class_rules)
-    if (nodes, pools, sick, cold, rules) == before:
-        return None
-    return replace(current.with_changes(nodes, pools), sick=sick, cold=cold, class_rules=rules)
+def _renewed(current: ClusterMap, view: _View) -> dict[int, Groups]:
+    """Return new groups for the retired pools that wait for dead nodes, or keep removed ones."""
+
+    def is_stuck(groups: Groups) -> bool:
+        return any(view.live.isdisjoint(g.sync) or view.removed & {*g.sync} for g in groups)
+
+    fresh = {
+        copies: _new_groups(copies, len(groups), view.of_pool(copies))
+        for copies, groups in current.pools.items()
+        if copies in current.retired and view.live and is_stuck(groups)
+    }
+    return {copies: groups for copies, groups in fresh.items() if not is_stuck(groups)}
 
 
 def _shard_holders(
@@ -249,7 +255,7 @@ def _let_in(
     held = held_out(current, reached, now, patience)
     live = {node: record for node, record in reached.items() if node not in held}
     out = ejected(current, live, sick)
-    aside = out & {node for group in current.pools.get(1, ()) for node in group.sync}
+    aside = out & {node for group in current.used_pools.get(1, ()) for node in group.sync}
     return {n: record for n, record in live.items() if n not in out or n in aside}, aside
 
 

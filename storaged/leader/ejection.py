@@ -165,7 +165,7 @@ def ejected(
         for n, record in live.items()
         if n in current.nodes and current.nodes[n].incarnation == record.incarnation
     }
-    groups = [(c, group) for c, pool in current.pools.items() if c > 1 for group in pool]
+    groups = [(c, group) for c, pool in current.used_pools.items() if c > 1 for group in pool]
     members = {node for _, group in groups for node in group.members}
     out = set()
     # Those that are out already come first, so that two sick nodes do not take turns.

@@ -42,7 +42,12 @@ def log_changes(before: ClusterMap, after: ClusterMap) -> None:
             "epoch %d: node %d is removed", epoch, gone,
             extra=fields(event="node", epoch=epoch, node=gone, state="removed"),
         )  # fmt: skip
-    for copies in after.pools:
+    for copies in sorted(before.retired ^ after.retired):
+        state = "retired: nothing uses it" if copies in after.retired else "in use again"
+        log.info("epoch %d: the pool of %d copies is %s", epoch, copies, state)
+    for number in sorted(after.deleted_cold - before.deleted_cold):
+        log.info("epoch %d: cold pool %d is deleted", epoch, number)
+    for copies in after.used_pools:
         counts = _count_groups(after, copies)
         if copies not in before.pools or counts != _count_groups(before, copies):
             log.info(

@@ -74,7 +74,7 @@ def held_out(
 def _needed(current: ClusterMap, held: Collection[int], staying: Collection[int]) -> set[int]:
     """Return the held nodes that some group needs because it has too few other copies."""
     needed: set[int] = set()
-    for copies, groups in current.pools.items():
+    for copies, groups in current.used_pools.items():
         enough = current.needed(copies)
         for group in groups:
             if sum(node in staying for node in group.sync) < enough:

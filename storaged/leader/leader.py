@@ -172,8 +172,13 @@ class Leader:
                 self._joined[report] = None
             self._wake.set()
 
-    def renew(self, empty: EmptyPools) -> None:
-        """Recreate empty pools that are waiting for dead nodes."""
+    @property
+    def term(self) -> int:
+        """A number that differs each time this daemon becomes the leader."""
+        return self._election.revision
+
+    def retire(self, empty: EmptyPools) -> None:
+        """Retire pools with the next decision, unless a layer has been created by then."""
         self._empty = empty
         self._wake.set()
 
@@ -291,6 +296,7 @@ class Leader:
             sick,
             seen.cold_pools,
             seen.classes,
+            seen.cold_closed,
         )
         is_news = following is not None or seen.accepted_revision
         if is_news and not await self._commit(seen, following, empty):
@@ -319,9 +325,12 @@ class Leader:
             Unchanged(self._keys.leader, self._election.revision),
             Unchanged(self._keys.map, seen.map_revision),
         ]
+        # Whoever creates a layer puts its pool's key, if that is missing.
+        conditions += [Unchanged(self._keys.pool(n), 0) for n in seen.map.retired - seen.pools]
+        changes: list[Put | Delete] = []
         if empty is not None:
             conditions.append(empty.condition)
-        changes: list[Put | Delete] = []
+            changes += [empty.fence, *(Delete(self._keys.pool(n)) for n in empty.pools)]
         if following is not None:
             changes.append(Put(self._keys.map, following.encoded))
         if seen.accepted_revision:

@@ -38,7 +38,8 @@ class EtcdState:
 
     `accepted_revision`: revision of the accepted-loss record; 0: there is none. `ended`: earlier
     runs that lost nothing: the node's current run has all their changes. `classes`: the class
-    rules that could be read, with the keys of `ClusterMap.class_rules`.
+    rules that could be read, with the keys of `ClusterMap.class_rules`. `cold_closed`: each cold
+    pool that has a record -> its `closed`.
     """
 
     map: ClusterMap
@@ -52,6 +53,7 @@ class EtcdState:
     ended: frozenset[Run] = frozenset()
     cold_pools: Mapping[int, Code] = field(default_factory=dict)
     classes: Mapping[str, str] = field(default_factory=dict)
+    cold_closed: Mapping[int, int] = field(default_factory=dict)
 
 
 async def look(
@@ -103,6 +105,7 @@ async def look(
         ended=_runs(keys.ended, below(keys.ended)),
         cold_pools=_codes(below(keys.cold_pools), complain),
         classes=_classes(there.get(keys.setting("classes")), below(keys.cold_pools), complain),
+        cold_closed=_closed(keys.cold_pools, below(keys.cold_pools)),
     )
 
 
@@ -142,6 +145,16 @@ def _codes(found: list[KeyValue], complain: Complain) -> dict[int, Code]:
         except (ProtocolError, UsageError) as error:
             complain("cannot read a cold pool: %s", error)
     return codes
+
+
+def _closed(prefix: str, found: list[KeyValue]) -> dict[int, int]:
+    closed = {}
+    for kv in found:
+        with suppress(ValueError, ProtocolError):  # `_codes` complains.
+            number = int(kv.key.removeprefix(prefix))
+            closed[number] = 0  # An unreadable record is not a deleted one.
+            closed[number] = ColdPoolRecord.decode(kv.value).closed
+    return closed
 
 
 def _runs(prefix: str, found: list[KeyValue]) -> frozenset[Run]:

@@ -1,60 +1,58 @@
-"""Empty pools that wait for dead nodes: no VDI or snapshot has anything in them.
+"""Finding the pools that no VDI or snapshot uses any more, for the leader to retire them.
 
-Their groups are recreated on running nodes, so that an operator can remove the dead one, and status
-reports no harmless losses. The pool itself stays in the map, for a client about to use it.
+A retired pool counts for nothing: not for health, and not when a node is to stop or leave. It stays
+in the map, because mounts and daemons rely on that, and its next layer brings it back into use.
+
+Always holds: all records are read only when the one family that was known to use a pool no longer
+does (I16).
 """
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Awaitable, Callable, Sequence
 
-from sheepfs.core.clustermap import ClusterMap, NodeState
+from sheepfs.core.clustermap import ClusterMap
 from sheepfs.metadata.catalog import Catalog
 from storaged.leader.leader import Leader
 
-log = logging.getLogger(__name__)
-
 
 class EmptyPoolFinder:
-    """Finds such pools, and has the leader recreate them.
-
-    `check_etcd` raises SheepError if etcd's state is older than this node's.
-    """
+    """`check_etcd` raises SheepError if etcd's state is older than this node's."""
 
     def __init__(
         self, catalog: Catalog, leader: Leader, check_etcd: Callable[[], Awaitable[None]]
     ) -> None:
-        self._catalog = catalog
+        self._roots = catalog.roots
         self._leader = leader
         self._check_etcd = check_etcd
-        self._used: object = None
-        """The inputs of the last check that found all waiting pools in use."""
+        self._term = 0
+        self._users: dict[int, int] = {}
+        """Pool -> a family that uses it."""
+        self._reclaims: dict[int, int] = {}
 
     async def look(self, current: ClusterMap, reclaims: Sequence[tuple[int, int]]) -> None:
-        """Look for such pools, unless nothing was deleted since they were all in use.
+        """Have the leader retire the pools that have become empty.
 
-        Every deletion adds to `reclaims`. Raises SheepError: etcd cannot be trusted now.
+        Args:
+            reclaims: family and revision of each request; every deletion makes one.
+
+        Raises SheepError: etcd cannot be trusted now.
         """
-        waiting = waiting_pools(current)
-        seen = waiting, tuple(reclaims)
-        if not waiting or seen == self._used:
-            return
-        await self._check_etcd()
-        empty = await self._catalog.roots.empty_pools(waiting)
-        if empty.pools:
-            self._leader.renew(empty)
-        else:
-            self._used = seen
+        if self._term != self._leader.term:
+            # Another leader may have handled requests meanwhile.
+            self._term, self._users = self._leader.term, {}
+        await self._check_users(dict(reclaims))
+        if doubtful := current.used_pools.keys() - self._users.keys():
+            empty = await self._roots.empty_pools(doubtful)
+            self._users |= empty.users
+            if empty.pools:
+                await self._check_etcd()
+                self._leader.retire(empty)
 
-
-def waiting_pools(current: ClusterMap) -> frozenset[int]:
-    """Return the pools with a group whose last members are all down."""
-    down = {node.id for node in current.nodes.values() if node.state is NodeState.DOWN}
-    if not down:
-        return frozenset()
-    return frozenset(
-        copies
-        for copies, groups in current.pools.items()
-        if any(down.issuperset(group.sync) for group in groups)
-    )
+    async def _check_users(self, reclaims: dict[int, int]) -> None:
+        for pool, family in list(self._users.items()):
+            # Also when a request ends: only then are the layers of a living family forgotten.
+            has_changed = reclaims.get(family) != self._reclaims.get(family)
+            if has_changed and pool not in (await self._roots.of(family)).pools:
+                del self._users[pool]
+        self._reclaims = reclaims

@@ -151,6 +151,22 @@ def test_a_pool_in_which_nothing_is_kept_waits_for_nobody() -> None:
     assert renewed.pools[3] == short.pools[3]
 
 
+def test_a_retired_pool_is_in_use_again_when_it_is_wanted_or_an_older_leader_copies_it() -> None:
+    current = settle(EMPTY, alive(1, 2, 3), pools={1, 3})
+    retired = decide(current, alive(1, 2, 3), set(), {1, 3}, PGS, [], 0.0, empty={1})
+    assert (retired.pools, list(retired.used_pools)) == (current.pools, [3])
+    assert decide(retired, alive(1, 2, 3), set(), {3}, PGS, [], 0.0) is None
+    assert not step(retired, alive(1, 2, 3), pools={1, 3}).retired
+    assert ClusterMap.decode(retired.encoded) == retired
+    copied = retired.encoded.replace(b'"epoch":%d' % retired.epoch, b'"epoch":99')
+    assert not ClusterMap.decode(copied).retired
+
+
+def test_a_pool_whose_key_is_merely_lost_waits_for_its_nodes() -> None:
+    short = step(settle(EMPTY, alive(1, 2, 3), pools={1}), alive(1, 2), pools=set())
+    assert any(group.sync == (3,) for group in short.used_pools[1])
+
+
 def test_a_pool_in_which_nothing_is_kept_stays_while_nobody_is_there() -> None:
     current = settle(EMPTY, alive(1), pools={1})
     gone = decide(current, {}, set(), {1}, PGS, [], 0.0, empty={1})

@@ -11,6 +11,7 @@ import pytest
 import trio
 
 from e2e.soak import slow
+from sheepfs.api.analysis.loss_assessment import waiting_groups
 from sheepfs.callbacks import OperationError, completion, read_bytes
 from sheepfs.cluster import range_copy
 from sheepfs.cluster.cluster import Cluster
@@ -26,7 +27,6 @@ from sim.network import SimClock
 from sim.planted import planted
 from sim.world import CLUSTER, World, determined
 from storaged.scrub.mapreading import MapReading
-from storaged.space.emptypools import waiting_pools
 from storaged.store import dirtylog
 
 MIB = 1 << 20
@@ -386,7 +386,7 @@ def test_a_pool_that_nobody_uses_any_more_does_not_wait_for_a_dead_node() -> Non
     async def story(world: World, cluster: Cluster) -> None:
         def waits() -> bool:
             found = world.map()
-            return found is None or bool(waiting_pools(found))
+            return found is None or bool(waiting_groups(found))
 
         await cluster.catalog.vdis.create("scratch.raw", 16 * MIB, 1)
         await change(cluster, "scratch.raw", 0, b"a" * 4096)

@@ -23,7 +23,7 @@ def changed(cluster_map: ClusterMap, nodes: Collection[int], **changes: Any) -> 
 def hot_problem(before: ClusterMap, after: ClusterMap) -> str:
     """Return what the hot class would lack after a change, for pools that it holds alone now."""
     hot = before.hot_class
-    for copies in sorted(before.pools, reverse=True) if hot else ():
+    for copies in sorted(before.used_pools, reverse=True) if hot else ():
         if not hot_shortfall(before, hot, copies) and (why := hot_shortfall(after, hot, copies)):
             return f"the hot class would be too small: {why}"
     return ""
@@ -41,9 +41,9 @@ def leaving_problem(cluster_map: ClusterMap, leaving: Collection[int]) -> str:
 def class_without(cluster_map: ClusterMap, leaving: Collection[int]) -> str:
     """Return a warning if nodes of the hot class leave it too small, even if it is so already."""
     hot = cluster_map.hot_class
-    if not hot or cluster_map.of_class(hot).isdisjoint(leaving) or not cluster_map.pools:
+    if not hot or cluster_map.of_class(hot).isdisjoint(leaving) or not cluster_map.used_pools:
         return ""
-    why = hot_shortfall(changed(cluster_map, leaving, weight=0.0), hot, max(cluster_map.pools))
+    why = hot_shortfall(changed(cluster_map, leaving, weight=0.0), hot, max(cluster_map.used_pools))
     return why and f"{_STAND_IN}: {why}"
 
 
@@ -74,7 +74,7 @@ def class_advice(cluster_map: ClusterMap) -> list[str]:
     others = cluster_map.nodes.keys() - cluster_map.of_class(hot)
     return [
         f"{_STAND_IN}: {why}"
-        for copies, groups in sorted(cluster_map.pools.items())
+        for copies, groups in sorted(cluster_map.used_pools.items())
         if others and any(not others.isdisjoint(group.members) for group in groups)
         if (why := hot_shortfall(cluster_map, hot, copies))
     ]

@@ -101,7 +101,9 @@ def assess(
     """
     rooms = {n: room_of(status) for n, status in statuses.items() if not isinstance(status, str)}
     rooms = {n: room for n, room in rooms.items() if room.total}
-    pools = tuple(pool_health(cluster_map, copies, rooms) for copies in sorted(cluster_map.pools))
+    pools = tuple(
+        pool_health(cluster_map, copies, rooms) for copies in sorted(cluster_map.used_pools)
+    )
     answers = [status for status in statuses.values() if not isinstance(status, str)]
     corrupt, repaired = _sum(answers, "corrupt_blocks"), _sum(answers, "repaired_blocks")
     stalled = tuple(sorted({str(item) for a in answers for item in a.get("stalled") or ()}))
@@ -192,7 +194,7 @@ def _sick_reasons(
         return []
     pools = {
         copies
-        for copies, groups in cluster_map.pools.items()
+        for copies, groups in cluster_map.used_pools.items()
         if any(node.id in group.members for group in groups)
     }
     if node.state is NodeState.DOWN:

@@ -33,8 +33,8 @@ class Holding(NamedTuple):
 
 
 def groups_of(cluster_map: ClusterMap) -> Iterator[tuple[int, int, PlacementGroup]]:
-    """Yield (pool, number, group) of all groups."""
-    for copies, groups in sorted(cluster_map.pools.items()):
+    """Yield (pool, number, group) of the groups of all pools that are in use."""
+    for copies, groups in sorted(cluster_map.used_pools.items()):
         for pg, group in enumerate(groups):
             yield copies, pg, group
 
@@ -143,10 +143,13 @@ def nowhere_to_go(cluster_map: ClusterMap, leaving: Collection[int]) -> str:
         if any(nodes & each.nodes for each in pool.stripes) and (
             why := shortfall(pool.code, candidates(after, wanted))
         ):
-            return f"cold data has nowhere to go{wanted and f' on {wanted} nodes'}: {why}"
+            return (
+                f"cold data has nowhere to go{wanted and f' on {wanted} nodes'}: {why}."
+                " sheepctl cold delete removes a pool that is not needed"
+            )
     stuck = [
         f"{count} groups of {copies}"
-        for copies, groups in sorted(cluster_map.pools.items())
+        for copies, groups in sorted(cluster_map.used_pools.items())
         if places < copies and (count := sum(not nodes.isdisjoint(g.sync) for g in groups))
     ]
     if not stuck:

@@ -15,7 +15,7 @@ def zone_reasons(cluster_map: ClusterMap) -> list[str]:
     if len({node.zone for node in cluster_map.nodes.values()}) < 2:
         return []
     reasons = []
-    for copies, groups in sorted(cluster_map.pools.items()):
+    for copies, groups in sorted(cluster_map.used_pools.items()):
         needed = cluster_map.needed(copies)
         stops: Counter[str] = Counter()
         for group in groups:

@@ -27,7 +27,7 @@ AREA = Area(
 
         It asks first if the choice is weak, and before the first pool: older
         storage daemons can never run in the cluster again. A pool cannot be
-        changed or deleted. Choose its VDIs with: sheepctl vdi cold
+        changed. Choose its VDIs with: sheepctl vdi cold
         """,
         Argument("name", metavar="NAME"),
         Argument("--code", metavar="K+M", help="1 to 8 data shards, and 1 to 3 for parity"),
@@ -42,6 +42,20 @@ AREA = Area(
         flag("--default", "use it for all VDIs that have no policy of their own"),
         AFTER,
         flag("--yes", "do not ask"),
+    ),
+    Command(
+        "delete",
+        """
+        Delete a cold pool that is not used.
+
+          sheepctl cold delete archive
+
+        It never deletes data: it is refused while the pool holds any, is the
+        default, or is named by a VDI's policy. Empty it first, for each VDI
+        with: sheepctl vdi cold VDI none
+        """,
+        Argument("name", metavar="NAME", completer=POOLS),
+        flag("--yes", "accepted for scripts; it never asks"),
     ),
     Command(
         "list",

@@ -10,7 +10,7 @@ from dataclasses import asdict
 import trio
 
 from sheepctl.output import answer, confirm, or_dash, print_table, say, size_or_dash
-from sheepfs.api import cold_pools
+from sheepfs.api import cold_deletion, cold_pools
 from sheepfs.api.cold_pools import ColdPoolInfo, ColdStatus, Packing, Plan
 from sheepfs.api.session import open_session
 from sheepfs.api.units import format_duration, parse_duration
@@ -55,6 +55,13 @@ def cold_create(arguments: Namespace) -> int:
         _say_default(packing) if arguments.default else f"Use it: sheepctl vdi cold VDI {name}",
         "Older metadata exports do not know it: run sheepctl metadata export again",
     )
+
+
+async def cold_delete(arguments: Namespace) -> int:
+    async with open_session(arguments) as session:
+        pool = await cold_deletion.delete_pool(session, arguments.name)
+    facts = {"name": pool.name, "id": pool.id}
+    return answer(arguments, facts, f"Deleted the cold pool {pool.name}")
 
 
 def _say_default(packing: Packing) -> str:
