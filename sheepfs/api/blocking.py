@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Self, Ty
 from sheepfs.api import classes, cold_deletion, cold_pools, health, nodes, snapshots, trash, vdis
 from sheepfs.api.client import Client
 from sheepfs.api.connection import connect_async
+from sheepfs.api.default_copies import get_default_copies, set_default_copies
 from sheepfs.api.loop_thread import Entered, LoopThread
 from sheepfs.api.records import (
     Deleted,
@@ -33,7 +34,6 @@ from sheepfs.api.units import parse_duration, parse_new_size, parse_rate, parse_
 from sheepfs.api.vdi_file import VdiFile
 from sheepfs.api.vdis import Ref
 from sheepfs.core.errors import ClosedError, UsageError
-from sheepfs.core.names import DEFAULT_COPIES
 from sheepfs.metadata.trash_records import TRASH_KEEP_S
 
 if TYPE_CHECKING:
@@ -150,7 +150,7 @@ class Connection:
         name: str,
         size: Size,
         *,
-        copies: int = DEFAULT_COPIES,
+        copies: int | None = None,
         mode: int | None = None,
         attributes: Attributes | None = None,
         exist_ok: bool = False,
@@ -234,7 +234,7 @@ class Connection:
         name: str,
         *,
         image_format: str | None = None,
-        copies: int = DEFAULT_COPIES,
+        copies: int | None = None,
         member: str | None = None,
     ) -> Imported:
         """Create a disk from an image file, as `sheepctl vdi import` does."""
@@ -281,6 +281,14 @@ class Connection:
         """Set a node's class: `ssd`, `hdd` or `auto`. Returns the one that it has then."""
         vdis.check_whole(node=node)
         return self._run(lambda client: classes.set_node_class(client.session, node, device_class))
+
+    def default_copies(self) -> int:
+        """Return how many copies a new disk gets if its creator names no number."""
+        return self._run(lambda client: get_default_copies(client.session))
+
+    def set_default_copies(self, copies: int) -> int:
+        """Set that number for the whole cluster. Existing disks keep theirs."""
+        return self._run(lambda client: set_default_copies(client.session, copies))
 
     def hot_class(self) -> classes.HotClass:
         """Return the device class of all replicated data."""

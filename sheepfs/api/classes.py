@@ -18,7 +18,6 @@ from sheepfs.core.device_classes import candidates, hot_shortfall
 from sheepfs.core.errors import TerminalError, UsageError
 from sheepfs.core.features import CLASSES
 from sheepfs.core.geometry import data_object, pool_of
-from sheepfs.core.names import DEFAULT_COPIES
 from sheepfs.core.quoting import excerpt
 from sheepfs.core.records import AliveRecord, ClassesRecord
 from sheepfs.core.room import room_of
@@ -135,7 +134,7 @@ async def _pools_in_use(session: Session) -> set[int]:
     pools = await session.catalog.records.read_all(
         prefix, lambda kv: pool_of(data_object(int(kv.key.removeprefix(prefix)), 0))
     )
-    return set(pools) or {DEFAULT_COPIES}
+    return set(pools) or {await session.catalog.vdis.default_copies()}
 
 
 def _shortfalls(found: ClusterMap, hot: str, pools: Collection[int]) -> list[str]:

@@ -33,7 +33,6 @@ from sheepfs.core.errors import (
 )
 from sheepfs.core.features import PACKS
 from sheepfs.core.geometry import BLOCK_SIZE
-from sheepfs.core.names import DEFAULT_COPIES
 from sheepfs.core.quoting import excerpt
 from sheepfs.core.stripe_layouts import default_code, shortfall
 from sheepfs.core.stripe_placement import is_writable, nodes_in
@@ -231,7 +230,7 @@ async def create_pool(
 
     record = await session.catalog.records.commit(decide)
     if default:
-        _note_copies(record)
+        await _note_copies(session, record)
     with trio.move_on_after(MAP_PATIENCE_S):
         while record.id not in (found := await session.cluster_map()).cold:  # noqa: ASYNC110
             await trio.sleep(POLL_S)
@@ -242,8 +241,8 @@ async def create_pool(
     )
 
 
-def _note_copies(pool: ColdPoolRecord) -> None:
-    if (parity := Code.parse(pool.code).parity) >= DEFAULT_COPIES:
+async def _note_copies(session: Session, pool: ColdPoolRecord) -> None:
+    if (parity := Code.parse(pool.code).parity) >= await session.catalog.vdis.default_copies():
         note(f"{pool.name} packs only VDIs with more than {parity} copies")
 
 
@@ -276,7 +275,7 @@ async def set_default(session: Session, pool: str | None, after_s: float | None 
     if pool is not None and pool != NONE:
         record = pool_named(await pool_records(session), pool)
         number = record.id
-        _note_copies(record)
+        await _note_copies(session, record)
     elif after_s is not None:
         raise UsageError("an age needs a pool")
 

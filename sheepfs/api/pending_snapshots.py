@@ -27,7 +27,7 @@ from sheepfs.core.errors import (
     VdiExistsError,
     VdiNotFoundError,
 )
-from sheepfs.core.names import DEFAULT_COPIES, DELETED
+from sheepfs.core.names import DELETED
 from sheepfs.core.records import SnapshotRecord, VdiRecord
 from sheepfs.metadata.transactions import Draft
 from sheepfs.tasks import sleep_about
@@ -109,9 +109,7 @@ class PendingSnapshots:
             await self._cluster.clone(parent.id, name, Birth(attributes=kept))
             return
         size, uid, gid = whole_size(facts.size), os.getuid(), os.getgid()
-        await self._catalog.vdis.create(
-            name, size, DEFAULT_COPIES, 0o600, uid, gid, attributes=kept
-        )
+        await self._catalog.vdis.create(name, size, None, 0o600, uid, gid, attributes=kept)
         self._cluster.names_changed()
 
     async def keep(self, pending: Pending) -> None:

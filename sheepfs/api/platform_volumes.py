@@ -22,7 +22,7 @@ from sheepfs.api.exist_ok import make_or_find
 from sheepfs.api.records import SnapshotInfo, VdiInfo
 from sheepfs.cluster.birth import PRIVATE, Birth
 from sheepfs.core.errors import ConflictError, HeldElsewhereError, UsageError, VdiNotFoundError
-from sheepfs.core.names import DEFAULT_COPIES, HANDOVER, folder_of
+from sheepfs.core.names import HANDOVER, folder_of
 
 ORDER = "sheepfs.order"
 """An internal attribute: the `Order` that made the disk."""
@@ -78,8 +78,7 @@ async def provision(client: Client, name: str, order: Order, least: int, most: i
     async def make() -> VdiInfo:
         if not order.source:
             birth = Birth(attributes={**attributes, FORMAT: _NEW})
-            copies = order.copies or DEFAULT_COPIES
-            return await vdis.create(client, name, least, copies=copies, birth=birth)
+            return await vdis.create(client, name, least, copies=order.copies, birth=birth)
         source = await snapshots.get_either(client, order.source)
         if order.copies not in (None, source.copies):
             raise UsageError(f"a clone of {source.name} has its {source.copies} copies")
@@ -172,7 +171,7 @@ async def take_snapshot(client: Client, name: str, tag: str) -> SnapshotInfo:
 
 async def writable_bytes(client: Client, copies: int | None) -> int:
     """Return how much can still be written to disks with that many copies."""
-    copies = copies or DEFAULT_COPIES
+    copies = copies or await client.session.catalog.vdis.default_copies()
     found = await health.get_health(client.session)
     pools = {pool.copies: pool.writable for pool in found.pools}
     return pools.get(copies, found.hot_free_bytes // copies)

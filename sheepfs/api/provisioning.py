@@ -16,7 +16,6 @@ from sheepfs.api.records import SnapshotInfo, VdiInfo
 from sheepfs.cluster.birth import Birth
 from sheepfs.cluster.group_snapshots import Wanted
 from sheepfs.core.errors import VdiNotFoundError
-from sheepfs.core.names import DEFAULT_COPIES
 from sheepfs.core.snapshot_lock import SnapshotLock
 
 _T = TypeVar("_T")
@@ -28,14 +27,14 @@ async def create_vdi(
     attributes: Mapping[str, str],
     *,
     source: int = 0,
-    copies: int = DEFAULT_COPIES,
+    copies: int | None = None,
     token: ClientToken | None = None,
 ) -> VdiInfo:
     """Create the disk `vol-….raw`, of at least `size` bytes.
 
     Args:
         source: the id of a disk or snapshot to clone; 0: it is empty.
-        copies: of an empty one.
+        copies: of an empty one; None: the cluster's default.
     """
 
     async def make(item: int) -> None:

@@ -11,6 +11,7 @@ from sheepfs.api.units import MAX_INTEGER
 from sheepfs.core.errors import UsageError
 from sheepfs.core.records import (
     DiskPatience,
+    DisksRecord,
     Patience,
     QuarantineRecord,
     Record,
@@ -70,5 +71,6 @@ FLAPPING = Setting(
     "patience", Patience(), {"returns": (0, DAY_S), "longest_s": (0, DAY_S), "slow_s": (0, DAY_S)}
 )
 HUNG_DISKS = Setting("disk-patience", DiskPatience(), {"limit_s": (1, DAY_S)})
+DISKS = Setting("disks", DisksRecord())
 QUARANTINE = Setting("quarantine", QuarantineRecord())
 SECURITY = Setting("security", SecurityRecord())

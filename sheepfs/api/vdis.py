@@ -36,7 +36,7 @@ from sheepfs.core.errors import (
     VdiNotFoundError,
 )
 from sheepfs.core.geometry import OBJECT_SIZE
-from sheepfs.core.names import DEFAULT_COPIES, DELETED, check_copies, check_vdi_name, check_vdi_size
+from sheepfs.core.names import DELETED, check_copies, check_vdi_name, check_vdi_size
 from sheepfs.core.records import LockRecord, VdiRecord
 from sheepfs.metadata.catalog import with_texts
 from sheepfs.metadata.snapshot_records import check_deletable
@@ -185,7 +185,7 @@ async def create(
     name: str,
     size: int,
     *,
-    copies: int = DEFAULT_COPIES,
+    copies: int | None = None,
     mode: int | None = None,
     attributes: Mapping[str, str] | None = None,
     exist_ok: bool = False,
@@ -197,6 +197,7 @@ async def create(
     Missing folders are made first.
 
     Args:
+        copies: None: the cluster's default.
         mode: None: 0600.
         exist_ok: return a disk of that name that is as requested.
         cold: as the pool of `set_cold`.
@@ -210,6 +211,8 @@ async def create(
     check_vdi_name(name)
     check_whole(size=size, copies=copies)
     check_vdi_size(size)
+    if copies is None:
+        copies = await client.session.catalog.vdis.default_copies()
     check_copies(copies)
     birth = born_with(birth, mode, attributes)
     policy = None

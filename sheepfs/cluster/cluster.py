@@ -18,7 +18,7 @@ from collections.abc import (
     Mapping,
     Sequence,
 )
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import Any
 
 import trio
@@ -54,6 +54,7 @@ log = logging.getLogger(__name__)
 KEEP_S = TRASH_KEEP_S / 6
 LEAVE_TENDED_S = 1.0
 """How long a handover waits for background work to stop before it flushes the open VDIs."""
+SETTING_TIMEOUT_S = 0.25
 
 
 class Cluster:
@@ -90,6 +91,8 @@ class Cluster:
             Rewriting(catalog, transactions),
             self.sharing,
         )
+        self._default_copies = DEFAULT_COPIES
+        """As last read."""
         self._range_copies = RangeCopies(catalog, self.attachments, transactions, self.freeze)
 
     # -- names and attributes -----------------------------------------------------------------
@@ -126,8 +129,8 @@ class Cluster:
         self._listing.forget()
 
     async def create(self, name: str, mode: int, uid: int, gid: int) -> Attributes:
-        """Make an empty VDI of three copies. Raises VdiExistsError, UsageError."""
-        record = await self.catalog.vdis.create(name, 0, DEFAULT_COPIES, mode, uid, gid)
+        """Make an empty VDI with the default copies. Raises VdiExistsError, UsageError."""
+        record = await self.catalog.vdis.create(name, 0, None, mode, uid, gid)
         self._listing.forget()
         return self._attributes(ListedFile(name, record, name))
 
@@ -466,8 +469,11 @@ class Cluster:
     # -- figures ------------------------------------------------------------------------------
 
     async def capacity(self) -> Capacity:
-        """How full the cluster is, counted in VDIs of three copies; for `df`."""
-        return await capacity_of(self.router, DEFAULT_COPIES)
+        """How full the cluster is, counted in VDIs with the default copies; for `df`."""
+        # It must answer without etcd, too (I10).
+        with trio.move_on_after(SETTING_TIMEOUT_S), suppress(SheepError):
+            self._default_copies = await self.catalog.vdis.default_copies()
+        return await capacity_of(self.router, self._default_copies)
 
     def metrics(self) -> Iterator[str]:
         """Return the mount's metrics in pieces."""

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 
 from sheepfs.core.errors import ProtocolError
+from sheepfs.core.names import DEFAULT_COPIES
 from sheepfs.core.outliers import SLOW_S
 from sheepfs.core.record_format import FORMAT as FORMAT
 from sheepfs.core.record_format import LATER as LATER
@@ -115,6 +116,13 @@ class ClassesRecord(Record):
 
     hot: str = ""
     """The device class of all replicated pools; empty: any."""
+
+
+@dataclass(frozen=True, slots=True)
+class DisksRecord(Record):
+    """`settings/disks`: what new disks get unless their creator says otherwise."""
+
+    copies: int = DEFAULT_COPIES
 
 
 @dataclass(frozen=True, slots=True)

@@ -25,6 +25,7 @@ from sheepfs.core.names import (
     snapshot_file,
 )
 from sheepfs.core.records import (
+    DisksRecord,
     LockRecord,
     NameRecord,
     Purpose,
@@ -173,11 +174,16 @@ class VdiRecords:
             raise VdiExistsError(f"id {item} was used already, or nobody has reserved it")
         draft.delete(self._keys.reserved_id(item))
 
+    async def default_copies(self) -> int:
+        """Return the cluster's number of copies for new VDIs."""
+        setting = await self._records.get(self._keys.setting("disks"), DisksRecord)
+        return (setting or DisksRecord()).copies
+
     async def create(
         self,
         name: str,
         size: int,
-        copies: int = 3,
+        copies: int | None = None,
         mode: int = 0o600,
         uid: int = 0,
         gid: int = 0,
@@ -188,6 +194,7 @@ class VdiRecords:
         """Make an empty VDI of `size` bytes, and request its pool if that is new.
 
         Args:
+            copies: None: `default_copies`.
             reserved: the id that it gets (`reserve_id`); 0: the next one.
 
         Raises:
@@ -197,6 +204,8 @@ class VdiRecords:
         """
         check_vdi_name(name)
         check_vdi_size(size)
+        if copies is None:
+            copies = await self.default_copies()
         check_copies(copies)
         check_attributes(attributes or {})
         now = self._records.clock()

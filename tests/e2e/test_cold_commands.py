@@ -181,6 +181,19 @@ def test_the_wait_says_why_and_ctrl_c_leaves_the_work_running(site):
     wait_for(lambda: disk.cold().space.cold == MIB, 30, "the packing")
 
 
+def test_a_pool_is_deleted_once_its_data_has_moved_to_another(site):
+    data = noise(9, MIB)
+    site.run("cold create trial --yes")
+    disk = site.disk("tried", data)
+    disk.set_cold("trial", now=True)
+    with pytest.raises(sheepfs.SheepError, match="the pool of tried"):
+        site.api.delete_cold_pool("trial")
+    disk.set_cold("archive", now=True)
+    assert site.json("cold delete trial") == {"name": "trial", "id": 130}
+    assert site.run("cold list --names").stdout == "archive\n"
+    assert read(disk, len(data)) == data
+
+
 def test_packed_data_is_read_after_an_import_into_a_new_etcd(site, tmp_path):
     data, cluster = noise(8, OBJECT_SIZE), site.cluster
     site.disk("kept", data, cold="archive").set_cold("archive", now=True)

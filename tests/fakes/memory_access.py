@@ -103,9 +103,9 @@ class MemoryAccess(Access):
     async def apply(self, name: str, settings: DiskSettings) -> None:
         self._settings[(await self.find(name)).vdi] = settings
 
-    async def create(self, name: str, size: int, copies: int) -> None:
+    async def create(self, name: str, size: int, copies: int | None) -> None:
         attributes = await self.namespace.create(name, 0o644, 0, 0)
-        self._copies[attributes.id] = copies
+        self._copies[attributes.id] = copies or 3
         self.vdi(name).size = size
 
     async def rename(self, old: str, new: str) -> None:

@@ -122,6 +122,14 @@ def number_in(form: Form, field: str) -> int:
     return parse_count(form.get(field, ""), field)
 
 
+def new_copies_in(form: Form) -> int | None:
+    """Parse the copies of a new disk; None: the cluster's default (UsageError)."""
+    if form.get("copies") == "default":
+        return None
+    check_copies(copies := number_in(form, "copies"))
+    return copies
+
+
 async def find_disk(session: Session, vdi: int) -> NamedDisk:
     """Return a disk (VdiNotFoundError)."""
     name, record, _ = await session.catalog.vdis.find(vdi)
@@ -143,7 +151,7 @@ def name_in(form: Form) -> str:
 async def create(desk: Desk, form: Form) -> Done:
     """Create an empty disk."""
     name, size = name_in(form), parse_size(form.get("size", ""), least=LEAST_SIZE)
-    made = await vdis.create(desk.client, name, size, copies=number_in(form, "copies"))
+    made = await vdis.create(desk.client, name, size, copies=new_copies_in(form))
     await vdis.note_similar_name(desk.client, name)
     await vdis.note_missing_nodes(desk.client, made)
     return Done(f"created {name}, {format_size(size)}", made.id)

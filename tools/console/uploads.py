@@ -16,13 +16,13 @@ from typing import TYPE_CHECKING
 
 import trio
 
-from console.changes import Done, Form, Later, name_in, number_in
+from console.changes import Done, Form, Later, name_in, new_copies_in, number_in
 from sheepfs.api.text import printable
 from sheepfs.api.transfer.access import Access
 from sheepfs.api.transfer.images import check_format, import_stream
 from sheepfs.api.units import format_size
 from sheepfs.core.errors import SheepError, UsageError
-from sheepfs.core.names import check_copies, check_vdi_size
+from sheepfs.core.names import check_vdi_size
 
 if TYPE_CHECKING:
     from sheepfs.cluster.holder_requests import OnProgress
@@ -49,10 +49,9 @@ class Upload:
         self.name = name_in(form)
         self.file = os.path.basename(form.get("file", ""))[:255]
         self.size = number_in(form, "size")
-        self.copies = number_in(form, "copies")
+        self.copies = new_copies_in(form)
         self.format = check_format(form.get("format") or None)
         self.member = form.get("member") or None
-        check_copies(self.copies)
         check_vdi_size(self.size)
         self.at = 0
         self.is_over = False

@@ -27,7 +27,6 @@ from sheepfs.api.ebs_records import VolumeFacts, with_facts
 from sheepfs.core.clustermap import MAX_COPIES
 from sheepfs.core.errors import HeldElsewhereError, VdiNotFoundError
 from sheepfs.core.geometry import MAX_VDI_SIZE
-from sheepfs.core.names import DEFAULT_COPIES
 
 FILTERS = {
     "attachment.attach-time": "Attachments.AttachTime",
@@ -153,7 +152,7 @@ async def _make(
     attributes: Mapping[str, str],
     *,
     source: int,
-    copies: int = DEFAULT_COPIES,
+    copies: int | None = None,
 ) -> EbsVolume:
     """Create a volume: a clone of the VDI or snapshot `source`, or an empty one if that is 0."""
     made = await provisioning.create_vdi(
@@ -180,7 +179,7 @@ async def create_volume(service: Service, call: Call) -> dict[str, Any]:
     call.checked()
     made = await _make(
         service, call, size, with_facts(tags, facts), source=source.id if source else 0,
-        copies=copies or DEFAULT_COPIES,
+        copies=copies or None,
     )  # fmt: skip
     return describe(service, made)
 

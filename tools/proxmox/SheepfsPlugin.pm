@@ -212,7 +212,8 @@ my sub verified_name_of ($path) {
 }
 
 my sub copies_of ($scfg) {
-    return ('--copies', checked('number of copies', $scfg->{'sheepfs-copies'} // 3, qr/[1-5]/));
+    return () if !defined $scfg->{'sheepfs-copies'};
+    return ('--copies', checked('number of copies', $scfg->{'sheepfs-copies'}, qr/[1-5]/));
 }
 
 # -- names -----------------------------------------------------------------------------------------
@@ -264,11 +265,11 @@ sub properties (@) {
     return {
         # All plugins share one namespace, in which a duplicate stops every storage.
         'sheepfs-copies' => {
-            description => 'Number of replicas of new disks, except linked clones.',
+            description => 'Number of replicas of new disks, except linked clones.'
+                . ' Default: that of the sheepfs cluster.',
             type => 'integer',
             minimum => 1,
             maximum => 5,
-            default => 3,
         },
     };
 }

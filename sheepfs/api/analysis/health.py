@@ -242,7 +242,8 @@ def _pool_reasons(pool: PoolHealth, nodes: int) -> list[str]:
         reasons.append(f"{pool.joining} {of_all} are resyncing")
     if nodes and pool.copies > nodes:
         reasons.append(
-            f"{pool.copies} copies are asked for, but there are {nodes} nodes: add nodes"
+            f"{pool.copies} copies are asked for, but there are {nodes} nodes: add nodes, or use"
+            " fewer (sheepctl vdi copies; for new disks, sheepctl cluster copies)"
         )
     return reasons
 

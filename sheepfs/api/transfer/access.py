@@ -176,7 +176,7 @@ class Access:
             raise UsageError(f"{name}@{tag} is not related to {found.name}")
         await self._cluster.rollback(found.vdi, record)
 
-    async def create(self, name: str, size: int, copies: int) -> None:
+    async def create(self, name: str, size: int, copies: int | None) -> None:
         """Make an empty VDI. Raises VdiExistsError, UsageError."""
         await self._catalog.entries.make_way(name, os.getuid(), os.getgid())
         await self._catalog.vdis.create(name, size, copies)

@@ -123,13 +123,14 @@ class Differences:
 
 
 @asynccontextmanager
-async def incoming(access: Access, name: str, size: int, copies: int) -> AsyncIterator[str]:
+async def incoming(access: Access, name: str, size: int, copies: int | None) -> AsyncIterator[str]:
     """Create a VDI that gets its name if the block succeeds, and is deleted otherwise.
 
     Yields:
         Its temporary name.
     """
-    check_copies(copies)
+    if copies is not None:
+        check_copies(copies)
     check_vdi_size(size)
     temporary = incoming_name(name)
     try:
@@ -153,7 +154,7 @@ async def import_image(
     name: str,
     *,
     image_format: str | None = None,
-    copies: int = 3,
+    copies: int | None = None,
     member: str | None = None,
 ) -> Imported:
     """Create a VDI from a disk image, which may be compressed or in an archive.
@@ -180,7 +181,7 @@ async def import_stream(
     name: str,
     *,
     image_format: str | None = None,
-    copies: int = 3,
+    copies: int | None = None,
     member: str | None = None,
 ) -> Imported:
     """Like `import_image`, for bytes that come from elsewhere; no file of this host is read.
@@ -204,8 +205,9 @@ def check_format(image_format: str | None) -> str | None:
     return known
 
 
-async def _import(access: Access, reader: ImageReader, name: str, copies: int) -> Imported:
-    check_copies(copies)
+async def _import(access: Access, reader: ImageReader, name: str, copies: int | None) -> Imported:
+    if copies is not None:
+        check_copies(copies)
     async with aclosing(reader.pieces()) as pieces:
         # Most wrong files are refused here, before the cluster is changed.
         first = await anext(pieces)
@@ -221,7 +223,12 @@ async def _import(access: Access, reader: ImageReader, name: str, copies: int) -
 
 
 async def import_pieces(
-    access: Access, pieces: AsyncIterator[Piece], name: str, size: int, copies: int, moved: Moved
+    access: Access,
+    pieces: AsyncIterator[Piece],
+    name: str,
+    size: int,
+    copies: int | None,
+    moved: Moved,
 ) -> Imported:
     """Create a VDI from pieces that do not overlap; holes may be left out.
 

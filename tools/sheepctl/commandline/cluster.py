@@ -132,6 +132,20 @@ AREA = Area(
         flag("--watch", "show it every 2 seconds until it is done"),
     ),
     Command(
+        "copies",
+        """
+        Show or set how many copies new disks get by default.
+
+          sheepctl cluster copies
+          sheepctl cluster copies 2     for a site with two storage hosts
+
+        It is 3 at first, and also applies to files that are created in a mount.
+        Clones and restored backups have the copies of their source. Existing
+        disks keep theirs; change those with: sheepctl vdi copies
+        """,
+        Argument("copies", metavar="N", nargs="?", type=int, help="1 to 5"),
+    ),
+    Command(
         "hot-class",
         """
         Show or set the class of nodes that hold replicated data.

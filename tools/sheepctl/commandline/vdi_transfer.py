@@ -12,7 +12,23 @@ from sheepctl.commandline.command import (
     vdi_or_snapshot,
 )
 
-COPIES = Argument("--copies", metavar="N", type=int, default=3, help="1 to 5 (default 3)")
+
+class _Initial(int):
+    """A default that holds until the cluster is given another; unlike the same number, typed."""
+
+
+def given_copies(copies: int) -> int | None:
+    """Return the value of `COPIES`; None if it is left to the cluster."""
+    return None if isinstance(copies, _Initial) else copies
+
+
+COPIES = Argument(
+    "--copies",
+    metavar="N",
+    type=int,
+    default=_Initial(3),
+    help="1 to 5 (default 3, or as set by: cluster copies)",
+)
 FORMAT = Argument(
     "--format", metavar="FORMAT", help="raw, qcow2, vmdk, vdi, vhdx, vhd, qcow, qed or parallels"
 )

@@ -16,6 +16,7 @@ from sheepctl.watch import watch
 from sheepfs.api.analysis.cluster_check import CheckFindings
 from sheepfs.api.analysis.recovery import sentence
 from sheepfs.api.classes import ANY, get_hot_class, set_hot_class
+from sheepfs.api.default_copies import get_default_copies, set_default_copies
 from sheepfs.api.health import ClusterStatus, check_consistency, get_recovery, get_status
 from sheepfs.api.session import Answers, Session, open_cluster, open_session
 from sheepfs.api.settings import RECOVERY, SECURITY
@@ -349,6 +350,18 @@ def _print_limits(setting: RecoveryRecord) -> None:
 
 
 # -- hot-class --------------------------------------------------------------------------------
+
+
+async def cluster_copies(arguments: Namespace) -> int:
+    async with open_session(arguments) as session:
+        if arguments.copies is None:
+            copies = await get_default_copies(session)
+        else:
+            copies = await set_default_copies(session, arguments.copies)
+    line = f"New disks get {copies} {'copy' if copies == 1 else 'copies'}"
+    if arguments.copies is not None:
+        line += f". Change existing ones with: sheepctl vdi copies VDI {copies}"
+    return answer(arguments, {"copies": copies}, line)
 
 
 async def cluster_hot_class(arguments: Namespace) -> int:

@@ -77,6 +77,8 @@ async def join(arguments: Namespace) -> int:
     if not arguments.dry_run:
         part = "It keeps metadata alone" if plan.is_witness else f"Disks are files in {plan.mount}"
         print(f"This host is in the cluster. {part}")
+        if plan.is_witness:
+            print("If only two hosts store data, run on one of them: sheepctl cluster copies 2")
     return 0
 
 

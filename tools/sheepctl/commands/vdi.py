@@ -8,6 +8,7 @@ from contextlib import suppress
 from dataclasses import asdict
 from typing import Any
 
+from sheepctl.commandline.vdi_transfer import given_copies
 from sheepctl.commands.addressing import (
     find_any,
     find_owner,
@@ -49,7 +50,7 @@ async def vdi_create(arguments: Namespace) -> int:
     attributes = given_attributes(arguments)
     async with open_client(arguments) as client:
         made = await vdis.create(
-            client, name, size, copies=arguments.copies, mode=arguments.mode,
+            client, name, size, copies=given_copies(arguments.copies), mode=arguments.mode,
             attributes=attributes, exist_ok=arguments.exist_ok, cold=arguments.cold,
         )  # fmt: skip
         await vdis.note_missing_nodes(client, made)

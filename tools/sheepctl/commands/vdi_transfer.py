@@ -8,8 +8,9 @@ from argparse import Namespace
 from collections.abc import Awaitable, Callable
 from dataclasses import asdict
 from functools import partial
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
+from sheepctl.commandline.vdi_transfer import given_copies
 from sheepctl.output import print_json, print_table
 from sheepfs.api.session import open_cluster
 from sheepfs.api.text import printable
@@ -31,7 +32,10 @@ Outcome: TypeAlias = Imported | Exported | BackedUp | Restored | Differences
 
 
 async def vdi_import(arguments: Namespace) -> int:
-    how = {"copies": arguments.copies, "member": getattr(arguments, "member", None)}
+    how: dict[str, Any] = {
+        "copies": given_copies(arguments.copies),
+        "member": getattr(arguments, "member", None),
+    }
     work = partial(import_image, image_format=arguments.format, **how)
     return await _run(arguments, work, arguments.file, arguments.name)
 
