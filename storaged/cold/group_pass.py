@@ -14,7 +14,7 @@ import random
 import time
 from array import array
 from bisect import bisect_left
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field, replace
 from math import inf
@@ -26,6 +26,7 @@ from sheepfs.core.cold_records import NO_POOL, ColdPolicy, ColdPoolRecord
 from sheepfs.core.errors import (
     CorruptError,
     DiskError,
+    NoSpaceError,
     ObjectNotFoundError,
     RetryableError,
     SheepError,
@@ -47,8 +48,9 @@ from sheepfs.tasks import gather
 from sheepfs.turns import Turn
 from storaged.cold.adoption import Adoption
 from storaged.cold.pack_format import pool_of_pack
-from storaged.cold.packer import Packer
+from storaged.cold.packer import Packer, Users
 from storaged.cold.policies import Policies
+from storaged.cold.shard_server import Frees
 from storaged.replica.replica import Replica
 from storaged.store.entry import ObjectInfo, sibling
 from storaged.store.packed import PackLostError
@@ -76,6 +78,8 @@ class Outcome:
 
     Attributes:
         changes: packs that it tried to make or unpack.
+        packs: those that it made.
+        has_waste: a pack that is little used was left for later.
         is_cut: it ended early, and there may be more to do.
         due: when the next object is old enough, in seconds since 1970.
         waits: why something could not be done.
@@ -83,6 +87,8 @@ class Outcome:
     """
 
     changes: int = 0
+    packs: int = 0
+    has_waste: bool = False
     is_cut: bool = False
     due: float = inf
     waits: str = ""
@@ -90,7 +96,12 @@ class Outcome:
 
 
 class GroupPass:
-    """`sound`: of the last pass. Raises DiskError, and SheepError if it cannot begin."""
+    """Raises DiskError, and SheepError if it cannot begin.
+
+    Args:
+        sound: of the last pass.
+        is_urgent: nodes lack room, so packs that are little used are replaced at any age.
+    """
 
     def __init__(
         self,
@@ -100,6 +111,7 @@ class GroupPass:
         adoption: Adoption,
         group: tuple[int, int],
         sound: Sequence[int],
+        is_urgent: bool,
     ) -> None:
         self._replica = replica
         self._store = replica.store
@@ -108,6 +120,9 @@ class GroupPass:
         self._adoption = adoption
         self._group = group
         self._sound = sound
+        self._is_urgent = is_urgent
+        self._refused: Counter[Frees] = Counter()
+        """Packs that found no room."""
         self._outcome = Outcome()
         self._began = trio.current_time()
         self._members = replica.gate.map.pools[group[0]][group[1]]
@@ -196,8 +211,21 @@ class GroupPass:
         if await self._is_due(policy, oid):
             places = await self._adoption.places(oid)
             own = [i for i, place in places.items() if not place.base or place.base in charged]
-            if len(own) >= LEAST_BLOCKS and (pool := self._may_change(policy.pool)):
-                await self._packer.pack({oid: own}, pool)
+            if len(own) >= LEAST_BLOCKS:
+                await self._pack({oid: own}, policy.pool, Frees.COPIES)
+
+    async def _pack(self, users: Users, number: int, frees: Frees) -> bool:
+        """Try to make a pack. Lack of room is no failure: the rest of the pass frees some."""
+        if self._refused[frees] >= FAILURES or not (pool := self._may_change(number)):
+            return False
+        try:
+            await self._packer.pack(users, pool, frees)
+        except NoSpaceError as error:
+            self._refused[frees] += 1
+            self._outcome.waits = str(error)
+            return False
+        self._outcome.packs += 1
+        return True
 
     async def _learn(self, node: int, oid: int) -> None:
         """Adopt a member's packs for the blocks that are not packed here."""
@@ -229,14 +257,17 @@ class GroupPass:
             await self._replace_lost(pack, list(users))
         elif is_placed and used > LEAST_USED * size:
             self._outcome.sound.append(state)
-        elif not is_placed or await self._is_due(policy, *users):
-            if policy.pool == NO_POOL or (used < LEAST_BLOCKS and len(users) == 1):
+        elif is_placed and not self._is_urgent and not await self._is_due(policy, *users):
+            self._outcome.has_waste = True
+        else:
+            is_small = used < LEAST_BLOCKS and len(users) == 1
+            # Nodes that lack room do not unpack.
+            if policy.pool == NO_POOL or (is_small and not (is_placed and self._is_urgent)):
                 self._outcome.changes += 1
                 frozen = await self._policies.frozen_in_family(layer_of(infos[0].oid))
                 spare = await self._spare_base(min(users)) if len(users) > 1 else 0
                 await self._packer.unpack(users, pack, frozen, spare)
-            elif pool := self._may_change(policy.pool):
-                await self._packer.pack(users, pool)
+            elif await self._pack(users, policy.pool, Frees.PACK if is_placed else Frees.NOTHING):
                 self._packer.totals.repacked += 1
 
     async def _spare_base(self, oid: int) -> int:

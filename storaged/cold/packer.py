@@ -26,6 +26,7 @@ from storaged.cold.isal import fastest_coder
 from storaged.cold.pack_format import RANDOM_BITS, Codec, Origin, pack_id
 from storaged.cold.packing import build
 from storaged.cold.shard_client import ShardClient
+from storaged.cold.shard_server import Frees, open_pool
 from storaged.replica.replica import Replica
 from storaged.store.entry import Place
 from storaged.store.format import ZERO_BLOCK, block_sums, cluster_hash
@@ -82,15 +83,16 @@ class Packer:
         if busy_s and not self.is_pressed:
             await trio.sleep(min(REST * min(trio.current_time() - began, busy_s), LONGEST_REST_S))
 
-    async def pack(self, users: Users, pool: ColdPoolRecord) -> None:
+    async def pack(self, users: Users, pool: ColdPoolRecord, frees: Frees) -> None:
         """Move blocks into a new pack. Objects that share a block have the same bytes there."""
         async with self._paced(users):
-            await self._pack(users, pool)
+            await self._pack(users, pool, frees)
 
-    async def _pack(self, users: Users, pool: ColdPoolRecord) -> None:
+    async def _pack(self, users: Users, pool: ColdPoolRecord, frees: Frees) -> None:
         first = next(iter(users))
         copies, pg = self._gate.place_of(first)
-        code, codec = self._gate.map.cold[pool.id].code, Codec.ZSTD if pool.compress else Codec.NONE
+        code = open_pool(self._gate.map, pool.id).code
+        codec = Codec.ZSTD if pool.compress else Codec.NONE
         with self._adoption.learning(first) as check:
             parts: list[tuple[set[int], Difference]] = []
             have: set[int] = set()
@@ -103,7 +105,9 @@ class Packer:
             pack = pack_id(pool.id, copies, secrets.randbits(RANDOM_BITS))
             origin = Origin(self._cluster, first, parts[0][1].version, parts[0][1].lineage)
             sums, files = await trio.to_thread.run_sync(_build, pack, origin, code, codec, parts)
-            await self._client.store_pack(pg, pack, files)
+            if frees is Frees.COPIES and sum(map(len, files)) >= copies * BLOCK_SIZE * len(have):
+                frees = Frees.NOTHING
+            await self._client.store_pack(pg, pack, files, frees)
             for oid, blocks in users.items():
                 wanted = {i: Place(pack, sums[i]) for i in blocks if sums[i]}
                 await self._adoption.adopt(oid, wanted, check)

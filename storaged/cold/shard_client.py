@@ -7,16 +7,15 @@ most m in one zone (C2). What a failed one leaves is garbage that nothing names.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 
-import trio
-
-from sheepfs.core.errors import MALFORMED, ProtocolError, RetryableError
+from sheepfs.core.errors import MALFORMED, NoSpaceError, ProtocolError, RetryableError
 from sheepfs.core.stripe_placement import is_writable, nodes_in
 from sheepfs.core.stripes import MAX_DATA, MAX_PARITY, Stripe
 from sheepfs.core.wire import FLAG_SLICE, Op
-from sheepfs.tasks import plain_errors
+from sheepfs.tasks import gather
 from storaged.cold.pack_format import pool_of_pack
-from storaged.cold.shard_server import ShardServer, open_pool
+from storaged.cold.shard_server import Frees, ShardServer, open_pool
 from storaged.cold.shards import ShardName
 from storaged.cold.slices import Slice, Span
 from storaged.replica.local import Local
@@ -32,26 +31,43 @@ class ShardClient:
         self._peers = local.peers
         self._own = own
 
-    async def store_pack(self, pg: int, pack: int, files: Sequence[bytes]) -> None:
+    async def store_pack(
+        self, pg: int, pack: int, files: Sequence[bytes], frees: Frees = Frees.NOTHING
+    ) -> None:
         """Store the shards of a new pack. RetryableError: its stripe takes none now."""
         cluster_map = self._gate.map
         pool = open_pool(cluster_map, pool_of_pack(pack))
         stripe = pool.stripes[pg]
         if not is_writable(stripe, pool.code, nodes_in(cluster_map)):
             raise RetryableError(f"stripe {pg} does not have all its {pool.code.shards} nodes")
-        with plain_errors():
-            async with trio.open_nursery() as nursery:
-                for index, (slot, data) in enumerate(zip(stripe.slots, files, strict=True)):
-                    assert slot.node is not None
-                    name = ShardName(pg, pack, index)
-                    nursery.start_soon(self._put, slot.node, name, data, cluster_map.epoch)
+        stored: dict[int, ShardName] = {}
+        refusals: list[str] = []
 
-    async def _put(self, node: int, name: ShardName, data: bytes, epoch: int) -> None:
+        async def put(index: int) -> None:
+            node, name = stripe.slots[index].node, ShardName(pg, pack, index)
+            assert node is not None
+            try:
+                await self._put(node, name, files[index], cluster_map.epoch, frees)
+                stored[node] = name
+            except NoSpaceError as error:
+                refusals.append(f"no room for a shard on node {node}: {error}")
+
+        await gather(put, list(range(pool.code.shards)))
+        if refusals:
+            # Not left to the census: packers would keep the last room from each other.
+            for node, name in stored.items():
+                with suppress(RetryableError):
+                    await self.drop(node, [name])
+            raise NoSpaceError(min(refusals))
+
+    async def _put(self, node: int, name: ShardName, data: bytes, epoch: int, frees: Frees) -> None:
         if node == self._gate.node:
-            await self._own.put(name, data, epoch)
+            await self._own.put(name, data, epoch, frees)
         else:
             link = self._peers.link(node)
-            await link.call(Op.SHARD_PUT, data, timeout_s=TIMEOUT_S, epoch=epoch, **_fields(name))
+            await link.call(
+                Op.SHARD_PUT, data, timeout_s=TIMEOUT_S, epoch=epoch, span=frees, **_fields(name)
+            )
 
     async def read(self, node: int, name: ShardName) -> bytes:
         """Return a shard's file from another node."""
@@ -71,7 +87,7 @@ class ShardClient:
         return Slice.decode(span, body)
 
     async def drop(self, node: int, names: Sequence[ShardName]) -> None:
-        """Remove shards that a census has found unnamed."""
+        """Remove shards of packs that nothing names."""
         if node == self._gate.node:
             await self._own.drop(names)
         else:

@@ -13,6 +13,7 @@ from __future__ import annotations
 import json
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
+from enum import IntEnum
 from functools import partial
 
 from sheepfs.core.clustermap import ClusterMap
@@ -39,6 +40,15 @@ LISTED = 2_000
 """The most shards in one reply."""
 
 
+class Frees(IntEnum):
+    """What a new pack replaces that is larger than itself; then it may borrow room (I14)."""
+
+    NOTHING = 0
+    COPIES = 1
+    PACK = 2
+    """One of the same pool, and so on the same nodes."""
+
+
 class ShardServer:
     """`on_damage` is called with each shard that turns out to be damaged; likewise `on_drop`."""
 
@@ -49,20 +59,32 @@ class ShardServer:
         self.on_damage: Callable[[ShardName], None] = lambda name: None
         self.on_drop: Callable[[ShardName], None] = lambda name: None
         self._gate = replica.gate
+        self._space = directory.space
         self._disk = replica.local.disk
         self._requests = replica.requests
         self.handlers: dict[int, Handler] = dict.fromkeys(
             (Op.SHARD_PUT, Op.SHARD_READ, Op.SHARD_LIST, Op.SHARD_DROP), self._handle
         )
 
-    async def put(self, name: ShardName, data: bytes, epoch: int) -> None:
+    async def put(
+        self, name: ShardName, data: bytes, epoch: int, frees: int = Frees.NOTHING
+    ) -> None:
         """Store a shard of a new pack durably. Raises RetryableError, or as `ShardStore.put`."""
         check = partial(self._check_slot, name, epoch)
         check()
         code = self._gate.map.cold[pool_of_pack(name.pack)].code
         if decode_header(self.cluster, name.pack, name.slot, data).pack.code != code:
             raise UsageError(f"the packs of this pool have the code {code}")
-        await self._disk.write(self.store.put, name, data, check)
+        await self._disk.write(self.store.put, name, data, check, self._floor(frees))
+
+    def _floor(self, frees: int) -> int:
+        if frees == Frees.PACK:
+            return self._space.repacking_floor
+        cluster_map = self._gate.map
+        me = cluster_map.nodes.get(self._gate.node)
+        # A node without replicas would never get the room back, nor one that its groups leave.
+        gains = me is not None and me.is_of(cluster_map.hot_class) and not me.is_full
+        return self._space.packing_floor if frees == Frees.COPIES and gains else 0
 
     async def read(self, name: ShardName) -> bytes:
         """Return a shard's checked file. Raises as `ShardStore.whole`."""
@@ -135,7 +157,7 @@ class ShardServer:
         name = ShardName(header.pg, header.oid, header.offset)
         try:
             if header.op == Op.SHARD_PUT:
-                await self.put(name, payload, header.epoch)
+                await self.put(name, payload, header.epoch, header.span)
                 client.reply(header)
             elif header.op == Op.SHARD_DROP:
                 await self.drop(_names(payload))

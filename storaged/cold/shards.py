@@ -93,6 +93,7 @@ class ShardStore:
         self._space = space
         self._cluster = cluster
         self._numbers = count()
+        self._borrowing = threading.Lock()
         self._names = threading.Lock()
         """Held from a stripe's check until a new name is durable, and while names are listed."""
         self._synced: set[str] = set()
@@ -103,13 +104,18 @@ class ShardStore:
         """A file that was opened before a removal may have lost its name, and is not kept."""
 
     def put(
-        self, name: ShardName, data: bytes, check_stripe: Callable[[], None] = lambda: None
+        self,
+        name: ShardName,
+        data: bytes,
+        check_stripe: Callable[[], None] = lambda: None,
+        floor: int = 0,
     ) -> None:
         """Store a shard's file durably.
 
         Args:
             check_stripe: raises if the stripe has changed. Then the shard is not stored; otherwise
                 every listing that begins after the check has it.
+            floor: see `SpaceGuard.check`.
 
         Raises:
             CorruptError: the data is not that shard.
@@ -118,11 +124,11 @@ class ShardStore:
         """
         header, _ = decode_shard(self._cluster, name.pack, name.slot, data)
         self._health.check()
-        self._space.check(len(data))
         self._space.check_inode()
         temporary = f"tmp/shard.{next(self._numbers)}"
         try:
-            self._write(temporary, data)
+            with self._room_for(len(data), floor):
+                self._write(temporary, data)
             with self._names:
                 with suppress(ObjectNotFoundError, CorruptError):
                     if self.header(name) != header:
@@ -137,6 +143,16 @@ class ShardStore:
         finally:
             with suppress(OSError):
                 self._disk.unlink(temporary)
+
+    @contextmanager
+    def _room_for(self, size: int, floor: int) -> Iterator[None]:
+        """Check for room. Borrowers take turns, or together they could use up the reserve."""
+        if self._space.check(size, floor) >= 0:
+            yield
+            return
+        with self._borrowing:
+            self._space.check(size, floor)
+            yield
 
     def _write(self, path: str, data: bytes) -> None:
         fd = self._disk.open(path, create=True, truncate=True)

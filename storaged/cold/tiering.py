@@ -31,6 +31,7 @@ from storaged.cold.group_pass import PRESSED_AFTER_S, GroupPass
 from storaged.cold.pack_reader import PackReader
 from storaged.cold.packer import Packer
 from storaged.cold.policies import Policies
+from storaged.cold.pressure import Pressure
 from storaged.cold.shard_client import ShardClient
 from storaged.replica.replica import Replica
 from storaged.server import Handler
@@ -40,6 +41,8 @@ log = logging.getLogger(__name__)
 TICK_S = 1.0
 LONGEST_RETRY_S = 300.0
 IDLE_S = 86_400.0
+URGENT_REST = 10
+"""Looking early for discarded blocks takes about one part in so many of the time."""
 
 
 @dataclass(slots=True)
@@ -77,6 +80,9 @@ class _Tended:
     is_written: bool = False
     """When its last pass began, and whether objects have changed since."""
     sound: Sequence[int] = ()
+    has_waste: bool = False
+    cost_s: float = 0.0
+    """Of its last pass that made no pack."""
     has_loss: bool = False
     """A pack that counts as sound may be lost."""
 
@@ -102,6 +108,7 @@ class Tiering:
         }
         replica.local.packs.fetch = self.reader.fetch
         self._replica = replica
+        self._pressure = Pressure(replica)
         self._gate = replica.gate
         self._groups: dict[Group, _Tended] = {}
         self._epoch = 0
@@ -153,9 +160,22 @@ class Tiering:
         look_s = max(TICK_S, min(self.policies.shortest_s, PRESSED_AFTER_S) / 2)
         for group, tended in self._mine():
             now = trio.current_time()
-            if tended.packing.due <= now or (tended.is_written and tended.passed + look_s <= now):
+            if (
+                tended.packing.due <= now
+                or (tended.is_written and tended.passed + look_s <= now)
+                or (self._may_free(tended) and await self._is_urgent(group))
+            ):
                 has_more |= await self._pass(group, tended, look_s)
         return has_more
+
+    def _may_free(self, tended: _Tended) -> bool:
+        """Return whether an early pass is affordable, and could find discarded blocks."""
+        rested = tended.passed + URGENT_REST * tended.cost_s * len(self._groups)
+        return (tended.is_written or tended.has_waste) and rested <= trio.current_time()
+
+    async def _is_urgent(self, group: Group) -> bool:
+        has_packs = bool(self._replica.store.directory.catalog.packs_of_group(*group))
+        return has_packs and await self._pressure.is_high(group[1])
 
     async def _censuses(self) -> bool:
         for group, tended in self._mine():
@@ -178,7 +198,7 @@ class Tiering:
         for group in released | (directory.tracker.take_written() & self._groups.keys()):
             self._groups[group].is_written = True
         for group, tended in self._groups.items():
-            if self._gate.sync_members(*group)[:1] == (self._gate.node,):
+            if self._gate.map.cold and self._gate.sync_members(*group)[:1] == (self._gate.node,):
                 yield group, tended
 
     def _follow_map(self) -> None:
@@ -211,8 +231,11 @@ class Tiering:
 
     async def _pass(self, group: Group, tended: _Tended, look_s: float) -> bool:
         """Give a group its pass; return whether it has more to do."""
+        is_urgent = await self._is_urgent(group)
+        if self._gate.sync_members(*group)[:1] != (self._gate.node,):
+            return False
         chore, members = tended.packing, self._gate.map.pools[group[0]][group[1]]
-        tended.passed, tended.is_written = trio.current_time(), False
+        tended.passed, tended.is_written, tended.has_waste = trio.current_time(), False, False
         chore.begin()
         if self.policies.setting.paused or not self._replica.store.has_group(*group):
             chore.end()
@@ -224,12 +247,16 @@ class Tiering:
             tended.sound, tended.has_loss = (), False
         parts = self.policies, self.packer, self.adoption
         try:
-            outcome = await GroupPass(self._replica, *parts, group, tended.sound).run()
+            outcome = await GroupPass(self._replica, *parts, group, tended.sound, is_urgent).run()
         except SheepError as error:
             self._raise_if_final(error)
             chore.end(str(error))
             return False
-        tended.sound = outcome.sound
+        tended.sound, tended.has_waste = outcome.sound, outcome.has_waste
+        if outcome.packs:
+            chore.retry_s = 0.0  # It may have made the room that the rest waits for.
+        else:
+            tended.cost_s = trio.current_time() - tended.passed
         chore.end(outcome.waits)
         chore.due = min(chore.due, trio.current_time() + max(outcome.due - time.time(), look_s))
         if outcome.changes:

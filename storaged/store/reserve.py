@@ -6,6 +6,9 @@ less than `_EARLY_ROOM` is left, and such writes in flight may use half of the r
 Three quarters of it are lent for what VMs cannot do without: overwrites on a copy-on-write file
 system, and the resync of a group that takes no writes, and so no discards either.
 
+A pack is written before what it replaces is freed, so its shards borrow too. Packing may free room
+on other nodes only, and gets five eighths. Repacking pays back on the same node, and gets seven.
+
 The space of removed files counts as free: a writer that finds the disk full frees some first.
 
 Inodes have a reserve, too: without one, no log could be replaced. Each stands for one more object.
@@ -49,6 +52,8 @@ class SpaceGuard:
         self._ballast = ballast.Ballast(disk)
         self.copies_on_write = copies_on_write(disk)
         self.urgent_floor = -reserve_bytes * 3 // 4
+        self.packing_floor = -reserve_bytes * 5 // 8
+        self.repacking_floor = -reserve_bytes * 7 // 8
         self.recovery_floor = min(_ROOM_FOR_CLIENTS, disk.space().total // 100)
         self._early_room = max(_EARLY_ROOM, reserve_bytes // 2)
         self.has_room = False
