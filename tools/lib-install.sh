@@ -106,6 +106,7 @@ want_test_tools() {
     want iproute2 has_command ip
     want iptables has_command iptables
     want xfsprogs has_command mkfs.xfs
+    want btrfs-progs has_command mkfs.btrfs
     want sqlite3 has_command sqlite3
     want busybox-static has_package busybox-static
     want cpio has_command cpio
