@@ -505,7 +505,7 @@ class Fetcher:
         replica, store = self._replica, self._replica.store
         join = replica.local.joins.of(oid)
         link = replica.peers.source(*replica.gate.place_of(oid))
-        transfer = Transfer(replica.local, replica.requests, link, oid)
+        transfer = Transfer(replica.local, replica.requests, replica.rebaser, link, oid)
         if store.get(oid) is None:
             async with replica.requests.holding(oid):
                 await transfer.share_blocks()

@@ -11,6 +11,7 @@ from xxhash import xxh3_128_hexdigest
 from sheepfs.core.errors import SheepError, Status
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, describe_oid
 from sheepfs.core.wire import FLAG_FORWARD, FLAG_PACKS, FLAG_SALVAGE, FLAG_YIELD, Buffer, Header, Op
+from sheepfs.turns import Turn
 from storaged.replica.fences import Fences
 from storaged.replica.gate import Refusal, check_token
 from storaged.replica.layouts import Layout
@@ -235,4 +236,9 @@ class Comparing:
             ]
             for row in rows if header.flags & FLAG_PACKS else ():
                 row += self._store.packs_of(row[0])
+            # Who copies an object copies its retired bases, which are in no list.
+            turn = Turn()
+            for row in rows if self._store.retired.used_bytes else ():
+                row[4] += self._store.retired.bytes_charged_to(row[0])
+                await turn.give_way()
             client.reply(header, json.dumps(rows, separators=(",", ":")).encode())

@@ -87,6 +87,10 @@ class Rebaser:
         """
         try:
             (numbers, layers), content = await sources(), patch.content()
+            if layers and self._store.dependents(oid):
+                # Merged here and not there: each heir would get a copy of a block that moves.
+                uses = await self._disk.read(self._store.shared.uses, [oid])
+                content |= dict.fromkeys(set[int]().union(*uses.get(oid, {}).values()))
             for number, layer in enumerate(layers, 1):
                 base = base_named(oid, layer)
                 blocks = {i: data for i, data in content.items() if data and numbers[i] == number}

@@ -98,7 +98,7 @@ class Replica:
         self.fences = Fences(local, requests, hearsay)
         self.durability = Durability(local, requests, self.fences.tokens)
         self.rebaser = Rebaser(local, requests, self.durability)
-        self.resyncer = Resyncer(local, requests)
+        self.resyncer = Resyncer(local, requests, self.rebaser)
         self.trust = Trust(local, requests, self.resyncer)
         self.comparing = Comparing(local, requests, self.trust, self.pacer, self.fences)
         self.overwrites = Overwrites(

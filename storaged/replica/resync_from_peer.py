@@ -40,6 +40,7 @@ from storaged.replica.layouts import Layout
 from storaged.replica.layouts import decode_layout as decode_layout
 from storaged.replica.layouts import encode_layout as encode_layout
 from storaged.replica.local import PATIENCE_S, RETRY_DELAY_S, Local
+from storaged.replica.rebaser import Rebaser
 from storaged.replica.requests import Requests
 from storaged.store.doubts import Doubts
 from storaged.store.entry import CORRUPT, SUSPECT, Place, StoredObject, base_named
@@ -67,7 +68,7 @@ class Resyncer:
     `on_rollback` is awaited before an object goes on with an older version than the index named.
     """
 
-    def __init__(self, local: Local, requests: Requests) -> None:
+    def __init__(self, local: Local, requests: Requests, rebaser: Rebaser) -> None:
         self.asking: set[int] = set()
         self.on_rollback: Callable[[int, int], Awaitable[None]] | None = None
         self.last_copy = LastCopy(local)
@@ -75,6 +76,7 @@ class Resyncer:
         self._gate = local.gate
         self._peers = local.peers
         self._requests = requests
+        self._rebaser = rebaser
 
     async def resync(self, oid: int, source: int | None = None, *, exact: bool = True) -> None:
         """Make the copy of a held object equal to a sync member's (`source`'s, if given).
@@ -172,7 +174,7 @@ class Resyncer:
             raise InDoubtError(f"{describe_oid(oid)}: an earlier member's copy comes first")
 
     async def _copy_from(self, node: int, oid: int, *, exact: bool = False, flags: int = 0) -> None:
-        transfer = Transfer(self._local, self._requests, self._peers.link(node), oid)
+        transfer = Transfer(self._local, self._requests, self._rebaser, self._peers.link(node), oid)
         if not flags & FLAG_SALVAGE:
             await transfer.share_blocks()
         await transfer.begin()
@@ -436,13 +438,16 @@ class Transfer:
     object may change; the changes are then pulled too.
     """
 
-    def __init__(self, local: Local, requests: Requests, link: Link, oid: int) -> None:
+    def __init__(
+        self, local: Local, requests: Requests, rebaser: Rebaser, link: Link, oid: int
+    ) -> None:
         self.oid = oid
         self.link = link
         self._local = local
         self._store = local.store
         self._peers = local.peers
         self._requests = requests
+        self._rebaser = rebaser
         self._builder = PatchBuilder(EMPTY_TABLE)
         self._changed = local.gate.group_of(oid).changed
         self._made: StoredObject | None = None
@@ -464,6 +469,9 @@ class Transfer:
     async def _layout(self) -> Layout:
         _, body = await self._peers.ask(self.link, Op.LAYOUT, self.oid, flags=FLAG_PACKS)
         return Layout.decode(body)
+
+    async def _sources(self) -> Sources:
+        return (await self._layout()).sources
 
     async def _inherit(self, layout: Layout) -> None:
         oid, store, disk = self.oid, self._store, self._local.disk
@@ -538,12 +546,17 @@ class Transfer:
                 raise RecoveringError(
                     f"node {self.link.node} lacks a change of {describe_oid(oid)}"
                 )
-        await local.patch(oid, patch.without(filled) if filled else patch)
+        written = patch.without(filled) if filled else patch
+        was_suspect = own is not None and own.suspect and own is not self._made
+        await local.patch(oid, written)
         join.resynced(oid)
         local.counters.pulled_objects += 1
         local.counters.pulled_bytes += patch.size
         if is_good:
             local.counters.repaired_blocks += len(patch.differs)
+        if was_suspect and written.size:
+            # A power cut may have taken its sources, and then it has arrived whole (I18).
+            await self._rebaser.share(oid, written, self._sources)
 
     async def _fill_bases(self, patch: Patch) -> set[int]:
         """Write inherited blocks of a patch where all heirs find them (I18); return these."""
@@ -553,13 +566,15 @@ class Transfer:
         if not (lacking := await disk.read(shared.lacking, self.oid, patch)):
             return set()
         # Asked after the pull: what a client has written meanwhile must reach no other heir.
-        theirs, content = (await self._layout()).sources.sources, patch.content()
+        theirs, content = (await self._sources()).sources, patch.content()
+        group = own.pool, own.pg
+        floor = self._local.resync_floor(*group)
         filled: set[int] = set()
         for base in sorted(set(lacking.values())):
             inherited = (i for i in lacking if lacking[i] == base and theirs[i])
             if blocks := {i: data for i in inherited if (data := content[i])}:
                 async with self._requests.holding(base):
-                    filled |= await disk.read(shared.fill, base, (own.pool, own.pg), blocks)
+                    filled |= await disk.read(shared.fill, base, group, blocks, floor)
         return filled
 
     async def remove_here(self) -> None:

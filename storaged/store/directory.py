@@ -167,6 +167,7 @@ class DataDirectory:
         except OSError as error:
             raise disk_error(error, str(path)) from error
         store._lock_fd = lock_fd
+        store.catalog.link_places(store.quarantined_heirs.places)
         store.path = path
         return store
 

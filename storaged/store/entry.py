@@ -169,7 +169,7 @@ class StoredObject:
         state: OK, SUSPECT or CORRUPT.
         blocks: allocated blocks in its own file.
         bases: objects and packs that it inherits blocks from, perhaps more; set by the catalog.
-        linked: it has bases, or is one.
+        linked: it has bases, or may be one, if only for a copy in quarantine.
         changed: the header and table in memory are newer than the file's.
         synced: it is unclean, but its file may be closed: it was synced since the last change, or
             let go (held_files.py).

@@ -14,7 +14,7 @@ import threading
 from array import array
 from bisect import bisect_left, insort
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 
 from sheepfs.core.errors import (
     CorruptError,
@@ -30,6 +30,7 @@ from sheepfs.core.geometry import (
     format_oid,
     layer_of,
     map_object,
+    place_of,
 )
 from sheepfs.core.stripes import is_pack
 from sheepfs.core.wire import Buffer
@@ -62,6 +63,7 @@ class ObjectCatalog:
         self._groups: dict[tuple[int, int], array[int]] = {}
         self._bases = Links()
         self._dependents = Links()
+        self._linked_places: Container[int] = ()
         self._packs: dict[tuple[int, int], array[int]] = {}
         """Group -> the packs that its objects name, in order, once for each object."""
         self._released: set[tuple[int, int]] = set()
@@ -152,6 +154,13 @@ class ObjectCatalog:
         with self._lock:
             if self._in_use.get(entry.oid) is entry:
                 self._set_bases(entry, tuple(each for each in entry.bases if each != base))
+
+    def link_places(self, places: Container[int]) -> None:
+        """Let objects count as bases if `place_of` them is in a live view: of other heirs."""
+        with self._lock:
+            self._linked_places = places
+            for entry in self._in_use.values():
+                self._link(entry)
 
     def bases(self, oid: int) -> tuple[int, ...]:
         """Return the objects that one inherits blocks from, perhaps more."""
@@ -319,7 +328,7 @@ class ObjectCatalog:
         _, version, lineage, blocks, pg, pool, state, _ = record
         bases = self._bases.of(oid)
         entry = StoredObject(oid, pool, pg, version, lineage, blocks, state, bases)
-        entry.linked = bool(bases or self._dependents.of(oid))
+        self._link(entry)
         self._in_use[oid] = entry
         self._eviction_queue.append(oid)
         return entry
@@ -371,7 +380,7 @@ class ObjectCatalog:
 
     def _set_bases(self, entry: StoredObject, bases: tuple[int, ...]) -> None:
         if not (bases or entry.bases):
-            entry.linked = bool(self._dependents.of(entry.oid))
+            self._link(entry)
             return
         for base in set(entry.bases).difference(bases):
             self._bases.remove(entry.oid, base)
@@ -391,12 +400,18 @@ class ObjectCatalog:
             else:
                 self._dependents.add(base, entry.oid)
                 self._relink(base)
-        entry.linked = bool(bases or self._dependents.of(entry.oid))
+        self._link(entry)
 
     def _relink(self, oid: int) -> None:
         entry = self._in_use.get(oid)
         if entry is not None:
-            entry.linked = bool(entry.bases or self._dependents.of(oid))
+            self._link(entry)
+
+    def _link(self, entry: StoredObject) -> None:
+        oid = entry.oid
+        entry.linked = bool(
+            entry.bases or self._dependents.of(oid) or place_of(oid) in self._linked_places
+        )
 
     def _sum(self) -> None:
         with self._lock:

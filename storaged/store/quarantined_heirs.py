@@ -44,11 +44,16 @@ class QuarantinedHeirs:
         self._lock = threading.Lock()
         self._files: dict[int, dict[str, dict[int, Group] | None]] = {}
         """`place_of` -> name in quarantine -> its bases, once they are known."""
+        self.places = self._files.keys()
+        self._named: dict[int, set[int]] = {}
+        """`place_of` -> the bases of all its files: a write must not ask each of them (I16)."""
 
     def add(self, name: str) -> None:
         """Take note of a file in quarantine."""
+        place = place_of(_oid_of(name))
         with self._lock:
-            self._files.setdefault(place_of(_oid_of(name)), {})[name] = None
+            self._named.pop(place, None)
+            self._files.setdefault(place, {})[name] = None
 
     def remove(self, name: str) -> None:
         """Forget a file that has left the quarantine."""
@@ -56,6 +61,7 @@ class QuarantinedHeirs:
         with self._lock:
             files = self._files.get(place, {})
             files.pop(name, None)
+            self._named.pop(place, None)
             if not files:
                 self._files.pop(place, None)
 
@@ -72,9 +78,14 @@ class QuarantinedHeirs:
 
     def of(self, base: int) -> list[str]:
         """Return the files that inherit from a base. May block."""
-        if (files := self._files.get(place_of(base))) is None:
+        place = place_of(base)
+        if (files := self._files.get(place)) is None or base not in self._named.get(place, (base,)):
             return []
-        return [name for name in list(files) if base in self.bases_of(name)]
+        bases = {name: self.bases_of(name) for name in list(files)}
+        with self._lock:
+            if bases == self._files.get(place):
+                self._named[place] = set().union(*bases.values())
+        return [name for name in bases if base in bases[name]]
 
     def needed(self, base: int) -> set[int]:
         """Return the blocks of a base that the quarantine needs. May block."""

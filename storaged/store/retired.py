@@ -115,6 +115,10 @@ class RetiredBases:
         bases, heirs = self.among(self._catalog.bases(oid)), self._catalog.dependents
         return [base for base in bases if min(heirs(base), default=0) == oid]
 
+    def bytes_charged_to(self, oid: int) -> int:
+        """Return the size of the bases in `charged_to`, as far as is known."""
+        return sum(self.size(base)[0] for base in self.charged_to(oid)) * BLOCK_SIZE
+
     def release(self, heir: StoredObject, bases: Iterable[int]) -> None:
         """Note that an object needs less of some bases. Loop only."""
         for base in self.among(bases):

@@ -198,10 +198,12 @@ class SharedBlocks:
         bases = {i: overlay.bases[number - 1] for i in same if (number := overlay.sources[i])}
         return {i: base for i, base in bases.items() if not is_pack(base) and layer_of(base)}
 
-    def fill(self, base: int, group: Group, blocks: Mapping[int, Buffer]) -> set[int]:
+    def fill(
+        self, base: int, group: Group, blocks: Mapping[int, Buffer], floor: int = 0
+    ) -> set[int]:
         """Write blocks to a base's file, durably; return those that it has now. Blocks.
 
-        If there is no such base, a retired one is made.
+        If there is no such base, a retired one is made. `floor`: as `SpaceGuard.check`.
         """
         self._health.check()
         entry = self._catalog.get(base)
@@ -214,7 +216,9 @@ class SharedBlocks:
                 table = _ALL.pack(*(sums.get(i, 0) for i in range(BLOCKS_PER_OBJECT)))
                 path = retired_path(base, group) if entry is None else entry.path
                 self._quarantined.preserve(base, path, wanted, table)
-                self._write(base, path, {i: blocks[i] for i in sorted(wanted)}, entry is None)
+                self._write(
+                    base, path, {i: blocks[i] for i in sorted(wanted)}, entry is None, floor
+                )
         except FileNotFoundError:
             return set()
         except OSError as error:
@@ -235,7 +239,9 @@ class SharedBlocks:
                 found.update(i for i in named if table[i] not in (sums[i], UNKNOWN_SUM))
         return found
 
-    def _write(self, base: int, path: str, blocks: Mapping[int, Buffer], is_retired: bool) -> None:
+    def _write(
+        self, base: int, path: str, blocks: Mapping[int, Buffer], is_retired: bool, floor: int
+    ) -> None:
         disk, space = self._disk, self._directory.space
         try:
             fd = disk.open(path)
@@ -250,7 +256,7 @@ class SharedBlocks:
             there = {i: old[i * BLOCK_SIZE : (i + 1) * BLOCK_SIZE] for i in blocks}
             holes = sum(not block.strip(b"\0") for i, block in there.items() if i not in bad)
             if holes:
-                space.check(holes * BLOCK_SIZE)
+                space.check(holes * BLOCK_SIZE, floor)
             if is_retired:
                 self._health.sync(disk.fsync_dir, path.rpartition("/")[0])
                 self._retired.count(base, self._retired.size(base)[0] + holes)

@@ -20,6 +20,8 @@ from sheepfs.core.records import QuarantineRecord
 from sim.directories import copy_of
 from sim.packed_cluster import BLOCKS, DISK, POOL, noise, told, with_packs
 from sim.world import down
+from storaged.recovery.recovery import Recovery
+from storaged.store.reserve import SpaceGuard
 
 CLONES = [f"c{number}.raw" for number in range(4)]
 
@@ -141,10 +143,46 @@ async def test_what_all_clones_overwrite_or_discard_of_their_template_is_freed(w
 async def test_a_new_drive_shares_what_its_peers_share(world, cold):
     family = await clones_of_a_deleted_template(cold)
     cold.set_recovery()
-    await world.nodes[2].replace_disk()
+    with down(world.nodes[2]):
+        await world.nodes[2].replace_disk()
     await trio.sleep(10)
     await world.wait_whole()
     await family.until_stored_once()
+
+
+@told()
+async def test_a_power_cut_in_a_recovery_multiplies_nothing(world, cold):
+    family, node = await clones_of_a_deleted_template(cold), world.nodes[2]
+    cold.set_recovery()
+    with cold.stopping(Recovery, "_resync_group", node, after=True) as stop:
+        with down(node):
+            await node.replace_disk()
+        await cold.until_reached(stop)
+        with down(node):
+            await node.kill(power=True)
+    await trio.sleep(10)
+    await world.wait_whole()
+    await family.until_stored_once()
+
+
+@told()
+async def test_a_recovery_counts_retired_bases_and_leaves_room_beside_them(world, cold):
+    family, node = await clones_of_a_deleted_template(cold), world.nodes[2]
+    cold.set_recovery(paused=True)
+    with down(node):
+        await node.replace_disk()
+    await trio.sleep(20)
+    assert cold.at(node).recovery.progress.status(0)["bytes_left"] >= len(family.live) * BLOCK_SIZE
+    space, floors = cold.at(node).replica.store.directory.space, set()
+
+    def check(need_bytes, floor=0):
+        floors.update([floor] if need_bytes else [])
+        return SpaceGuard.check(space, need_bytes, floor)
+
+    space.check = check
+    cold.set_recovery()
+    await world.wait_whole()
+    assert floors == {space.recovery_floor} != {0}
 
 
 @pytest.mark.parametrize("hours", [2, 9])

@@ -126,6 +126,30 @@ def test_the_quarantine_shares_blocks_until_it_is_emptied(order):
     assert not disk.paths("objects")
 
 
+@pytest.mark.parametrize("restart", [False, True])
+def test_the_quarantine_keeps_what_is_overwritten_or_discarded_in_its_base(restart):
+    store = family(open_store(disk := FaultyDisk()))
+    store.quarantine(C)
+    store.quarantine(B)
+    if restart:
+        disk.kill()
+        (store := open_store(disk)).accept_unverified(A, 1)
+    version = put(store, A, 3 * BLOCK_SIZE, blocks("x"))
+    store.punch(A, 2 * BLOCK_SIZE, BLOCK_SIZE, version + 1)
+    assert in_quarantine(store) == {B: CONTENT[B], C: CONTENT[C]}
+
+
+def test_a_write_does_not_ask_each_sibling_in_quarantine(monkeypatch):
+    store = family(open_store(FaultyDisk()))
+    store.quarantine(C)
+    copy(store, A, D)
+    put(store, D, 0, blocks("x"))
+    asked = []
+    monkeypatch.setattr(store.directory.quarantined_heirs, "bases_of", asked.append)
+    put(store, D, 0, blocks("y"))
+    assert not asked
+
+
 def resync(store, letters):
     put(store, PEER, 0, blocks(letters), create=True)
     level(store, PEER, A, 1 << 30)
