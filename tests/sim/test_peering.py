@@ -514,7 +514,7 @@ def test_a_newer_copy_is_not_left_out_for_lack_of_descriptors(short):
                 tried.append(True)
                 disk.faults["open"] = errno.EMFILE
             try:
-                await adopt(*arguments)
+                return await adopt(*arguments)
             finally:
                 disk.faults.clear()
 
