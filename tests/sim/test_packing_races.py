@@ -193,7 +193,7 @@ async def test_a_pack_is_dropped_only_when_no_power_cut_can_bring_its_name_back(
 async def test_a_census_spares_a_pack_that_only_a_joining_member_names(world, cold):
     await cold.pack()
     first, _, late = cold.members
-    with cold.stopping(Recovery, "_put_aside", late) as has_compared:
+    with cold.stopping(Recovery, "_resync_group", late, after=True) as has_compared:
         with cold.stopping(Packer, "unpack", first) as stop:
             await cold.set_policy(NO_POOL)
             await cold.until_reached(stop)
