@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 
 from sheepfs.api.backups.points import Point
 from sheepfs.api.client import Client
+from sheepfs.core.errors import SheepError
 from sheepfs.core.records import Record
 from sheepfs.metadata.transactions import Draft
 
@@ -65,12 +68,38 @@ async def forget_target(client: Client, target: str) -> None:
 async def _update(
     client: Client, target: str, vdi: int, edit: Callable[[LastBackup], LastBackup | None]
 ) -> None:
-    key = f"{client.catalog.keys.backups}{target}/{vdi}"
+    key = _key(client, target, vdi)
 
-    async def decide(draft: Draft) -> None:
-        if changed := edit(await draft.get(key, LastBackup) or LastBackup(target, vdi)):
+    async def decide(draft: Draft) -> bool:
+        old = await draft.get(key, LastBackup)
+        if changed := edit(old or LastBackup(target, vdi)):
             draft.put(key, changed)
         else:
             draft.delete(key)
+        return old is None
 
-    await client.catalog.records.commit(decide)
+    if await client.catalog.records.commit(decide):
+        with suppress(SheepError):  # The backup is good; the next new record tries again.
+            await _forget_purged(client)
+
+
+async def _forget_purged(client: Client) -> None:
+    """Remove the records of disks that are gone for good.
+
+    Whoever adds a record does this, since a mount that deletes a disk may not write these keys.
+    """
+    catalog, keys = client.catalog, client.catalog.keys
+
+    async def decide(last: LastBackup, draft: Draft) -> None:
+        named, trashed = keys.vdi_name(last.vdi), keys.trashed(last.vdi)
+        if not (await draft.read(named) or await draft.read(trashed)):
+            draft.delete(_key(client, last.target, last.vdi))
+
+    names = await catalog.names.all()
+    for last in await all_last(client):
+        if last.vdi not in names:
+            await catalog.records.commit(partial(decide, last))
+
+
+def _key(client: Client, target: str, vdi: int) -> str:
+    return f"{client.catalog.keys.backups}{target}/{vdi}"
