@@ -86,7 +86,7 @@ class Reporter:
                 self._link = link
                 self._reported.clear()
             at = trio.current_time()
-            changed = [row for row in self._rows() if self._has_changed(row)]
+            changed = self._take_changed()
             for first in range(0, max(1, len(changed)), ROWS_AT_ONCE):
                 body = self._encode(at, changed[first : first + ROWS_AT_ONCE])
                 link.request(Op.REPORT, next_request(), ignore_answer, body)
@@ -99,12 +99,11 @@ class Reporter:
         nodes = sorted(links)
         return links[nodes[int(self._router.client, 16) % len(nodes)]]
 
-    def _has_changed(self, row: Account) -> bool:
-        state = (row.name, row.traffic.total)
-        if self._reported.get(row.item) == state:
-            return False
-        self._reported[row.item] = state
-        return True
+    def _take_changed(self) -> list[Account]:
+        """Return the rows that have changed since the last call; forget those that are gone."""
+        rows, former = list(self._rows()), self._reported
+        self._reported = {row.item: (row.name, row.traffic.total) for row in rows}
+        return [row for row in rows if former.get(row.item) != self._reported[row.item]]
 
     def _encode(self, at: float, rows: list[Account]) -> bytes:
         """Encode a report. An empty one says that nothing has changed."""

@@ -26,6 +26,7 @@ from sheepfs.metadata.store import Store
 
 RECORDS_AT_ONCE = 100
 """Records decoded before other tasks get their turn: some milliseconds."""
+SPARE_RECORDS = 16
 BUILDING_PATIENCE_S = 5.0
 BUILDING_POLL_S = 0.2
 """Timeout and poll interval for waiting on a map of the family that is being built."""
@@ -102,9 +103,11 @@ class RootReader:
         """Revision of the cached families, not counting deletions; 0: nothing is cached."""
         self._voucher = b""
         """The `fencing` record at that revision (see `Store.trust`)."""
-        self._families: dict[int, set[str]] = {}
-        """The keys of each family's records, and of their locks and layers."""
+        self._families: dict[int, dict[str, list[str]]] = {}
+        """Family -> the key of each of its records -> those of that one's lock and map layer."""
         self._family: dict[str, int] = {}
+        self._most_cached = 0
+        """Deletions show only when their family is read, so a doubled cache starts over."""
         self._unreadable: set[str] = set()
         self._turn = trio.Lock()
 
@@ -117,7 +120,7 @@ class RootReader:
         """Read the roots of a family. Raises ProtocolError: any family's record cannot be read."""
         async with self._turn:
             while True:
-                if not self._revision:
+                if not self._revision or len(self._family) > self._most_cached:
                     await self._begin()
                 wanted = self._wanted(family)
                 found, changed, revision, _ = await self._store.read(
@@ -191,15 +194,18 @@ class RootReader:
     async def _begin(self) -> None:
         """Find out which records there are."""
         found, revision = await self._store.list(self._keys.root)
+        self._revision = 0
         self._families.clear()
         self._family.clear()
         self._unreadable.clear()
         self._voucher = _voucher(self._keys, found)
         await self._sort(found)
+        self._most_cached = 2 * len(self._family) + SPARE_RECORDS
         self._revision = revision
 
     def _wanted(self, family: int) -> set[str]:
-        return self._families.get(family, set()) | self._unreadable | {self._keys.fencing}
+        own = self._families.get(family, {})
+        return {self._keys.fencing}.union(self._unreadable, own, *own.values())
 
     async def _sort(self, changed: list[KeyValue]) -> None:
         """Note which family each record belongs to now."""
@@ -213,13 +219,12 @@ class RootReader:
                 self._unreadable.add(kv.key)
                 continue
             if record is not None:
-                own = self._families.setdefault(record.family, set())
-                own.add(kv.key)
+                related = self._families.setdefault(record.family, {}).setdefault(kv.key, [])
                 self._family[kv.key] = record.family
                 if not isinstance(record, LayerRecord):
-                    own.add(self._keys.layer(record.map))
+                    related.append(self._keys.layer(record.map))
                 if isinstance(record, VdiRecord):
-                    own.add(self._keys.lock(record.id))
+                    related.append(self._keys.lock(record.id))
             if count % RECORDS_AT_ONCE == 0:
                 await trio.lowlevel.checkpoint()
 
@@ -228,7 +233,9 @@ class RootReader:
         self._unreadable.discard(key)
         family = self._family.pop(key, None)
         if family is not None:
-            self._families[family].discard(key)
+            del self._families[family][key]
+            if not self._families[family]:
+                del self._families[family]
 
     def _decoded(self, kv: KeyValue) -> _Record | None:
         """Return the record of a key that may keep objects alive; None for all other keys.

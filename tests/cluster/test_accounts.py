@@ -89,4 +89,9 @@ async def test_each_second_one_daemon_hears_of_what_has_changed(
         told = two.told()
         assert [vdi for vdis in told for vdi in vdis] == list(range(3, 60))
         assert max(map(len, told)) == ROWS_AT_ONCE
+        evicted = accounts.pop()
+        await seconds(1)
+        accounts.append(evicted)
+        await seconds(1)
+        assert two.told() == [[], [59]], "nothing is remembered of an evicted one"
         nursery.cancel_scope.cancel()

@@ -126,3 +126,15 @@ async def test_what_is_back_in_an_etcd_that_was_restored_is_a_root_again() -> No
     etcd.server.restore(saved, bump=1000)
     await put(etcd, KEYS.fencing, b"accepted")
     assert len((await catalog.roots.of(record.family)).maps) == 2
+
+
+async def test_families_that_are_gone_do_not_stay_in_memory() -> None:
+    catalog = Catalog(FakeEtcd(), KEYS)
+    lasting = await catalog.vdis.create("lasting.raw", 0)
+    for number in range(100):
+        vdi = await catalog.vdis.create(f"vm{number}.raw", 0)
+        assert len((await catalog.roots.of(lasting.family)).maps) == 1
+        await catalog.vdis.delete(f"vm{number}.raw")
+        await catalog.trash.purge_all()
+        await catalog.layers.forget(vdi.layer)
+    assert len(catalog.roots._families) < 20
