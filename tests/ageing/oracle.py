@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections import Counter, defaultdict
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 
 import trio
@@ -15,12 +15,28 @@ from ageing.site import Site
 from sheepfs.core.geometry import BLOCK_SIZE
 
 POLL_S = 0.05
-SETTLE_S = 120.0
+SETTLE_S = 180.0
+QUIET_S = 0.3
+"""A drive whose usage stays the same for so long has finished what follows a reclaim."""
+PACKING_S = 2.5
+"""Within this time, nodes begin to replace or remove the packs of what was deleted."""
 RISE_BYTES = (256 + 32) * KIB
 """What a deletion may take for a moment: one step of merging a base, and appends to logs."""
 READ_BLOCKS = 256
-RINGS = ("curves", "events")
-"""Their keys in etcd are the slots of ring buffers."""
+BOUNDED = ("curves", "events", "sheepfs-transactions")
+"""Keys in etcd: the slots of two ring buffers, and marks that expire after an hour."""
+OF_NODES = ("nodes", "places", "wishes")
+"""These stay when a node is removed, so that its drive is refused if it ever comes back."""
+
+
+async def until(
+    problem: str, condition: Callable[[], Awaitable[bool]], poll_s: float = POLL_S
+) -> None:
+    """Wait for a condition."""
+    deadline = trio.current_time() + SETTLE_S
+    while not await condition():
+        assert trio.current_time() < deadline, f"{problem} within {SETTLE_S:g} s"
+        await trio.sleep(poll_s)
 
 
 class Oracle:
@@ -31,9 +47,10 @@ class Oracle:
         self.trash: dict[str, Image] = {}
         self.weeks: list[growth.Figures] = []
         self.counts = Counter[str]()
+        self.faults = Counter[str]()
         self._site = site
         self._costs: dict[str, list[Counter[str]]] = defaultdict(list)
-        self._rise_bytes = 0
+        self._rises = Counter[bool]()
         self._fullest = 0.0
 
     @property
@@ -61,34 +78,39 @@ class Oracle:
         self._costs[operation].append(requests)
 
     @asynccontextmanager
-    async def deleting(self, what: str) -> AsyncIterator[None]:
-        """Watch the drives while the block deletes something, and until its space is back."""
+    async def deleting(self, what: str, pack_bytes: int = 0) -> AsyncIterator[None]:
+        """Watch the drives while the block deletes something, and until its space is back.
+
+        Args:
+            pack_bytes: a node's share of a new pack, if one may replace a sparse one (I18).
+        """
         site = self._site
         site.say(f"deleting {what}")
         before = site.usage()
         async with site.peaks() as peaks:
             with self.costing("deletion"):
                 yield
-                await self._wait_reclaimed()
+                await until("reclaim does not end", self._is_reclaimed)
+                await self._wait_quiet(QUIET_S)
+            if pack_bytes:
+                await self._wait_quiet(PACKING_S)
         for node, peak in peaks.items():
             rise = peak - before[node].bytes
-            self._rise_bytes = max(self._rise_bytes, rise)
-            assert rise <= RISE_BYTES, (
+            self._rises[bool(pack_bytes)] = max(self._rises[bool(pack_bytes)], rise)
+            assert rise <= RISE_BYTES + pack_bytes, (
                 f"deleting {what} raises the usage of {node}"
                 f" from {before[node].bytes // KIB:,} to {peak // KIB:,} KiB"
             )
         self.counts["deletions"] += 1
         await self.check_space()
 
-    async def _wait_reclaimed(self) -> None:
-        with trio.move_on_after(SETTLE_S):
-            while await self._site.client.catalog.reclaim.all():
-                await trio.sleep(POLL_S)
-            usage = None
-            while usage != (usage := self._site.usage()):
-                await trio.sleep(POLL_S)
-            return
-        raise AssertionError(f"reclaim has not ended after {SETTLE_S:g} s")
+    async def _is_reclaimed(self) -> bool:
+        return not await self._site.client.catalog.reclaim.all()
+
+    async def _wait_quiet(self, seconds: float) -> None:
+        usage = None
+        while usage != (usage := self._site.usage()):
+            await trio.sleep(seconds)
 
     async def check_space(self) -> None:
         """Wait until no node holds more than the live data allows."""
@@ -121,9 +143,10 @@ class Oracle:
 
     async def _etcd(self) -> growth.Figures:
         session, figures = self._site.client.session, growth.Figures()
+        nodes = set(map(str, (await session.cluster_map()).nodes))
         for kv in (await session.store.list("/"))[0]:
-            kind = kv.key.removeprefix(session.keys.root).lstrip("/").partition("/")[0]
-            if kind not in RINGS:
+            kind, _, rest = kv.key.removeprefix(session.keys.root).lstrip("/").partition("/")
+            if kind not in BOUNDED and (kind not in OF_NODES or rest in nodes):
                 figures["etcd keys", kind] += 1
                 figures["etcd bytes", kind] += len(kv.value)
         return figures
@@ -138,5 +161,6 @@ class Oracle:
             f"{'':48}{'early':>9}{'late':>9}",
             *(f"{name:48}{early:9,.0f}{late:9,.0f}" for name, (early, late) in rows.items()),
             f"{self.live}; nodes held at most {self._fullest:.0%} of their bound,"
-            f" and {self._rise_bytes // KIB} KiB more during a deletion",
+            f" and {self._rises[False] // KIB} KiB more during a deletion"
+            f" ({self._rises[True] // KIB} KiB with repacking)",
         ]

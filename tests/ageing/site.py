@@ -67,8 +67,8 @@ class Site(Protocol):
     async def replace_drive(self) -> int:
         """Give a node an empty drive, always the same node; return the id that it had."""
 
-    async def cut_power(self) -> None:
-        """Switch a second node off and on. The third is never restarted, and shows leaks."""
+    def outage(self) -> AbstractAsyncContextManager[None]:
+        """Cut a second node's power for the block. The third always runs, and shows leaks."""
 
     async def wait_whole(self) -> None:
         """Wait until all data has all its copies."""

@@ -13,13 +13,11 @@ from dataclasses import astuple
 from itertools import count
 from random import Random
 
-import trio
-
 from ageing import growth
 from ageing.model import Image
-from ageing.oracle import POLL_S, SETTLE_S, Oracle
+from ageing.oracle import Oracle, until
 from ageing.site import File, Site
-from sheepfs.api import attachments, cold_pools, nodes, snapshots, trash, vdis
+from sheepfs.api import attachments, cold_pools, nodes, settings, snapshots, trash, vdis
 from sheepfs.api.backups import pruning, reading, sending, targets
 from sheepfs.api.backups.retention import Keep
 from sheepfs.api.schedules import manage, running
@@ -35,6 +33,8 @@ JOURNAL = range(BLOCKS_PER_OBJECT, BLOCKS_PER_OBJECT + 300)
 """A ring with one new block in each run: each of 300 deleted snapshots leaves a live block."""
 FILES = range(160)
 """The blocks of all other disks: enough for a pack."""
+SHARD_BYTES = (len(FILES) // 2 + 4) * BLOCK_SIZE
+MONTH_DAYS, OUTAGE_DAY = 7 * growth.WINDOW_WEEKS, 10
 CLONES = 3
 POOL, TARGET = "cold", "offsite"
 NIGHTLY = Keep(last=2)
@@ -64,6 +64,7 @@ class Workload:
         await self._create(ARCHIVE, FILES)
         await self._create(self._golden, FILES)
         await site.wait_whole()
+        await settings.QUARANTINE.change(client.session, keep_s=0.0)  # Its hour is skipped.
         await cold_pools.create_pool(client.session, POOL, code="2+1", yes=True)
         await self._pack(ARCHIVE)
         await targets.add(client, TARGET, f"{site.directory}/target", f"{site.directory}/key")
@@ -78,9 +79,10 @@ class Workload:
         self._rng.seed(self._seed)
         chores = (self._monday, self._tuesday, self._wednesday, self._thursday, self._friday)
         for day, chore in enumerate(chores, 7 * self._week):
-            for hour in HOURS:
-                self._site.set_clock(day, hour)
-                await self._hour()
+            if day % MONTH_DAYS == OUTAGE_DAY:
+                await self._hours_without_a_node(day)
+            else:
+                await self._hours(day)
             self._site.say(chore.__doc__)
             await chore()
             self._site.set_clock(day, 22)
@@ -100,16 +102,38 @@ class Workload:
 
     # -- the week -----------------------------------------------------------------------------
 
-    async def _hour(self) -> None:
+    async def _hours(self, day: int) -> None:
+        for hour in HOURS:
+            await self._hour(day, hour)
+            await self._empty_trash()
+            kept = self._snapshots(DB)
+            with self.oracle.costing("open and read"):
+                await self.oracle.verify(kept[(day % 7 + hour) % len(kept)])
+
+    async def _hours_without_a_node(self, day: int) -> None:
+        """It loses power just after a deletion, and misses the next ones."""
+        first, *others, last = HOURS
+        await self._hour(day, first)
+        await self._purge()
+        async with self._site.outage():
+            for hour in others:
+                await self._hour(day, hour)
+                await self._purge()
+            for name in self._images:
+                await self.oracle.verify(name)
+        await self._site.wait_whole()
+        await until("the quarantine does not expire", self._is_quarantine_empty, poll_s=2.0)
+        await self._hour(day, last)
+        await self._empty_trash()
+        self.oracle.faults["power_cut_node"] += 1
+
+    async def _hour(self, day: int, hour: int) -> None:
+        self._site.set_clock(day, hour)
         at = self._counts["hourly runs"] % len(JOURNAL)
         await self._write(self._db, DB, JOURNAL[at : at + 1])
         await self._change(self._db, DB, 16)
         with self.oracle.costing("snapshot"):
             await self._run("hourly", DB, self._site.keep)
-        await self._empty_trash()
-        kept = self._snapshots(DB)
-        with self.oracle.costing("open and read"):
-            await self.oracle.verify(kept[at % len(kept)])
 
     async def _night(self) -> None:
         await self._use(ARCHIVE, 72)
@@ -131,15 +155,12 @@ class Workload:
         await self._pack(self._fresh)
 
     async def _tuesday(self) -> None:
-        """The templates are deleted; in some weeks a drive is replaced, or a node loses power."""
-        await self._delete(self._golden, self._fresh)
+        """The templates are deleted, and once a month a drive is replaced."""
+        await self._delete(self._golden)
+        await self._delete_packed(self._fresh)
         if self._week % growth.WINDOW_WEEKS == 1:
             await self._replace_drive()
-        elif self._week % growth.WINDOW_WEEKS == 0:
-            await self._site.cut_power()
-            await self._site.wait_whole()
-            self._counts["power cuts"] += 1
-        await self.oracle.check_space()
+            await self.oracle.check_space()
 
     async def _wednesday(self) -> None:
         """The database is rolled back, and a clone comes back from the trash."""
@@ -175,9 +196,12 @@ class Workload:
     async def _friday(self) -> None:
         """The clones are deleted, but for the next template."""
         _, flat, self._golden = self._clones("plain")
-        for name in (doomed := [flat, *self._clones("packed")]):
+        first, overwritten, last = self._clones("packed")
+        for name in flat, first, last:
             await self.oracle.verify(name)
-        await self._delete(*doomed)
+        await self._delete_packed(first, last)
+        await self.oracle.verify(overwritten)
+        await self._delete(flat, overwritten)
 
     async def _weekend(self) -> None:
         await self._pack(ARCHIVE)
@@ -252,28 +276,40 @@ class Workload:
         self.oracle.trash |= {name: self._images.pop(name) for name in known if name not in kept}
         self._counts[f"{schedule} runs"] += 1
 
-    async def _empty_trash(self) -> None:
+    async def _purge(self) -> None:
         """Do what the leader would after an hour, which it counts on its monotonic clock."""
-        if expected := sorted(self.oracle.trash):
-            async with self.oracle.deleting(", ".join(expected)):
-                purged = sorted(each.name for each in await trash.purge_all(self._client))
-                assert purged == expected, f"the trash had {purged}, not {expected}"
-                self.oracle.trash.clear()
+        purged = {each.name for each in await trash.purge_all(self._client)}
+        assert purged == self.oracle.trash.keys(), f"the trash had {purged}"
+        self.oracle.trash.clear()
 
-    async def _delete(self, *disks: str) -> None:
-        async with self.oracle.deleting(", ".join(disks)):
+    async def _empty_trash(self) -> None:
+        if self.oracle.trash:
+            async with self.oracle.deleting(", ".join(self.oracle.trash)):
+                await self._purge()
+
+    async def _delete_packed(self, *disks: str) -> None:
+        async with self._packing(ARCHIVE):
+            await self._delete(*disks, pack_bytes=SHARD_BYTES)
+
+    async def _delete(self, *disks: str, pack_bytes: int = 0) -> None:
+        async with self.oracle.deleting(", ".join(disks), pack_bytes):
             for disk in disks:
                 await self._wait_released(disk)
                 await vdis.delete(self._client, disk, keep_s=0, with_snapshots=True)
                 for name in (disk, *self._snapshots(disk)):
                     del self._images[name]
 
-    async def _pack(self, disk: str) -> None:
-        """Packing runs only here: a new pack takes room, which no deletion is to be blamed for."""
+    @asynccontextmanager
+    async def _packing(self, disk: str) -> AsyncIterator[None]:
+        """Pack a disk, and go on packing in the block. Other deletions get no room for packs."""
         await cold_pools.set_paused(self._client.session, False)
         await vdis.set_cold(self._client, disk, POOL, after_s=0, now=True)
+        yield
         await cold_pools.set_paused(self._client.session, True)
-        space = (await vdis.details(self._client, disk)).cold.space
+
+    async def _pack(self, disk: str) -> None:
+        async with self._packing(disk):
+            space = (await vdis.details(self._client, disk)).cold.space
         assert space.cold, f"nothing of {disk} is packed: {space}"
 
     async def _replace_drive(self) -> None:
@@ -281,7 +317,7 @@ class Workload:
         await nodes.drain(self._client.session, [former], wait=True)
         await nodes.remove(self._client.session, former)
         await self._site.wait_whole()
-        self._counts["replaced drives"] += 1
+        self.oracle.faults["replace_drive"] += 1
 
     async def _verify_backups(self) -> None:
         data = bytearray()
@@ -300,8 +336,11 @@ class Workload:
     async def _wait_released(self, disk: str) -> None:
         """A mount learns only after `close` has returned that a file is closed."""
         vdi = (await vdis.get(self._client, disk)).id
-        with trio.move_on_after(SETTLE_S):
-            while vdi in await attachments.users(self._client.catalog):
-                await trio.sleep(POLL_S)
-            return
-        raise AssertionError(f"{disk} is closed, but still in use")
+
+        async def is_free() -> bool:
+            return vdi not in await attachments.users(self._client.catalog)
+
+        await until(f"{disk} is not released", is_free)
+
+    async def _is_quarantine_empty(self) -> bool:
+        return not any((await nodes.quarantined_objects(self._client.session)).values())

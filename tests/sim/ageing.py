@@ -9,9 +9,7 @@ import tempfile
 import time
 from collections import Counter
 from contextlib import asynccontextmanager, contextmanager
-from dataclasses import replace
 from datetime import UTC, datetime, timedelta
-from functools import partial
 from pathlib import Path
 
 import pytest
@@ -22,17 +20,24 @@ from ageing.workload import RUNS_PER_WEEK, Workload
 
 from sheepfs.api.backups.retention import Keep
 from sheepfs.api.client import Client
+from sheepfs.cluster import accounts
 from sheepfs.cluster.connecting import join
-from sheepfs.net.link import connect_node
+from sheepfs.net.transport import TCP
 from sim import meters
 from sim import world as worlds
 from sim.kernel import SimMount
 from sim.machine import HOST
+from sim.packed_cluster import within
 from sim.scenario import Outcome, Size
-from sim.world import CLUSTER, PORT, World
-from storaged.store import dirtylog, index, intent_log, token_log
+from sim.world import CLUSTER, PORT, World, down
+from storaged import reports
+from storaged.cold import policies
+from storaged.store import dirtylog, index, intent_log, open_files, prefetch, token_log
 
 MONDAY = datetime(2024, 1, 1, tzinfo=UTC)
+WEEK_S = 600.0
+RECLAIM_S = 0.1
+"""About as long as the work that follows a deletion."""
 LIMITS = {
     (intent_log, "MIN_BLOCKS"): 32,
     (intent_log, "MAX_BLOCKS"): 32,
@@ -40,9 +45,14 @@ LIMITS = {
     (dirtylog, "MAX_BYTES"): 16 * KIB,
     (index, "MAX_CHANGES"): 32,
     (token_log, "_SLACK"): 32,
+    (prefetch, "_MOST_STREAMS"): 8,
+    (open_files, "_MAX_OPEN"): 64,
+    (accounts, "KEPT"): 16,
+    (reports, "MAX_VDIS"): 16,
+    (policies, "REMEMBERED"): 32,
 }
 """What grows up to a limit gets one that it reaches in the first weeks."""
-FENCES = ()
+FENCES = ("FenceTable._vdis", ".tokens", "._tokens")
 """No fence is ever forgotten (I6), so these keep an item for each disk that there ever was."""
 
 
@@ -100,16 +110,18 @@ class SimSite:
     async def replace_drive(self):
         address = f"{self._replaced.name}:{PORT}"
         (former,) = (n.id for n in self._world.map().nodes.values() if n.address == address)
-        await self._replaced.replace_disk()
+        with down(self._replaced):
+            await self._replaced.replace_disk()
         while len(self._world.map().nodes.keys() - self._world.gone) < len(self._world.nodes):
             await trio.sleep(0.1)
         return former
 
-    async def cut_power(self):
-        epoch = self._world.map().epoch
-        await self._restarted.kill(power=True)
-        while self._world.map().epoch == epoch:
-            await trio.sleep(0.1)
+    @asynccontextmanager
+    async def outage(self):
+        await trio.sleep(self._world.rng.uniform(0, RECLAIM_S))
+        with down(self._restarted):
+            await self._restarted.kill(power=True)
+            yield
 
 
 def prepare(world: World) -> None:
@@ -130,9 +142,9 @@ async def scenario(world: World, size: Size, outcome: Outcome) -> None:
         HOST.set(host)
         async with join(world.etcd_client(host), CLUSTER, "admin", network=host) as cluster:
             client = Client.over(cluster, await cluster.catalog.config())
-            session = replace(client.session, connect=partial(connect_node, network=host))
             with tempfile.TemporaryDirectory() as path, pytest.MonkeyPatch.context() as patch:
-                site = SimSite(world, replace(client, session=session), Path(path), patch.setattr)
+                patch.setattr(TCP, "connect", host.connect)  # Some operations make their own links.
+                site = SimSite(world, client, Path(path), patch.setattr)
                 try:
                     await _age(site, size, outcome)
                 except AssertionError as problem:
@@ -144,10 +156,10 @@ async def _age(site: SimSite, size: Size, outcome: Outcome) -> None:
     workload = Workload(site, outcome.seed)
     await workload.start()
     for _ in range(0, size.runs, RUNS_PER_WEEK):
-        await workload.week()
-    counts = workload.oracle.counts
-    outcome.faults = counts["power cuts"] + counts["replaced drives"]
-    outcome.operations = counts.total() - outcome.faults
+        with within(WEEK_S, "a week"):
+            await workload.week()
+    outcome.faults = workload.oracle.faults.total()
+    outcome.operations = workload.oracle.counts.total()
     outcome.report = workload.oracle.report()
     await workload.finish()
     await site.mount.unmount()

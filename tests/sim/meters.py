@@ -38,7 +38,8 @@ class MeteredDisk(FaultyDisk):
 
 def count_requests(put, counts):
     """Have all hosts' requests to nodes and to etcd counted; `put` patches an attribute."""
-    next_frame, call, listed = Connection._next_frame, SimEtcd._call, SimEtcd.list
+    next_frame = Connection._next_frame
+    call, listed, read = SimEtcd._call, SimEtcd.list, SimEtcd.read
 
     def counted_frame(self):
         frame = next_frame(self)
@@ -52,9 +53,14 @@ def count_requests(put, counts):
 
     async def counted_list(self, prefix):
         found, revision = await listed(self, prefix)
-        counts["listed etcd keys"] += len(found)
+        counts["keys read"] += sum("/curves/" not in kv.key for kv in found)
         return found, revision
 
+    def counted_read(self, keys, prefixes, after):
+        counts["keys read"] += len(keys)
+        return read(self, keys, prefixes, after)
+
+    put(SimEtcd, "read", counted_read)
     put(Connection, "_next_frame", counted_frame)
     put(SimEtcd, "_call", counted_call)
     put(SimEtcd, "list", counted_list)
@@ -75,7 +81,8 @@ def items_in_memory() -> Counter[str]:
         if isinstance(module, str) and module.startswith(PACKAGES):
             name = f"{module}.{type(found).__name__}"
             counts[name] += 1
-            _count_attributes(name, found, counts)
+            if not module.startswith("trio"):
+                _count_attributes(name, found, counts)
     return counts
 
 

@@ -27,7 +27,8 @@ from storaged.recovery import recovery
 from storaged.replica import checkpoints, diskwork, durability, gate
 from storaged.replica import joining as catchup
 from storaged.replica import resync_from_peer as resync
-from storaged.store import dirtylog, disk, flush, intent_log, removed
+from storaged.space import compaction, reclaim
+from storaged.store import dirtylog, disk, flush, intent_log, lifecycle, removed
 
 Put = Callable[[Any, str, Any], None]
 
@@ -265,6 +266,37 @@ IN_FAMILIES: dict[str, Callable[[Put], None]] = {
 }
 """What only the operations of `family.py` find."""
 
+
+def copy_a_deleted_base_into_each_heir(put: Put) -> None:
+    """Every heir gets its own copy of what it inherits from an object that is deleted."""
+    delete = lifecycle.Lifecycle.delete
+
+    def copy_and_delete(self: lifecycle.Lifecycle, oid: int) -> None:
+        if entry := self._catalog.get(oid):
+            self._sharing.before_change(entry)
+        delete(self, oid)
+
+    put(lifecycle.Lifecycle, "delete", copy_and_delete)
+
+
+def never_compact(put: Put) -> None:
+    """A deleted base keeps all its blocks."""
+
+    async def compact(self: compaction.Compaction, *_: Any) -> None: ...
+
+    put(compaction.Compaction, "_compact", compact)
+
+
+def never_merge(put: Put) -> None:
+    """Each deleted snapshot leaves a file, as long as one of its blocks lives."""
+    put(compaction, "plan_merge", lambda uses, frozen: {})
+
+
+def never_forget_a_layer(put: Put) -> None:
+    """The record of an empty layer stays, and each reclaim tells all nodes about it."""
+    put(reclaim, "is_forgettable", lambda order: False)
+
+
 PLANTED: dict[str, Callable[[Put], None]] = {
     plant.__name__: plant
     for plant in (
@@ -292,7 +324,15 @@ IN_STORIES: dict[str, Callable[[Put], None]] = {
 IN_POWER_CUTS = {trust_syncfs_alone.__name__: trust_syncfs_alone}
 """What only seeds that cut the power of all nodes find."""
 
-ALL = {**IN_POWER_CUTS, **PLANTED, **IN_FAMILIES, **IN_STORIES, **IN_PACKS}
+IN_AGEING = {
+    plant.__name__: plant
+    for plant in (
+        copy_a_deleted_base_into_each_heir, never_compact, never_merge, never_forget_a_layer,
+    )
+}  # fmt: skip
+"""What costs space or requests, and no byte of data."""
+
+ALL = {**IN_AGEING, **IN_POWER_CUTS, **PLANTED, **IN_FAMILIES, **IN_STORIES, **IN_PACKS}
 
 
 @contextmanager
