@@ -19,7 +19,10 @@ NOISE = {
     "etcd bytes": (0.05, 256),
     "items in memory": (0.25, 32),
     "KiB of memory": (0.05, 1024),
-    "requests": (0.1, 2),
+    "messages": (0.1, 2),
+    "etcd calls": (0.1, 2),
+    "keys read": (0.1, 2),
+    "system calls": (0.1, 16),
 }
 """Unit -> by which share, and how many more, two windows may differ; shorter ones by more."""
 

@@ -22,6 +22,8 @@ PACKING_S = 2.5
 """Within this time, nodes begin to replace or remove the packs of what was deleted."""
 RISE_BYTES = (256 + 32) * KIB
 """What a deletion may take for a moment: one step of merging a base, and appends to logs."""
+SUMMED = ("etcd keys", "etcd bytes", "items in memory")
+"""In the report; each kind is checked on its own."""
 READ_BLOCKS = 256
 BOUNDED = ("curves", "events", "sheepfs-transactions")
 """Keys in etcd: the slots of two ring buffers, and marks that expire after an hour."""
@@ -136,7 +138,7 @@ class Oracle:
         figures["KiB", "live blocks"] = self.live.blocks * BLOCK_SIZE // KIB
         for operation, costs in self._costs.items():
             for kind, count in sum(costs, Counter()).items():
-                figures["requests", f"{kind} of one {operation}"] = count / len(costs)
+                figures[kind, f"one {operation}"] = count / len(costs)
         self._costs.clear()
         self.weeks.append(figures)
         site.say(f"week {len(self.weeks)} ends with {self.live}: {site.usage()}")
@@ -155,7 +157,7 @@ class Oracle:
         """Return the main figures, as a table."""
         rows: dict[str, tuple[float, float]] = defaultdict(lambda: (0.0, 0.0))
         for (unit, what), (early, late) in growth.compare(self.weeks).items():
-            name = unit if unit.startswith(("etcd", "items")) else f"{unit}, {what}"
+            name = unit if unit in SUMMED else f"{unit}, {what}"
             rows[name] = rows[name][0] + early, rows[name][1] + late
         return [
             f"{'':48}{'early':>9}{'late':>9}",

@@ -30,7 +30,7 @@ from sim.machine import HOST
 from sim.packed_cluster import within
 from sim.scenario import Outcome, Size
 from sim.world import CLUSTER, PORT, World, down
-from storaged import reports
+from storaged import presence, reports
 from storaged.cold import policies
 from storaged.store import dirtylog, index, intent_log, open_files, prefetch, token_log
 
@@ -48,6 +48,7 @@ LIMITS = {
     (prefetch, "_MOST_STREAMS"): 8,
     (open_files, "_MAX_OPEN"): 64,
     (accounts, "KEPT"): 16,
+    (presence, "REMEMBERED"): 16,
     (reports, "MAX_VDIS"): 16,
     (policies, "REMEMBERED"): 32,
 }
