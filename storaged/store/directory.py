@@ -247,7 +247,7 @@ class DataDirectory:
             with suppress(FileNotFoundError):
                 disk.close(disk.open(intent_format.SPENT, truncate=True))
             self._record(log=0)
-        for name in intent_format.NAME, intent_format.SPENT:
+        for name in intent_format.NAME, intent_format.SPENT, intent_format.UNLABELLED:
             with suppress(FileNotFoundError):
                 disk.unlink(name)
 

@@ -23,6 +23,8 @@ from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.core.wire import Buffer
 
 NAME = "intent.log"
+UNLABELLED = "intent.unlabelled"
+"""An empty file: a replay has checked the labels, and freed them for their room."""
 SPENT = "intent.spent"
 """Its name once nothing depends on it, if there was no room to say so in the superblock."""
 MAGIC = b"SHEEPINT"

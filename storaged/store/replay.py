@@ -50,6 +50,7 @@ from storaged.store.intent_format import (
     NAME,
     REVOKE,
     SPENT,
+    UNLABELLED,
     Entry,
     Frame,
     decode_frame,
@@ -102,12 +103,14 @@ class Replay:
         frames = {i: frame for i in range(size) if (frame := decode_frame(nonce, self._block(i)))}
         entries, has_gaps = _in_order(frames.values())
         labels = [decode_label(nonce, self._block(i)) or 0 for i in range(LABELS)]
+        if not any(labels) and UNLABELLED in disk.listdir(""):
+            labels = [size]
         # The loss of the newest frame leaves no gap, and two blocks may be both of its headers.
         self.is_damaged = has_gaps or not 0 < max(labels) <= size or unreadable > 1
         self.objects = _unrevoked(entries)
         if not self.is_damaged:
-            floor = max(frames.values(), key=lambda frame: frame.end).floor
-            used = {i for i, frame in frames.items() if frame.end >= floor}
+            last = max(frames.values(), key=lambda frame: frame.end)
+            used = {i for i, f in frames.items() if f.end > last.floor or f.end == last.end}
             used.update(entry.place for each in self.objects.values() for entry in each)
             self._unused = [i for i in range(LABELS, size) if i not in used]
 
@@ -242,6 +245,14 @@ class Replay:
                 must_succeed(self._disk.fdatasync, fd)
                 for start, end in ranges(self._unused):
                     fits(self._disk.punch, fd, start * BLOCK_SIZE, (end - start) * BLOCK_SIZE)
+                if copies_on_write(self._disk) and self._disk.space().free < _PIECE:
+                    fits(self._free_labels, fd)
+
+    def _free_labels(self, fd: int) -> None:
+        """Free the log's first extent, which btrfs keeps for as long as any block of it is used."""
+        self._disk.close(self._disk.open(UNLABELLED, create=True))
+        must_succeed(self._disk.fsync_dir, "")
+        self._disk.punch(fd, 0, LABELS * BLOCK_SIZE)
 
     def _put_blocks(self, fd: int, blocks: dict[int, bytes]) -> None:
         for number, data in blocks.items():

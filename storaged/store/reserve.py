@@ -22,6 +22,7 @@ from sheepfs.core.errors import NoSpaceError, SheepError
 from sheepfs.core.geometry import OBJECT_SIZE, is_map_object
 from storaged.store import ballast
 from storaged.store.disk import Disk, DiskSpace, Inodes, copies_on_write, inodes_of
+from storaged.store.file_systems import is_overwritten_in_place
 from storaged.store.removed import RemovedFiles
 
 _MAX_RESERVE = 1 << 30
@@ -98,10 +99,14 @@ class SpaceGuard:
         """
         self._take(need_bytes, -self._reserve // 2 if early else 0)
 
-    def take_to_overwrite(self, oid: int, size_bytes: int) -> None:
+    def take_to_overwrite(self, oid: int, fd: int, size_bytes: int) -> None:
         """Like `take`, for an overwrite on a file system that `copies_on_write`."""
         if size_bytes and not is_map_object(oid):  # A discard overwrites the map.
-            self._take(size_bytes, self.urgent_floor)
+            try:
+                self._take(size_bytes, self.urgent_floor)
+            except NoSpaceError:
+                if not (self._disk.root and is_overwritten_in_place(fd)):
+                    raise
 
     def take_for_batch(self, size_bytes: int) -> bool:
         """Take the space for a batch of overwrites; False: each must ask by itself. Loop only."""

@@ -443,7 +443,7 @@ class Writer:
         if grown and empty < count:
             self._space.take(grown * BLOCK_SIZE, early=early)
         if self._space.copies_on_write and empty < count:
-            self._space.take_to_overwrite(entry.oid, (count - grown) * BLOCK_SIZE)
+            self._space.take_to_overwrite(entry.oid, file.fd, (count - grown) * BLOCK_SIZE)
         if not entry.changed:
             file = self._begin(entry, file)
         length = len(data)

@@ -6,6 +6,7 @@ import sys
 
 import pytest
 
+from e2e.soak import always_or_in_soak, slow
 from fakes.faulty_disk import FaultyDisk
 from sheepfs.core.errors import CorruptError, DiskError, NoSpaceError, SheepError, Status
 from sheepfs.core.geometry import BLOCK_SIZE, data_object
@@ -136,10 +137,10 @@ def test_an_errno_has_exactly_one_class(name):
     assert error.status == (Status.IO_ERROR if isinstance(error, DiskError) else Status.NO_SPACE)
 
 
-SAME_CLASS = [pytest.param(name, marks=pytest.mark.soak) for name in ("EDQUOT", "ENFILE", "EROFS")]
-
-
-@pytest.mark.parametrize("name", ["ENOSPC", "EMFILE", "EIO", *SAME_CLASS])
+@slow
+@pytest.mark.parametrize(
+    "name", always_or_in_soak(["ENOSPC", "EMFILE", "EIO"], ["EDQUOT", "ENFILE", "EROFS"])
+)
 def test_each_call_may_fail(name, monkeypatch):
     monkeypatch.setattr("storaged.store.intent_log.MIN_BLOCKS", 16)
     monkeypatch.setattr("storaged.store.startup._READERS", 1)

@@ -79,11 +79,11 @@ def test_a_store_works_although_every_block_that_it_frees_is_taken(past):
     assert store.directory.tokens() == {1: 6}
 
 
-@pytest.mark.parametrize("clean", [True, False])
-def test_power_may_fail_at_each_step_of_a_start_on_a_full_disk(clean):
+@pytest.mark.parametrize(("clean", "copies_on_write"), [(True, False), (False, True)])
+def test_power_may_fail_at_each_step_of_a_start_on_a_full_disk(clean, copies_on_write, caplog):
     for step in count():
         used(disk := DyingDisk()).close(clean)
-        disk.capacity, disk.calls_left = 0, step
+        disk.capacity, disk.calls_left, disk.copies_on_write = 0, step, copies_on_write
         with suppress(Killed):
             open_store(disk).close()
         was_cut, disk.calls_left = disk.calls_left < 0, 1 << 40
@@ -92,6 +92,7 @@ def test_power_may_fail_at_each_step_of_a_start_on_a_full_disk(clean):
         if not was_cut:
             break
     assert step > 10
+    assert "intent.log is damaged" not in caplog.text
 
 
 def test_a_replay_finds_room_in_the_intent_log():
@@ -216,4 +217,34 @@ def test_a_real_drive_gets_out_of_being_full(drive, clean, free, has_ballast):
     free(store)
     store.close()
     assert fill(drive) > 3 * MIB
+    started(FileDisk(drive / "data")).close()
+
+
+@pytest.mark.e2e
+@pytest.mark.parametrize("drive", ["btrfs"], indirect=True)
+def test_files_of_an_older_version_are_replayed_on_a_full_btrfs(drive, monkeypatch):
+    with monkeypatch.context() as patched:
+        patched.setattr("storaged.store.file_systems.overwrite_in_place", lambda fd: None)
+        used(FileDisk(drive / "data")).close(clean=False)
+    fill(drive)
+    store = started(FileDisk(drive / "data"))
+    discard(store)
+    store.close()
+
+
+@pytest.mark.e2e
+@pytest.mark.parametrize("drive", ["btrfs"], indirect=True)
+def test_a_full_btrfs_refuses_only_overwrites_of_what_a_snapshot_shares(drive):
+    store = used(FileDisk(drive / "data"))
+    flush(store)
+    subprocess.run(["btrfs", "subvolume", "snapshot", drive, drive / "snapshot"], check=True)
+    put(store, TRIMMED, 0, noise(2), create=True)
+    flush(store)
+    store.directory.space.make_ballast()
+    fill(drive)
+    assert store.room().free == 0
+    with pytest.raises(NoSpaceError):
+        put(store, KEPT, 0, noise(3))
+    put(store, TRIMMED, 0, noise(3))
+    store.close()
     started(FileDisk(drive / "data")).close()
