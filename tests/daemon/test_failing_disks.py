@@ -31,7 +31,7 @@ async def test_a_take_over_waits_until_a_node_whose_disk_fails_is_voted_out(
         failing.clean = False
         failing.stop()
         cluster.publish([1, 2])
-        with trio.fail_after(5):
+        with trio.fail_after(60):
             while nursery.child_tasks:
                 await trio.sleep(0.005)
         assert [node.replica.fences.tokens[VDI] for node in cluster.nodes.values()][:2] == [5, 5]

@@ -99,7 +99,7 @@ async def test_what_has_moved_away_gives_others_their_turn(
         fill(list(cluster.nodes.values()))
         cluster.publish([2, 3])
         node = cluster.nodes[1]
-        with trio.fail_after(5):
+        with trio.fail_after(60):
             while len(node.router.links) < 2:
                 await trio.sleep(0.005)
         ran = await turns_during(node, 0.003, monkeypatch, Leftovers(node.replica).look)

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import json
+import shutil
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+
+import pytest
 
 from e2e.mounted_cluster import run
 from e2e.soak import SOAK
@@ -37,6 +40,8 @@ def start_fio(
     path: Path, block: str, runtime_s: float, size: str = "192M", *more: str
 ) -> subprocess.Popen[str]:
     """Start fio on a file, as `fio_argv` says; it has begun to write on return."""
+    if shutil.which("fio") is None:
+        pytest.skip("not installed: fio")
     process = subprocess.Popen(
         [*fio_argv(path, block, runtime_s, size), *more],
         stdout=subprocess.PIPE,
@@ -44,7 +49,7 @@ def start_fio(
         text=True,
     )
     try:
-        wait_for(lambda: path.stat().st_blocks > 0, 20, "fio to write")
+        wait_for(lambda: path.stat().st_blocks > 0, 60, "fio to write")
     except BaseException:
         end_fio(process)
         raise

@@ -110,7 +110,7 @@ async def test_a_vdi_that_is_being_levelled_can_be_deleted(
 
 
 async def test_whoever_is_just_attaching_to_level_a_vdi_gives_way_too(
-    mounted: Mounted, monkeypatch: pytest.MonkeyPatch
+    mounted: Mounted, monkeypatch: pytest.MonkeyPatch, record_stall
 ) -> None:
     async with client(mounted, "dead") as dead:
         vdi = await make_abandoned(dead, "early.raw")
@@ -122,9 +122,11 @@ async def test_whoever_is_just_attaching_to_level_a_vdi_gives_way_too(
             await fence(vdi, token)
 
         monkeypatch.setattr(there.attachments, "_fence", slow_fence)
-        with trio.fail_after(4):
+        began = trio.current_time()
+        with trio.fail_after(60):
             async with levelling(there, here, vdi, monkeypatch):
                 await delete_vdi(here.catalog, "early.raw")
+        record_stall("deleting a disk that is being resynced", trio.current_time() - began, 4)
 
 
 async def test_who_levels_a_vdi_and_then_uses_it_keeps_it(

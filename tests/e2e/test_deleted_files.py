@@ -14,6 +14,7 @@ import pytest
 
 from e2e.mounted_cluster import Mounted, run
 from e2e.soak import slow
+from harness.prerequisites import needs
 from sheepctl.quickstart.processes import wait_for
 
 pytestmark = slow
@@ -106,6 +107,7 @@ def test_who_opened_a_file_before_it_was_deleted_elsewhere_may_write_to_it(
     wait_for(lambda: not trash(mounted, "late.raw")[0]["in_use"], 30, "the trash")
 
 
+@needs("rsync")
 def test_programs_that_replace_files_work(mounted: Mounted, tmp_path: Path) -> None:
     disk = tmp_path / "disk.raw"
     disk.write_bytes(b"disk\n" * 1000)

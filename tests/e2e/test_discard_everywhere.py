@@ -15,12 +15,12 @@ import pytest
 
 from e2e import slow_disk
 from e2e.mounted_cluster import Mounted, QuickCluster, missing_for_mount, running
-from e2e.soak import in_soak
+from e2e.soak import slow
 from e2e.test_full_disk import discard
 from sheepctl.quickstart.processes import wait_for
 from sheepfs.core.geometry import OBJECT_SIZE
 
-pytestmark = in_soak
+pytestmark = slow
 
 BLOCK = b"\x07" * 4096
 STANDSTILL_S = 2.0

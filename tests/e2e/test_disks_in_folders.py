@@ -9,6 +9,9 @@ from pathlib import Path
 import pytest
 
 from e2e.mounted_cluster import Mounted, run
+from harness.prerequisites import needs
+
+pytestmark = needs("qemu-img", "qemu-io")
 
 DISK = "images/100/vm-100-disk-0.raw"
 

@@ -8,6 +8,7 @@ import time
 from pathlib import Path
 
 from e2e.mounted_cluster import Mounted
+from harness.prerequisites import needs
 from sheepctl.quickstart.processes import wait_for
 from sheepfs.mount.protocol import MAX_BACKGROUND
 
@@ -41,6 +42,7 @@ def test_a_limit_holds_at_once_and_ends_at_once(mounted: Mounted, record_stall) 
         os.close(fd)
 
 
+@needs("fio")
 def test_the_deep_queue_of_a_limited_disk_holds_up_no_other(mounted, tmp_path):
     # An ordinary user's mount has a lower limit, which depends on the machine.
     depth = 3 * MAX_BACKGROUND if os.geteuid() == 0 else 400
@@ -64,6 +66,7 @@ def test_the_deep_queue_of_a_limited_disk_holds_up_no_other(mounted, tmp_path):
         assert fio.wait(60) == 0
 
 
+@needs("fio")
 def test_a_restart_of_the_mount_does_not_wait_for_a_limit(mounted: Mounted) -> None:
     path = mounted.create("vm2", str(64 << 20))
     mounted.cluster.sheepctl("vdi", "limit", "vm2", "--iops", "1")

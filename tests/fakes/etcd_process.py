@@ -17,7 +17,7 @@ import pytest
 
 from sheepfs.identity.credentials import Identity
 
-START_S = 20.0
+START_S = 60.0
 
 
 def free_ports(count: int) -> list[int]:

@@ -610,6 +610,7 @@ class MemoryNamespace:
             raise UsageError("the ranges overlap")
         done = target.take(source, source_offset, target_offset, length)
         if source.name.startswith("slow"):
+            target._journal(f"copying to {target.name}")
             await trio.sleep_forever()
         return done
 

@@ -17,7 +17,7 @@ import pytest
 
 TESTS = Path(__file__).parent.parent
 PROGRAM = str(TESTS / "fakes" / "memory_mount.py")
-TIMEOUT_S = 20.0
+TIMEOUT_S = 60.0
 PRELUDE = "import errno, fcntl, mmap, os, signal, struct, sys, time\n"
 
 

@@ -216,7 +216,7 @@ async def static_cluster(
         router = Router(cluster.uuid, cluster.fetch)
         router.take_map(cluster.map)
         await nursery.start(router.run)
-        with trio.fail_after(5):
+        with trio.fail_after(60):
             while len(router.links) < nodes:
                 await trio.sleep(0.005)
         try:

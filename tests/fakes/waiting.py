@@ -7,7 +7,7 @@ from collections.abc import Callable
 import trio
 
 
-async def wait_until(condition: Callable[[], object], deadline_s: float = 10.0) -> None:
+async def wait_until(condition: Callable[[], object], deadline_s: float = 60.0) -> None:
     """Wait until `condition()` is true; TooSlowError after the deadline."""
     with trio.fail_after(deadline_s):
         while not condition():

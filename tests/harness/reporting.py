@@ -43,7 +43,8 @@ class Reporter:
         self._files[file] += dict(report.user_properties).get("file_cpu_s", 0)
         terminal = self._config.pluginmanager.get_plugin("terminalreporter")
         if report.failed and terminal and self._config.get_verbosity() <= 0:
-            terminal.write(f"\n{report.nodeid} failed\n", red=True, flush=True)
+            crash = str(getattr(report.longrepr, "reprcrash", report.longrepr))
+            terminal.write(f"\n{report.nodeid} failed: {crash[:500]}\n", red=True, flush=True)
 
     def pytest_terminal_summary(self, terminalreporter):
         terminalreporter.section(f"processor time: {self._files.total():.0f} s in tests")

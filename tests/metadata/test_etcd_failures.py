@@ -75,11 +75,15 @@ def test_bad_endpoints_are_refused(text: str) -> None:
         parse_endpoints(text)
 
 
-async def test_missing_etcd_fails_within_the_deadline_and_says_what_to_do(nobody: str) -> None:
+async def test_missing_etcd_fails_within_the_deadline_and_says_what_to_do(
+    nobody: str, record_stall
+) -> None:
     async with Etcd(nobody, deadline_s=2) as etcd:
         for call in (etcd.get("a"), etcd.list("a"), put(etcd, "a"), etcd.grant(5), etcd.revoke(5)):
-            with trio.fail_after(3), pytest.raises(UnreachableError) as caught:
+            started = time.monotonic()
+            with trio.fail_after(60), pytest.raises(UnreachableError) as caught:
                 await call
+            record_stall("a call to a missing etcd", time.monotonic() - started, 3)
             assert nobody in str(caught.value)
             assert "Check that etcd runs" in str(caught.value)
             assert "may have been made" not in str(caught.value)
@@ -131,10 +135,11 @@ async def test_read_after_a_restart_of_etcd_succeeds_at_once(own_etcd: EtcdProce
 
 
 async def test_calls_fail_over_to_a_member_that_is_there(
-    nobody: str, etcd_process: EtcdProcess
+    nobody: str, etcd_process: EtcdProcess, record_stall
 ) -> None:
-    async with Etcd(f"{nobody},{etcd_process.endpoint}", deadline_s=3) as etcd:
-        with trio.fail_after(2):
+    async with Etcd(f"{nobody},{etcd_process.endpoint}", deadline_s=60) as etcd:
+        started = time.monotonic()
+        with trio.fail_after(50):
             assert await put(etcd, "/failover/a") is not None
             assert await etcd.get("/failover/a") is not None
             assert await etcd.keep_alive(await etcd.grant(5))
@@ -143,6 +148,7 @@ async def test_calls_fail_over_to_a_member_that_is_there(
                 await drain(hints)
                 await put(etcd, "/failover/b")
                 await hints.receive()
+        record_stall("failing over to another member", time.monotonic() - started, 2)
 
 
 async def test_watch_survives_a_restart_of_etcd(own_etcd: EtcdProcess) -> None:

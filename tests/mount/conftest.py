@@ -28,7 +28,9 @@ def shared_mount(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MountProc
     mount = MountProcess(tmp_path_factory.mktemp("mount"))
     try:
         mount.start(
-            MEMORY_VDIS="held.raw,stall.raw,bad.raw,full.raw",
+            MEMORY_VDIS="held.raw,bad.raw,full.raw",
+            # What a signal should end at once must not pass by waiting this out.
+            MEMORY_PATIENCE="3600",
             MEMORY_CONTROL=str(mount.path.parent / "control"),
         )
         yield mount

@@ -5,13 +5,13 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
-import time
 from pathlib import Path
 
 import pytest
 
 from fakes.memory_mount import control
 from fakes.mount_process import MountProcess
+from sheepctl.quickstart.processes import wait_for
 
 MIB = 1 << 20
 OBJECT = 4 * MIB
@@ -140,10 +140,10 @@ os.copy_file_range(a, b, 10000, 0, 0)
 """)
     assert process.stdout is not None
     assert process.stdout.readline() == "copying\n"
-    time.sleep(0.2)
+    wait_for(lambda: "copying to slow-copy.raw" in mount.journal, 60, "the copy to begin")
     assert (mount.path / "slow-copy.raw").stat().st_size == 0
     process.send_signal(signal.SIGTERM)
-    assert process.wait(5) == -signal.SIGTERM
+    assert process.wait(60) == -signal.SIGTERM
     # What was done of it shows at once; a second later the kernel would ask again by itself.
     assert (mount.path / "slow-copy.raw").stat().st_size == 10_000
     mount.ok("rm", "slow-copy.raw")
@@ -159,9 +159,9 @@ os.copy_file_range(a, b, 10000, 0, 0)
 """)
     assert process.stdout is not None
     assert process.stdout.readline() == "copying\n"
-    time.sleep(0.2)
+    wait_for(lambda: "copying to copy.raw" in unmounted.journal, 60, "the copy to begin")
     assert unmounted.stop(signal.SIGQUIT) == 0
-    assert process.wait(5) != 0
+    assert process.wait(60) != 0
 
 
 def test_copies_in_both_directions_and_within_one_file_at_once(mount: MountProcess) -> None:

@@ -142,7 +142,7 @@ for _ in range(2):
         writer.stdin.write(line)
         writer.stdin.flush()
         assert writer.stdout.readline() == "7\n"
-    assert writer.wait(5) == 0
+    assert writer.wait(60) == 0
     assert (mount.path / "log.raw").read_text() == "1 here\n2-there!3 here\n4 here\n"
 
 

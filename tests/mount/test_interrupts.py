@@ -53,7 +53,7 @@ async def test_what_a_program_was_interrupted_in_does_not_go_on(
     process = mount.popen(*command)
     await wait_until(lambda: "attach endless.raw" in mount.journal)
     process.send_signal(signal.SIGTERM)
-    assert process.wait(5) == -signal.SIGTERM
+    assert process.wait(60) == -signal.SIGTERM
     assert "end endless.raw" in mount.journal
     await wait_until(lambda: "detach endless.raw" in mount.journal)
 

@@ -271,10 +271,11 @@ def test_qemu_on_another_host_gets_the_same_message(mount: MountProcess) -> None
     mount.ok(*convert, "-U", "held.raw", "copy.raw")
 
 
-def test_reading_process_can_be_killed_while_the_cluster_stalls(mount: MountProcess) -> None:
-    reader = mount.spawn("f = open('stall.raw', 'rb', 0); print('go'); f.read(10)")
+def test_reading_process_can_be_killed_while_the_cluster_stalls(unmounted: MountProcess) -> None:
+    unmounted.start(MEMORY_VDIS="stall.raw")
+    reader = unmounted.spawn("f = open('stall.raw', 'rb', 0); print('go'); f.read(10)")
     assert reader.stdout is not None
     assert reader.stdout.readline() == "go\n"
     reader.kill()
     # The mount gives up on an interrupted request after 10 s.
-    reader.communicate(timeout=20)
+    reader.communicate(timeout=60)

@@ -7,13 +7,13 @@ import shutil
 import signal
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
 
 from fakes.memory_mount import control
 from fakes.mount_process import MountProcess
+from sheepctl.quickstart.processes import wait_for
 
 MIB = 1 << 20
 OBJECT = 4 * MIB
@@ -125,12 +125,13 @@ def test_a_signal_during_a_copy_leaves_no_target(
 ) -> None:
     if not (mount.path / "slow.raw").exists():
         (mount.path / "slow.raw").write_bytes(b"x" * 10_000)
+    before = len(mount.journal)
     process = mount.popen(*SHEEP_CP, "-v", "slow.raw", "target.raw")
     assert process.stdout is not None
     assert "slow.raw" in process.stdout.readline()
-    time.sleep(0.3)
+    wait_for(lambda: "copying to target.raw" in mount.journal[before:], 60, "the copy to begin")
     process.send_signal(number)
-    assert process.wait(8) == 128 + number
+    assert process.wait(60) == 128 + number
     mount.fails("No such file", "stat", "target.raw")
 
 

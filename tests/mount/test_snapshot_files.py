@@ -265,6 +265,6 @@ def test_a_signal_to_a_reader_of_a_snapshot_is_harmless(mount: MountProcess) -> 
     process = mount.popen("sh", "-c", f"while :; do cat {kept}; done >/dev/null")
     time.sleep(0.3)
     process.kill()
-    assert process.wait(5) == -9
+    assert process.wait(60) == -9
     assert isinstance(process, subprocess.Popen)
     assert mount.ok("wc", "-c", kept).split()[0] == str(8 << 20)

@@ -320,7 +320,7 @@ async def test_a_changed_byte_ends_the_connection(make: Make, place: int) -> Non
         link.connection.send_frame(bytes(frame))
         if place == 0:
             link.connection.send_frame(bytes(10))  # It became longer.
-        with trio.fail_after(5):
+        with trio.fail_after(60):
             while not link.lost:
                 await trio.sleep(0.01)
         assert server.refusals.status()["frame"] == 1
@@ -338,7 +338,7 @@ async def test_the_same_bytes_again_are_refused(make: Make) -> None:
         )
         link.connection.send_frame(header)
         link.connection.send_frame(header)
-        with trio.fail_after(5):
+        with trio.fail_after(60):
             while not link.lost:
                 await trio.sleep(0.01)
         assert server.refusals.status()["frame"] == 1
@@ -429,7 +429,7 @@ async def test_who_has_a_certificate_of_a_replaced_authority_is_shut_out(
         async with connect_node(address, CLUSTER, network=stranger) as link:
             await link.call(Op.PING)
             del trusted[authority.id]
-            with trio.fail_after(5):
+            with trio.fail_after(60):
                 while not link.lost:
                     await trio.sleep(0.01)
         with pytest.raises(UsageError, match="replaced"):

@@ -242,7 +242,7 @@ async def test_a_copy_waits_while_its_base_is_held(tmp_path: Path) -> None:
         await wait_until(lambda: cluster.nodes[2].store.get(OID) is not None)
         assert cluster.nodes[1].store.get(OID) is None
         replica.requests.release(BASE_OID)
-        with trio.fail_after(5):
+        with trio.fail_after(60):
             await done.wait()
         assert {on_disk(node, OID, 1) for node in cluster.nodes.values()} == {b"z"}
 

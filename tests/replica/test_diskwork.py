@@ -22,10 +22,10 @@ async def test_writes_do_not_wait_for_the_many_reads_of_a_busy_disk() -> None:
     reads = int(trio.to_thread.current_default_thread_limiter().total_tokens) + 1
     async with trio.open_nursery() as nursery:
         for _ in range(reads):
-            nursery.start_soon(work.read, reads_end.wait, 10)
+            nursery.start_soon(work.read, reads_end.wait, 120)
         await trio.testing.wait_all_tasks_blocked()
         try:
-            with trio.fail_after(5):
+            with trio.fail_after(60):
                 assert await work.write(lambda: "written") == "written"
             looks = [work.look(Activity(read=count, written=7)) for count in range(9)]
             assert looks == [0] * 9

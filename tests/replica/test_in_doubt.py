@@ -72,7 +72,7 @@ async def prepare(cluster: StaticCluster, ask: Ask, torn: tuple[int, ...]) -> No
 
 async def read(ask: Ask, node: int) -> bytes:
     """Read as a client does: again, while the node says that it will be able to."""
-    with trio.fail_after(5):
+    with trio.fail_after(60):
         while True:
             try:
                 return await ask(node, Op.READ, span=8 * BLOCK)

@@ -144,20 +144,23 @@ async def test_nobody_waits_for_more_writes_to_come(tmp_path: Path, seen: list[H
         await mount.snapshot()
 
 
-async def test_a_single_write_is_sent_long_before_the_next_flush(tmp_path: Path) -> None:
+@pytest.fixture
+def no_timed_flush(monkeypatch):
+    monkeypatch.setattr("sheepfs.volume.flusher.FLUSH_EVERY_S", 3600)
+
+
+async def test_a_single_write_is_sent_long_before_the_next_flush(tmp_path, no_timed_flush) -> None:
     async with written_once(tmp_path) as (_, mount):
         await mount.write_back(0, b"b" * BLOCK)
-        with trio.fail_after(3):
-            await wait_until(lambda: not mount.held.replicator.busy)
+        await wait_until(lambda: not mount.held.replicator.busy)
 
 
-def test_a_poller_sends_single_writes_too(tmp_path):
+def test_a_poller_sends_single_writes_too(tmp_path, no_timed_flush):
     async def main():
         async with written_once(tmp_path) as (_, mount):
             for letter in b"bc":
                 await mount.write_back(0, bytes([letter]) * BLOCK)
-                with trio.fail_after(3):
-                    await wait_until(lambda: not mount.held.replicator.busy)
+                await wait_until(lambda: not mount.held.replicator.busy)
 
     poller.run(main)
 

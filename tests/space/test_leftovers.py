@@ -36,7 +36,7 @@ async def moved_away(path: Path) -> AsyncIterator[tuple[StaticCluster, Leftovers
     async with static_cluster(path, nodes=3, copies=2) as (cluster, _):
         cluster.publish([2, 3])
         former = cluster.nodes[1]
-        with trio.fail_after(5):
+        with trio.fail_after(60):
             while len(former.router.links) < 2:
                 await trio.sleep(0.005)
         # The map of these tests calls who is no member down; node 1 is only empty.

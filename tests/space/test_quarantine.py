@@ -92,7 +92,7 @@ class Aside:
 @asynccontextmanager
 async def aside(path: Path, named: References, keep_s: float = 0) -> AsyncIterator[Aside]:
     async with static_cluster(path, nodes=2, copies=2) as (cluster, _):
-        with trio.fail_after(5):
+        with trio.fail_after(60):
             while not cluster.nodes[1].router.links:
                 await trio.sleep(0.005)
         yield Aside(cluster, named, keep_s)

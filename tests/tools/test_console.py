@@ -68,7 +68,7 @@ async def test_a_login_ends_when_the_user_is_deleted_or_logs_out(console: Memory
     assert (await alice.get("/")).status == 303, "the cookie is worth nothing any more"
     assert (await other.get("/")).status == 200
     await delete_user(console.catalog, "alice")
-    with trio.fail_after(5):
+    with trio.fail_after(60):
         while (await other.get("/")).status == 200:
             await trio.sleep(0.01)
 

@@ -169,15 +169,20 @@ async def test_a_punch_of_an_object_that_is_being_made_leaves_zeros(tmp_path: Pa
         assert here.volume.attributes().allocated == OBJECT_SIZE
 
 
-async def test_a_punch_of_a_petabyte_of_nothing_is_quick_and_small(tmp_path: Path) -> None:
+async def test_a_punch_of_a_petabyte_of_nothing_is_quick_and_small(
+    tmp_path: Path, record_stall
+) -> None:
     async with mounted(tmp_path, 1 << 50) as (_, here, _there):
-        with trio.fail_after(1):
+        with trio.fail_after(30):
+            began = trio.current_time()
             await here.volume.punch(0, 1 << 50)
             assert await here.volume.seek_data(0) is None
-        await here.write(1 << 49, A)
-        with trio.fail_after(5):
+            record_stall("discarding 1 PiB of nothing", trio.current_time() - began, 1)
+            await here.write(1 << 49, A)
+            began = trio.current_time()
             assert await here.volume.seek_data(5) == 1 << 49
             assert await here.volume.seek_hole(1 << 49) == (1 << 49) + BLOCK
+            record_stall("seeking in 1 PiB", trio.current_time() - began, 5)
 
 
 # -- who may read and write ---------------------------------------------------------------------

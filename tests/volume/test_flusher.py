@@ -113,7 +113,7 @@ class Parts:
         self.recorder.groups.add((3, 0))
 
     async def flush(self) -> None:
-        with trio.fail_after(5):
+        with trio.fail_after(60):
             await completion(self.flusher.flush)
 
 

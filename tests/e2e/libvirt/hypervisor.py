@@ -35,6 +35,11 @@ for directory in /run /mnt /etc/libvirt /var; do
 done
 mount -t sysfs sysfs /sys
 ln -s /run /var/run
+# With a KVM that only root may open, libvirt probes QEMU anew for each command.
+if test -e /dev/kvm; then
+    install -m 600 /dev/null /run/no-kvm
+    mount --bind /run/no-kvm /dev/kvm
+fi
 mkdir {DISKS} {FILES}
 mount --bind "$2" {DISKS}
 mount --bind "$3" {FILES}
@@ -57,6 +62,7 @@ END
 cat >/etc/libvirt/qemu.conf <<END
 stdio_handler = "file"
 cgroup_controllers = []
+cgroup_device_acl = ["/dev/null", "/dev/zero", "/dev/random", "/dev/urandom", "/dev/ptmx"]
 END
 exec libvirtd --listen
 """
