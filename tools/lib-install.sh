@@ -31,7 +31,7 @@ as_root() {
 
 apt_update() {
     [ -z "$apt_updated" ] || return 0
-    (as_root apt-get -qq update) >&2 || say "apt-get update failed; trying with the lists that are here"
+    as_root apt-get -qq update >&2 || say "apt-get update failed; trying with the lists that are here"
     apt_updated=yes
 }
 
@@ -148,7 +148,12 @@ install_for_tests() {
         want_slow_test_tools
         steps+=(fetch_kubernetes)
     fi
-    (install_missing) || say "Going on without: ${missing[*]}"
+    if [ "$(id -u)" = 0 ] || has_command sudo; then
+        (install_missing) || say "Going on without: ${missing[*]}"
+    else
+        apt_updated=impossible
+        [ ${#missing[@]} = 0 ] || say "Going on without what only root can install: ${missing[*]}"
+    fi
     missing=()
     install_venv dev
     for step in "${steps[@]}"; do

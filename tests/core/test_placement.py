@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from e2e.soak import quick_or_slow
+from e2e.soak import always_or_in_soak
 from sheepfs.core.placement import Candidate, place
 
 Rows = Sequence[Sequence[int]]
@@ -179,7 +179,7 @@ def test_placement_is_pinned() -> None:
     assert place(nodes_of(5), 3, 4) == [(1, 4, 2), (3, 5, 4), (3, 5, 4), (1, 2, 3)]
 
 
-@pytest.mark.parametrize("zones", quick_or_slow([40], [1, 1000]))
+@pytest.mark.parametrize("zones", always_or_in_soak([40], [1, 1000]))
 def test_a_thousand_nodes_are_placed_within_seconds(zones: int, record_stall) -> None:
     nodes = nodes_of(1000, zones)
     start = time.process_time()

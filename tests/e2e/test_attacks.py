@@ -24,7 +24,7 @@ import trio
 
 from e2e import forked, knocking
 from e2e.mounted_cluster import Mounted
-from e2e.soak import slow
+from e2e.soak import in_soak, slow
 from e2e.test_hostile_frames import ALLOWED_GROWTH_KIB, greeting, resident_kib
 from e2e.witness import StampingWriter, now
 from sheepctl.quickstart.local_cluster import LocalCluster
@@ -255,6 +255,7 @@ def test_who_may_not_is_refused_and_named(site: Site, name: str) -> None:
     wait_for(lambda: said in log.read_bytes()[before:].decode(), 10, f"{who} to tell of it")
 
 
+@in_soak
 def test_who_greets_again_and_again_keeps_nobody_out(site: Site, soak: bool) -> None:
     """The exchange of keys costs a daemon some ms, and it cannot know before who wants one."""
     knock = [sys.executable, knocking.__file__, str(site.port)]
@@ -269,6 +270,7 @@ def test_who_greets_again_and_again_keeps_nobody_out(site: Site, soak: bool) -> 
             stranger.wait()
 
 
+@in_soak
 async def test_thousands_of_idle_connections_are_not_noticed(site: Site, soak: bool) -> None:
     """Some say nothing, some greet, in clear or through TLS, and then declare 4 MiB each."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)

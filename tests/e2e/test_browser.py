@@ -184,6 +184,7 @@ def roll_back_protect_and_delete_the_snapshot(
     visitor.waits(lambda: not snapshot.exists(), "snapshot that is gone")
 
 
+@in_soak
 def test_a_disk_image_is_sent_and_becomes_a_disk(
     visitor: Visitor, mounted: Mounted, tmp_path: Path
 ) -> None:

@@ -70,6 +70,7 @@ def secure(new_cluster: Callable[[bool], Mounted]) -> Mounted:
     return new_cluster(True)
 
 
+@in_soak
 def test_another_authority_takes_over_under_a_writer(
     secure: Mounted, tmp_path: Path, record_stall
 ) -> None:

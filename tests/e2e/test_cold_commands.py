@@ -15,8 +15,11 @@ import pytest
 
 import sheepfs
 from e2e.mounted_cluster import QuickCluster
+from e2e.soak import slow
 from sheepctl.quickstart.processes import wait_for
 from sheepfs.core.geometry import OBJECT_SIZE
+
+pytestmark = slow
 
 MIB = 1 << 20
 

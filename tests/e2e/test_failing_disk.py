@@ -15,7 +15,7 @@ import pytest
 
 from e2e.failing_disk import FailingDisk, missing
 from e2e.mounted_cluster import Mounted, QuickCluster, missing_for_mount, object_bytes, run
-from e2e.soak import always_or_in_soak, slow
+from e2e.soak import always_or_in_soak, in_soak, slow
 from e2e.stamped_writer import Writer, check
 from sheepctl.quickstart.processes import wait_for
 from sheepfs.core.geometry import OBJECT_SIZE
@@ -199,6 +199,7 @@ def test_a_disk_that_hangs_stops_nobody_for_long_and_its_node_comes_back(
     site.wait_restored("hung")
 
 
+@in_soak
 def test_a_daemon_that_hangs_in_a_write_or_at_its_start_says_so_and_stops_nobody(
     site: Site, tmp_path: Path, record_stall
 ) -> None:
@@ -263,6 +264,7 @@ def test_what_a_disk_cannot_read_is_served_from_others_and_written_anew(
     site.wait_restored("read")
 
 
+@in_soak
 @pytest.mark.parametrize(("kind", "once"), [("write", False), ("flush", True)])
 def test_a_disk_that_cannot_write_or_sync_leaves_and_its_successor_gets_everything(
     site: Site, tmp_path: Path, soak: bool, kind: str, once: bool, record_stall

@@ -8,7 +8,7 @@ import pytest
 
 from e2e.load import longest_wait_s, verify_saved_state, verifying
 from e2e.mounted_cluster import Mounted, object_bytes
-from e2e.soak import always_or_in_soak
+from e2e.soak import in_soak
 from sheepctl.quickstart.processes import wait_for
 
 LONGEST_STALL_S = 2.0
@@ -16,7 +16,8 @@ RECOVERY_S = 180.0
 """Recovery yields to fio, so each return takes a while."""
 
 
-@pytest.mark.parametrize("block", always_or_in_soak(["4k"], ["64k"]))
+@in_soak
+@pytest.mark.parametrize("block", ["4k", "64k"])
 def test_fio_sees_no_error_while_a_daemon_is_killed_and_restarted(
     mounted, block, soak, tmp_path, record_stall
 ) -> None:

@@ -8,9 +8,12 @@ import time
 from pathlib import Path
 
 from e2e.mounted_cluster import Mounted
+from e2e.soak import slow
 from harness.prerequisites import needs
 from sheepctl.quickstart.processes import wait_for
 from sheepfs.mount.protocol import MAX_BACKGROUND
+
+pytestmark = slow
 
 WRITES = 60
 

@@ -381,6 +381,7 @@ def test_a_host_that_is_cut_off_keeps_its_disk_though_others_look_at_it(
     mounted.assert_replicas_agree(name)
 
 
+@in_soak
 def test_what_ran_on_a_host_that_lost_power_has_ended_once_the_host_is_back(
     place: Partitioned, mounted: Mounted
 ) -> None:
@@ -445,6 +446,7 @@ def _wait_back(writer: StampingWriter, healed: float) -> float:
     return found
 
 
+@in_soak
 @pytest.mark.parametrize("fault", always_or_in_soak(["cut from the mount"], ["lossy link"]))
 def test_a_sick_node_is_taken_out_and_returns(
     place: Partitioned, mounted: Mounted, fault: str

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from e2e.mounted_cluster import missing_for_mount, run
-from e2e.soak import slow
+from e2e.soak import in_soak, slow
 from sheepctl.quickstart.local_cluster import LocalCluster, is_mounted, unmount_lazily
 from sheepctl.quickstart.processes import wait_for
 
@@ -124,7 +124,7 @@ def test_stop_takes_away_a_mount_whose_process_was_killed(quickstart: Quickstart
     quickstart.assert_nothing_left()
 
 
-@slow
+@in_soak
 def test_the_console_starts_and_stops_with_the_cluster(quickstart: Quickstart) -> None:
     output = quickstart.run("--console", "--detach")
     cluster = LocalCluster(quickstart.directory)
@@ -134,7 +134,7 @@ def test_the_console_starts_and_stops_with_the_cluster(quickstart: Quickstart) -
     quickstart.assert_nothing_left()
 
 
-@slow
+@in_soak
 def test_the_ebs_api_starts_and_stops_with_the_cluster(quickstart: Quickstart) -> None:
     output = quickstart.run("--ebs", "--detach")
     assert 'eval "$(sheepctl ebs key create ci --env' in output

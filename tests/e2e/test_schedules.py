@@ -13,7 +13,7 @@ import pytest
 
 from e2e.conftest import SECURE
 from e2e.mounted_cluster import Mounted, QuickCluster, missing_for_mount, running
-from e2e.soak import slow
+from e2e.soak import in_soak, slow
 from sheepctl.quickstart.processes import wait_for
 
 pytestmark = slow
@@ -151,6 +151,7 @@ def has_service(site: Mounted) -> bool:
     return "no host runs" not in site.cluster.sheepctl("schedule", "list").stderr
 
 
+@in_soak
 def test_a_standby_is_promoted_and_fails_back(mounted: Mounted, away: Mounted, tmp_path) -> None:
     home = mounted
     for site in (home, away):

@@ -246,6 +246,7 @@ async def requests_served(cluster: Cluster) -> int:
     return sum(sum(answer[kind]["buckets"]) for answer in answers for kind in KINDS)
 
 
+@in_soak
 async def test_a_thousand_snapshots_cost_as_little_each_as_ten(
     mounted: Mounted, soak: bool, record_stall
 ) -> None:

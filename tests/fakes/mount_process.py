@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import shutil
 import signal
 import socket
 import subprocess
@@ -22,8 +23,9 @@ PRELUDE = "import errno, fcntl, mmap, os, signal, struct, sys, time\n"
 
 
 def can_mount() -> bool:
-    """Return whether this user may open /dev/fuse here."""
-    return os.access("/dev/fuse", os.R_OK | os.W_OK)
+    """Return whether this user may open /dev/fuse here, and mount it."""
+    may_mount = os.geteuid() == 0 or bool(shutil.which("fusermount3"))
+    return may_mount and os.access("/dev/fuse", os.R_OK | os.W_OK)
 
 
 def mounted(mountpoint: Path) -> bool:

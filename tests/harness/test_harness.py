@@ -62,7 +62,7 @@ def supervised(directory, source, *arguments, **environment):
             process.terminate()
 
 
-@pytest.mark.skipif(not can_mount(), reason="/dev/fuse cannot be opened")
+@pytest.mark.skipif(not can_mount(), reason="needs /dev/fuse, and root or fusermount3")
 @pytest.mark.parametrize("send", quick_or_slow([os.kill], [os.killpg]))
 @pytest.mark.parametrize("name", quick_or_slow(["SIGTERM"], ["SIGINT"]))
 def test_a_signal_leaves_no_process_mount_or_file(tmp_path, send, name):

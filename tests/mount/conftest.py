@@ -14,7 +14,7 @@ from fakes.mount_process import MountProcess, can_mount
 def unmounted(tmp_path: Path) -> Iterator[MountProcess]:
     """A mount that has not been started."""
     if not can_mount():
-        pytest.skip("/dev/fuse cannot be opened")
+        pytest.skip("needs /dev/fuse, and root or fusermount3")
     mount = MountProcess(tmp_path)
     yield mount
     mount.clean_up()
@@ -24,7 +24,7 @@ def unmounted(tmp_path: Path) -> Iterator[MountProcess]:
 def shared_mount(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MountProcess]:
     """One mount for all tests of a module, which use file names of their own."""
     if not can_mount():
-        pytest.skip("/dev/fuse cannot be opened")
+        pytest.skip("needs /dev/fuse, and root or fusermount3")
     mount = MountProcess(tmp_path_factory.mktemp("mount"))
     try:
         mount.start(

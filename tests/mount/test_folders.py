@@ -21,7 +21,7 @@ needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can be anot
 def mount() -> Iterator[MountProcess]:
     """A mount that other users may reach: into pytest's folders they may not look."""
     if not can_mount():
-        pytest.skip("/dev/fuse cannot be opened")
+        pytest.skip("needs /dev/fuse, and root or fusermount3")
     with tempfile.TemporaryDirectory(dir=SCRATCH) as directory:
         Path(directory).chmod(0o755)
         mount = MountProcess(Path(directory))

@@ -20,7 +20,7 @@ DIRECT = "f = os.open('{name}', os.O_RDWR | os.O_DIRECT); m = mmap.mmap(-1, 4096
 @pytest.fixture(scope="module")
 def mount(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MountProcess]:
     if not can_mount():
-        pytest.skip("/dev/fuse cannot be opened")
+        pytest.skip("needs /dev/fuse, and root or fusermount3")
     process = MountProcess(tmp_path_factory.mktemp("mount"))
     try:
         process.start(

@@ -15,9 +15,12 @@ from pathlib import Path
 
 import pytest
 
+from e2e.soak import slow
 from fakes.mount_process import PROGRAM, TIMEOUT_S, MountProcess, environment, mounted
 from sheepfs.mount import keeper
 from sheepfs.mount.mountpoint import connection_at
+
+pytestmark = slow
 
 WRITER = """
 fd = os.open("a.raw", os.O_RDWR | os.O_CREAT)

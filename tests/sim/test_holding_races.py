@@ -33,6 +33,8 @@ from sim.test_open_files import (
 )
 from sim.test_stories import MIB
 
+pytestmark = slow
+
 
 def test_a_snapshot_does_not_take_a_disk_that_was_offered():
     @on_two_hosts
@@ -104,7 +106,6 @@ def test_a_backing_file_is_not_shrunk():
         assert await base.read(8 * MIB, 1) == b"n"
 
 
-@slow
 @pytest.mark.parametrize("what", ["snapshot", "resize", "copies"])
 def test_a_request_that_races_the_last_close_leaves_no_lock(what):
     @on_two_hosts
@@ -169,7 +170,6 @@ def test_a_writer_without_etcd_still_refuses_a_backing_lock():
             await base.lock(BACKING)
 
 
-@slow
 def test_a_snapshot_that_races_the_unlock_does_not_fail_a_migration():
     @on_two_hosts
     async def story(a, b, tool):
@@ -256,7 +256,6 @@ def slow_down_rewrites(monkeypatch):
     )
 
 
-@slow
 @pytest.mark.parametrize("before", ["idle", "written elsewhere", "locked elsewhere"])
 def test_a_long_rewrite_follows_the_program_that_needs_the_disk(before, monkeypatch):
     slow_down_rewrites(monkeypatch)

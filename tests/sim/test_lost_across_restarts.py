@@ -28,6 +28,8 @@ from sim.test_open_files import (
 from sim.test_stories import MIB
 from sim.world import POLL_S, down
 
+pytestmark = slow
+
 
 async def dirty(mount, *, locked=False, new_object=True):
     file = await mount.open(DISK)
@@ -188,7 +190,6 @@ def test_a_process_that_leaves_during_a_release_leaves_the_verdict_to_the_next(
     on_two_hosts(story)
 
 
-@slow
 @pytest.mark.parametrize("how", ["kill", "leave"])
 @pytest.mark.parametrize("after_s", [0.002, 0.01, 0.05, 1, 7])
 @pytest.mark.parametrize("is_whole", [False, True])
@@ -215,7 +216,6 @@ def test_a_second_restart(how, after_s, is_whole) -> None:
     on_two_hosts(story)
 
 
-@slow
 @pytest.mark.parametrize("after_s", [0, 0.002, 0.004, 0.006, 0.008, 0.012, 0.02, 0.05])
 def test_a_loss_during_the_start(after_s) -> None:
     async def story(mount, _other, _tool) -> None:

@@ -17,6 +17,8 @@ from sim.kernel import BACKING, SimMount
 from sim.planted import planted
 from sim.test_stories import MIB, tell
 
+pytestmark = slow
+
 DISK = "v1.raw"
 BLOCK = 4096
 LATE_S = 25.0
@@ -206,7 +208,6 @@ def test_a_write_to_a_disk_held_elsewhere_is_refused_whenever_the_mount_is_kille
         assert await file.read(0, 1) == b"c"
 
 
-@slow
 @pytest.mark.parametrize("during", ["lock", "unlock", "close"])
 def test_a_disk_moves_with_locks_whenever_the_mount_is_killed(during) -> None:
     @on_two_hosts
@@ -499,7 +500,6 @@ def test_a_disk_in_use_is_not_handed_over(why, how) -> None:
         assert await second.read(BLOCK - 1, 2) == b"ac"
 
 
-@slow
 @pytest.mark.parametrize("killed", ["source", "target"])
 def test_a_hand_over_completes_whenever_a_mount_is_killed(killed) -> None:
     @on_two_hosts

@@ -7,6 +7,7 @@ import time
 import pytest
 import trio
 
+from e2e.soak import slow
 from sheepfs.core.cold_records import NO_POOL, ColdPolicy
 from sheepfs.core.errors import UsageError
 from sheepfs.core.geometry import BLOCK_SIZE, layer_of
@@ -18,6 +19,8 @@ from sim.world import down
 from storaged.cold import census
 from storaged.cold.packer import Packer
 from storaged.store.entry import CORRUPT, OK, SUSPECT
+
+pytestmark = slow
 
 CLONES = ("a.raw", "b.raw", "c.raw")
 

@@ -25,6 +25,8 @@ from storaged.replica.resync_from_peer import Resyncer
 from storaged.store.disk import NoDescriptorsError
 from storaged.store.format import META_OFFSET
 
+pytestmark = slow
+
 OLD, NEW, LATER, ZEROS = (byte * 4096 for byte in (b"o", b"n", b"l", b"\0"))
 WAIT_S = 10.0
 
@@ -95,7 +97,6 @@ def spoil(node, before, loss):
             remove_file(node.disk, path)
 
 
-@slow
 @pytest.mark.parametrize("loss", ["snapshot", "missing", "truncated", "old files"])
 @pytest.mark.parametrize(
     ("nodes", "how"), [(2, "kill"), (2, "stop"), (3, "kill"), (3, "stop in turn")]
@@ -413,7 +414,6 @@ def test_a_node_that_was_given_up_is_not_overruled_by_an_older_directory():
     tell(story, groups=1, as_it_is=True)
 
 
-@slow
 @pytest.mark.parametrize(("keep", "first"), [("current", LATER), ("quarantined", NEW)], ids="cq")
 def test_diverged_histories_are_both_kept_until_an_operator_chooses(keep, first):
     async def story(world, cluster):

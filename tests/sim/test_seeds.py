@@ -9,7 +9,7 @@ from sim.running import simulate
 SEEDS = {
     # Each fault comes once before any comes again.
     "single": (f"0-{len(PROMISES) - 1} --faults 1", "0-1999"),
-    "harsh": ("h0-1", "h0-499"),
+    "harsh": ("h0", "h0-499"),
     "writethrough": ("100-101 --faults 1 --writethrough", "0-1999 --writethrough"),
     "packing": ("0-4 --packing", "0-499 h0-99 --packing"),
 }

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 
-from e2e.soak import SOAK
+from e2e.soak import SOAK, slow
 from sheepfs.core.errors import RetryableError, UsageError
 from sheepfs.core.records import RecoveryRecord
 from sheepfs.core.wire import Op
@@ -15,6 +15,8 @@ from sim.world import down
 from storaged.cold import shard_recovery, shard_server
 from storaged.cold.shards import ShardName
 from storaged.scrub.schedule import Kind
+
+pytestmark = slow
 
 
 async def store_some(world, cold):

@@ -11,6 +11,7 @@ from functools import partial
 import pytest
 import trio
 
+from e2e.soak import slow
 from sheepfs.api.analysis.cluster_check import ClusterCheck
 from sheepfs.callbacks import completion
 from sheepfs.core.cold_records import NO_POOL
@@ -22,6 +23,8 @@ from sim.packed_cluster import BLOCKS, DISK, POOL, noise, told, with_packs
 from sim.world import down
 from storaged.recovery.recovery import Recovery
 from storaged.store.reserve import SpaceGuard
+
+pytestmark = slow
 
 CLONES = [f"c{number}.raw" for number in range(4)]
 

@@ -438,6 +438,7 @@ def test_a_disk_opens_though_a_node_with_only_copies_of_others_is_out_of_reach()
     with_vm(story, copies=(1, 3))
 
 
+@in_soak
 def test_a_node_that_is_sick_every_half_minute_is_not_let_in_every_time():
     async def story(world, vm):
         name = pick(world, "follower")

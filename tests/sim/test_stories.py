@@ -410,6 +410,7 @@ def test_a_pool_that_nobody_uses_any_more_does_not_wait_for_a_dead_node() -> Non
     tell(story, groups=8)
 
 
+@slow
 @pytest.mark.parametrize("nodes", [2, 3, 5])
 def test_a_leader_that_only_reaches_etcd_stops_nobody_for_long(nodes: int) -> None:
     async def story(world: World, cluster: Cluster) -> None:

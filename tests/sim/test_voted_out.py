@@ -11,7 +11,7 @@ from unittest.mock import patch
 import pytest
 import trio
 
-from e2e.soak import slow
+from e2e.soak import in_soak
 from sheepfs.callbacks import completion, read_bytes
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.core.clustermap import NodeState
@@ -162,7 +162,7 @@ TOLD: dict[str, Callable[[], None]] = {
 """Planted bugs that these stories find."""
 
 
-@slow
+@in_soak
 @pytest.mark.parametrize("bug", TOLD)
 def test_a_planted_bug_is_found_by_its_story(bug: str) -> None:
     assert_found(bug, TOLD[bug])

@@ -14,6 +14,8 @@ from storaged.store.disk import NoDescriptorsError, disk_error
 from store.helpers import commit, copy, flush, get, level, open_store, put, trim, trust
 from store.packs import noise
 
+pytestmark = slow
+
 SYNCS = {"fdatasync", "fsync_dir", "syncfs"}
 CHANGES = SYNCS | {"open", "pwrite", "punch", "truncate", "rename", "unlink", "mkdir"}
 OPENS = {"open", "listdir", "lock", "fsync_dir"}
@@ -137,7 +139,6 @@ def test_an_errno_has_exactly_one_class(name):
     assert error.status == (Status.IO_ERROR if isinstance(error, DiskError) else Status.NO_SPACE)
 
 
-@slow
 @pytest.mark.parametrize(
     "name", always_or_in_soak(["ENOSPC", "EMFILE", "EIO"], ["EDQUOT", "ENFILE", "EROFS"])
 )

@@ -12,6 +12,7 @@ import pytest
 import trio
 from botocore.exceptions import ClientError
 
+from e2e.soak import slow
 from ebs.other_region import OtherRegion, RegionRefusedError
 from fakes.aws_client import KEY, SECRET
 from fakes.sheepctl_bench import Bench
@@ -22,6 +23,8 @@ from sheepfs.api.regions import add_region
 from sheepfs.core.errors import RetryableError
 from tools.test_ebs_actions import Shop, in_shop
 from tools.test_ebs_direct import Direct, block
+
+pytestmark = slow
 
 
 class Office:

@@ -15,6 +15,7 @@ import pytest
 import trio
 from botocore.exceptions import ClientError
 
+from e2e.soak import slow
 from ebs.access_keys import KeyRing
 from ebs.api import Api
 from ebs.direct import Tokens
@@ -30,6 +31,8 @@ from sheepfs.core.errors import ObjectNotFoundError, OutcomeUnknownError
 from sheepfs.replication.object_reader import ObjectReader
 from sheepfs.volume.volume import Volume
 from tools.test_ebs_actions import READER, ZONE, Shop, in_shop
+
+pytestmark = slow
 
 
 def digest(data: bytes) -> bytes:

@@ -14,7 +14,7 @@ from random import Random
 import pytest
 import trio
 
-from e2e.soak import always_or_at_full_length
+from e2e.soak import always_or_at_full_length, slow
 from fakes.static_cluster import PG_COUNT, StaticCluster, StaticNode, static_cluster
 from fakes.static_mount import COPIES, StaticMount, StaticRecord
 from fakes.waiting import wait_until
@@ -23,6 +23,8 @@ from sheepfs.core.geometry import OBJECT_SIZE, data_object, map_object, object_c
 from sheepfs.core.records import SnapshotRecord
 from sheepfs.core.wire import Op
 from sheepfs.replication import local_copies, replicator
+
+pytestmark = slow
 
 MAX_SIZE = 3 * OBJECT_SIZE + 70_001
 EDGES = (0, 1, 511, 4095, 4096, 4097, 65536)

@@ -13,7 +13,7 @@ import pytest
 
 from e2e.guests.moving_vm import Vm
 from e2e.proxmox.node import PATIENT, REAL_LIBS, STORE, Node, PluginError, missing_for_plugin
-from e2e.soak import slow
+from e2e.soak import in_soak, slow
 from sheepctl.quickstart.processes import wait_for
 
 pytestmark = slow
@@ -152,6 +152,7 @@ def test_a_disk_goes_through_its_whole_life(shared_cluster, nodes):
     assert start_of(b.file(template)) == b"old"
 
 
+@in_soak
 def test_special_disks_have_their_exact_size_and_name(shared_cluster, nodes):
     a = nodes[0]
     efi = a.alloc(110, 528, config={"sheepfs-copies": 2})
@@ -163,6 +164,7 @@ def test_special_disks_have_their_exact_size_and_name(shared_cluster, nodes):
     assert "fleece" not in json.dumps(ask(shared_cluster, "trash", "list"))
 
 
+@in_soak
 def test_freeing_takes_the_snapshots_along_and_can_be_repeated(nodes):
     a, b = nodes
     disk = a.alloc(120, KIB)
@@ -175,6 +177,7 @@ def test_freeing_takes_the_snapshots_along_and_can_be_repeated(nodes):
     assert start_of(b.file(disk)) == bytes(3)
 
 
+@in_soak
 def test_a_name_that_snapshots_reserve_is_passed_over(shared_cluster, nodes):
     """As one is that another node has just taken, and this mount does not show yet."""
     name = "pve/images/130/vm-130-disk-0"
@@ -207,6 +210,7 @@ def test_what_would_lose_data_is_refused(nodes):
     assert (start_of(b.file(disk), 5), b.sizes(140)) == (b"newer", {disk: MIB, other: MIB})
 
 
+@in_soak
 def test_a_template_stays_while_a_qcow2_clone_may_need_it(nodes):
     a = nodes[0]
     folder = a.path / "images/150"
@@ -245,6 +249,7 @@ def test_bad_input_gets_a_clear_error(nodes, call, reason):
     assert not (nodes[0].path / "images/160").exists()
 
 
+@in_soak
 def test_a_disk_is_streamed_whole_or_not_at_all(nodes, tmp_path):
     a, b = nodes
     # A guest may write what looks like an archive.
@@ -290,6 +295,7 @@ def assert_inactive(node, reason):
         node.call("list_images", timeouts={"MOUNT_S": 1})
 
 
+@in_soak
 def test_a_stopped_or_dead_mount_makes_the_storage_inactive(shared_cluster, nodes):
     cluster, b = shared_cluster.cluster, nodes[1]
     process = cluster.mounts[b.mount]
@@ -315,6 +321,7 @@ def test_a_stopped_or_dead_mount_makes_the_storage_inactive(shared_cluster, node
     assert b.call("status")[3] == 1
 
 
+@in_soak
 def test_a_mount_that_waits_for_etcd_makes_the_storage_inactive(shared_cluster, nodes):
     """Unlike a stopped mount, this one has read the request."""
     etcd, unknown = shared_cluster.cluster.etcd, {"path": str(nodes[0].mount / "unknown")}
