@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import signal
 from collections.abc import Iterator
@@ -46,6 +47,19 @@ def pytest_configure() -> None:
 def pytest_collection_finish() -> None:
     """What was imported need not be searched for garbage again and again."""
     calm_garbage_collector()
+
+
+@pytest.fixture(autouse=True)
+def _own_logging() -> Iterator[None]:
+    """Undo a program's setup of logging. Events go to etcd, so levels change a story's course."""
+    root = logging.getLogger()
+    handlers = root.handlers[:]
+    levels = {name: logging.getLogger(name).level for name in ("root", "sheepfs", "storaged")}
+    yield
+    root.handlers[:] = handlers
+    for name, level in levels.items():
+        if logging.getLogger(name).level != level:
+            logging.getLogger(name).setLevel(level)
 
 
 @pytest.fixture

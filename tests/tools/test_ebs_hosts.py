@@ -70,7 +70,8 @@ def test_a_machine_that_two_hosts_keep_is_changed_where_it_runs() -> None:
         await pair.asking.do("attach", VM1, 7, device="/dev/sdf")
         assert (pair.here.known[VM1].disks, pair.there.known[VM1].disks) == ({}, {"7": "/dev/sdf"})
         pair.there.known, pair.here.known = pair.here.known, pair.there.known
-        await trio.sleep(5)
+        # Both publish at the same moments, so the former host may have the last word twice.
+        await trio.sleep(7)
         assert (await pair.asked.instances())[VM1].state == "running"
 
     in_pair(story)
