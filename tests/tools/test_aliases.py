@@ -12,6 +12,8 @@ import pytest
 REPOSITORY = Path(__file__).parents[2]
 RELEASE = "b71d4b1"
 PACKAGES = ("sheepfs", "storaged", "tools/sheepctl", "tools/ebs", "tools/console", "tools/local")
+GONE = {"storaged.replica.resync_from_peer:Children", "storaged.space.emptypools:waiting_pools"}
+"""Internals of the daemon whose jobs no longer exist."""
 
 
 def released_modules():
@@ -38,12 +40,12 @@ def public_names(tree):
 
 
 def test_every_released_name_imports():
-    assert not [
+    assert {
         f"{module}:{name}"
         for module, tree in released_modules()
         for name in public_names(tree)
         if not hasattr(importlib.import_module(module), name)
-    ]
+    } == GONE
 
 
 def test_an_old_path_is_the_new_module_itself():
