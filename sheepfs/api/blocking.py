@@ -185,10 +185,12 @@ class Connection:
         return self._snapshot(self._run(snapshots.get, snapshot))
 
     def snapshots(
-        self, vdi: Ref | None = None, *, attributes: Mapping[str, str | None] | None = None
-    ) -> list[Snapshot]:
-        """Return all snapshots, or those of one disk, that have these attributes."""
-        return [self._snapshot(each) for each in self._run(snapshots.list_all, vdi, attributes)]
+        self, vdi: Ref | None = None, *, attributes: Mapping[str, str | None] | None = None,
+        space: bool = False,
+    ) -> list[Snapshot]:  # fmt: skip
+        """Return all snapshots, or a disk's, with these attributes; `space` sets `exclusive`."""
+        found = self._run(snapshots.list_all, vdi, attributes, space=space)
+        return [self._snapshot(each) for each in found]
 
     def snapshot_group(
         self,
@@ -420,9 +422,9 @@ class Vdi(VdiInfo):
             group, tag, attributes=attributes, exist_ok=exist_ok
         )[0]
 
-    def snapshots(self) -> list[Snapshot]:
-        """Return its snapshots."""
-        return self._connection.snapshots(self.id)
+    def snapshots(self, *, space: bool = False) -> list[Snapshot]:
+        """Return its snapshots; `space` measures what deleting each would free, as `exclusive`."""
+        return self._connection.snapshots(self.id, space=space)
 
     def clone(
         self,

@@ -37,6 +37,8 @@ class ClusterStatus:
     Attributes:
         epoch: of the cluster map.
         vdis: how many there are.
+        provisioned_bytes: the sum of their sizes, without snapshots and the trash.
+        provisioned_raw_bytes: the same, with all their copies.
     """
 
     uuid: str
@@ -44,6 +46,13 @@ class ClusterStatus:
     health: Health
     vdis: int
     nodes: tuple[NodeStatus, ...]
+    provisioned_bytes: int = 0
+    provisioned_raw_bytes: int = 0
+
+    @property
+    def stored_bytes(self) -> int:
+        """What replicas and shards take on the nodes that answer."""
+        return sum(node.used or 0 for node in self.nodes)
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,12 +95,15 @@ async def get_status(session: Session) -> ClusterStatus:
     cluster_map = await session.cluster_map()
     statuses = await session.statuses(cluster_map)
     cold = await read_settings(session, cluster_map)
+    vdis = [record for _, record, _ in await session.catalog.vdis.all()]
     return ClusterStatus(
         session.config.cluster,
         cluster_map.epoch,
         assess(cluster_map, statuses, await session.store.members(), cold),
-        len(await session.catalog.vdis.all()),
+        len(vdis),
         tuple(node_statuses(cluster_map, statuses)),
+        provisioned_bytes=sum(vdi.size for vdi in vdis),
+        provisioned_raw_bytes=sum(vdi.size * vdi.copies for vdi in vdis),
     )
 
 

@@ -70,6 +70,8 @@ class SnapshotInfo:
     """It cannot be deleted before then; 0: no such lock."""
     attributes: Mapping[str, str] = field(hash=False)
     record: SnapshotRecord = field(repr=False, compare=False)
+    exclusive: int | None = field(default=None, kw_only=True, compare=False)
+    """Bytes of each copy that deleting it alone would free; None if that was not measured."""
 
     @property
     def file(self) -> str:

@@ -7,8 +7,10 @@ operation raises SnapshotNotFoundError when its snapshot is not there; see also 
 from __future__ import annotations
 
 import time
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from sheepfs.api import disks, vdis
@@ -22,7 +24,13 @@ from sheepfs.api.text import note_lookalike
 from sheepfs.api.units import MAX_DURATION_S
 from sheepfs.api.vdis import Ref
 from sheepfs.cluster.birth import AS_USUAL, Birth
-from sheepfs.core.errors import ConflictError, SnapshotNotFoundError, UsageError, VdiNotFoundError
+from sheepfs.core.errors import (
+    ConflictError,
+    SheepError,
+    SnapshotNotFoundError,
+    UsageError,
+    VdiNotFoundError,
+)
 from sheepfs.core.names import check_tag, check_vdi_name, check_vdi_size, snapshot_file
 from sheepfs.core.snapshot_lock import UNLOCKED, SnapshotLock
 from sheepfs.metadata.snapshot_records import Snapshot
@@ -80,12 +88,17 @@ async def get_either(client: Client, item: Ref) -> VdiInfo | SnapshotInfo:
 
 
 async def list_all(
-    client: Client, vdi: Ref | None = None, attributes: Mapping[str, str | None] | None = None
+    client: Client,
+    vdi: Ref | None = None,
+    attributes: Mapping[str, str | None] | None = None,
+    *,
+    space: bool = False,
 ) -> list[SnapshotInfo]:
     """Return all snapshots, or those of one disk, which may be deleted; by name.
 
     Args:
         attributes: see `vdis.list_all`.
+        space: measure `exclusive`. It stays None where the storage daemons cannot tell.
     """
     vdis.check_texts(attributes or {})
     catalog = client.catalog
@@ -95,7 +108,28 @@ async def list_all(
         found = await catalog.snapshots.of(await _id_of(client, vdi))
     living = {record.id for _, record, _ in await catalog.vdis.all()}
     listed = [SnapshotInfo.of(each, each.record.vdi not in living) for each in found]
-    return [each for each in listed if vdis.has_attributes(each.attributes, attributes)]
+    listed = [each for each in listed if vdis.has_attributes(each.attributes, attributes)]
+    return await _measured(client, listed) if space and listed else listed
+
+
+async def _measured(client: Client, listed: list[SnapshotInfo]) -> list[SnapshotInfo]:
+    # Imported late: shell completion lists snapshots, so this module must load fast.
+    from sheepfs.cluster.space_used import spaces_of
+
+    families: dict[int, list[SnapshotInfo]] = defaultdict(list)
+    for each in listed:
+        families[each.record.family].append(each)
+    exclusive: dict[int, int] = {}
+    async with client.connect() as cluster:
+        for family, members in families.items():
+            try:
+                roots = await cluster.catalog.roots.of(family)
+                found = await spaces_of(cluster.router, roots, [m.record.map for m in members])
+            except SheepError as error:
+                note(f"the snapshots of {members[0].vdi_name} cannot be measured: {error}")
+            else:
+                exclusive |= {layer: space.exclusive for layer, space in found.items()}
+    return [replace(each, exclusive=exclusive.get(each.record.map)) for each in listed]
 
 
 async def _id_of(client: Client, vdi: Ref) -> int:

@@ -161,8 +161,8 @@ async def _space_and_cold(
     except SheepError:
         return None, VdiCold(policy, None)
     if space is not None:
-        # Nodes count as an object's own only what is in its file.
-        exclusive = min(space.allocated, space.exclusive + packed)
+        # Checksums miss what was written again with the same bytes; packs of its own show it.
+        exclusive = min(space.allocated, max(space.exclusive, packed))
         space = SpaceUsed(space.allocated, exclusive, space.allocated - exclusive)
     return space, VdiCold(policy, cold)
 

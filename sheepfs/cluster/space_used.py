@@ -7,28 +7,45 @@ Always holds:
 from __future__ import annotations
 
 import logging
-from collections import defaultdict
-from collections.abc import AsyncIterator
+from collections import Counter, defaultdict
+from collections.abc import AsyncIterator, Collection
 from typing import NamedTuple
 
 import trio
 
+from sheepfs.cluster.exclusive_blocks import exclusive_blocks
 from sheepfs.core.backend import Capacity
-from sheepfs.core.errors import MALFORMED, SheepError
-from sheepfs.core.geometry import BLOCK_SIZE, MAP_ENTRIES_PER_BLOCK, data_object, map_object
+from sheepfs.core.errors import MALFORMED, ObjectNotFoundError, SheepError, UnreachableError
+from sheepfs.core.geometry import (
+    BLOCK_SIZE,
+    BLOCKS_PER_OBJECT,
+    MAP_ENTRIES_PER_BLOCK,
+    copies_of,
+    data_object,
+    describe_oid,
+    layer_of,
+    map_object,
+)
 from sheepfs.core.map_page import PAGES_PER_OBJECT, owned, parse_pages
 from sheepfs.core.room import Room, hot_rooms, room_of, writable
 from sheepfs.core.runs import bit_ranges, set_bits
-from sheepfs.core.wire import Op
+from sheepfs.core.wire import FLAG_UNCHARGED, Op
 from sheepfs.metadata.roots import Roots
 from sheepfs.net.router import Router
-from sheepfs.replication.inventory import take_inventory
+from sheepfs.replication.inventory import Inventory, take_inventory
 from sheepfs.replication.object_reader import ObjectReader
+from sheepfs.tasks import for_each
+from sheepfs.turns import Turn
 
 log = logging.getLogger(__name__)
 
 CAPACITY_TIMEOUT_S = 1.0
 PAGES_AT_ONCE = 64
+LINKS_TIMEOUT_S = 2.0
+TABLES_AT_ONCE = 8
+TABLE_TIMEOUT_S = 30.0
+_SEVERAL = 0
+"""In place of the one map that names an object."""
 
 
 async def capacity_of(router: Router, copies: int) -> Capacity:
@@ -88,7 +105,7 @@ class Space(NamedTuple):
 
     Attributes:
         allocated: data that it can read, holes left out.
-        exclusive: what its deletion would give back: nothing else of its family names it.
+        exclusive: what its deletion would give back: nothing else of its family reads it.
         shared: the rest of `allocated`.
     """
 
@@ -105,23 +122,89 @@ async def space_of(router: Router, roots: Roots, map_layer: int) -> Space:
     """Count the space of the VDI or snapshot whose map is stored under `map_layer`.
 
     Raises:
-        SheepError: a map of the family cannot be read.
+        SheepError: see `spaces_of`.
     """
-    reader = ObjectReader(router, 0)
-    named: dict[int, int] = defaultdict(int)
-    mine: set[int] = set()
-    for root in roots.maps:
-        async for index, layer in stored_entries(reader, root.map, root.maps):
-            oid = data_object(layer, index)
-            named[oid] += 1
-            if root.map == map_layer:
-                mine.add(oid)
-    found = await take_inventory(router, roots.layers)
-    allocated = exclusive = 0
-    for oid in mine:
-        replicas = found.replicas.get(oid)
-        if replicas:
-            allocated += max(replica.data for replica in replicas)
-            if named[oid] == 1:
-                exclusive += max(replica.own for replica in replicas)
-    return Space(allocated, exclusive)
+    return (await spaces_of(router, roots, {map_layer}))[map_layer]
+
+
+async def spaces_of(router: Router, roots: Roots, maps: Collection[int]) -> dict[int, Space]:
+    """Count the space of some VDIs or snapshots of one family, by the layers of their maps.
+
+    Raises:
+        SheepError: a map or a checksum table of the family cannot be read.
+    """
+    await router.wait_links(LINKS_TIMEOUT_S)  # A new connection has only its first link.
+    found = await take_inventory(router, roots.layers, FLAG_UNCHARGED)
+    count = _FamilyCount(router, roots, set(maps), found)
+    await for_each(count.compare, await count.read_maps(), TABLES_AT_ONCE)
+    return {
+        each: Space(count.allocated[each], min(count.exclusive[each], count.allocated[each]))
+        for each in maps
+    }
+
+
+class _FamilyCount:
+    """Bytes by map. Tables are fetched only where maps and inventory leave the answer open."""
+
+    def __init__(self, router: Router, roots: Roots, maps: set[int], found: Inventory) -> None:
+        self.allocated: Counter[int] = Counter()
+        self.exclusive: Counter[int] = Counter()
+        self._router, self._roots, self._maps = router, roots, maps
+        self._replicas = found.replicas
+        self._reader = ObjectReader(router, 0)
+        self._turn = Turn()
+
+    async def read_maps(self) -> Collection[dict[int, int]]:
+        """Return the sets of objects that can share blocks, as object -> the map that names it."""
+        related: dict[tuple[int, int], dict[int, int]] = defaultdict(dict)
+        for root in self._roots.maps:
+            for number in set_bits(root.maps):
+                self._check_reachable(map_object(root.map, number))
+            async for index, layer in stored_entries(self._reader, root.map, root.maps):
+                oid, named = data_object(layer, index), related[copies_of(layer), index]
+                named[oid] = _SEVERAL if oid in named else root.map
+                if root.map in self._maps:
+                    self.allocated[root.map] += self._data(oid)
+        return related.values()
+
+    async def compare(self, named: dict[int, int]) -> None:
+        """Count the exclusive bytes in one set of `read_maps`."""
+        await self._turn.give_way()
+        unsure: dict[int, int] = {}
+        for oid, root in named.items():
+            if root in self._maps:
+                data = self._data(oid)
+                known = data if len(named) == 1 else self._written(oid)
+                if known >= data:
+                    self.exclusive[root] += data
+                else:
+                    unsure[oid] = known // BLOCK_SIZE
+        if unsure:
+            counts = await exclusive_blocks(self._sums, unsure, named.keys() - unsure.keys())
+            for oid, blocks in counts.items():
+                self.exclusive[named[oid]] += blocks * BLOCK_SIZE
+
+    def _data(self, oid: int) -> int:
+        if replicas := self._replicas.get(oid):
+            return max(replica.data for replica in replicas)
+        self._check_reachable(oid)
+        return 0
+
+    def _written(self, oid: int) -> int:
+        """Return the bytes that an object of an open layer holds itself: it has no heirs."""
+        replicas = self._replicas.get(oid, ()) if layer_of(oid) in self._roots.open else ()
+        return min((replica.own for replica in replicas), default=0)
+
+    async def _sums(self, oid: int) -> bytes:
+        self._check_reachable(oid)
+        with trio.move_on_after(TABLE_TIMEOUT_S):
+            try:
+                return await self._reader.sums(oid)
+            except ObjectNotFoundError:  # Discarded since its map was read.
+                return bytes(8 * BLOCKS_PER_OBJECT)
+        raise UnreachableError(f"{describe_oid(oid)}: no node answers")
+
+    def _check_reachable(self, oid: int) -> None:
+        """A read would wait for the nodes to return."""
+        if not any(map(self._router.link, self._router.map.group(oid).sync)):
+            raise UnreachableError(f"{describe_oid(oid)}: no node that has it can be reached")

@@ -79,6 +79,8 @@ FLAG_DISK = 1
 """PROBE: write, sync and read a block before replying."""
 FLAG_PACKS = 1
 """LAYOUT, LIST, PEER: the reply names packs."""
+FLAG_UNCHARGED = 1
+"""USAGE: no inherited block counts as an object's own, even if its base was deleted."""
 FLAG_SLICE = 1
 """SHARD_READ: only what covers some chunks, instead of the whole file."""
 RANGE = struct.Struct("<II")

@@ -142,6 +142,13 @@ class Router:
         """Wait for the next link to a node."""
         await self._link_event.wait()
 
+    async def wait_links(self, timeout_s: float) -> None:
+        """Wait for links to all nodes that are up; return anyway after `timeout_s`."""
+        up = [n.id for n in self.map.nodes.values() if n.state is not NodeState.DOWN]
+        with trio.move_on_after(timeout_s):
+            while not all(map(self.link, up)):
+                await self.wait_link()
+
     async def wait_pool(self, copies: int) -> None:
         """Wait until the map has the pool with this many copies; required before using it.
 

@@ -42,7 +42,7 @@ class Inventory:
 
 
 async def usage_of(
-    router: Router, node: int, layers: Collection[int] = ()
+    router: Router, node: int, layers: Collection[int] = (), flags: int = 0
 ) -> AsyncIterator[memoryview]:
     """Yield what a node has (of some layers): `USAGE` records by object id, some at a time.
 
@@ -57,7 +57,9 @@ async def usage_of(
         link = router.link(node)
         if link is None:
             raise UnreachableError("no connection")
-        _, body = await link.call(Op.USAGE, wanted, oid=after, timeout_s=CALL_TIMEOUT_S)
+        _, body = await link.call(
+            Op.USAGE, wanted, oid=after, flags=flags, timeout_s=CALL_TIMEOUT_S
+        )
         if not body:
             return
         for start in range(0, len(body), PIECE * USAGE.size):
@@ -66,13 +68,13 @@ async def usage_of(
         after = USAGE.unpack_from(body, len(body) - USAGE.size)[0]
 
 
-async def take_inventory(router: Router, layers: Collection[int] = ()) -> Inventory:
+async def take_inventory(router: Router, layers: Collection[int] = (), flags: int = 0) -> Inventory:
     """Ask all nodes what they have (of some layers)."""
     found = Inventory()
 
     async def ask(node: int) -> None:
         try:
-            async for records in usage_of(router, node, layers):
+            async for records in usage_of(router, node, layers, flags):
                 for oid, version, own, data in USAGE.iter_unpack(records):
                     replica = Replica(node, own * BLOCK_SIZE, data * BLOCK_SIZE, version)
                     found.replicas[oid].append(replica)

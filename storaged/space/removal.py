@@ -17,8 +17,8 @@ from typing import NamedTuple
 import trio
 
 from sheepfs.core.errors import ShortageError, UsageError
-from sheepfs.core.geometry import index_of, is_map_object
-from sheepfs.core.wire import FLAG_KEEP_MAPS, RANGE, USAGE, Buffer, Header, Op
+from sheepfs.core.geometry import BLOCK_SIZE, index_of, is_map_object
+from sheepfs.core.wire import FLAG_KEEP_MAPS, FLAG_UNCHARGED, RANGE, USAGE, Buffer, Header, Op
 from sheepfs.turns import Turn
 from storaged.replica.replica import Replica
 from storaged.server import Client
@@ -106,8 +106,14 @@ class Removal:
 
     async def _usage(self, client: Client, header: Header, layers: set[int] | None) -> None:
         def page() -> bytes:
-            found = self._replica.store.inventory(layers, header.oid or -1, USAGE_AT_ONCE)
-            return b"".join(USAGE.pack(*record) for record in found)
+            store, records = self._replica.store, []
+            found = store.inventory(layers, header.oid or -1, USAGE_AT_ONCE, charges=False)
+            for oid, version, own, data in found:
+                if not header.flags & FLAG_UNCHARGED:
+                    # Also what only other heirs read, so that the sum is what the node holds.
+                    own += store.retired.bytes_charged_to(oid) // BLOCK_SIZE
+                records.append(USAGE.pack(oid, version, own, data))
+            return b"".join(records)
 
         client.reply(header, await trio.to_thread.run_sync(page))
 

@@ -302,12 +302,17 @@ class ObjectStore:
         return self._catalog.infos(oids, most)
 
     def inventory(
-        self, layers: Collection[int] | None, after: int = -1, count: int = 1 << 30
+        self,
+        layers: Collection[int] | None,
+        after: int = -1,
+        count: int = 1 << 30,
+        charges: bool = True,
     ) -> Sequence[tuple[int, int, int, int]]:
         """Return (id, version, blocks in its own file, blocks of data) of objects, by id. Blocks.
 
         Up to `count` objects of these layers (None: all), with ids above `after`. Inherited blocks
-        of an unreadable object are not counted. Those in a retired base count as its oldest heir's.
+        of an unreadable object are not counted. With `charges`, those in a retired base count as
+        its oldest heir's.
         """
         found: list[tuple[int, int, int, int]] = []
         for oids in self._catalog.ids(after):
@@ -317,7 +322,7 @@ class ObjectStore:
                 if self._catalog.bases(info.oid):
                     with suppress(SheepError):
                         data = int.from_bytes(self._reader.extents(info.oid)).bit_count()
-                        own += len(self.rebasing.charged(info.oid))
+                        own += len(self.rebasing.charged(info.oid)) if charges else 0
                 found.append((info.oid, info.version, own, data))
             if len(found) == count:
                 break

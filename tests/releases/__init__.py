@@ -17,4 +17,6 @@ def unpack(release, directory):
     directory.mkdir(exist_ok=True)
     archive = Path(__file__).with_name(f"{release}.tar.xz")
     subprocess.run(["tar", "-xJf", archive, "-C", directory], check=True)
+    if release == FIRST:  # The tests start daemons with `python -m storaged`.
+        (directory / "storaged/__main__.py").write_text("from storaged.main import run\nrun()\n")
     return {"PYTHONPATH": str(directory), "PYTHONSAFEPATH": "1"}

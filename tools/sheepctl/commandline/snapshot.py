@@ -17,9 +17,14 @@ AREA = Area(
 
           sheepctl snapshot list
           sheepctl snapshot list vm1      also if vm1 is deleted
+          sheepctl snapshot list vm1 --space
+
+        EXCLUSIVE is the data that no other snapshot, VDI or item in the trash
+        reads, in each copy. Deleting several can free more than their sum.
         """,
         ONE_VDI,
         flag("--names", "only the names, one a line"),
+        flag("--space", "measure what deleting each one would free", generation=2),
         HAVING,
         *NAMING,
     ),

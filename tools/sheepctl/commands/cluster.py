@@ -118,6 +118,9 @@ async def cluster_status(arguments: Namespace) -> int:
                     "epoch": found.epoch,
                     **asdict(found.health),
                     "vdis": found.vdis,
+                    "provisioned_bytes": found.provisioned_bytes,
+                    "provisioned_raw_bytes": found.provisioned_raw_bytes,
+                    "stored_bytes": found.stored_bytes,
                     "nodes": [asdict(node) for node in found.nodes],
                 },
                 in_one_line=arguments.watch is not None,
@@ -128,6 +131,17 @@ async def cluster_status(arguments: Namespace) -> int:
 
     async with open_session(arguments) as session:
         return await watch(arguments.watch, lambda: get_status(session), show)
+
+
+def _provisioning(found: ClusterStatus) -> list[tuple[str, str]]:
+    raw, total = found.provisioned_raw_bytes, found.health.total_bytes
+    promised = f"{format_size(found.provisioned_bytes)}, {format_size(raw)} with all copies"
+    stored = f"{format_size(found.stored_bytes)} with all copies, snapshots and the trash"
+    if not all(node.answers for node in found.nodes):
+        stored += ", on the nodes that answer"
+    elif total:
+        promised += f" ({100 * raw / total:.0f} % of the space)"
+    return [("provisioned", promised), ("stored", stored)]
 
 
 def _print_status(cluster: str, found: ClusterStatus) -> None:
@@ -143,6 +157,7 @@ def _print_status(cluster: str, found: ClusterStatus) -> None:
                 f"{format_size(health.free_bytes)} free of {format_size(health.total_bytes)}"
                 " (all copies counted)",
             ),
+            *_provisioning(found),
             *([("hot class", hot)] if health.hot_class != "any" else []),
             (
                 "blocks",

@@ -45,7 +45,6 @@ from sheepfs.core.runs import set_bits
 from sheepfs.core.wire import Op
 from sheepfs.metadata.roots import RootMap
 from sheepfs.net.object_lists import learn_fences
-from sheepfs.net.router import Router
 from sheepfs.replication.inventory import take_inventory
 from sheepfs.replication.object_reader import ObjectReader
 from sheepfs.service import go_first_without_memory
@@ -119,7 +118,7 @@ async def _accept(
 
 async def _scan(cluster: Cluster, cluster_map: ClusterMap) -> Assessment:
     """Find out what is lost. Raises SheepError: a node or etcd does not answer."""
-    await _linked(cluster.router)
+    await cluster.router.wait_links(LINKS_S)
     found = await take_inventory(cluster.router)
     for node in cluster_map.nodes.values():
         if node.state is not NodeState.DOWN and node.id in found.unanswered:
@@ -137,14 +136,6 @@ async def _scan(cluster: Cluster, cluster_map: ClusterMap) -> Assessment:
     losses = assess(cluster_map, found.replicas, named)
     losses.unreadable = sorted(unreadable)
     return losses
-
-
-async def _linked(router: Router) -> None:
-    """Wait up to `LINKS_S` for links to all nodes that are up."""
-    up = [n.id for n in router.map.nodes.values() if n.state is not NodeState.DOWN]
-    with trio.move_on_after(LINKS_S):
-        while not all(map(router.link, up)):
-            await router.wait_link()
 
 
 async def _touched(
@@ -169,7 +160,7 @@ async def _touched(
 async def _fence(session: Session, cluster: Cluster, survivors: Iterable[Survivor]) -> None:
     """Fence, on the surviving nodes, every token that is known to be replaced."""
     router = cluster.router
-    await _linked(router)
+    await router.wait_links(LINKS_S)
     fences = FenceTable()
     for node in router.map.nodes.values():
         if node.state is NodeState.DOWN:

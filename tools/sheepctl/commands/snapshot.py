@@ -13,7 +13,14 @@ from sheepctl.commands.addressing import (
     wanted_attributes,
 )
 from sheepctl.commands.vdi import deletion
-from sheepctl.output import answer, print_facts, print_json, print_list, report_done_on_error
+from sheepctl.output import (
+    answer,
+    print_facts,
+    print_json,
+    print_list,
+    report_done_on_error,
+    size_or_dash,
+)
 from sheepfs.api import snapshots
 from sheepfs.api.analysis.ancestry import draw
 from sheepfs.api.client import Client, open_client
@@ -44,17 +51,23 @@ def _protection(protected: bool, until: float) -> str:
 
 async def snapshot_list(arguments: Namespace) -> int:
     wanted = wanted_attributes(arguments)
+    space = getattr(arguments, "space", False)
     async with open_client(arguments) as client:
         vdi = await find_owner(client, arguments, arguments.vdi)
-        found = await snapshots.list_all(client, vdi, wanted)
+        found = await snapshots.list_all(client, vdi, wanted, space=space)
     return print_list(
         arguments,
-        [_facts(snapshot) for snapshot in found],
+        [_facts(one) | ({"exclusive": one.exclusive} if space else {}) for one in found],
         "name" if arguments.names else None,
         "No snapshot has these attributes" if wanted else NONE_YET,
-        ("NAME", ">SIZE", ">ALLOCATED", ">COPIES", "CREATED", "PROTECTED", ""),
+        (
+            *("NAME", ">SIZE", ">ALLOCATED"),
+            *([">EXCLUSIVE"] if space else []),
+            *(">COPIES", "CREATED", "PROTECTED", ""),
+        ),
         lambda one: (
             *(one["name"], format_size(one["size"]), format_size(one["allocated"])),
+            *([size_or_dash(one["exclusive"])] if space else []),
             *(one["copies"], moment(one["created"])),
             _protection(one["protected"], one["locked_until"]),
             "VDI deleted" if one["vdi_deleted"] else "",
