@@ -114,6 +114,7 @@ def test_scrubbing_repairs_rotten_and_missing_shards(site):
 
 
 @only_at_full_length
+@pytest.mark.parametrize("former", ["b71d4b1"], indirect=True)  # It knows no packs.
 def test_the_former_version_s_mount_reads_and_writes(site, former):  # noqa: F811
     data = content(7)
     site.packed_disk("older", data)

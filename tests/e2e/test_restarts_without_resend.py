@@ -35,6 +35,7 @@ def mounted(tmp_path: Path, former: dict[str, str]) -> Iterator[Mounted]:
         yield mounted
 
 
+@pytest.mark.parametrize("former", ["b71d4b1"], indirect=True)  # It keeps no requests.
 def test_no_program_hangs_or_loses_a_write(
     mounted: Mounted, former: dict[str, str], tmp_path: Path, soak: bool
 ) -> None:

@@ -19,4 +19,4 @@ def unpack(release, directory):
     subprocess.run(["tar", "-xJf", archive, "-C", directory], check=True)
     if release == FIRST:  # The tests start daemons with `python -m storaged`.
         (directory / "storaged/__main__.py").write_text("from storaged.main import run\nrun()\n")
-    return {"PYTHONPATH": str(directory), "PYTHONSAFEPATH": "1"}
+    return {"PYTHONPATH": str(directory)}
