@@ -33,6 +33,7 @@ from sheepfs.core.errors import (
     ShortageError,
 )
 from sheepfs.core.geometry import (
+    BLOCK_SIZE,
     copies_of,
     describe_oid,
     is_map_object,
@@ -211,7 +212,9 @@ class GroupPass:
         if await self._is_due(policy, oid):
             places = await self._adoption.places(oid)
             own = [i for i, place in places.items() if not place.base or place.base in charged]
-            if len(own) >= LEAST_BLOCKS:
+            # Even a few blocks of a large base: its other heirs have their turn after this one.
+            size = max(len(own), self._store.retired.bytes_charged_to(oid) // BLOCK_SIZE)
+            if own and size >= LEAST_BLOCKS:
                 await self._pack({oid: own}, policy.pool, Frees.COPIES)
 
     async def _pack(self, users: Users, number: int, frees: Frees) -> bool:

@@ -389,15 +389,21 @@ class Recovery:
 
         def is_stray(oid: int) -> bool:
             is_known = oid in join.in_sync or oid in join.missed
-            is_held = self._replica.requests.is_held(oid)
-            return self._joins.is_current(join) and not is_known and not is_held
+            return self._joins.is_current(join) and not is_known
 
-        turn = Turn()
+        store, requests, turn = self._replica.store, self._replica.requests, Turn()
         for oid in sorted(strays, reverse=True):
-            if is_stray(oid):
-                self._replica.store.quarantine(oid)
-                log.info("%s: no sync member has it; quarantined", describe_oid(oid))
             await turn.give_way()
+            if not is_stray(oid) or requests.is_held(oid) or (entry := store.get(oid)) is None:
+                continue
+            async with requests.holding(oid):
+                has_stand_in = False
+                if entry.linked:
+                    await self._replica.durability.flush_objects(oid, *entry.bases)
+                    has_stand_in = await self._local.disk.read(store.leave_stand_in, oid)
+                if is_stray(oid):
+                    (store.delete if has_stand_in else store.quarantine)(oid)
+                    log.info("%s: no sync member has it; quarantined", describe_oid(oid))
 
     async def _resync_all(self, wave: list[int], sizes: dict[int, int], join: Join) -> None:
         """Resync objects, as many in parallel as the setting allows."""

@@ -10,8 +10,9 @@ Always holds:
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from collections import OrderedDict
+from collections.abc import AsyncIterator, Iterator, Mapping
+from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 
 import trio
 
@@ -30,6 +31,7 @@ GATHER_S = 0.2
 """The orders of one reclaim follow each other: a base should be looked at once for all."""
 BATCH = 32
 """Bases that share one flush."""
+FOLLOW_TRIES = 5
 SPARE_BYTES = 256 << 10
 REST = 1.0
 REST_AFTER_START = 9.0
@@ -50,7 +52,8 @@ class Compaction:
         self._requests = replica.requests
         self._wanted = trio.Event()
         self._freed_bytes = 0
-        """Since this look began, less what it has copied."""
+        """Since it last had nothing to merge, less what it has copied."""
+        self._to_merge: OrderedDict[int, Group] = OrderedDict()
 
     def wake(self) -> None:
         """Look soon, if objects were deleted."""
@@ -81,8 +84,7 @@ class Compaction:
                 for start in range(0, len(found), BATCH):
                     some = found[start : start + BATCH]
                     some = [b for b in some if has_heirs or not self._store.dependents(b)]
-                    self._freed_bytes = 0
-                    await self._compact(dict.fromkeys(some, group), rest)
+                    await self._trim_some(dict.fromkeys(some, group), rest)
                     if trio.current_time() > looked + LOOK_EVERY_S:
                         await self.look()
                         looked = trio.current_time()
@@ -90,10 +92,21 @@ class Compaction:
     async def look(self) -> None:
         """Compact the bases that are due now."""
         due = self._retired.due
-        self._freed_bytes = 0
+        # All trims first: they make room at once, and let merges take larger steps.
         for left in range(len(due), 0, -BATCH):
             count = min(BATCH, left, len(due))
-            await self._compact(dict(due.popitem(last=False) for _ in range(count)), REST)
+            await self._trim_some(dict(due.popitem(last=False) for _ in range(count)), REST)
+        until = trio.current_time() + LOOK_EVERY_S
+        while self._to_merge and trio.current_time() < until:
+            base, group = self._to_merge.popitem(last=False)
+            async with self._paced(REST):
+                with self._postponing({base: group}):
+                    for each in await self._merge(base, group):
+                        self._to_merge.pop(each, None)
+        if self._to_merge:
+            self._wanted.set()
+        else:
+            self._freed_bytes = 0
 
     @contextmanager
     def _postponing(self, bases: Mapping[int, Group]) -> Iterator[None]:
@@ -107,18 +120,23 @@ class Compaction:
                 self._retired.due.update(bases)
             log.debug("compaction waits: %s", error)
 
-    async def _compact(self, bases: Mapping[int, Group], rest: float) -> None:
+    @asynccontextmanager
+    async def _paced(self, rest: float) -> AsyncIterator[None]:
         counters = self._replica.counters
         began, requests = trio.current_time(), counters.client_requests
-        trimmed, seen = await self._trim(bases), set[int]()
-        for base, group in bases.items():
-            if base not in seen and (base in trimmed or len(self._store.dependents(base)) == 1):
-                with self._postponing({base: group}):
-                    seen |= await self._merge(base, group)
+        yield
         is_busy = counters.client_requests != requests
         await trio.sleep(min(is_busy * rest * (trio.current_time() - began), LONGEST_REST_S))
 
     # -- trimming ---------------------------------------------------------------------------
+
+    async def _trim_some(self, bases: Mapping[int, Group], rest: float) -> None:
+        async with self._paced(rest):
+            trimmed = await self._trim(bases)
+        for base, group in bases.items():
+            heirs = len(self._store.dependents(base))
+            if heirs == 1 or (heirs and base in trimmed):
+                self._to_merge[base] = group
 
     async def _trim(self, bases: Mapping[int, Group]) -> set[int]:
         """Return the bases that have changed."""
@@ -192,16 +210,23 @@ class Compaction:
             self._replica.trust.repair_soon(oid, error)
             raise
         self._freed_bytes -= len(taken) * BLOCK_SIZE
+        moves = {i: (old.base, Place(oid, old.checksum)) for i, old in taken.items()}
         done = {oid}
         # An heir may be copied before it has followed.
         while heirs := sorted({heir for base in bases for heir in store.dependents(base)} - done):
             await self._disk.write(store.mark, heirs)
             for heir in heirs:
-                await self._replica.rebaser.follow(
-                    heir, {i: (old.base, Place(oid, old.checksum)) for i, old in taken.items()}
-                )
+                await self._follow(heir, moves)
             done.update(heirs)
         await self._trim(bases)
+
+    async def _follow(self, heir: int, moves: Mapping[int, tuple[int, Place]]) -> None:
+        """Wait for an heir that is busy: while it stays behind, the blocks are stored twice."""
+        for _ in range(FOLLOW_TRIES - 1):
+            with suppress(RetryableError):
+                return await self._replica.rebaser.follow(heir, moves)
+            await trio.sleep(GATHER_S)
+        await self._replica.rebaser.follow(heir, moves)
 
     def _take_over(self, oid: int, blocks: Mapping[int, int]) -> dict[int, Place]:
         """Give a held object its own copy of blocks; return where they were. Blocks."""

@@ -112,6 +112,9 @@ class Disk(Protocol):
     def punch(self, fd: int, offset: int, length: int, /) -> None:
         """Make a range read as zeros and give its space back; the file's size stays."""
 
+    def allocated(self, fd: int, /) -> int:
+        """Return about how many bytes a file takes."""
+
     def truncate(self, fd: int, size: int, /) -> None:
         """Cut or grow the file to `size` bytes."""
 
@@ -228,7 +231,16 @@ class FileDisk:
         number = ctypes.get_errno()
         if number != errno.EOPNOTSUPP:
             raise OSError(number, os.strerror(number))
-        write_all(self, fd, bytes(length), offset)
+        # Only over data: zeros in a hole would take space.
+        end = offset + length
+        for start in range(offset - offset % BLOCK_SIZE, end, BLOCK_SIZE):
+            at = max(start, offset)
+            data, bad = read_around(self, fd, BLOCK_SIZE, start)
+            if bad or data[at - start : end - start].strip(b"\0"):
+                write_all(self, fd, bytes(min(end, start + BLOCK_SIZE) - at), at)
+
+    def allocated(self, fd: int, /) -> int:
+        return os.fstat(fd).st_blocks * 512
 
     def changed(self, fd: int, /) -> float:
         return os.fstat(fd).st_mtime

@@ -188,6 +188,11 @@ class FlushTracker:
         """Return the ids of all unclean objects. The caller holds the dirty log's lock."""
         return self._deleted.keys() | {oid for objects in self._layers.values() for oid in objects}
 
+    def note_written(self, group: tuple[int, int]) -> None:
+        """Have `take_written` return a group."""
+        with self._marks.lock:
+            self._written.add(group)
+
     def take_written(self) -> set[tuple[int, int]]:
         """Return the groups in which a changed object has become clean since the last call."""
         with self._marks.lock:

@@ -14,8 +14,9 @@ an `unshare` or `accept_unverified` of it runs.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import NamedTuple
 
 from sheepfs.core.errors import (
@@ -230,27 +231,41 @@ class ObjectStore:
         entry = self._catalog.get(oid)
         if entry is None:
             return
-        has_heirs, heirs = self._sharing.has_heirs(oid), self.directory.quarantined_heirs
-        if is_heir := has_heirs or not all(map(is_pack, entry.bases)):
-            self.directory.allow_retired()
         for each in filter(None, (entry, *map(self._catalog.get, entry.bases))):
             self._lifecycle.sync(each)
+        if self.leave_stand_in(oid):
+            self.delete(oid)
+            return
+        is_heir = not all(map(is_pack, entry.bases))
+        self._enter_quarantine(entry, partial(self._disk.rename, entry.path), is_heir)
+        self._tracker.directory_changed("quarantine")
+        self._lifecycle.forget(entry)
+
+    def leave_stand_in(self, oid: int) -> bool:
+        """Do the slow part of `quarantine` for a held and flushed object, if it has heirs. Blocks.
+
+        Returns whether it has: then only `delete` is left to do. Raises as `quarantine`.
+        """
+        entry = self.get(oid)
+        if entry is None or not self._sharing.has_heirs(oid):
+            return False
+        write = partial(self.directory.quarantined_heirs.write_stand_in, entry)
+        self._enter_quarantine(entry, write, True)
+        return True
+
+    def _enter_quarantine(
+        self, entry: StoredObject, put: Callable[[str], None], is_heir: bool
+    ) -> None:
+        if is_heir:
+            self.directory.allow_retired()
         try:
             path = startup.quarantine_path(self._disk, entry)
-            if has_heirs:
-                self.health.insist(heirs.write_stand_in, entry, path)
-            else:
-                self.health.insist(self._disk.rename, entry.path, path)
+            self.health.insist(put, path)
         except OSError as error:
-            raise self.health.refuse(error, f"quarantine of {format_oid(oid)}") from error
-        self._tracker.directory_changed("quarantine")
+            raise self.health.refuse(error, f"quarantine of {format_oid(entry.oid)}") from error
         self._quarantined += 1
         if is_heir:
-            heirs.add(path.removeprefix("quarantine/"))
-        if has_heirs:
-            self.delete(oid)
-        else:
-            self._lifecycle.forget(entry)
+            self.directory.quarantined_heirs.add(path.removeprefix("quarantine/"))
 
     def put_aside(self) -> list[PutAside]:
         """Return what is in quarantine. Blocks. Raises DiskError."""

@@ -31,7 +31,6 @@ from storaged.store.format import (
 from storaged.store.retired import Group, opened
 
 _ALL = SUMS[BLOCKS_PER_OBJECT]
-_TEMPORARY = "tmp/quarantined"
 
 
 class QuarantinedHeirs:
@@ -122,17 +121,18 @@ class QuarantinedHeirs:
             meta, _ = read_around(disk, fd, META_SIZE, META_OFFSET)
             header = self._inheriting_all(entry.oid, meta)
             data = b"" if header else read_around(disk, fd, OBJECT_SIZE, 0)[0]
-        fd = disk.open(_TEMPORARY, create=True, truncate=True)
+        temporary = f"tmp/{path.rpartition('/')[2]}"
+        fd = disk.open(temporary, create=True, truncate=True)
         try:
             for at in range(0, len(data), BLOCK_SIZE):
                 if any(block := data[at : at + BLOCK_SIZE]):
                     write_all(disk, fd, block, at)
             write_all(disk, fd, header or meta, META_OFFSET)
             self._health.sync(disk.fdatasync, fd)
-            disk.rename(_TEMPORARY, path)
+            disk.rename(temporary, path)
         except OSError:
             with suppress(OSError):
-                disk.unlink(_TEMPORARY)
+                disk.unlink(temporary)
             raise
         finally:
             disk.close(fd)

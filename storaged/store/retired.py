@@ -71,7 +71,7 @@ class RetiredBases:
     def __init__(self, disk: Disk, health: DiskHealth, catalog: ObjectCatalog, limit: int) -> None:
         self.due: OrderedDict[int, Group] = OrderedDict()
         self.used_bytes = 0
-        """Of those that were retired, filled or trimmed since the start."""
+        """Complete once compaction has listed all groups, soon after the start."""
         self._disk = disk
         self._health = health
         self._catalog = catalog

@@ -71,11 +71,16 @@ class SharedBlocks:
             raise read_error(error, "objects") from error
 
     def retired_in(self, group: Group) -> list[int]:
-        """Return a group's retired bases. Blocks."""
+        """Return a group's retired bases, and count the size of unknown ones. Blocks."""
         try:
-            return retired_in(self._disk, group)
+            found = retired_in(self._disk, group)
+            for base in (each for each in found if not self._retired.size(each)[0]):
+                path = retired_path(base, group)
+                with suppress(FileNotFoundError), opened(self._disk, path) as fd:
+                    self._retired.count(base, self._disk.allocated(fd) // BLOCK_SIZE)
         except OSError as error:
             raise read_error(error, "objects") from error
+        return found
 
     def _heirs(self, base: int) -> list[StoredObject]:
         return list(filter(None, map(self._catalog.get, sorted(self._catalog.dependents(base)))))
@@ -143,6 +148,7 @@ class SharedBlocks:
         # If it is due again, an heir has changed, and may have been made anew.
         for heir in survey.estranged if base not in self._retired.due else ():
             self._catalog.drop_base(heir, base)
+            self._directory.tracker.note_written(survey.group)  # The next heir may pack it now.
         return True
 
     def trim(self, survey: Survey) -> int:

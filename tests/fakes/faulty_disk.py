@@ -259,6 +259,9 @@ class FaultyDisk:
         return list(self._directory(path).names)
 
     @_locked
+    def allocated(self, fd: int, /) -> int:
+        return BLOCK * len(self._file(fd).blocks)
+
     def space(self) -> DiskSpace:
         return DiskSpace(self.capacity, max(0, self.capacity - self._used()))
 

@@ -202,7 +202,7 @@ def _passed_on(name: str) -> Callable[..., Any]:
 
 for _name in (
     "pread", "pread_nowait", "punch", "truncate", "fdatasync", "drop_cache", "fsync_dir",
-    "syncfs", "rename", "mkdir", "listdir", "space", "activity",
+    "syncfs", "rename", "mkdir", "listdir", "space", "allocated", "activity",
     "lock", "write_out", "changed", "set_changed",
 ):  # fmt: skip
     setattr(ProcessDisk, _name, _passed_on(_name))

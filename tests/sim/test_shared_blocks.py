@@ -15,6 +15,7 @@ from e2e.soak import slow
 from sheepfs.api.analysis.cluster_check import ClusterCheck
 from sheepfs.callbacks import completion
 from sheepfs.core.cold_records import NO_POOL
+from sheepfs.core.errors import RecoveringError
 from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.core.names import split_name
 from sheepfs.core.records import QuarantineRecord
@@ -22,6 +23,7 @@ from sim.directories import copy_of
 from sim.packed_cluster import BLOCKS, DISK, POOL, noise, told, with_packs
 from sim.world import down
 from storaged.recovery.recovery import Recovery
+from storaged.replica.rebaser import Rebaser
 from storaged.store.reserve import SpaceGuard
 
 pytestmark = slow
@@ -257,6 +259,33 @@ async def test_an_old_directory_that_starts_first_shares_what_it_adopts(world, c
     await trio.sleep(10)
     await world.wait_whole()
     assert cold.at(stale).replica.counters.restored_objects
+    await family.until_stored_once()
+
+
+@told()
+async def test_a_template_is_packed_though_its_oldest_clone_has_overwritten_most(world, cold):
+    family = await clones_of_a_deleted_template(cold)
+    async with cold.attached(CLONES[0]) as volume:
+        await volume.punch(0, 15 * BLOCK_SIZE)
+    for name in CLONES:
+        await cold.set_policy(POOL, name)
+    await cold.until("it is packed", lambda: all(len(family.stored(n)) <= 4 for n in world.nodes))
+
+
+@told()
+async def test_a_merge_waits_for_an_heir_that_is_busy(world, cold):
+    family, follow, errors = Family(cold), Rebaser.follow, [RecoveringError("busy")]
+    await family.write(BLOCKS, count=48)
+
+    async def once_busy(*arguments):
+        if errors:
+            raise errors.pop()
+        await follow(*arguments)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Rebaser, "follow", once_busy)
+        while errors:
+            await family.hours(1)
     await family.until_stored_once()
 
 

@@ -188,6 +188,10 @@ def test_punch_falls_back_to_zeros_where_holes_cannot_be_made(
     fd = _make(disk, "a", b"x" * 100)
     disk.punch(fd, 10, 20)
     assert disk.pread(fd, 100, 0) == b"x" * 10 + bytes(20) + b"x" * 70
+    disk.truncate(fd, 1 << 20)
+    before = disk.allocated(fd)
+    disk.punch(fd, 0, 1 << 20)
+    assert (disk.pread(fd, 100, 0), disk.allocated(fd)) == (bytes(100), before)
     disk.close(fd)
 
 

@@ -73,6 +73,15 @@ def test_a_deleted_base_keeps_just_what_its_heirs_need():
     assert (disk.paths("objects"), store.usage().used_by_objects) == ([], 0)
 
 
+def test_retired_bases_count_as_used_once_they_are_listed():
+    store = family(open_store(disk := FaultyDisk()))
+    store.delete(A)
+    trim(store)
+    store.close()
+    assert (store := open_store(disk)).shared.retired_in(GROUP) == [A]
+    assert store.usage().used_by_objects == 5 * BLOCK_SIZE
+
+
 def test_a_survey_is_void_once_the_heirs_are_others():
     store = family(open_store(FaultyDisk()))
     store.delete(A)
