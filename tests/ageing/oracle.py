@@ -117,7 +117,7 @@ class Oracle:
     async def check_space(self) -> None:
         """Wait until no node holds more than the live data allows."""
         live, deadline = self.live, trio.current_time() + SETTLE_S
-        allowed = live.allowed_bytes + self._site.log_bytes
+        allowed = live.allowed_bytes + self._site.fixed_bytes
         while True:
             node, usage = max(self._site.usage().items(), key=lambda item: item[1])
             if usage.bytes <= allowed:

@@ -35,13 +35,13 @@ class Site(Protocol):
     Attributes:
         directory: for the backup target.
         keep: the hourly schedule's retention.
-        log_bytes: what a node may hold for its logs, whatever its data.
+        fixed_bytes: what a node may hold whatever its data: logs, ballast, the superblock.
     """
 
     client: Client
     directory: Path
     keep: Keep
-    log_bytes: int
+    fixed_bytes: int
 
     def say(self, what: str) -> None:
         """Add a line to the history."""

@@ -61,7 +61,7 @@ class SimSite:
     """See `ageing.site.Site`."""
 
     keep = Keep(hourly=3, daily=3, weekly=3)
-    log_bytes = 256 * KIB
+    fixed_bytes = 256 * KIB
 
     def __init__(self, world, client, directory, put):
         self.client = client

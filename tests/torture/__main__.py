@@ -2,6 +2,7 @@
 
   tools/torture 1 1200                      ten minutes on ext4, ten on XFS
   tools/torture 7 60 --filesystem xfs --faults kill_mount,power_cut_site
+  tools/torture 1 0 --ageing                weeks of schedules and clones: nothing may grow
 
 Starts etcd, three nodes and two mounts in network namespaces of their own, and needs root.
 The seed fixes the order of the faults, but not the timing of real processes.
@@ -24,11 +25,12 @@ from typing import Any
 
 from e2e import partition, power
 from e2e.mounted_cluster import missing_for_mount
+from torture.ageing import AgeingTestbed, age
 from torture.disk_model import Violation
 from torture.moving_vm import MOVES
 from torture.real_faults import FAULTS
 from torture.recorder import Recorder
-from torture.testbed import remote_testbed
+from torture.testbed import Testbed, remote_testbed
 from torture.trial import Trial
 
 FILESYSTEMS = ("ext4", "xfs")
@@ -75,6 +77,7 @@ def _parser() -> argparse.ArgumentParser:
     add("--directory", default=tempfile.gettempdir(), help="for its files (default: %(default)s)")
     add("--light", action="store_true", help="fewer requests and groups, for a busy machine")
     add("--packing", action="store_true", help="keep packing, repacking and unpacking the disks")
+    add("--ageing", action="store_true", help="age a cluster and watch its space, without VMs")
     add("--keep", action="store_true", help="keep history, logs and disks even if it passes")
     add("--json", action="store_true", help="print the result as JSON")
     return parser
@@ -90,20 +93,27 @@ def _run_on(filesystem: str, options: argparse.Namespace, root: Path, recorder: 
     """Run the share of one file system. This thread only watches, as any I/O may hang."""
     rng = Random(f"{options.seed} {filesystem}")
     faults = _shuffled(options.faults or [*FAULTS], Random(rng.random()))
+    seconds = options.seconds / len(options.filesystem)
+
+    def ageing() -> None:
+        recorder.step(f"starting a cluster on {filesystem}")
+        remotes[0](Testbed.build, filesystem, options.light)
+        age(root / filesystem, remotes[0], recorder, options.seed, seconds)
 
     def work() -> None:
         trial = Trial(root / filesystem, remotes[0], recorder, rng)
         vms = dict(zip(options.moves, remotes[1:], strict=True))
         trial.start(filesystem, vms, light=options.light, packing=options.packing)
-        end = time.monotonic() + options.seconds / len(options.filesystem)
+        end = time.monotonic() + seconds
         for done, name in enumerate(faults):
             if done >= len(options.faults) and time.monotonic() >= end:
                 break
             trial.inject(FAULTS[name])
         trial.finish()
 
-    with remote_testbed(root / filesystem, 1 + len(options.moves)) as remotes:
-        thread = recorder.spawn("faults", work)
+    kind = AgeingTestbed if options.ageing else Testbed
+    with remote_testbed(root / filesystem, 1 + len(options.moves), kind) as remotes:
+        thread = recorder.spawn(*(("ageing", ageing) if options.ageing else ("faults", work)))
         while thread.is_alive() and not recorder.ended.wait(0.2):
             if time.monotonic() > recorder.last_step + HANG_S:
                 recorder.end(Violation(f"I/O hangs: no progress for {HANG_S:g} s"))
@@ -153,6 +163,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     """Run the program; return its exit code."""
     parser = _parser()
     options = parser.parse_args(argv)
+    if options.ageing and (options.faults or options.packing or options.moves is not MOVES):
+        parser.error("--ageing has its own workload: leave out --faults, --moves and --packing")
     for reason in partition.missing(), missing_for_mount(), *map(power.missing, options.filesystem):
         if reason:
             parser.exit(EXIT_CODES["error"], f"{parser.prog}: cannot run here: {reason}\n")

@@ -49,10 +49,12 @@ class _Cluster(HostsCluster):
 class Testbed:
     """etcd, three nodes and two mounts, each on a host of its own and known by the names above."""
 
+    make_cluster = _Cluster
+
     def __init__(self, directory: Path, cleanup: ExitStack) -> None:
         self._directory = directory
         self._cleanup = cleanup
-        self._cluster = _Cluster(directory / "cluster")
+        self._cluster = self.make_cluster(directory / "cluster")
         self._cluster.run = directory / "logs"
         self._mounted = Mounted(self._cluster, directory / MOUNTS[0])
         self._disks: dict[str, LosableDisk] = {}
@@ -203,14 +205,16 @@ class Remote:
 
 
 @contextmanager
-def remote_testbed(directory: Path, callers: int) -> Iterator[list[Remote]]:
+def remote_testbed(
+    directory: Path, callers: int, kind: type[Testbed] = Testbed
+) -> Iterator[list[Remote]]:
     """Yield a `Remote` for each calling thread; only the first may change the cluster.
 
     The cluster is removed at the end, also if this process is killed. Logs and disk images stay.
     """
     context = multiprocessing.get_context("spawn")
     ours, theirs = zip(*(context.Pipe() for _ in range(callers)), strict=True)
-    process = context.Process(target=_run_testbed, args=(directory, theirs))
+    process = context.Process(target=_run_testbed, args=(kind, directory, theirs))
     process.start()
     for pipe in theirs:
         pipe.close()
@@ -222,10 +226,10 @@ def remote_testbed(directory: Path, callers: int) -> Iterator[list[Remote]]:
         process.join()
 
 
-def _run_testbed(directory: Path, pipes: Sequence[Connection]) -> None:
+def _run_testbed(kind: type[Testbed], directory: Path, pipes: Sequence[Connection]) -> None:
     os.setsid()  # Ctrl-C must not interrupt it between two steps of a mount.
     with ExitStack() as cleanup:
-        testbed = Testbed(directory, cleanup)
+        testbed = kind(directory, cleanup)
         for pipe in pipes[1:]:
             threading.Thread(target=_serve, args=(testbed, pipe), daemon=True).start()
         _serve(testbed, pipes[0])
