@@ -13,7 +13,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 
-from sheepfs.core.errors import CorruptError
+from sheepfs.core.errors import CorruptError, DiskError
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, OBJECT_SIZE, format_oid, layer_of
 from sheepfs.core.runs import ranges
 from sheepfs.core.stripes import is_pack
@@ -258,6 +258,8 @@ class SharedBlocks:
             fd = disk.open(path, create=True)
             self._retired.forget(base)
         try:
+            # After a failed sync the kernel calls pages clean that it never wrote (I5).
+            disk.drop_cache(fd)
             old, bad = read_around(disk, fd, OBJECT_SIZE, 0)
             there = {i: old[i * BLOCK_SIZE : (i + 1) * BLOCK_SIZE] for i in blocks}
             holes = sum(not block.strip(b"\0") for i, block in there.items() if i not in bad)
@@ -270,5 +272,8 @@ class SharedBlocks:
                 data = b"".join(blocks[i] for i in range(start, end))
                 write_all(disk, fd, data, start * BLOCK_SIZE)
             self._health.sync(disk.fdatasync, fd)
+        except DiskError:
+            disk.drop_cache(fd)  # The next start does that only for marked objects.
+            raise
         finally:
             disk.close(fd)

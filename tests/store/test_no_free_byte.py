@@ -11,10 +11,11 @@ import pytest
 
 from e2e.power import missing
 from fakes.faulty_disk import UNFILLED, FaultyDisk
-from sheepfs.core.errors import NoSpaceError
+from sheepfs.core.errors import DiskError, NoSpaceError
 from sheepfs.core.geometry import BLOCK_SIZE, data_object, map_object
 from storaged.store import index, superblock, token_log
 from storaged.store.disk import FileDisk
+from storaged.store.retired import retired_path
 from store.helpers import DyingDisk, Killed, commit, flush, get, level, open_store, put
 from store.packs import noise
 
@@ -167,6 +168,29 @@ def test_blocks_that_were_never_flushed_are_patched_without_new_room():
     store.accept_unverified(TRIMMED, 1)
     level(store, TRIMMED, DELETED, 1 << 40)
     assert get(store, DELETED, MIB, BLOCK_SIZE) == noise(2)
+
+
+@pytest.mark.parametrize("ending", [OSError(errno.ENOSPC, "full"), Killed()], ids=["sync", "kill"])
+def test_a_base_is_filled_again_with_what_a_failed_sync_left_in_memory(ending, monkeypatch):
+    def fail(fd):
+        disk.fail_write_back()
+        raise ending
+
+    def stored():
+        return disk.pread(disk.open(retired_path(base, group)), BLOCK_SIZE, 0)
+
+    store, base, group = used(disk := FaultyDisk()), data_object(6, 0), (3, 0)
+    store.shared.fill(base, group, {1: noise(1)})
+    with monkeypatch.context() as patched:
+        patched.setattr(disk, "fdatasync", fail)
+        with pytest.raises((DiskError, Killed)):
+            store.shared.fill(base, group, {0: noise(2)})
+    store.close(clean=False)
+    if isinstance(ending, OSError):
+        assert not any(stored()), "an heir would pass for repaired"
+    assert started(disk).shared.fill(base, group, {0: noise(2)}) == {0}
+    disk.power_cut(random.Random(0))
+    assert stored() == noise(2)
 
 
 @pytest.fixture(params=["tmpfs", "ext4", "xfs", "btrfs"])
