@@ -239,17 +239,17 @@ class Recovery:
 
     async def _join(self, join: Join) -> None:
         await self._resync_group(join)
-        if self._is_full:
+        if self._stays_out(join):
             # As a `sync` member it would have to refuse what clients write next.
             self.progress.waits = NO_ROOM
         elif self._joins.is_current(join) and not join.missed:
             join.is_complete = True
             self._is_some_done.set()
 
-    @property
-    def _is_full(self) -> bool:
-        """Whether the map says that this node refuses writes."""
-        return self._replica.gate.map.nodes[self._replica.gate.node].is_full
+    def _stays_out(self, join: Join) -> bool:
+        """Return whether the map calls this node full, and a group takes writes without it."""
+        gate = self._replica.gate
+        return gate.map.nodes[gate.node].is_full and not self._is_stopped(join)
 
     async def _report_in_time(self) -> None:
         """Report finished groups while others still resync, and repeat until the map shows them.
@@ -267,8 +267,9 @@ class Recovery:
         """Tell the leader of the groups that are in sync; return whether there are any."""
         async with self._reporting:
             done = [join for join in self._joins.current() if join.is_complete]
-            if done and not self._is_full and await self._make_durable(done):
-                await self._tell_joined([join.group for join in done])
+            wanted = [join for join in done if not self._stays_out(join)]
+            if wanted and await self._make_durable(wanted):
+                await self._tell_joined([join.group for join in wanted])
             return bool(done)
 
     async def _make_durable(self, joins: list[Join]) -> bool:

@@ -8,6 +8,8 @@ import trio
 from sheepfs.callbacks import completion, read_bytes
 from sim.test_stories import MIB, change, tell, write
 from sim.world import down
+from storaged.leader.relief import Relief
+from storaged.store import superblock
 from storaged.store.reserve import SpaceGuard
 
 RESERVE = 1 << 30
@@ -100,6 +102,30 @@ def test_a_group_that_takes_no_writes_borrows_from_the_reserve():
         with down(gone):
             await gone.kill(power=False)
             await discard(cluster)
+
+    tell(story, groups=1, as_it_is=True)
+
+
+def test_a_node_that_was_left_out_as_full_joins_a_group_that_needs_it(monkeypatch):
+    async def story(world, cluster):
+        def look(self, found, *_):
+            return {} if found.nodes[full].is_full else {full: {"is_full": True}}
+
+        async def until_it_is(role):
+            with trio.move_on_after(15):
+                while full not in getattr(world.map().pools[3][0], role):
+                    await trio.sleep(0.5)
+            assert full in getattr(world.map().pools[3][0], role), role
+
+        await two_disks(cluster)
+        full = superblock.read(world.nodes[0].disk).node
+        monkeypatch.setattr(Relief, "look", look)
+        await until_it_is("joining")
+        with down(gone := world.nodes[1]):
+            await gone.kill(power=False)
+            await until_it_is("sync")
+            await discard(cluster)
+        await until_it_is("joining")
 
     tell(story, groups=1, as_it_is=True)
 
