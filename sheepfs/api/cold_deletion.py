@@ -170,7 +170,8 @@ async def _contents(session: Session, named: int, shards: int) -> str:
     if named:
         return (
             "it holds data. sheepctl vdi cold VDI none unpacks that of a VDI and its snapshots."
-            " What a deleted VDI wrote goes with the trash, its snapshots and its clones"
+            " What a deleted VDI wrote goes with the trash, its snapshots and its clones."
+            " Objects in quarantine count too (sheepctl node quarantine)"
         )
     reasons = (await get_status(session, with_sizes=False)).removal_waits
     why = "; ".join(reasons) or "objects in quarantine may need them (sheepctl node quarantine)"

@@ -256,7 +256,8 @@ class ClusterMap:
             epoch, cluster = int(raw["epoch"]), str(raw["cluster"])
             # By epoch, because an older leader copies the field whether it is still true or not.
             retired = frozenset(map(int, raw.get("retired", {}).get(str(epoch), ())))
-            deleted = frozenset(map(int, raw.get("deleted_cold", ())))
+            # It copies this one too, even if an older sheepctl has used a number again.
+            deleted = frozenset(map(int, raw.get("deleted_cold", ()))).difference(cold)
             return cls(epoch, cluster, nodes, pools, unknown, sick, cold, rules, retired, deleted)
         except (*MALFORMED, UsageError) as error:
             raise ProtocolError(f"not a cluster map: {error}") from error

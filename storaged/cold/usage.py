@@ -29,6 +29,7 @@ from storaged.cold.shards import ShardName, ShardStore
 from storaged.replica.replica import Replica
 from storaged.server import Client
 from storaged.store.packed import UNKNOWN_PACK
+from storaged.store.put_aside import named_packs
 
 STRIPES_AT_ONCE = 32
 SAMPLE = 4
@@ -179,6 +180,9 @@ class PackUsage:
             for pg in range(len(groups))
             for pack in catalog.packs_of_group(copies, pg)
         )
+        # After the catalog: objects move from there to here. Their shards' nodes may be down.
+        quarantined = named_packs(self._store, lambda _: True)
+        named += sum(pool_of_pack(pack) == pool for pack in quarantined)
         return [Remains(named, sum(1 for _ in self._shards.of_pool(pool)))]
 
     def _pools(self) -> list[int]:

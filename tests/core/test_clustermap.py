@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
 from sheepfs.core.errors import ProtocolError
+from sheepfs.core.stripes import COLD_POOLS, Code, ColdPool
 
 ids = st.integers(0, 2**31)
 members = st.lists(ids, max_size=5).map(tuple)
@@ -149,3 +150,10 @@ def test_changes_make_the_next_epoch_and_leave_the_old_map_alone() -> None:
     assert (before.epoch, after.epoch) == (1, 2)
     assert before.pools
     assert after.nodes == before.nodes
+
+
+def test_a_cold_pool_that_an_older_leader_made_again_does_not_count_as_deleted() -> None:
+    reused, gone = COLD_POOLS[:2]
+    cold = {reused: ColdPool(Code.parse("2+1"), ())}
+    copied = ClusterMap(9, "c", cold=cold, unknown={"deleted_cold": [reused, gone]})
+    assert ClusterMap.decode(copied.encoded).deleted_cold == {gone}

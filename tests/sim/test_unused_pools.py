@@ -266,3 +266,16 @@ async def test_a_cold_pool_stays_while_nobody_can_tell_what_a_group_names(world,
     async with cold.without(cold.node_of(*world.map().pools[1][0].sync)):
         with pytest.raises(UnreachableError, match="may hold data"):
             await delete_pool(await session_of(cold), NAME)
+
+
+@told(code="1+1")
+async def test_a_cold_pool_stays_for_the_quarantine_while_its_shards_are_out_of_reach(world, cold):
+    await cold.pack()
+    await cold.pause_packing()
+    holders = cold.in_slot(0), cold.in_slot(1)
+    (other,) = set(world.nodes).difference(holders)
+    await cold.set_policy(NO_POOL)
+    async with cold.without(*holders):
+        cold.at(other).replica.store.quarantine(*cold.objects(other))
+        with pytest.raises(TerminalError, match="quarantine"):
+            await delete_pool(await session_of(cold), NAME)
