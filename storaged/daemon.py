@@ -60,6 +60,7 @@ from storaged.wiring import Services
 log = logging.getLogger(__name__)
 
 STOP_GRACE_S = 2.0
+LONGEST_RESTART_S = 30.0
 START_RETRY_S = 1.0
 CAPACITY_EVERY_S = 60.0
 ROOM_EVERY_S = 5.0
@@ -121,7 +122,9 @@ class Daemon:
 
         Raises SheepError: it could not start, or the disk failed.
         """
+        pause_s = 0.0
         while True:
+            began = trio.current_time()
             try:
                 await self._run_once(ready)
                 return
@@ -132,7 +135,11 @@ class Daemon:
                 if self._is_stopping:
                     raise NoSpaceError(str(error)) from error
             self._stop, self._disk_error, self._objects = trio.Event(), None, None
-            await trio.sleep(START_RETRY_S)
+            # Each return changes the cluster map, so a disk that keeps failing tries less often.
+            is_again = trio.current_time() < began + LONGEST_RESTART_S
+            pause_s = min(max(START_RETRY_S, 2 * pause_s * is_again), LONGEST_RESTART_S)
+            with trio.move_on_after(pause_s):
+                await self._stop.wait()
 
     @property
     def _was_short(self) -> bool:

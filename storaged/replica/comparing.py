@@ -201,6 +201,8 @@ class Comparing:
         oid = header.oid
         is_missing = self._store.get(oid) is None
         exact = not header.flags & FLAG_FORWARD
+        if exact and header.span:  # Only a holder asks so.
+            self._local.awaited.add(oid)
         try:
             await self._trust.resyncer.resync(oid, header.span or None, exact=exact)
         except SheepError:
@@ -210,6 +212,8 @@ class Comparing:
             # The holder need not wait: this copy does not count as in sync before it was copied.
             join.lack(oid)
             is_missing = False
+        finally:
+            self._local.awaited.discard(oid)
         client.reply(header, version=self._local.version(oid))
         if is_missing:
             self._local.counters.restored_objects += 1

@@ -125,6 +125,8 @@ class Local:
         self.joins = Joins(self.gate)
         self.packs = PackAccess(store, self.disk, self.gate)
         self.counters = Counters()
+        self.awaited: set[int] = set()
+        """Objects that are being resynced for their holder."""
         self._damage: dict[int, int] = {}
         """Object -> the corrupt blocks found in it, until it is seen to be whole or gone."""
         self.map_changed = trio.Event()
@@ -186,9 +188,11 @@ class Local:
                 del self._damage[oid]
         return sum(self._damage.values())
 
-    def resync_floor(self, pool: int, pg: int) -> int:
+    def resync_floor(self, pool: int, pg: int, oid: int | None = None) -> int:
         """Return the bytes above the reserve that copies of a group's objects must leave (I14)."""
         space, join = self.store.directory.space, self.joins.of_group(pool, pg)
+        if oid in self.awaited and self.gate.node in self.gate.map.pools[pool][pg].sync:
+            return space.holder_floor  # Until it is equal, no discard of it can make room.
         if not self.gate.map.writable(pool, pg):
             return space.urgent_floor  # Until it is, no discard can make room.
         return space.recovery_floor if self.joins.is_current(join) and not join.is_complete else 0
@@ -205,7 +209,9 @@ class Local:
         if not store.is_marked(oid):
             await self.disk.write(store.mark, [oid])
         pool, pg = self.gate.place_of(oid)
-        job = store.begin_patch(oid, patch, pool=pool, pg=pg, floor=self.resync_floor(pool, pg))
+        job = store.begin_patch(
+            oid, patch, pool=pool, pg=pg, floor=self.resync_floor(pool, pg, oid)
+        )
         job.data_first = store.health if data_first else None
         try:
             await self.disk.write(job.run)

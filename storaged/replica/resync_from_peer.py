@@ -488,7 +488,7 @@ class Transfer:
         while held := list(filter(self._requests.is_held, store.retired.among(copy.overlay.bases))):
             await self._requests.until_free(held[0])
         pool, pg = self._local.gate.place_of(oid)
-        store.inherit(oid, copy, pool=pool, pg=pg, floor=self._local.resync_floor(pool, pg))
+        store.inherit(oid, copy, pool=pool, pg=pg, floor=self._local.resync_floor(pool, pg, oid))
         self._made = store.get(oid)
 
     async def begin(self) -> None:
@@ -568,7 +568,7 @@ class Transfer:
         # Asked after the pull: what a client has written meanwhile must reach no other heir.
         theirs, content = (await self._sources()).sources, patch.content()
         group = own.pool, own.pg
-        floor = self._local.resync_floor(*group)
+        floor = self._local.resync_floor(*group, self.oid)
         filled: set[int] = set()
         for base in sorted(set(lacking.values())):
             inherited = (i for i in lacking if lacking[i] == base and theirs[i])

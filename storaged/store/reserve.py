@@ -9,6 +9,8 @@ system, and the resync of a group that takes no writes, and so no discards eithe
 A pack is written before what it replaces is freed, so its shards borrow too. Packing may free room
 on other nodes only, and gets five eighths. Repacking pays back on the same node, and gets seven.
 
+More still is lent for the few blocks that make a copy equal to the others while its holder waits.
+
 The space of removed files counts as free: a writer that finds the disk full frees some first.
 
 Inodes have a reserve, too: without one, no log could be replaced. Each stands for one more object.
@@ -55,6 +57,7 @@ class SpaceGuard:
         self.urgent_floor = -reserve_bytes * 3 // 4
         self.packing_floor = -reserve_bytes * 5 // 8
         self.repacking_floor = -reserve_bytes * 7 // 8
+        self.holder_floor = -reserve_bytes * 15 // 16
         self.recovery_floor = min(_ROOM_FOR_CLIENTS, disk.space().total // 100)
         self._early_room = max(_EARLY_ROOM, reserve_bytes // 2)
         self.has_room = False

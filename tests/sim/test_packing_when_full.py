@@ -6,7 +6,7 @@ import trio
 from sheepfs.callbacks import completion
 from sheepfs.core.cold_records import ColdPolicy
 from sheepfs.core.geometry import BLOCK_SIZE
-from sim.packed_cluster import DISK, POOL, noise, told, with_packs
+from sim.packed_cluster import DISK, POOL, noise, told, with_packs, within
 
 RESERVE = 1 << 30
 BLOCKS = 128
@@ -94,3 +94,15 @@ async def test_a_pack_that_saves_nothing_gets_none_of_the_reserve(world, cold):
     tiering = cold.at(cold.members[0]).tiering
     await cold.until("it says so", lambda: "no room" in str(tiering.status()["packing_waits"]))
     assert not cold.cold_blocks()
+
+
+@told()
+async def test_a_discard_works_though_a_full_member_is_a_block_behind(world, cold):
+    for node in cold.members[:2]:  # A dead mount's last write, which the third refused.
+        store, (oid,) = cold.at(node).replica.store, cold.objects(node)
+        store.mark([oid])
+        store.write(oid, 1 << 20, noise(9), store.get(oid).version + 1)
+    fill(world.nodes, RESERVE // 8)  # Repacking has borrowed all that it may.
+    with within(10, "the discard"):
+        await discard(cold, 8)
+    await cold.check_copies()
