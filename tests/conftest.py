@@ -49,6 +49,13 @@ def pytest_collection_finish() -> None:
     calm_garbage_collector()
 
 
+def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo) -> None:
+    """A nursery wraps Ctrl-C in a group, which would fail one test and let the run go on."""
+    error = call.excinfo and call.excinfo.value
+    if isinstance(error, BaseExceptionGroup) and error.subgroup(KeyboardInterrupt):
+        item.session.shouldstop = "Ctrl-C"
+
+
 @pytest.fixture(autouse=True)
 def _own_logging() -> Iterator[None]:
     """Undo a program's setup of logging. Events go to etcd, so levels change a story's course."""

@@ -15,6 +15,7 @@ import pytest
 
 from e2e.mounted_cluster import missing_for_mount, run
 from e2e.soak import in_soak, slow
+from harness.prerequisites import needs
 from sheepctl.quickstart.local_cluster import LocalCluster, is_mounted, unmount_lazily
 from sheepctl.quickstart.processes import wait_for
 
@@ -145,6 +146,7 @@ def test_the_ebs_api_starts_and_stops_with_the_cluster(quickstart: Quickstart) -
     quickstart.assert_nothing_left()
 
 
+@needs("etcd", "fusermount3")
 def test_the_script_and_sheepctl_explain_the_same_options() -> None:
     script, command = (
         set(re.findall(r"^  (--[a-z]+)", run(*line, "--help"), re.MULTILINE))

@@ -7,8 +7,10 @@ from pathlib import Path
 import pytest
 
 from benchmarks import bench_programs
+from harness.prerequisites import needs
 
 
+@needs("fio")
 def test_jobs_measure_and_leave_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bench_programs, "GIB", 16 << 20)
     monkeypatch.setattr(bench_programs, "RUNTIME_S", 1)

@@ -16,7 +16,7 @@ from e2e.ebs.conftest import Ebs
 from e2e.ebs.machines import CONTROLLER, Machine, OtherHost, other_service
 from e2e.libvirt import hypervisor
 from e2e.libvirt.hypervisor import DISKS, Hypervisor
-from e2e.soak import in_soak, slow
+from e2e.soak import slow
 from sheepctl.quickstart.processes import wait_for
 
 pytestmark = slow
@@ -68,7 +68,7 @@ def eventually(condition: Callable[[], object], what: str) -> None:
         time.sleep(0.3)
         return condition()
 
-    wait_for(ask, 20, what)
+    wait_for(ask, 60, what)
 
 
 def instances(ebs: Ebs) -> dict[str, Any]:
@@ -198,7 +198,6 @@ def libvirt(ebs: Ebs) -> Iterator[Hypervisor]:
         host.end()
 
 
-@in_soak  # On a busy machine libvirt answers later than the service waits.
 def test_libvirt_keeps_what_is_attached_to_its_machines(ebs: Ebs, libvirt: Hypervisor) -> None:
     ec2 = ebs.client()
     eventually(lambda: DOMAIN_ID in instances(ebs), "the machine to be found")

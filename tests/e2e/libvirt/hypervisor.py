@@ -30,11 +30,10 @@ FILES = Path("/mnt/host")
 SCRIPT = f"""
 set -e
 hostname "$1"
-for directory in /run /mnt /etc/libvirt /var; do
+for directory in /run /mnt /etc/libvirt /var/lib /var/log /var/cache; do
     mount -t tmpfs -o mode=755 tmpfs $directory
 done
 mount -t sysfs sysfs /sys
-ln -s /run /var/run
 # With a KVM that only root may open, libvirt probes QEMU anew for each command.
 if test -e /dev/kvm; then
     install -m 600 /dev/null /run/no-kvm
