@@ -49,12 +49,18 @@ LIMITS = {
     (open_files, "_MAX_OPEN"): 64,
     (accounts, "KEPT"): 16,
     (presence, "REMEMBERED"): 16,
-    (reports, "MAX_VDIS"): 16,
+    (reports, "MAX_VDIS"): 1,
     (policies, "REMEMBERED"): 32,
 }
 """What grows up to a limit gets one that it reaches in the first weeks."""
-FENCES = ("FenceTable._vdis", ".tokens", "._tokens")
-"""No fence is ever forgotten (I6), so these keep an item for each disk that there ever was."""
+EXEMPT = (
+    # No fence is ever forgotten (I6): an item for each disk that there ever was.
+    *("FenceTable._vdis", ".tokens", "._tokens", "Fences.holders"),
+    # Nor is a removed node.
+    *(".NodeWish", "EtcdState.wishes"),
+    # Instances in the fake etcd, and in `lru_cache`s. Attributes that hold them still count.
+    *(".KeyValue", ".Candidate"),
+)
 
 
 class SimSite:
@@ -106,7 +112,7 @@ class SimSite:
 
     def memory(self):
         found = meters.items_in_memory()
-        return Counter({("items in memory", n): found[n] for n in found if not n.endswith(FENCES)})
+        return Counter({("items in memory", n): found[n] for n in found if not n.endswith(EXEMPT)})
 
     async def replace_drive(self):
         address = f"{self._replaced.name}:{PORT}"
