@@ -59,6 +59,8 @@ class Connection:
         self.queued_bytes = 0
         """Bytes held for the peer: replies not yet sent, requests not yet answered."""
         self.received_bytes = 0
+        self.frame_bytes = 0
+        """What the frame that is being handled took of them."""
         """Total; as long as it grows, the peer is not silent."""
         self.pause_above_bytes = 1 << 62
         """Stop reading while more is held: bounds the memory that a peer can take."""
@@ -296,7 +298,7 @@ class Connection:
         if self._end - start < length:
             self._make_room(length)
             return None
-        self._start = start + length
+        self._start, self.frame_bytes = start + length, length
         frame = self._buffer[start : start + length]
         return decode(self.session, frame) if self.seal is None else self.seal.open(frame)
 

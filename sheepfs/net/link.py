@@ -79,6 +79,12 @@ class Link:
         self.ended = trio.Event()
         """Set once it is lost."""
         self.on_map: Callable[[Buffer], None] | None = None
+        self._pushed_bytes = 0
+
+    @property
+    def answered_bytes(self) -> int:
+        """Bytes that have arrived, but for maps: a node that hears nothing sends those too."""
+        return self.connection.received_bytes - self._pushed_bytes
 
     async def run(self) -> None:
         """Serve the link until it is lost; then every pending request is answered with None."""
@@ -119,6 +125,7 @@ class Link:
         elif change := self.changes.pop(request, None):
             change.answer(self, header, payload)
         elif header.op == Op.MAP | REPLY and self.on_map:
+            self._pushed_bytes += self.connection.frame_bytes
             self.on_map(bytes(payload))
 
     def close(self) -> None:

@@ -85,7 +85,7 @@ class _Peer:
             self.probes.append(now - self._echo_sent)
             self._lagging_since = min(self._lagging_since, self._echo_sent)
         if link is not None:
-            received_bytes = link.connection.received_bytes
+            received_bytes = link.answered_bytes
             # A greeting proves little: it passes a link that drops all large packets.
             if link is self._link and received_bytes != self._received_bytes:
                 self.heard = now

@@ -461,3 +461,15 @@ def test_an_operator_can_keep_sick_nodes_in():
         assert any("is slow for node" in line for line in await vm.complaints())
 
     with_vm(story)
+
+
+def test_maps_from_a_node_that_hears_nothing_do_not_prolong_the_wait():
+    async def story(world, vm):
+        world.network.cut("vm", pick(world, "follower"))
+        await trio.sleep(2.5)
+        await vm.cluster.catalog.layers.want_pool(2)
+        await until(lambda: vm.sick, 20)
+        assert await vm.is_fast()
+        assert max(vm.times) < LONGEST_WAIT_S
+
+    with_vm(story)
