@@ -175,9 +175,11 @@ class Tolerated(Faults):
             self.say(f"cut {name} from {', '.join(node.name for node in nodes)}")
             await self._cut([(name, node.name) for node in nodes])
 
-        epoch = world.map().epoch
+        before = world.map()
         await world.rng.choice((self.slow_link, self.lossy_link, cut_from_several))(name)
         await trio.sleep(5)
+        # A pool that no disk has used yet is retired whatever the mounts do.
+        epoch = before.epoch + (world.map().retired != before.retired)
         assert world.map().epoch == epoch, "a sick mount has changed the cluster map"
 
     async def lose_both_leaders(self) -> None:

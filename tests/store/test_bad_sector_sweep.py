@@ -18,7 +18,7 @@ from storaged.store.directory import DataDirectory
 from storaged.store.disk import read_file
 from storaged.store.entry import SUSPECT
 from storaged.store.format import META_OFFSET, META_SIZE
-from store.helpers import copy, flush, get, open_store, put
+from store.helpers import copy, flush, get, open_store, put, trim
 
 BASE, MIDDLE, TOP = (data_object(make_layer(serial, 1, 3), 0) for serial in (1, 2, 3))
 PLACES = (0, 1, 2, 3, 600, 1023)
@@ -161,6 +161,8 @@ def test_an_overlay_with_a_bad_header_outlives_its_bases(clean, offset, way):
     store = open_store(disk)
     store.delete(BASE)
     store.delete(MIDDLE)
+    trim(store)
+    store.mark([TOP])  # Without a peer, only a suspect is rebuilt from its data.
     disk.kill()
     assert served(open_store(disk), TOP) == flushed(TOP)
 

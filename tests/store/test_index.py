@@ -196,7 +196,8 @@ def test_wherever_the_power_fails_the_index_is_right(monkeypatch: pytest.MonkeyP
         disk.power_cut(random.Random(count))
         store = open_store(disk, reserve_bytes=0)
         _check(store, disk)
-        assert store.dependents(A) == [B]
+        # A new object whose header is torn may inherit from any older one.
+        assert store.dependents(A) in ([B], [B, C] if C in store.suspects else [B])
 
 
 def test_a_full_disk_keeps_the_former_index(

@@ -78,7 +78,8 @@ def test_retired_bases_count_as_used_once_they_are_listed():
     store.delete(A)
     trim(store)
     store.close()
-    assert (store := open_store(disk)).shared.retired_in(GROUP) == [A]
+    store = open_store(disk)
+    assert store.shared.retired_in(GROUP) == [A]
     assert store.usage().used_by_objects == 5 * BLOCK_SIZE
 
 
