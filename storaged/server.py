@@ -231,7 +231,9 @@ class Server:
             self._forget(client)
             client.connection.close()
             if client.name:
-                self.presence.went(client, ended=client.connection.is_over and not client.goes_on)
+                # One that sent no request may just have stopped waiting for the greeting.
+                ended = client.connection.is_over and not client.goes_on and client.last_request > 0
+                self.presence.went(client, ended=ended)
 
     async def _converse(self, client: Client) -> None:
         if not client.name:

@@ -12,6 +12,7 @@ from trio.testing import MockClock
 
 from fakes.waiting import wait_until
 from sheepfs.core.clustermap import ClusterMap
+from sheepfs.core.wire import Op
 from sheepfs.net.link import connect_node
 from sheepfs.net.transport import TCP
 from storaged.control import Control
@@ -79,10 +80,12 @@ async def test_a_closed_connection_is_the_end_of_a_client_unless_it_says_that_it
     server = Server("c", control.handlers, lambda: {"node": 1, "incarnation": 1})
     listener = await TCP.listen("127.0.0.1:0")
     nursery.start_soon(server.serve, listener)
-    for goes_on in (False, True):
-        name = f"goes on: {goes_on}"
+    for has_asked, goes_on in (True, False), (True, True), (False, False):
+        name = f"asked: {has_asked}, goes on: {goes_on}"
         async with connect_node(f"127.0.0.1:{listener.port}", "c", client=name) as link:
+            if has_asked:
+                await link.call(Op.PING)
             if goes_on:
                 link.give_up()
         await wait_until(lambda: not server.clients)
-        assert server.presence.describe(name)["ended"] == (not goes_on)
+        assert server.presence.describe(name)["ended"] == (has_asked and not goes_on)
