@@ -31,7 +31,9 @@ class Nodes:
         self._told = told
 
     def link(self, node: int) -> Any:
-        async def call(op: int, wanted: bytes, *, oid: int, timeout_s: float) -> Any:
+        async def call(
+            op: int, wanted: bytes, *, oid: int, timeout_s: float, flags: int = 0
+        ) -> Any:
             await trio.lowlevel.checkpoint()
             told = self._told[node]
             if told is None:
