@@ -284,7 +284,7 @@ def never_compact(put: Put) -> None:
 
     async def compact(self: compaction.Compaction, *_: Any) -> None: ...
 
-    put(compaction.Compaction, "_compact", compact)
+    put(compaction.Compaction, "_trim_some", compact)
 
 
 def never_merge(put: Put) -> None:
