@@ -15,6 +15,7 @@ from typing import NamedTuple
 import pytest
 import trio
 
+from fakes.waiting import DEADLINE_S
 from sheepfs.core.backend import Namespace, OpenVolume
 from sheepfs.core.errors import (
     FolderNotEmptyError,
@@ -29,7 +30,6 @@ from sheepfs.core.errors import (
 from sheepfs.core.geometry import MAX_VDI_SIZE, OBJECT_SIZE
 from sheepfs.core.names import MAX_ATTRIBUTES_BYTES
 
-WAIT_S = 20.0
 BLOCK = 4096
 
 
@@ -51,7 +51,7 @@ async def read(volume: OpenVolume, offset: int, length: int) -> bytes:
         finished.set()
 
     volume.read(offset, length, done)
-    with trio.fail_after(WAIT_S):
+    with trio.fail_after(DEADLINE_S):
         await finished.wait()
     if result[0]:
         raise OSError(result[0], "read")
@@ -68,7 +68,7 @@ class _Waiter:
         self.finished.set()
 
     async def wait(self) -> None:
-        with trio.fail_after(WAIT_S):
+        with trio.fail_after(DEADLINE_S):
             await self.finished.wait()
         if self.code:
             raise OSError(self.code, "write or flush")
@@ -875,7 +875,7 @@ class BackendConformance:
         await writer.attach()
         await writer.resize(5000)
         await flush(writer)
-        with trio.fail_after(WAIT_S):
+        with trio.fail_after(DEADLINE_S):
             await told.wait()
         assert (await mounts.here.get(vdi)).size == reader.size == 5000
         mounts.here.on_change.remove(changed)

@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable, Iterator
 import pytest
 import trio
 
+from fakes.waiting import DEADLINE_S
 from sheepfs import poller
 from sheepfs.net.transport import TCP
 
@@ -19,7 +20,7 @@ Run = Callable[[Callable[[], Awaitable[None]]], None]
 @pytest.fixture(params=[poller.run, trio.run], ids=["poller", "tasks"])
 def run(request: pytest.FixtureRequest) -> Run:
     async def in_time(main: Callable[[], Awaitable[None]]) -> None:
-        with trio.fail_after(10):
+        with trio.fail_after(DEADLINE_S):
             await main()
 
     return lambda main: request.param(in_time, main)
@@ -104,7 +105,7 @@ def test_what_tasks_and_threads_leave_to_do_is_done() -> None:
         running = poller.current()
         assert running is not None
         first, second = trio.Event(), trio.Event()
-        with trio.fail_after(10):
+        with trio.fail_after(DEADLINE_S):
             running.call_soon(first.set)
             await first.wait()
             trio.lowlevel.start_thread_soon(int, lambda _: running.call_from_thread(second.set))
@@ -118,7 +119,7 @@ def test_an_error_that_no_task_waits_for_ends_the_program() -> None:
         running = poller.current()
         assert running is not None
         running.call_soon([].pop)
-        with trio.fail_after(10):
+        with trio.fail_after(DEADLINE_S):
             while True:
                 await trio.lowlevel.checkpoint()
 
@@ -134,7 +135,7 @@ def test_what_is_called_later_comes_by_its_time_whatever_trio_does(is_busy: bool
         running.call_later(0.2, ended.set)
         running.call_later(0.001, lambda: called.append("first"))
         running.call_soon(lambda: called.append("soon"))
-        with trio.fail_after(10):
+        with trio.fail_after(DEADLINE_S):
             while is_busy and not ended.is_set():
                 await trio.lowlevel.checkpoint()
             await ended.wait()

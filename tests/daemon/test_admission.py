@@ -15,7 +15,7 @@ import trio
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fakes.waiting import wait_until
+from fakes.waiting import DEADLINE_S, wait_until
 from sheepfs.core.wire import MAX_FRAME, REPLY, VERSION, Header, Op, encode
 from sheepfs.net.link import connect_node
 from sheepfs.net.transport import TCP
@@ -159,7 +159,7 @@ async def test_who_hang_up_together_are_seen_to_one_by_one(monkeypatch: pytest.M
         for stream in stranger.open:
             stream.socket.close()
         left = [30]
-        with trio.fail_after(10):
+        with trio.fail_after(DEADLINE_S):
             while left[-1]:
                 await trio.lowlevel.checkpoint()
                 left.append(len(port.clients))
@@ -178,7 +178,7 @@ async def test_a_mount_gets_in_and_stays_whatever_strangers_open(
             await (stranger.greet() if greets else stranger.connect())
         async with connect_node(address, CLUSTER) as second:
             for link in (first, second):
-                await link.call(Op.PING, timeout_s=2)
+                await link.call(Op.PING, timeout_s=DEADLINE_S)
         assert len(port.clients) <= 40
         assert port.refusals.status()["connection"] >= 160
 
@@ -199,7 +199,7 @@ async def test_what_all_connections_take_together_is_bounded(
                 await stranger.open[-1].send_all(header + bytes(2 << 20))
         await wait_until(lambda: port.refusals.status()["connection"] > 0)
         await wait_until(lambda: sum(c.memory_bytes for c in port.clients) <= most_bytes)
-        await mount.call(Op.PING, timeout_s=2)
+        await mount.call(Op.PING, timeout_s=DEADLINE_S)
 
 
 async def test_who_does_not_take_replies_is_read_no_further_when_all_hold_much(
@@ -216,8 +216,8 @@ async def test_who_does_not_take_replies_is_read_no_further_when_all_hold_much(
                 # In one piece: the daemon may hang up as soon as it holds the first replies.
                 reads = (encode(session, Op.READ, number) for number in range(2, 30))
                 await stranger.open[-1].send_all(b"".join(reads))
-                await mount.call(Op.PING, timeout_s=2)
+                await mount.call(Op.PING, timeout_s=DEADLINE_S)
             held = [client.memory_bytes for client in port.clients]
             await wait_until(lambda: sum(c.memory_bytes for c in port.clients) <= 64 << 20)
             assert max(held) < 32 << 20
-            await mount.call(Op.READ, timeout_s=2)
+            await mount.call(Op.READ, timeout_s=DEADLINE_S)

@@ -9,7 +9,7 @@ import pytest
 import trio
 from replica.test_replication import BLOCK, OID, VDI, holding, on_disk
 
-from fakes.waiting import wait_until
+from fakes.waiting import DEADLINE_S, wait_until
 from sheepfs.core.errors import DiskError, RetryableError
 from sheepfs.core.wire import Op
 from sheepfs.net.fencing import fence_everywhere
@@ -47,7 +47,9 @@ async def test_a_node_does_not_leave_because_of_the_disk_of_a_peer_that_it_learn
         link = router.link(1)
         assert link is not None
         with pytest.raises(RetryableError, match="node 2 leaves: Input/output error"):
-            await link.call(Op.REPAIR, b"", span=2, timeout_s=5, **holder.replicator.fields(OID))
+            await link.call(
+                Op.REPAIR, b"", span=2, timeout_s=DEADLINE_S, **holder.replicator.fields(OID)
+            )
         assert not cluster.nodes[1].disk_errors
         assert cluster.nodes[2].disk_errors
 

@@ -14,7 +14,7 @@ import trio
 import storaged.reports
 from fakes.static_cluster import static_cluster
 from fakes.static_mount import StaticMount, StaticRecord
-from fakes.waiting import wait_until
+from fakes.waiting import BLOCKED_S, wait_until
 from sheepfs.core.curves import Work
 from sheepfs.core.errors import UsageError
 from sheepfs.core.geometry import OBJECT_SIZE
@@ -66,7 +66,7 @@ async def test_what_waits_for_the_disk_is_timed_from_its_receipt(tmp_path: Path)
             disk = node.store.directory.disk
 
             def slow(fd: int, /, real: Callable[[int], None] = disk.fdatasync) -> None:
-                gate.wait(10)
+                gate.wait(BLOCKED_S)
                 real(fd)
 
             disk.fdatasync = slow  # type: ignore[method-assign]

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from fakes.waiting import wait_until
+from fakes.waiting import DEADLINE_S, wait_until
 from sheepctl.quickstart.processes import wait_for
 from storaged import standstill
 
@@ -29,7 +29,7 @@ async def test_a_call_that_does_not_return_is_named_while_it_lasts(
     ours, theirs = os.pipe()
 
     def return_once_said() -> None:
-        wait_for(lambda: "stands-still" in said(caplog), 10, "the log to tell of it")
+        wait_for(lambda: "stands-still" in said(caplog), DEADLINE_S, "the log to tell of it")
         os.write(theirs, b"x")
 
     async with trio.open_nursery() as nursery:

@@ -13,7 +13,7 @@ import pytest
 import trio
 
 from fakes.static_cluster import PG_COUNT, StaticNode, static_cluster
-from fakes.waiting import wait_until
+from fakes.waiting import DEADLINE_S, wait_until
 from sheepfs import turns
 from sheepfs.core.geometry import data_object, make_layer, pg_of
 from sheepfs.core.wire import FLAG_CREATE, Buffer, Header, Op
@@ -26,7 +26,6 @@ from storaged.store.disk import FileDisk
 
 LAYER = make_layer(2, 2, 2)
 COUNT = 20
-LONG_S = 10.0
 OFTEN = COUNT // 2 - 1
 """Two tasks that are ready have their turns in any order: after every second object, at least."""
 
@@ -133,7 +132,7 @@ async def test_nobody_waits_until_the_space_of_deleted_objects_is_free(
 
     def slowly(disk: FileDisk, path: str) -> None:
         if "removed" in path:
-            assert may_end.wait(LONG_S), "the event loop waits for a file to be freed"
+            assert may_end.wait(DEADLINE_S), "the event loop waits for a file to be freed"
         unlink(disk, path)
 
     monkeypatch.setattr(FileDisk, "unlink", slowly)
@@ -154,7 +153,7 @@ async def test_nobody_waits_until_the_space_of_deleted_objects_is_free(
         await link.call(Op.FLUSH)
         assert node.store.removed.left
         may_end.set()
-        with trio.fail_after(LONG_S):
+        with trio.fail_after(DEADLINE_S):
             while node.store.removed.left:
                 await trio.sleep(0.005)
 

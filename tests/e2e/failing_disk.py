@@ -23,11 +23,9 @@ from typing import Any
 
 from e2e.mounted_cluster import run
 from e2e.power import missing as missing_for_mkfs
+from fakes.waiting import DEADLINE_S
 from sheepctl.quickstart.local_cluster import is_mounted, unmount_lazily
 from sheepctl.quickstart.processes import StartError, wait_for
-
-START_S = 20.0
-END_S = 20.0
 
 
 def missing(kind: str) -> str:
@@ -65,10 +63,12 @@ class BlockLayer:
             start_new_session=True,
         )
         try:
-            wait_for(lambda: is_mounted(self.path), START_S, f"{self.path} to be exported")
-            self._socket.settimeout(START_S)
+            wait_for(lambda: is_mounted(self.path), DEADLINE_S, f"{self.path} to be exported")
+            self._socket.settimeout(DEADLINE_S)
             wait_for(
-                lambda: not self._socket.connect_ex(str(monitor)), START_S, f"{monitor} to listen"
+                lambda: not self._socket.connect_ex(str(monitor)),
+                DEADLINE_S,
+                f"{monitor} to listen",
             )
             self._answer()  # The greeting.
             self._tell("qmp_capabilities")
@@ -124,10 +124,10 @@ class BlockLayer:
         self._socket.close()
         self._process.terminate()
         try:
-            self._process.wait(END_S)
+            self._process.wait(DEADLINE_S)
         except subprocess.TimeoutExpired:
             self._process.kill()
-            self._process.wait(END_S)
+            self._process.wait(DEADLINE_S)
         if is_mounted(self.path):
             unmount_lazily(self.path)
 
@@ -168,7 +168,7 @@ class FailingDisk:
             run("umount", self.path, check=False)
             return not is_mounted(self.path)
 
-        wait_for(unmounted, END_S, f"{self.path} to be free")
+        wait_for(unmounted, DEADLINE_S, f"{self.path} to be free")
 
     @contextmanager
     def frozen(self) -> Iterator[None]:

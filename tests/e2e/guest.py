@@ -18,6 +18,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from fakes.waiting import DEADLINE_S
+
 REPOSITORY = Path(__file__).resolve().parents[2]
 KERNEL_DIRECTORY = REPOSITORY / ".cache" / "guest-kernel"
 MODULES = ("virtio_pci", "virtio_blk", "ext4")
@@ -203,7 +205,7 @@ def control(socket_path: Path, command: str, **arguments: Any) -> Any:
         OSError: QEMU is gone.
     """
     with socket.socket(socket.AF_UNIX) as connection:
-        connection.settimeout(10)
+        connection.settimeout(DEADLINE_S)
         connection.connect(str(socket_path))
         with connection.makefile("rw") as stream:
             stream.readline()  # The greeting.

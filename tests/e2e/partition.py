@@ -19,6 +19,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from e2e.mounted_cluster import QuickCluster
+from fakes.waiting import DEADLINE_S
 from sheepctl.quickstart.local_cluster import is_mounted, unmount_lazily
 from sheepctl.quickstart.processes import process_start, wait_for
 
@@ -232,7 +233,7 @@ def _end_processes(namespace: str) -> None:
             for path in map(Path, arguments):
                 if path.is_absolute() and is_mounted(path):
                     unmount_lazily(path)
-    wait_for(lambda: not pids(), 15, f"processes of {namespace} to end")
+    wait_for(lambda: not pids(), DEADLINE_S, f"processes of {namespace} to end")
 
 
 def _run(*argv: str) -> None:

@@ -11,6 +11,7 @@ import trio
 
 from e2e.mounted_cluster import Mounted
 from e2e.soak import slow
+from fakes.waiting import DEADLINE_S
 from sheepfs.callbacks import completion
 from sheepfs.cluster import abandoned
 from sheepfs.cluster.cluster import Cluster
@@ -21,8 +22,6 @@ from sheepfs.volume import crash_resync
 from sheepfs.volume.volume import Volume
 
 pytestmark = slow
-
-DEADLINE_S = 20.0
 
 
 @pytest.fixture(scope="module")

@@ -27,6 +27,7 @@ from e2e.mounted_cluster import Mounted
 from e2e.soak import in_soak, slow
 from e2e.test_hostile_frames import ALLOWED_GROWTH_KIB, greeting, resident_kib
 from e2e.witness import StampingWriter, now
+from fakes.waiting import DEADLINE_S
 from sheepctl.quickstart.local_cluster import LocalCluster
 from sheepctl.quickstart.processes import wait_for
 from sheepfs.core.clustermap import ClusterMap
@@ -84,7 +85,7 @@ class Site:
 
     def connect(self) -> socket.socket:
         """Connect to the daemon."""
-        return socket.create_connection(("127.0.0.1", self.port), timeout=10)
+        return socket.create_connection(("127.0.0.1", self.port), timeout=DEADLINE_S)
 
 
 async def authority_of(cluster: LocalCluster) -> Authority:
@@ -183,7 +184,7 @@ def poses_as_member(site: Site) -> None:
     context.load_cert_chain(directory / "identity.crt", directory / "identity.key")
     port = site.mounted.cluster.ports["etcd-peer"]
     with (
-        socket.create_connection(("127.0.0.1", port), timeout=10) as connection,
+        socket.create_connection(("127.0.0.1", port), timeout=DEADLINE_S) as connection,
         context.wrap_socket(connection) as secret,
         pytest.raises(ssl.SSLError, match="alert"),
     ):
@@ -252,7 +253,7 @@ def test_who_may_not_is_refused_and_named(site: Site, name: str) -> None:
     log = next(p.log for p in site.mounted.cluster.processes() if p.name == who)
     before = log.stat().st_size
     attack(site)
-    wait_for(lambda: said in log.read_bytes()[before:].decode(), 10, f"{who} to tell of it")
+    wait_for(lambda: said in log.read_bytes()[before:].decode(), DEADLINE_S, f"{who} to tell of it")
 
 
 @in_soak
@@ -287,7 +288,9 @@ async def test_thousands_of_idle_connections_are_not_noticed(site: Site, soak: b
 
     async def greet(network: Tcp, address: str, name: str) -> None:
         with suppress(SheepError, OSError):  # It may have had to make room for another one.
-            connection, _ = await connect(address, site.uuid, name, timeout_s=20, network=network)
+            connection, _ = await connect(
+                address, site.uuid, name, timeout_s=DEADLINE_S, network=network
+            )
             idle.append(connection.transport)
             connection.transport.write([MAX_FRAME.to_bytes(4, "little")])
 

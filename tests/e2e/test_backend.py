@@ -11,18 +11,17 @@ from backend_conformance import BackendConformance, Mounts
 
 from e2e.mounted_cluster import Mounted
 from e2e.soak import slow
+from fakes.waiting import DEADLINE_S
 from sheepfs.cluster.connecting import connect
 from sheepfs.core.backend import Namespace
 from sheepfs.core.errors import HeldElsewhereError
 
 pytestmark = slow
 
-CLEAN_UP_S = 20
-
 
 async def delete_everything(namespace: Namespace, folder: str = "") -> None:
     """Leave an empty cluster to the next test."""
-    with trio.fail_after(CLEAN_UP_S):
+    with trio.fail_after(DEADLINE_S):
         for found in await namespace.list(folder):
             if found.is_folder:
                 await delete_everything(namespace, found.name)

@@ -22,6 +22,7 @@ from e2e.mounted_cluster import Mounted
 from e2e.soak import in_soak, slow
 from e2e.test_attacks import authority_of
 from e2e.witness import StampingWriter, now
+from fakes.waiting import DEADLINE_S
 from sheepctl.quickstart.local_cluster import LocalCluster
 from sheepctl.quickstart.processes import wait_for
 from sheepfs.identity.credentials import describe
@@ -52,7 +53,7 @@ def test_a_cluster_goes_over_to_certificates_under_a_writer(
             mounted.wait_healthy()
         assert "a program on 127.0.0.1" in cluster.sheepctl("cluster", "security").stdout
         cluster.replace_mount(mounted.path)
-        wait_for(lambda: not strangers(mounted), 10, "the former mount to be gone")
+        wait_for(lambda: not strangers(mounted), DEADLINE_S, "the former mount to be gone")
         cluster.sheepctl("cluster", "security", "--require")
         record_stall("I/O while certificates come", longest_wait_s(fio, 120), LONGEST_WAIT_S)
     finally:

@@ -12,6 +12,7 @@ import pytest
 from e2e.mounted_cluster import Mounted, object_bytes, run
 from e2e.soak import slow
 from e2e.test_monitoring import metrics
+from fakes.waiting import DEADLINE_S
 from sheepctl.quickstart.processes import wait_for
 from sheepfs.core.geometry import OBJECT_SIZE
 
@@ -37,7 +38,7 @@ def victim(mounted: Mounted, request: pytest.FixtureRequest) -> tuple[Path, Path
     assert path.read_bytes() == PATTERN
     wait_for(
         lambda: sum(read_bytes_of_nodes(mounted).values()) >= sum(served.values()) + OBJECT_SIZE,
-        20,
+        DEADLINE_S,
         "the metrics to count the read",
     )
     now = read_bytes_of_nodes(mounted)
@@ -69,7 +70,7 @@ def test_a_flipped_byte_in_one_replica_is_never_read_and_is_repaired(
     assert path.read_bytes() == PATTERN
     wait_for(
         lambda: object_bytes(replica) == PATTERN,
-        20,
+        DEADLINE_S,
         "the flipped byte to be repaired",
     )
     wait_for(lambda: repaired(mounted) > before, 30, "status to count the repair")
@@ -94,7 +95,7 @@ def test_a_deleted_object_file_is_never_read_as_zeros_and_is_restored(
     mounted.cluster.start_node(number)
     mounted.wait_healthy()
     assert path.read_bytes() == PATTERN
-    wait_for(replica.exists, 20, "the object file to be back")
+    wait_for(replica.exists, DEADLINE_S, "the object file to be back")
     mounted.assert_replicas_agree(path.stem)
     assert object_bytes(replica) == PATTERN
     assert mounted.status()["restored_objects"] > 0

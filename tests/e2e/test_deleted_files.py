@@ -14,6 +14,7 @@ import pytest
 
 from e2e.mounted_cluster import Mounted, run
 from e2e.soak import slow
+from fakes.waiting import DEADLINE_S
 from harness.prerequisites import needs
 from sheepctl.quickstart.processes import wait_for
 
@@ -83,7 +84,7 @@ def test_a_disk_deleted_under_its_vm_works_on_and_is_brought_back(
             assert vm.write("three") == "one"
         assert [item["in_use"] for item in trash(mounted, "vm.raw")] == [True]
         mounted.cluster.sheepctl("trash", "restore", "vm")
-        wait_for(path.exists, 10, "the disk to be back")
+        wait_for(path.exists, DEADLINE_S, "the disk to be back")
         assert vm.write("four") == "one"
         path.unlink()
         assert vm.write("five") == "one"
@@ -91,7 +92,7 @@ def test_a_disk_deleted_under_its_vm_works_on_and_is_brought_back(
         lambda: [item["in_use"] for item in trash(mounted, "vm.raw")] == [False], 30, "the trash"
     )
     mounted.cluster.sheepctl("trash", "restore", "vm")
-    wait_for(path.exists, 10, "the disk to be back")
+    wait_for(path.exists, DEADLINE_S, "the disk to be back")
     assert path.read_bytes()[5 * 4096 :].startswith(b"five")
 
 

@@ -17,6 +17,7 @@ from e2e.failing_disk import FailingDisk, missing
 from e2e.mounted_cluster import Mounted, QuickCluster, missing_for_mount, object_bytes, run
 from e2e.soak import always_or_in_soak, in_soak, slow
 from e2e.stamped_writer import Writer, check
+from fakes.waiting import DEADLINE_S
 from sheepctl.quickstart.processes import wait_for
 from sheepfs.core.geometry import OBJECT_SIZE
 from storaged.__main__ import EXIT_DISK_FAILED
@@ -25,7 +26,6 @@ pytestmark = slow
 
 VICTIM = 3
 """The daemon whose disk fails; its node's id is another one after each replacement."""
-LEAVES_S = 20.0
 RESTORED_S = 60.0
 LONGEST_STALL_S = 10.0
 """On a machine that is busy with other things; on an idle one it is below a second."""
@@ -65,7 +65,7 @@ class Site:
         """Wait until the daemon has ended because of its disk; give what it said."""
         daemon = self.cluster.nodes[VICTIM]
         # Threads that wait for the disk may outlive the rest of it for a moment.
-        wait_for(lambda: daemon.exit_code is not None, LEAVES_S, "the daemon to end")
+        wait_for(lambda: daemon.exit_code is not None, DEADLINE_S, "the daemon to end")
         assert daemon.exit_code == EXIT_DISK_FAILED, daemon.last_words()
         said = daemon.last_words(200)
         assert "the disk failed, leaving the cluster for good" in said
@@ -220,13 +220,13 @@ def test_a_daemon_that_hangs_in_a_write_or_at_its_start_says_so_and_stops_nobody
             other.write(b"b" * 4096)
             until_fsyncs(writer, 100)
             assert mounted.state_of(VICTIM) == "down"
-            wait_for(said(1), LEAVES_S, "the daemon to say why")
+            wait_for(said(1), DEADLINE_S, "the daemon to say why")
             assert any("is down, and silent" in reason for reason in mounted.status()["reasons"])
     mounted.wait_healthy()
     daemon.stop()
     with site.disk.frozen():
         site.cluster.start_node(VICTIM, wait=False)
-        wait_for(said(2), LEAVES_S, "the daemon to say why it does not start")
+        wait_for(said(2), DEADLINE_S, "the daemon to say why it does not start")
         assert mounted.state_of(VICTIM) == "down"
         until_fsyncs(writer, 20)
     mounted.wait_healthy()
@@ -252,7 +252,7 @@ def test_what_a_disk_cannot_read_is_served_from_others_and_written_anew(
         found, stall_s = read_all(path)
         wait_for(
             lambda: "the disk could not read blocks" in daemon.log.read_text(),
-            LEAVES_S,
+            DEADLINE_S,
             "the daemon to say so",
         )
         site.disk.fail()

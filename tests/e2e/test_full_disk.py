@@ -15,6 +15,7 @@ from e2e.guest import DONE, build_guest, control, missing_for_guest
 from e2e.mounted_cluster import Mounted, QuickCluster, run
 from e2e.power import LosableDisk, missing
 from e2e.soak import in_soak, slow
+from fakes.waiting import DEADLINE_S
 from sheepctl.quickstart.processes import wait_for
 
 pytestmark = slow
@@ -110,7 +111,7 @@ def test_full_disks_stop_writers_only_and_recovery_stops_short_of_the_reserve(
         for file in small.disks[3].path.glob("data/*"):
             remove(file)
         ballast = small.disks[3].path / "ballast"
-        wait_for(lambda: takes(ballast, size * 55 // 100 * MIB), 20, "the old disk's room")
+        wait_for(lambda: takes(ballast, size * 55 // 100 * MIB), DEADLINE_S, "the old disk's room")
         cluster.start_node(3)
         wait_for(
             lambda: "the disk is full" in " ".join(mounted.status()["reasons"]), 30, "a full disk"

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from e2e.mounted_cluster import Mounted
 from e2e.soak import slow
+from fakes.waiting import DEADLINE_S
 from harness.prerequisites import needs
 from sheepctl.quickstart.processes import wait_for
 from sheepfs.mount.protocol import MAX_BACKGROUND
@@ -75,6 +76,6 @@ def test_a_restart_of_the_mount_does_not_wait_for_a_limit(mounted: Mounted) -> N
     mounted.cluster.sheepctl("vdi", "limit", "vm2", "--iops", "1")
     writes = ("--rw=write", "--iodepth=400", "--number_ios=400", "--ioengine=libaio", "--direct=1")
     with subprocess.Popen(["fio", "--name=vm2", f"--filename={path}", *writes]) as fio:
-        wait_for(lambda: path.stat().st_blocks > 0, 20, "fio to write")
+        wait_for(lambda: path.stat().st_blocks > 0, DEADLINE_S, "fio to write")
         mounted.cluster.replace_mount(path.parent)
         assert fio.wait(100) == 0

@@ -20,6 +20,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from e2e.mounted_cluster import Mounted, object_bytes
 from e2e.soak import slow
+from fakes.waiting import DEADLINE_S
 from sheepctl.quickstart.processes import wait_for
 from sheepfs import __version__
 
@@ -31,7 +32,7 @@ MIB = 1 << 20
 def metrics(mounted: Mounted, program: str) -> dict[str, float]:
     """Scrape a program; of a metric with labels the sum."""
     port = mounted.cluster.ports[f"{program}-metrics"]
-    with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=10) as answer:
+    with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=DEADLINE_S) as answer:
         text = answer.read().decode()
     found: dict[str, float] = {}
     for family in text_string_to_metric_families(text):
@@ -168,7 +169,7 @@ def test_watch_prints_an_object_a_line_until_interrupted(mounted: Mounted) -> No
         assert process.stdout is not None
         lines = [process.stdout.readline() for _ in range(3)]
         process.send_signal(signal.SIGINT)
-        _, errors = process.communicate(timeout=20)
+        _, errors = process.communicate(timeout=DEADLINE_S)
     finally:
         process.kill()
         process.wait()
@@ -188,7 +189,7 @@ def test_watch_on_a_terminal_begins_each_time_at_its_top(mounted: Mounted) -> No
         while seen.count(b"\x1b[2J") < 3:
             seen += os.read(ours, 65536)
         process.send_signal(signal.SIGINT)
-        assert process.wait(20) == 130
+        assert process.wait(DEADLINE_S) == 130
     finally:
         process.kill()
         process.wait()

@@ -14,6 +14,7 @@ import pytest
 
 from e2e.mounted_cluster import Mounted, QuickCluster, missing_for_mount, run
 from e2e.soak import slow
+from fakes.waiting import DEADLINE_S
 from sheepctl.quickstart.processes import wait_for
 from sheepfs.core.geometry import OBJECT_SIZE, is_map_object
 
@@ -169,7 +170,7 @@ def test_what_is_lost_with_its_nodes_is_an_error_and_all_else_is_there(
         states = {n["node"]: n["state"] for n in mounted.status()["nodes"]}
         return states.get(wiped) == states.get(away) == "down" and 4 in states
 
-    wait_for(both_missed, 20, "the nodes to be missed")
+    wait_for(both_missed, DEADLINE_S, "the nodes to be missed")
     shown = told(mounted, "cluster", "recover", code=1)
     assert shown["done"] is False
     waited_for = {node for group in shown["survivors"] for node in group["waits_for"]}

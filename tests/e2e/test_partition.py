@@ -23,6 +23,7 @@ from e2e.mounted_cluster import Mounted, missing_for_mount
 from e2e.partition import ADMIN, Hosts, HostsCluster
 from e2e.soak import SOAK, always_or_at_full_length, always_or_in_soak, in_soak, slow
 from e2e.witness import StampingWriter, Taker, assert_nothing_lost, now
+from fakes.waiting import DEADLINE_S
 from sheepctl.quickstart.processes import wait_for
 from sheepfs.cluster.abandoned import PAUSE_S
 from sheepfs.cluster.attachments import LEASE_TTL_S
@@ -74,13 +75,15 @@ class Partitioned:
         """Start to write to a VDI on the first client; returns when some of it is durable."""
         log = self._directory / f"{name}.w{now()}"
         writer = StampingWriter(self.mounted.path / name, log, pause_s=WRITER_PAUSE_S)
-        wait_for(lambda: writer.synced_after(0), 20, "the first fsync")
+        wait_for(lambda: writer.synced_after(0), DEADLINE_S, "the first fsync")
         return writer
 
     def taker(self, name: str) -> Taker:
         """Start to want a VDI on the second client; returns when it was refused."""
         taker = Taker(self.other / name, self._directory / f"{name}.t{now()}")
-        wait_for(lambda: taker.taken or taker.refusals(), 20, "the first attempt to take a VDI")
+        wait_for(
+            lambda: taker.taken or taker.refusals(), DEADLINE_S, "the first attempt to take a VDI"
+        )
         return taker
 
     def fio(self, runtime_s: float) -> subprocess.Popen[str]:

@@ -18,6 +18,7 @@ import pytest
 from e2e.mounted_cluster import Mounted
 from e2e.soak import slow
 from fakes.etcd_process import free_ports
+from fakes.waiting import DEADLINE_S
 from sheepctl.quickstart.processes import wait_for
 
 pytestmark = slow
@@ -65,7 +66,7 @@ class Prometheus:
         """Return what the API gives as data; None while it does not answer yet."""
         try:
             url = f"{self._url}{what}?{urllib.parse.urlencode(arguments)}"
-            with urllib.request.urlopen(url, timeout=10) as answer:
+            with urllib.request.urlopen(url, timeout=DEADLINE_S) as answer:
                 return json.load(answer)["data"]
         except urllib.error.HTTPError as error:
             if error.code == HTTPStatus.SERVICE_UNAVAILABLE:  # It listens before it is ready.

@@ -15,6 +15,7 @@ import pytest
 
 from e2e.mounted_cluster import Mounted, object_bytes
 from e2e.soak import slow
+from fakes.waiting import DEADLINE_S
 from sheepctl.__main__ import main
 from sheepctl.quickstart.processes import wait_for
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
@@ -163,7 +164,7 @@ def bring_back_with_a_new_etcd(mounted: Mounted, export: Path) -> None:
     cluster = mounted.cluster
     cluster.start_etcd()
     cluster.nodes[1].start()
-    wait_for(lambda: cluster.nodes[1].pid is None, 20, "the daemon to refuse an empty etcd")
+    wait_for(lambda: cluster.nodes[1].pid is None, DEADLINE_S, "the daemon to refuse an empty etcd")
     assert "sheepctl metadata import" in cluster.nodes[1].last_words(20)
     cluster.sheepctl("metadata", "import", str(export))
     mounted.start()

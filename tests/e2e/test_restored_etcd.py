@@ -16,6 +16,7 @@ import pytest
 
 from e2e.mounted_cluster import Mounted
 from e2e.soak import slow
+from fakes.waiting import DEADLINE_S
 from sheepctl.__main__ import main
 from sheepctl.quickstart.processes import ManagedProcess, wait_for
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, serial_of
@@ -129,7 +130,7 @@ def test_an_etcd_restored_from_older_data_is_refused_until_it_is_accepted(
     # The first of two copies makes another map, which every daemon reads and writes down.
     late = Disk(mounted.create("late", str(SIZE), copies=2))
     mounted.wait_healthy()
-    wait_for(partial(have_seen, mounted), 20, "all daemons to read the newest map")
+    wait_for(partial(have_seen, mounted), DEADLINE_S, "all daemons to read the newest map")
     late.write(5000, noise(2))
     first.write(OBJECT_SIZE, noise(3))
     lost = operator.info("late")
@@ -164,7 +165,7 @@ def test_an_etcd_restored_from_older_data_is_refused_until_it_is_accepted(
 def who_runs_notices_and_goes_on(mounted: Mounted, *disks: Disk) -> None:
     cluster = mounted.cluster
     for process in (*cluster.nodes.values(), *cluster.mounts.values()):
-        wait_for(partial(has_noticed, process), 20, f"{process.name} to notice")
+        wait_for(partial(has_noticed, process), DEADLINE_S, f"{process.name} to notice")
     for number, disk in enumerate(disks):
         disk.write(2 * OBJECT_SIZE - 50_000, noise(4 + number))
         disk.write(100, noise(6 + number))
@@ -180,13 +181,13 @@ def who_starts_is_refused(mounted: Mounted, operator: Operator) -> None:
     node = mounted.cluster.nodes[1]
     node.stop()
     node.start()
-    wait_for(lambda: node.pid is None, 20, "the daemon to refuse to start")
+    wait_for(lambda: node.pid is None, DEADLINE_S, "the daemon to refuse to start")
     assert ACCEPT in node.last_words(3)
     assert "knows less than this data directory" in node.last_words(3)
     # When their keys in etcd are gone the others serve all the same.
     wait_for(
         lambda: "still run (node 2 at" in operator.sheepctl("metadata", "accept", "--yes")[1],
-        20,
+        DEADLINE_S,
         "etcd to forget the daemons",
     )
 

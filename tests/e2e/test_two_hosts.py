@@ -10,6 +10,7 @@ from contextlib import ExitStack, contextmanager, suppress
 
 import pytest
 
+from fakes.waiting import DEADLINE_S
 from sheepctl.quickstart.processes import wait_for
 
 HANDOVER = "user.sheepfs.handover"
@@ -30,7 +31,7 @@ def opened():
             file.close()
 
     def opened(path, mode="r+b"):
-        wait_for(path.exists, 10, "the other host to list the disk")
+        wait_for(path.exists, DEADLINE_S, "the other host to list the disk")
         file = path.open(mode, buffering=0)
         stack.callback(close, file)
         return file.fileno()

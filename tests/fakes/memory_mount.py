@@ -34,6 +34,7 @@ import trio
 
 from fakes import old_kernel
 from fakes.memory_backend import BLOCK, MemoryCluster, MemoryNamespace, memory_namespace
+from fakes.waiting import DEADLINE_S
 from sheepfs.core.errors import UnreachableError
 from sheepfs.journal import Journal
 from sheepfs.mount import file_requests as requests
@@ -48,7 +49,7 @@ from sheepfs.mount.replies import Replies
 def control(path: Path, command: str) -> None:
     """Let a mount's other host do something, and wait until it is done."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as client:
-        client.settimeout(10)
+        client.settimeout(DEADLINE_S)
         client.connect(str(path))
         client.sendall(command.encode())
         answer = client.recv(4096).decode()

@@ -152,7 +152,7 @@ class MountProcess:
                 self.process.wait(5)
             except subprocess.TimeoutExpired:
                 self.process.kill()
-                self.process.wait(5)
+                self.process.wait(TIMEOUT_S)
             self.process = None
         while mounted(self.path):
             detach = ["umount", "-fl"] if os.geteuid() == 0 else ["fusermount3", "-u", "-z"]
@@ -160,4 +160,4 @@ class MountProcess:
                 subprocess.run([*detach, str(self.path)], timeout=10, check=True)
         for process in self._spawned:
             # Without the mount nothing can keep them any more.
-            process.communicate(timeout=10)
+            process.communicate(timeout=TIMEOUT_S)

@@ -12,6 +12,7 @@ from typing import Any, cast
 import trio
 
 from fakes.static_cluster import StaticCluster
+from fakes.waiting import DEADLINE_S
 from sheepfs.callbacks import completion
 from sheepfs.core.errors import HeldElsewhereError
 from sheepfs.core.geometry import make_layer
@@ -32,7 +33,6 @@ from sheepfs.volume.volume import Volume
 VDI = 2
 COPIES = 3
 LAYER = make_layer(2, 2, COPIES)
-DEADLINE_S = 15.0
 
 
 class StaticRecord:

@@ -6,8 +6,13 @@ from collections.abc import Callable
 
 import trio
 
+DEADLINE_S = 60.0
+"""For whatever must happen: only a hang takes this long, however busy the machine is."""
+BLOCKED_S = 2 * DEADLINE_S
+"""A thread that a test blocks goes on by itself only after the test has missed its deadline."""
 
-async def wait_until(condition: Callable[[], object], deadline_s: float = 60.0) -> None:
+
+async def wait_until(condition: Callable[[], object], deadline_s: float = DEADLINE_S) -> None:
     """Wait until `condition()` is true; TooSlowError after the deadline."""
     with trio.fail_after(deadline_s):
         while not condition():

@@ -13,7 +13,7 @@ import trio
 from trio.testing import MockClock
 
 from fakes.memory_etcd import FakeEtcd, FakeServer
-from fakes.waiting import wait_until
+from fakes.waiting import DEADLINE_S, wait_until
 from sheepctl.commandline.parser import build_parser
 from sheepctl.commands.vdi import vdi_create
 from sheepfs.api import session as cluster_session
@@ -166,7 +166,7 @@ class OneNode:
         ready = trio.Event()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(daemon.run, lambda _: ready.set())
-            with trio.fail_after(10):
+            with trio.fail_after(DEADLINE_S):
                 await ready.wait()
             yield daemon
             daemon.stop()
@@ -316,4 +316,4 @@ async def test_nothing_is_freed_while_etcd_does_not_know_the_newest_layer(tmp_pa
         # What the check keeps from happening.
         await put(etcd, KEYS.counter("layer"), b"1000")
         await put(etcd, KEYS.reclaim_family(made.family), b"")
-        await wait_until(lambda: not file.exists(), 20)
+        await wait_until(lambda: not file.exists())

@@ -13,6 +13,7 @@ import trio
 
 from fakes.etcd_process import EtcdProcess
 from fakes.memory_etcd import FakeEtcd, FakeServer, Saved
+from fakes.waiting import DEADLINE_S
 from sheepfs.core.errors import OutcomeUnknownError, UsageError
 from sheepfs.core.kv import Delete, KeyValue, Put, Transaction, Unchanged
 from sheepfs.core.records import FencingRecord
@@ -21,7 +22,6 @@ from sheepfs.metadata.etcd import Etcd, LeaseGoneError, LeaseKeeper, Store
 from sheepfs.metadata.history import WentBackError
 from sheepfs.metadata.outcomes import MARKS, AnswerLostError
 
-WAIT_S = 10.0
 _runs = itertools.count()
 
 
@@ -54,7 +54,7 @@ async def found(store: Store, key: str) -> KeyValue:
 
 
 async def until_gone(store: Store, key: str) -> None:
-    with trio.fail_after(WAIT_S):
+    with trio.fail_after(DEADLINE_S):
         while await store.get(key) is not None:
             await trio.sleep(0.02)
 
@@ -354,7 +354,7 @@ async def test_put_with_an_ended_lease_changes_nothing(store: Store, root: str) 
 
 async def test_watch_hints_at_the_start_and_at_each_kind_of_change(store: Store, root: str) -> None:
     lease = await store.grant(60)
-    with trio.fail_after(WAIT_S):
+    with trio.fail_after(DEADLINE_S):
         async with store.watch(root, poll_s=3600) as hints:
             await hints.receive()
             # The real one hints once more when the watch stands: drain until it is quiet.
@@ -370,7 +370,7 @@ async def test_watch_hints_at_the_start_and_at_each_kind_of_change(store: Store,
 
 
 async def test_watch_hints_at_changes_below_each_of_its_prefixes(store: Store, root: str) -> None:
-    with trio.fail_after(WAIT_S):
+    with trio.fail_after(DEADLINE_S):
         async with store.watch(f"{root}a/", f"{root}c/", poll_s=3600) as hints:
             await hints.receive()
             for key in ("a/1", "c/1"):
@@ -385,7 +385,7 @@ async def test_watch_hints_at_changes_below_each_of_its_prefixes(store: Store, r
 
 
 async def test_watch_gives_one_hint_for_many_changes(store: Store, root: str) -> None:
-    with trio.fail_after(WAIT_S):
+    with trio.fail_after(DEADLINE_S):
         async with store.watch(root, poll_s=3600) as hints:
             await hints.receive()
             for number in range(20):
@@ -394,14 +394,14 @@ async def test_watch_gives_one_hint_for_many_changes(store: Store, root: str) ->
 
 
 async def test_watch_hints_again_and_again_without_a_change(store: Store, root: str) -> None:
-    with trio.fail_after(WAIT_S):
+    with trio.fail_after(DEADLINE_S):
         async with store.watch(root, poll_s=0.02) as hints:
             for _ in range(5):
                 await hints.receive()
 
 
 async def test_watch_ends_when_its_block_is_left_by_an_error(store: Store, root: str) -> None:
-    with trio.fail_after(WAIT_S), pytest.raises(ZeroDivisionError):
+    with trio.fail_after(DEADLINE_S), pytest.raises(ZeroDivisionError):
         async with store.watch(root):
             raise ZeroDivisionError
 
@@ -421,7 +421,7 @@ async def test_keeper_holds_a_lease_beyond_its_time_to_live(store: Store, root: 
 
 async def test_keeper_says_when_its_lease_is_gone(store: Store) -> None:
     keeper = LeaseKeeper(store, ttl_s=1)
-    with trio.fail_after(WAIT_S):
+    with trio.fail_after(DEADLINE_S):
         async with trio.open_nursery() as nursery:
             await nursery.start(keeper.run)
             await store.revoke(keeper.lease)
@@ -505,7 +505,7 @@ async def test_a_store_that_went_back_is_refused_and_left_alone(
             "keep_alive": lambda: store.keep_alive(lease),
             "revoke": lambda: store.revoke(lease),
         }
-        with trio.fail_after(WAIT_S):
+        with trio.fail_after(DEADLINE_S):
             await assert_refused({first: calls[first]})
             await assert_refused(calls)
             await assert_refused(calls)
@@ -585,7 +585,7 @@ async def test_a_store_that_went_back_is_used_again_once_it_is_vouched_for(
             await store.get(root + "a")
         other = backup.client()
         await put(other, key, FencingRecord(1 << 40).encode())
-        with trio.fail_after(WAIT_S):
+        with trio.fail_after(DEADLINE_S):
             while True:
                 try:
                     assert (await found(store, root + "a")).value == b"old"

@@ -14,12 +14,12 @@ import pytest
 import trio
 
 from fakes.etcd_process import EtcdProcess, free_ports
+from fakes.waiting import DEADLINE_S
 from sheepfs.core.errors import OutcomeUnknownError, UnreachableError, UsageError
 from sheepfs.core.kv import Put, Transaction, Unchanged
 from sheepfs.metadata.etcd import Etcd, LeaseKeeper, Store, parse_endpoints
 from sheepfs.metadata.store import Endpoint
 
-WAIT_S = 15.0
 ROOT = Path(__file__).parents[2]
 
 
@@ -43,7 +43,7 @@ async def put(store: Store, key: str) -> int | None:
 
 
 async def until_put(store: Store, key: str) -> None:
-    with trio.fail_after(WAIT_S):
+    with trio.fail_after(DEADLINE_S):
         while True:
             try:
                 await put(store, key)
@@ -93,11 +93,11 @@ async def test_silent_etcd_fails_within_the_deadline(own_etcd: EtcdProcess) -> N
     async with Etcd(own_etcd.endpoint, deadline_s=1) as etcd:
         await put(etcd, "a")
         own_etcd.pause()
-        with trio.fail_after(WAIT_S), pytest.raises(OutcomeUnknownError):
+        with trio.fail_after(DEADLINE_S), pytest.raises(OutcomeUnknownError):
             await etcd.commit(Transaction([], [Put("a", b"")]), patience_s=1)
-        with trio.fail_after(WAIT_S), pytest.raises(UnreachableError):
+        with trio.fail_after(DEADLINE_S), pytest.raises(UnreachableError):
             await etcd.get("a")
-        with trio.fail_after(WAIT_S), pytest.raises(UnreachableError):
+        with trio.fail_after(DEADLINE_S), pytest.raises(UnreachableError):
             await etcd.keep_alive(1)
         own_etcd.resume()
         await until_put(etcd, "b")
@@ -113,7 +113,7 @@ async def test_commits_under_way_while_etcd_hangs_happen_once(own_etcd: EtcdProc
             revisions[number] = await etcd.commit(txn)
 
         await put(etcd, "b")
-        with trio.fail_after(WAIT_S):
+        with trio.fail_after(DEADLINE_S):
             async with trio.open_nursery() as nursery:
                 own_etcd.pause()
                 for number in range(8):
@@ -153,7 +153,7 @@ async def test_calls_fail_over_to_a_member_that_is_there(
 
 async def test_watch_survives_a_restart_of_etcd(own_etcd: EtcdProcess) -> None:
     async with Etcd(own_etcd.endpoint, deadline_s=2) as etcd:
-        with trio.fail_after(WAIT_S):
+        with trio.fail_after(DEADLINE_S):
             async with etcd.watch("a", poll_s=3600) as hints:
                 await drain(hints)
                 own_etcd.stop()
@@ -166,7 +166,7 @@ async def test_watch_survives_a_restart_of_etcd(own_etcd: EtcdProcess) -> None:
 
 async def test_watch_of_a_missing_etcd_hints_and_waits(nobody: str, tmp_path: Path) -> None:
     async with Etcd(nobody, deadline_s=1) as etcd, etcd.watch("a", poll_s=0.05) as hints:
-        with trio.fail_after(WAIT_S):
+        with trio.fail_after(DEADLINE_S):
             for _ in range(3):
                 await hints.receive()
 
@@ -178,17 +178,17 @@ async def test_keeper_outlasts_a_short_outage_and_notices_a_long_one(
         keeper = LeaseKeeper(etcd, ttl_s=3)
         await nursery.start(keeper.run)
         own_etcd.pause()
-        with trio.fail_after(WAIT_S):
+        with trio.fail_after(DEADLINE_S):
             while keeper.is_certain:
                 await trio.sleep(0.05)
         # Our clock says that it may be over, but only etcd decides.
         assert not keeper.lost.is_set()
         own_etcd.resume()
-        with trio.fail_after(WAIT_S):
+        with trio.fail_after(DEADLINE_S):
             while not keeper.is_certain and not keeper.lost.is_set():
                 await trio.sleep(0.05)
         await etcd.revoke(keeper.lease)
-        with trio.fail_after(WAIT_S):
+        with trio.fail_after(DEADLINE_S):
             await keeper.lost.wait()
 
 
@@ -202,7 +202,7 @@ async def test_keeper_waits_for_an_etcd_that_comes_later(tmp_path: Path) -> None
         assert keeper.lease == 0
         await trio.to_thread.run_sync(process.start)
         try:
-            with trio.fail_after(WAIT_S):
+            with trio.fail_after(DEADLINE_S):
                 while not keeper.lease:
                     await trio.sleep(0.02)
             await keeper.revoke()
@@ -235,7 +235,7 @@ async def test_closed_watches_leave_no_thread_behind(etcd_process: EtcdProcess) 
         for _ in range(10):
             async with etcd.watch("/threads/", poll_s=3600) as hints:
                 await drain(hints)
-        with trio.fail_after(WAIT_S):
+        with trio.fail_after(DEADLINE_S):
             while grpc_threads := [
                 thread.name for thread in threading.enumerate() if "consume" in thread.name
             ]:
@@ -247,7 +247,7 @@ def run_python(program: str, *args: str) -> subprocess.CompletedProcess[str]:
     environment = {**os.environ, "PYTHONPATH": str(ROOT)}
     return subprocess.run(
         [sys.executable, "-W", "error", "-c", program, *args],
-        env=environment, capture_output=True, text=True, timeout=20, check=False,
+        env=environment, capture_output=True, text=True, timeout=DEADLINE_S, check=False,
     )  # fmt: skip
 
 

@@ -11,6 +11,7 @@ import pytest
 import trio
 
 from fakes.etcd_process import EtcdProcess
+from fakes.waiting import DEADLINE_S
 from sheepfs.core.errors import UnreachableError, UsageError
 from sheepfs.core.keys import Keys
 from sheepfs.core.kv import Put, Transaction
@@ -161,7 +162,7 @@ async def test_members_are_seen_again_that_want_a_newer_certificate(tmp_path: Pa
             shutil.rmtree(directory)
             new.issue(new_id(Role.NODE), "host1", directory, addresses=["127.0.0.1", "localhost"])
             process.start()
-            with trio.fail_after(15):
+            with trio.fail_after(DEADLINE_S):
                 while len(await trio.to_thread.run_sync(store._identify)) < 2:
                     await trio.sleep(0.1)
     finally:

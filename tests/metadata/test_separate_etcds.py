@@ -23,7 +23,7 @@ from sheepfs.metadata.history import WentBackError
 
 DEBIAN = "http://localhost:2380"
 """What a member advertises that nobody has told anything."""
-WAIT_S = 20.0
+WAIT_S = 60.0
 Make = Callable[..., EtcdProcess]
 
 
@@ -128,7 +128,7 @@ async def test_members_that_were_just_added_or_removed_are_fine(make: Make) -> N
 
     def change(what: str, **how: object) -> dict[str, Any]:
         url = f"http://{first.endpoint}/v3/cluster/member/{what}"
-        with urllib.request.urlopen(url, json.dumps(how).encode(), timeout=10) as reply:
+        with urllib.request.urlopen(url, json.dumps(how).encode(), timeout=WAIT_S) as reply:
             answer: dict[str, Any] = json.load(reply)
         return answer
 

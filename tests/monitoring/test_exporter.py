@@ -7,13 +7,12 @@ from collections.abc import Iterator
 import pytest
 import trio
 
-from fakes.waiting import wait_until
+from fakes.waiting import DEADLINE_S, wait_until
 from sheepfs.monitoring import exporter
 from sheepfs.monitoring.exporter import Exporter
 from sheepfs.monitoring.exposition import CONTENT_TYPE
 from sheepfs.net.transport import TCP
 
-DEADLINE_S = 10.0
 SCRAPE = b"GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n"
 
 
@@ -158,8 +157,8 @@ async def test_who_takes_no_answer_is_disconnected(
     monkeypatch.setattr(port, "large", 32 << 20)
     async with await port.open() as stream:
         await stream.send_all(SCRAPE)
-        await wait_until(lambda: port.made, DEADLINE_S)
-        await wait_until(lambda: not port.exporter.connections, DEADLINE_S)
+        await wait_until(lambda: port.made)
+        await wait_until(lambda: not port.exporter.connections)
         assert len(await read_to_end(stream)) < port.large
 
 

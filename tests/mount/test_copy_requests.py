@@ -11,6 +11,7 @@ import pytest
 
 from fakes.memory_mount import control
 from fakes.mount_process import MountProcess
+from fakes.waiting import DEADLINE_S
 from sheepctl.quickstart.processes import wait_for
 
 MIB = 1 << 20
@@ -177,7 +178,7 @@ for turn in range(100):
     with contextlib.ExitStack() as stack:
         for process in running:
             stack.callback(process.kill)
-        assert [process.wait(20) for process in running] == [0, 0, 0]
+        assert [process.wait(DEADLINE_S) for process in running] == [0, 0, 0]
 
 
 def test_nothing_is_flushed_by_a_copy(mount: MountProcess) -> None:

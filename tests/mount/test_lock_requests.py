@@ -8,6 +8,7 @@ import subprocess
 import pytest
 
 from fakes.mount_process import MountProcess
+from fakes.waiting import DEADLINE_S
 
 LOCK = """
 def lock(f, kind, start=0, length=0, wait=False):
@@ -90,16 +91,16 @@ def test_a_waiting_lock_is_given_when_the_holder_unlocks(mount: MountProcess) ->
     waiter = mount.spawn(LOCK + "print(lock(opened('wait.raw'), W, 50, 1, wait=True))")
     assert mount.python(LOCK + "print(lock(opened('wait.raw'), W, 50, 1))") == "EAGAIN"
     assert waiter.poll() is None
-    first.communicate("\n", timeout=10)
-    assert waiter.communicate(timeout=10)[0] == "locked\n"
+    first.communicate("\n", timeout=DEADLINE_S)
+    assert waiter.communicate(timeout=DEADLINE_S)[0] == "locked\n"
 
 
 def test_locks_end_with_a_killed_process(mount: MountProcess) -> None:
     first = holder(mount, "killed.raw")
     waiter = mount.spawn(LOCK + "print(lock(opened('killed.raw'), W, 0, 1, wait=True))")
     first.kill()
-    first.communicate(timeout=10)
-    assert waiter.communicate(timeout=10)[0] == "locked\n"
+    first.communicate(timeout=DEADLINE_S)
+    assert waiter.communicate(timeout=DEADLINE_S)[0] == "locked\n"
 
 
 def test_a_waiting_lock_is_interrupted_by_a_signal(mount: MountProcess) -> None:
@@ -111,7 +112,7 @@ signal.setitimer(signal.ITIMER_REAL, 0.2)
 try: lock(opened("interrupt.raw"), W, 0, 1, wait=True)
 except SystemExit as e: print(e)
 """) == "interrupted"  # fmt: skip
-    first.communicate("\n", timeout=10)
+    first.communicate("\n", timeout=DEADLINE_S)
     assert mount.python(LOCK + "print(lock(opened('interrupt.raw'), W, 0, 1))") == "locked"
 
 
@@ -121,8 +122,8 @@ def test_a_killed_waiter_leaves_no_lock(mount: MountProcess) -> None:
     assert waiter.stdout is not None
     waiter.stdout.readline()
     waiter.kill()
-    waiter.communicate(timeout=10)
-    first.communicate("\n", timeout=10)
+    waiter.communicate(timeout=DEADLINE_S)
+    first.communicate("\n", timeout=DEADLINE_S)
     assert mount.python(LOCK + "print(lock(opened('gone.raw'), W, 0, 1))") == "locked"
 
 
@@ -230,7 +231,7 @@ def test_second_qemu_gets_qemus_own_message(mount: MountProcess) -> None:
         assert line
     mount.fails('Failed to get "write" lock', *qemu("qlock.raw"))
     mount.ok("qemu-img", "info", "-U", "qlock.raw")
-    first.communicate("quit\n", timeout=10)
+    first.communicate("quit\n", timeout=DEADLINE_S)
     mount.ok("qemu-io", "-f", "raw", "qlock.raw", "-c", "write 0 4k")
 
 
@@ -259,7 +260,7 @@ def test_qemu_that_has_moved_lets_the_disk_go_and_may_take_it_back(
     mount.ok("qemu-io", "-f", disk_format, name, "-c", "write 0 4k")
     assert last_journalled("cont", "running") == "attach"
     mount.fails('Failed to get "write" lock', *qemu(name, disk_format))
-    source.communicate("quit\n", timeout=10)
+    source.communicate("quit\n", timeout=DEADLINE_S)
 
 
 @needs_qemu

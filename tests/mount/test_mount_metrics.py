@@ -12,6 +12,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from fakes.mount_process import PROGRAM, MountProcess, can_mount, mounted
+from fakes.waiting import DEADLINE_S
 from sheepctl.quickstart.processes import wait_for
 
 DIRECT = "f = os.open('{name}', os.O_RDWR | os.O_DIRECT); m = mmap.mmap(-1, 4096); "
@@ -43,7 +44,7 @@ class Scrape:
 
     def __init__(self, mount: MountProcess) -> None:
         with urllib.request.urlopen(
-            f"http://127.0.0.1:{port_of(mount)}/metrics", timeout=10
+            f"http://127.0.0.1:{port_of(mount)}/metrics", timeout=DEADLINE_S
         ) as answer:
             text = answer.read().decode()
         self._values = {
@@ -64,7 +65,7 @@ def scrape_when(mount: MountProcess, name: str, vdi: str, value: float) -> Scrap
         found.append(Scrape(mount))
         return found[-1](name, vdi) == value
 
-    wait_for(has_it, 10, f"{name} of {vdi} to be {value}")
+    wait_for(has_it, DEADLINE_S, f"{name} of {vdi} to be {value}")
     return found[-1]
 
 
@@ -105,7 +106,7 @@ def test_figures_go_on_when_a_file_is_opened_again(mount: MountProcess) -> None:
 def test_strangers_at_the_port_do_not_stop_the_mount(mount: MountProcess) -> None:
     strangers = []
     for number in range(40):
-        stranger = socket.create_connection(("127.0.0.1", port_of(mount)), timeout=10)
+        stranger = socket.create_connection(("127.0.0.1", port_of(mount)), timeout=DEADLINE_S)
         stranger.sendall([b"", b"GET /me", b"\x16\x03\x01" * 100, b"A" * 30_000][number % 4])
         strangers.append(stranger)
     mount.python(DIRECT.format(name="b.raw") + "os.pwritev(f, [m], 0)")

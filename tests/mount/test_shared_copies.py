@@ -13,6 +13,7 @@ import pytest
 
 from fakes.memory_mount import control
 from fakes.mount_process import MountProcess
+from fakes.waiting import DEADLINE_S
 from sheepctl.quickstart.processes import wait_for
 
 MIB = 1 << 20
@@ -149,7 +150,7 @@ def test_the_disk_of_a_running_machine_is_not_overwritten(mount: MountProcess) -
     mount.fails("in use", *SHEEP_CP, "new.raw", "held.raw")
     # A clone of it can be made: what a power failure would leave.
     mount.ok(*SHEEP_CP, "--reflink=always", "vm.raw", "vm-clone.raw")
-    machine.communicate("quit\n", timeout=10)
+    machine.communicate("quit\n", timeout=DEADLINE_S)
     assert isinstance(machine, subprocess.Popen)
     mount.ok("qemu-io", "-r", "-f", "raw", "vm.raw", "-c", "read -P 7 0 1M")
     mount.ok(*SHEEP_CP, "new.raw", "vm.raw")

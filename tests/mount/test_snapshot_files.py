@@ -10,6 +10,7 @@ import pytest
 
 from fakes.memory_mount import control
 from fakes.mount_process import MountProcess
+from fakes.waiting import DEADLINE_S
 
 needs_qemu = pytest.mark.skipif(shutil.which("qemu-io") is None, reason="qemu-utils missing")
 
@@ -131,7 +132,7 @@ def test_two_programs_hold_qemus_locks_on_one_snapshot(mount: MountProcess) -> N
     first.stdin.flush()
     assert "read 4096/4096" in first.stdout.readline()
     assert "read 4096/4096" in mount.ok(*command, "-c", "read -P 7 0 4k")
-    first.communicate("quit\n", timeout=10)
+    first.communicate("quit\n", timeout=DEADLINE_S)
 
 
 def test_a_lock_that_says_i_write_fails_on_a_snapshot(mount: MountProcess) -> None:

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 import trio
 
-from fakes.waiting import wait_until
+from fakes.waiting import BLOCKED_S, DEADLINE_S, wait_until
 from sheepfs.core.errors import (
     ProtocolError,
     SheepError,
@@ -284,11 +284,11 @@ async def test_who_greets_keeps_nobody_waiting(make: Make, monkeypatch: pytest.M
     def begin_slowly(tls: TlsTransport) -> None:
         if tls._is_server:
             is_begun.set()
-            assert may_go_on.wait(10)
+            assert may_go_on.wait(BLOCKED_S)
         begin(tls)
 
     async def greet() -> None:
-        async with connect_node(address, CLUSTER, network=network, timeout_s=10) as link:
+        async with connect_node(address, CLUSTER, network=network, timeout_s=DEADLINE_S) as link:
             await link.call(Op.PING)
 
     network = make(Role.MOUNT)
@@ -300,7 +300,7 @@ async def test_who_greets_keeps_nobody_waiting(make: Make, monkeypatch: pytest.M
         monkeypatch.setattr(TlsTransport, "_begin", begin_slowly)
         nursery.start_soon(greet)
         await wait_until(is_begun.is_set)
-        await link.call(Op.PING, timeout_s=5)
+        await link.call(Op.PING, timeout_s=DEADLINE_S)
         may_go_on.set()
 
 

@@ -9,11 +9,10 @@ from contextlib import suppress
 import pytest
 import trio
 
+from fakes.waiting import DEADLINE_S
 from sheepfs.core.errors import RetryableError
 from sheepfs.net.transport import TCP, Listener, Network, Transport
 from sim.network import SimNetwork
-
-DEADLINE_S = 10.0
 
 
 class Pair:

@@ -95,6 +95,7 @@ async def test_recovery_goes_on_soon_after_a_pause_however_long_the_survey_took(
         return await list_piece(*arguments, **options)
 
     monkeypatch.setattr(recovery_module, "list_piece", slowly)
+    monkeypatch.setattr(recovery_module, "REST", 1000)  # A rest for the survey outlasts the test.
     async with static_cluster(tmp_path, 2) as (cluster, _):
         node = cluster.nodes[2]
         node.replica.pacer.follow(lambda: RecoveryRecord(paused=True))
@@ -104,7 +105,7 @@ async def test_recovery_goes_on_soon_after_a_pause_however_long_the_survey_took(
             lambda: progress.waits == recovery_module.PAUSED and not progress.unknown()
         )
         node.replica.pacer.follow(RecoveryRecord)
-        await wait_until(lambda: node.joined, 5)
+        await wait_until(lambda: node.joined)
 
 
 async def test_who_has_caught_up_says_so_again_and_compares_nothing(tmp_path: Path) -> None:
@@ -118,8 +119,11 @@ async def test_who_has_caught_up_says_so_again_and_compares_nothing(tmp_path: Pa
         await wait_until(lambda: len(node.joined) == len(cluster.map.pools[3]))
 
 
-async def test_a_group_is_joined_while_others_are_being_compared(tmp_path: Path) -> None:
+async def test_a_group_is_joined_while_others_are_being_compared(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """With millions of objects that takes minutes, and writes may wait for the group."""
+    monkeypatch.setattr("sheepfs.net.object_lists.TIMEOUT_S", 3600)
     async with static_cluster(tmp_path, 2) as (cluster, _):
         source = cluster.nodes[1]
 
@@ -130,9 +134,9 @@ async def test_a_group_is_joined_while_others_are_being_compared(tmp_path: Path)
         source.server.handlers[Op.LIST] = handle
         cluster.auto_join = False  # The first report is lost.
         cluster.publish([1], [2])
-        await wait_until(lambda: len(cluster.nodes[2].joined) == 3, 8)
+        await wait_until(lambda: len(cluster.nodes[2].joined) == 3)
         cluster.auto_join = True
-        await wait_until(lambda: sum(2 in group.sync for group in cluster.map.pools[3]) == 3, 8)
+        await wait_until(lambda: sum(2 in group.sync for group in cluster.map.pools[3]) == 3)
 
 
 async def test_groups_that_take_no_writes_without_a_node_are_joined_first(

@@ -1,7 +1,6 @@
 """Reads that need the disk share threads, fetch what they need, and fail one by one."""
 
 import pytest
-import trio
 from replication.test_cached_file import evict
 from store.helpers import flush, open_store, put
 
@@ -28,8 +27,7 @@ async def read_together(router, blocks):
 
         fields = {"offset": block * BLOCK, "span": BLOCK, **router.map.address(oid)}
         link.request(Op.READ, next_request(), answer, **fields)
-    with trio.fail_after(10):
-        await wait_until(lambda: len(found) == len(blocks))
+    await wait_until(lambda: len(found) == len(blocks))
     return [found[place] for place in range(len(blocks))]
 
 

@@ -12,7 +12,7 @@ import pytest
 import trio
 
 from fakes.static_cluster import PG_COUNT, StaticCluster, StaticNode, static_cluster
-from fakes.waiting import wait_until
+from fakes.waiting import DEADLINE_S, wait_until
 from sheepfs.core.errors import (
     DiskError,
     NoSpaceError,
@@ -48,7 +48,7 @@ class Holder:
     ) -> tuple[Header, bytes]:
         link = self.router.link(node)
         assert link is not None
-        with trio.fail_after(10):
+        with trio.fail_after(DEADLINE_S):
             return await link.call(
                 op,
                 body,

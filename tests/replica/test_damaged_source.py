@@ -9,7 +9,7 @@ import trio
 
 from fakes.bad_sectors import BadSectors
 from fakes.static_cluster import StaticCluster, static_cluster
-from fakes.waiting import wait_until
+from fakes.waiting import DEADLINE_S, wait_until
 from sheepfs.core.errors import CorruptError
 from sheepfs.core.geometry import data_object, make_layer, pg_of
 from sheepfs.core.wire import FLAG_CREATE, Op
@@ -31,7 +31,7 @@ async def change(
         assert link is not None
         fields = {"oid": oid, "pool": 3, "pg": pg_of(oid, len(cluster.map.pools[3]))}
         fields |= {"vdi": 2, "token": 1, "epoch": router.map.epoch}
-        with trio.fail_after(10):
+        with trio.fail_after(DEADLINE_S):
             await link.call(
                 Op.WRITE, data, span=len(data), prev=prev, version=version,
                 flags=0 if prev else FLAG_CREATE, **fields,

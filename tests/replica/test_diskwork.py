@@ -10,7 +10,7 @@ import trio
 import trio.testing
 
 from fakes.static_cluster import static_cluster
-from fakes.waiting import wait_until
+from fakes.waiting import BLOCKED_S, wait_until
 from replica.test_damaged_source import BLOCK, OID, V, change, read
 from storaged.replica.diskwork import DiskWork
 from storaged.store.disk import Activity
@@ -68,7 +68,7 @@ async def test_a_daemon_that_stops_waits_for_the_last_flush(tmp_path: Path) -> N
 
         def slowly(fd: int, /) -> None:
             begun.set()
-            may_end.wait(10)
+            may_end.wait(BLOCKED_S)
             sync(fd)
             ended.set()
 

@@ -14,7 +14,7 @@ from store.helpers import flush, put
 
 from fakes.static_cluster import static_cluster
 from fakes.static_mount import StaticMount, StaticRecord
-from fakes.waiting import wait_until
+from fakes.waiting import BLOCKED_S, DEADLINE_S, wait_until
 from replica.test_damaged_source import BLOCK, OID
 from sheepfs.core.errors import DiskError
 from sheepfs.core.geometry import OBJECT_SIZE, data_object, layer_of, make_layer
@@ -40,13 +40,13 @@ async def test_no_vdi_waits_for_the_flush_of_another(tmp_path: Path) -> None:
 
         def slowly() -> None:
             begun.set()
-            may_end.wait(10)
+            may_end.wait(BLOCKED_S)
 
         with patch.object(store.directory.disk, "syncfs", slowly):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(lambda: link.call(Op.FLUSH, version=large))
                 await wait_until(begun.is_set)
-                await link.call(Op.FLUSH, version=layer_of(OID), timeout_s=5)
+                await link.call(Op.FLUSH, version=layer_of(OID), timeout_s=DEADLINE_S)
                 may_end.set()
 
 
@@ -56,7 +56,7 @@ async def test_two_syncs_of_one_file_both_fail_though_linux_tells_only_one() -> 
     def sync(fd: int) -> None:
         if not begun.is_set():
             begun.set()
-            may_end.wait(10)
+            may_end.wait(BLOCKED_S)
             raise OSError(errno.EIO, "lost")
 
     async def fails() -> None:
@@ -111,7 +111,7 @@ async def test_who_waits_for_a_sync_of_everything_shares_the_next_one() -> None:
 
     def syncfs() -> None:
         calls.append(None)
-        may_end.wait(10)
+        may_end.wait(BLOCKED_S)
 
     async with trio.open_nursery() as nursery:
         for _ in range(8):
@@ -125,7 +125,9 @@ async def test_flushes_that_wait_count_as_held_for_their_client(tmp_path: Path) 
     async with static_cluster(tmp_path, 1) as (cluster, router):
         node, may_end = cluster.nodes[1], Event()
         put(node.store, OID, 0, b"a" * BLOCK, create=True)
-        with patch.object(node.store.directory.disk, "fdatasync", lambda fd: may_end.wait(10)):
+        with patch.object(
+            node.store.directory.disk, "fdatasync", lambda fd: may_end.wait(BLOCKED_S)
+        ):
             async with trio.open_nursery() as nursery:
                 for _ in range(100):
                     nursery.start_soon(router.links[1].call, Op.FLUSH)
@@ -148,7 +150,7 @@ async def test_what_a_flush_logs_after_it_had_to_wait_gets_its_checkpoint(
         put(store, OID, 0, b"b" * BLOCK)
         for oid in OID + 1, data_object(other, 0):
             put(store, oid, 0, b"c" * BLOCK, create=True)
-        with patch.object(store.directory.disk, "fdatasync", lambda fd: may_end.wait(10)):
+        with patch.object(store.directory.disk, "fdatasync", lambda fd: may_end.wait(BLOCKED_S)):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(lambda: link.call(Op.FLUSH, version=other))
                 await wait_until(lambda: node.server.statistics()["held_bytes"] >= TASK_BYTES)

@@ -11,7 +11,7 @@ import pytest
 import trio
 
 from fakes.static_cluster import StaticCluster, static_cluster
-from fakes.waiting import wait_until
+from fakes.waiting import DEADLINE_S, wait_until
 from sheepfs.core.errors import CorruptError, InDoubtError, NoSpaceError, SheepError
 from sheepfs.core.geometry import data_object, make_layer, pg_of
 from sheepfs.core.wire import FLAG_CREATE, Buffer, Op
@@ -34,7 +34,7 @@ def asking(cluster: StaticCluster, router: Router) -> Ask:
         link = router.link(node)
         assert link is not None
         fields |= {"oid": OID, "pool": 3, "pg": PG, "vdi": 2, "token": 1}
-        with trio.fail_after(10):
+        with trio.fail_after(DEADLINE_S):
             _, answer = await link.call(op, body, epoch=cluster.map.epoch, **fields)
         return bytes(answer)
 

@@ -11,7 +11,7 @@ import pytest
 import trio
 
 from fakes.static_cluster import StaticCluster, static_cluster
-from fakes.waiting import wait_until
+from fakes.waiting import DEADLINE_S, wait_until
 from replica.test_damaged_source import BLOCK, OID, V, change, joined, read, repair
 from sheepfs.core.errors import CorruptError, RecoveringError
 
@@ -43,7 +43,7 @@ def overwrite(cluster: StaticCluster, node: int, data: bytes) -> None:
 
 async def resolve(cluster: StaticCluster) -> None:
     """Have node 1 find out what its copy is worth, as a read does."""
-    with trio.fail_after(10):
+    with trio.fail_after(DEADLINE_S):
         await cluster.nodes[1].replica.trust.resolve(OID)
 
 

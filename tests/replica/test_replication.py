@@ -12,7 +12,7 @@ import trio
 import trio.testing
 
 from fakes.static_cluster import StaticCluster, static_cluster
-from fakes.waiting import wait_until
+from fakes.waiting import DEADLINE_S, wait_until
 from sheepfs.callbacks import OperationError, completion
 from sheepfs.core.errors import FencedError, RecoveringError, StaleObjectError
 from sheepfs.core.geometry import OBJECT_SIZE, data_object, make_layer, pg_of
@@ -50,7 +50,7 @@ class Holder:
 
     async def _change(self, oid: int, offset: int, data: bytes, flags: int) -> None:
         state = self.replicator.state(oid)
-        with trio.fail_after(10):
+        with trio.fail_after(DEADLINE_S):
             await completion(
                 lambda done: self.replicator.change(
                     state, Op.WRITE, offset, len(data), data, done, flags
@@ -58,11 +58,11 @@ class Holder:
             )
 
     async def read(self, oid: int, offset: int = 0, length: int = BLOCK) -> bytes:
-        with trio.fail_after(10):
+        with trio.fail_after(DEADLINE_S):
             return await self.reader.fetch(oid, offset, length)
 
     async def flush(self) -> None:
-        with trio.fail_after(10):
+        with trio.fail_after(DEADLINE_S):
             await self.replicator.unflushed.make_durable()
 
 
@@ -109,7 +109,7 @@ async def test_a_dead_member_stalls_writes_until_a_new_epoch(tmp_path: Path) -> 
         await wait_until(lambda: on_disk(cluster, 1) == b"b" * BLOCK)
         assert not done.is_set()
         cluster.publish([1, 2])
-        with trio.fail_after(5):
+        with trio.fail_after(DEADLINE_S):
             await done.wait()
 
 
@@ -227,7 +227,7 @@ async def test_a_take_over_waits_for_the_last_members_of_a_group_though_they_are
         await cluster.nodes[1].start()
         cluster.publish([1])
         router.take_map(cluster.map)
-        with trio.fail_after(10):
+        with trio.fail_after(DEADLINE_S):
             await fenced.wait()
         assert cluster.nodes[1].replica.fences.tokens[VDI] == 5
 
@@ -242,7 +242,7 @@ async def test_replicas_that_differ_are_levelled_before_the_next_holder_reads(
         store.write(OID, 0, b"b" * BLOCK, holder.replicator.state(OID).version + 1)
         await fence_everywhere(router, VDI, 2)
         second = Holder(router, nursery, 2)
-        with trio.fail_after(10):
+        with trio.fail_after(DEADLINE_S):
             await second.replicator.open(second.replicator.state(OID))
         assert {on_disk(cluster, n) for n in (1, 2, 3)} == {b"b" * BLOCK}
         await second.write(OID, b"c" * BLOCK)
@@ -331,7 +331,7 @@ async def test_a_delete_of_another_version_than_is_there_deletes_nothing(tmp_pat
         second = Holder(router, nursery, 2)
         state = second.replicator.state(OID)
         state.trust(5)
-        with trio.fail_after(10), pytest.raises(OperationError, match="ESTALE"):
+        with trio.fail_after(DEADLINE_S), pytest.raises(OperationError, match="ESTALE"):
             await completion(
                 lambda done: second.replicator.change(state, Op.DELETE, 0, 0, b"", done)
             )
@@ -366,7 +366,7 @@ async def test_a_suspect_is_resolved_by_whoever_asks_anything_of_it(tmp_path: Pa
         cluster.auto_join = False
         cluster.publish([3], [1, 2])
         second = Holder(router, nursery, 2)
-        with trio.fail_after(10):
+        with trio.fail_after(DEADLINE_S):
             extents = await second.reader.extents(OID)
         assert int.from_bytes(extents, "little") == 1
         nursery.cancel_scope.cancel()
@@ -547,10 +547,12 @@ async def test_who_asks_for_a_version_is_answered_once_it_is_there(tmp_path: Pat
 
         async def ask(version: int) -> None:
             fields = holder.replicator.fields(OID)
-            header, _ = await link.call(Op.STAT, b"", version=version, timeout_s=5, **fields)
+            header, _ = await link.call(
+                Op.STAT, b"", version=version, timeout_s=DEADLINE_S, **fields
+            )
             answers.append(header.version)
 
-        with trio.fail_after(5):
+        with trio.fail_after(DEADLINE_S):
             async with trio.open_nursery() as nursery:
                 for version in (before, before + 1, before + 1):
                     nursery.start_soon(ask, version)

@@ -12,7 +12,7 @@ from store.helpers import is_flushed
 from volume.test_write_back import BLOCK, held_up, written_once
 
 from fakes.static_cluster import StaticCluster
-from fakes.waiting import wait_until
+from fakes.waiting import DEADLINE_S, wait_until
 from sheepfs import poller, turns
 from sheepfs.core.wire import FLAG_BEHIND, REPLY, Header, Op
 from sheepfs.net import link
@@ -89,7 +89,7 @@ async def test_a_slow_flush_holds_up_no_writer(tmp_path, seen, what):
     async with written_once(tmp_path) as (cluster, mount):
         seen.clear()
         under_way, done = mount.held.replicator.sender.under_way, []
-        with held_up(cluster, Op.FLUSH), trio.fail_after(10):
+        with held_up(cluster, Op.FLUSH), trio.fail_after(DEADLINE_S):
             if what == "uncached":
                 mount.volume.write(BLOCK, b"c", done.append)
             for _ in range(MOST_HELD_ACKS + 1 if what == "many" else 1):

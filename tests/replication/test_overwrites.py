@@ -12,7 +12,7 @@ from volume.test_write_back import BLOCK, held_up, written_once
 
 from fakes.static_cluster import StaticCluster
 from fakes.static_mount import StaticMount
-from fakes.waiting import wait_until
+from fakes.waiting import DEADLINE_S, wait_until
 from sheepfs.callbacks import read_bytes
 from sheepfs.core.errors import Status
 from sheepfs.core.geometry import OBJECT_SIZE, data_object
@@ -147,7 +147,7 @@ async def test_a_write_of_a_batch_that_fails_half_way_is_repaired(tmp_path):
 
         disk.pwrite = fail_once
         await write_many(mount, [(0, b"b" * BLOCK), (BLOCK, b"c" * BLOCK)])
-        with trio.fail_after(20):
+        with trio.fail_after(DEADLINE_S):
             await mount.flush()
         assert disk.pwrite is pwrite
         assert copies(cluster, only_object(mount).oid, 2 * BLOCK) == {b"b" * BLOCK + b"c" * BLOCK}

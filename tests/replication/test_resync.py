@@ -7,7 +7,7 @@ import pytest
 import trio
 from volume.test_write_back import BLOCK, held_up, written_once
 
-from fakes.waiting import wait_until
+from fakes.waiting import DEADLINE_S, wait_until
 from sheepfs.core.wire import Op
 from sheepfs.replication.resync import Resyncer
 
@@ -87,7 +87,7 @@ async def test_a_fence_ends_a_write_that_waits_for_versions(tmp_path):
             mount.volume.write(0, B, done.append)
             replicator.fence("taken over")
             assert done == [errno.EIO]
-        with trio.fail_after(10):
+        with trio.fail_after(DEADLINE_S):
             await replicator.settle_all()
         assert (done, copies(cluster, oid)) == ([errno.EIO], before)
 

@@ -84,8 +84,7 @@ class Scrubbed:
         await wait_until(
             lambda: all(
                 s.status()["passes"][kind]["completed"] > before[n] for n, s in wanted.items()
-            ),
-            20,
+            )
         )
 
     def status(self, node: int) -> dict[str, Any]:

@@ -7,6 +7,7 @@ from typing import Any, cast
 import pytest
 import trio
 
+from fakes.waiting import DEADLINE_S
 from sheepctl.commands import cluster_upgrade
 from sheepctl.commands.cluster_upgrade import behind
 from sheepfs import __version__
@@ -61,7 +62,7 @@ async def test_nobody_waits_for_what_never_comes(
             return {n: {"version": __version__, "incarnation": 1} for n in nodes}
 
     monkeypatch.setattr(cluster_upgrade, "POLL_S", 0.001)
-    with trio.fail_after(10):
+    with trio.fail_after(DEADLINE_S):
         await cluster_upgrade._lead_through(cast(Any, Session()), "10.0.0.1", [1])
     printed = capsys.readouterr()
     assert "Now 10.0.0.1" in printed.out

@@ -16,12 +16,12 @@ from ebs.local_machines import LocalMachines
 from ebs.qemu_machine import Drive, QemuMachine, check_device, drives, state_of
 from fakes.fake_qemu import UUID, serve
 from fakes.memory_etcd import FakeServer
+from fakes.waiting import DEADLINE_S
 from sheepfs.core.ebs_ids import Ids
 from sheepfs.core.keys import Keys
 from sheepfs.metadata.catalog import Catalog
 
 VOLUME = "vol-00123456700000007"
-FOUND_S = 10.0
 
 
 def block(qdev: str, node: str, device: str = "") -> dict[str, Any]:
@@ -75,7 +75,7 @@ async def test_what_is_no_qemu_keeps_nobody_from_the_others(
         nursery.start_soon(host.run)
         await trio.sleep(0.5)
         await nursery.start(serve, tmp_path / "vm1.sock")
-        with trio.fail_after(FOUND_S):
+        with trio.fail_after(DEADLINE_S):
             while not host.instances():
                 await trio.sleep(0.05)
         (found,) = host.instances().values()
@@ -115,7 +115,7 @@ async def test_machines_with_one_id_are_left_alone_and_what_hung_and_ended_is_fo
         return ""
 
     async def wait_for(code: str) -> None:
-        with trio.fail_after(FOUND_S):
+        with trio.fail_after(DEADLINE_S):
             while await answer() != code:
                 await trio.sleep(0.05)
 
@@ -128,7 +128,7 @@ async def test_machines_with_one_id_are_left_alone_and_what_hung_and_ended_is_fo
         await nursery.start(lambda **k: serve(tmp_path / "vm2", uuid=other, hangs=hangs, **k))
         await wait_for("IncorrectState")
         hangs.set()
-        with trio.fail_after(FOUND_S):
+        with trio.fail_after(DEADLINE_S):
             while not any(each.is_silent for each in host.instances().values()):
                 await trio.sleep(0.05)
         (tmp_path / "vm2").unlink()

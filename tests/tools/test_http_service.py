@@ -8,6 +8,7 @@ import pytest
 import trio
 from starlette.types import Receive, Scope, Send
 
+from fakes.waiting import DEADLINE_S
 from sheepfs import http_service
 from sheepfs.http_service import Endpoint
 
@@ -41,6 +42,6 @@ async def test_who_asks_and_takes_nothing_is_let_go(monkeypatch: pytest.MonkeyPa
         )
         with socket.create_connection(("127.0.0.1", int(url.rpartition(":")[2]))) as client:
             client.sendall(b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n")
-            with trio.fail_after(20):
+            with trio.fail_after(DEADLINE_S):
                 await is_over.wait()
         nursery.cancel_scope.cancel()

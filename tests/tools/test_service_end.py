@@ -7,11 +7,17 @@ import sys
 
 import pytest
 
+from fakes.waiting import DEADLINE_S
+
 
 def end_of(main: str) -> subprocess.CompletedProcess[str]:
     script = f"import sys, threading\nfrom sheepfs.service import run_program\n{main}"
     return subprocess.run(
-        [sys.executable, "-c", script], capture_output=True, text=True, timeout=20, check=False
+        [sys.executable, "-c", script],
+        capture_output=True,
+        text=True,
+        timeout=DEADLINE_S,
+        check=False,
     )
 
 

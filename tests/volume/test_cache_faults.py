@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from fakes.static_mount import StaticMount
-from fakes.waiting import wait_until
+from fakes.waiting import DEADLINE_S, wait_until
 from sheepfs.callbacks import OperationError
 from sheepfs.core.errors import NoSpaceError, Status
 from sheepfs.core.geometry import OBJECT_SIZE
@@ -57,7 +57,7 @@ async def restart(mount):
     await mount.end()
     following = StaticMount(mount.cluster, mount.etcd, mount)
     await following.start()
-    with trio.fail_after(15):
+    with trio.fail_after(DEADLINE_S):
         await following.volume.attach()
     return following
 
@@ -85,7 +85,7 @@ async def test_a_flush_waits_for_room_and_the_stall_is_reported(tmp_path, monkey
 @pytest.mark.parametrize("how", ["block", "object", "truncate"])
 async def test_a_write_that_waits_for_room_can_be_discarded(tmp_path, how):
     async with refused_once(tmp_path) as (_, mount):
-        with trio.fail_after(15):
+        with trio.fail_after(DEADLINE_S):
             if how == "truncate":
                 await mount.volume.resize(BLOCK)
                 await mount.volume.resize(OBJECT_SIZE)
@@ -113,7 +113,7 @@ async def test_requests_give_up_on_a_node_that_stays_full_but_the_write_does_not
 async def test_a_disk_is_released_although_a_node_stays_full(tmp_path, monkeypatch):
     monkeypatch.setattr(postponed, "PATIENCE_S", 0.1)
     async with refused_once(tmp_path) as (_, mount):
-        with trio.fail_after(15), pytest.raises(NoSpaceError):
+        with trio.fail_after(DEADLINE_S), pytest.raises(NoSpaceError):
             await mount.volume.close()
         assert mount.etcd.holder is None
         assert not mount.etcd.record.clean
@@ -125,7 +125,7 @@ async def test_a_disk_released_while_a_node_is_full_stays_readable(tmp_path, mon
     async with refused_once(tmp_path) as (space, mount):
         mount.cluster.nodes[1].store.directory.space.check = space.take  # Repairs need room too.
         replicator = mount.held.replicator
-        with trio.fail_after(15), pytest.raises(NoSpaceError):
+        with trio.fail_after(DEADLINE_S), pytest.raises(NoSpaceError):
             await mount.volume.detach()
         assert not replicator.has_uneven
         mount = await restart(mount)
@@ -134,7 +134,7 @@ async def test_a_disk_released_while_a_node_is_full_stays_readable(tmp_path, mon
 
 async def test_a_seek_finds_a_write_that_waits_for_room(tmp_path):
     async with refused_once(tmp_path) as (_, mount):
-        with trio.fail_after(15):
+        with trio.fail_after(DEADLINE_S):
             assert await mount.volume.seek_data(3 * BLOCK) == HOLE
             assert await mount.volume.seek_hole(HOLE) == HOLE + BLOCK
 

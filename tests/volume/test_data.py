@@ -16,7 +16,7 @@ import trio.testing
 
 from fakes.static_cluster import StaticCluster, static_cluster
 from fakes.static_mount import LAYER, StaticMount, StaticRecord
-from fakes.waiting import wait_until
+from fakes.waiting import DEADLINE_S, wait_until
 from sheepfs.callbacks import OperationError
 from sheepfs.core.errors import (
     HeldElsewhereError,
@@ -713,7 +713,7 @@ async def test_changes_are_not_held_up_until_all_objects_are_open(tmp_path: Path
             nursery.start_soon(replicator.open, replicator.state(data_object(LAYER, 1)))
             await trio.testing.wait_all_tasks_blocked()
             here.volume.write(0, B, codes.append)
-            with trio.fail_after(5):
+            with trio.fail_after(DEADLINE_S):
                 async with here.held.gate.held():
                     assert codes == [0]
             nursery.cancel_scope.cancel()

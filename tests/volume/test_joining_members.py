@@ -55,7 +55,7 @@ async def test_a_joining_node_takes_nothing_from_a_holder_fenced_while_it_was_aw
             await link.call(Op.WRITE, B, **change)
         for node in (1, 2):
             cluster.nodes[node].server.handlers[Op.LIST] = cluster.nodes[node].replica.handle
-        await wait_until(lambda: all(3 in g.sync for g in cluster.map.pools[3]), 20)
+        await wait_until(lambda: all(3 in g.sync for g in cluster.map.pools[3]))
         with pytest.raises(FencedError):
             await link.call(Op.WRITE, B, **change)
         assert first_blocks(cluster) == [A] * 3

@@ -13,7 +13,7 @@ import trio.testing
 
 from fakes.static_cluster import PG_COUNT, StaticCluster, static_cluster
 from fakes.static_mount import LAYER, StaticMount, StaticRecord
-from fakes.waiting import wait_until
+from fakes.waiting import DEADLINE_S, wait_until
 from sheepfs.callbacks import OperationError
 from sheepfs.core.errors import FencedError, SheepError, UnreachableError
 from sheepfs.core.geometry import (
@@ -219,7 +219,7 @@ async def test_a_read_fails_if_the_vdi_is_taken_over_before_the_map_is_mended(
             for node in cluster.nodes.values():
                 node.stop()
             await wait_until(lambda: not here.router.links)
-            with trio.fail_after(5), pytest.raises(OSError, match="read") as failure:
+            with trio.fail_after(DEADLINE_S), pytest.raises(OSError, match="read") as failure:
                 await here.read(0, BLOCK)
             assert failure.value.errno == errno.EIO
 
@@ -537,7 +537,7 @@ async def test_whoever_waits_for_convergence_does_not_keep_the_vdi_from_being_le
         async with trio.open_nursery() as nursery:
             nursery.start_soon(here.snapshot)
             await trio.testing.wait_all_tasks_blocked()
-            with trio.fail_after(10):
+            with trio.fail_after(DEADLINE_S):
                 await here.volume.detach()
             nursery.cancel_scope.cancel()
         assert not etcd.record.clean

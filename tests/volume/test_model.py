@@ -17,7 +17,7 @@ import trio
 from e2e.soak import always_or_at_full_length, slow
 from fakes.static_cluster import PG_COUNT, StaticCluster, StaticNode, static_cluster
 from fakes.static_mount import COPIES, StaticMount, StaticRecord
-from fakes.waiting import wait_until
+from fakes.waiting import DEADLINE_S, wait_until
 from sheepfs.callbacks import OperationError, read_bytes
 from sheepfs.core.geometry import OBJECT_SIZE, data_object, map_object, object_count, pg_of
 from sheepfs.core.records import SnapshotRecord
@@ -170,14 +170,14 @@ class Model:
             end = min(start + OBJECT_SIZE, MAX_SIZE)
         self.history.append(f"punch {start:#x} {end:#x}")
         if start < end:
-            with trio.fail_after(15):
+            with trio.fail_after(DEADLINE_S):
                 await self.mount.volume.punch(start, end - start)
             self.changed(start, end, 0)
 
     async def resize(self) -> None:
         size = self.place()
         self.history.append(f"resize {size:#x}")
-        with trio.fail_after(15):
+        with trio.fail_after(DEADLINE_S):
             await self.mount.volume.resize(size)
         if size < self.size:
             self.changed(size, MAX_SIZE, 0)
@@ -196,7 +196,7 @@ class Model:
         if start >= self.size:
             return
         self.history.append(f"seek {start:#x}")
-        with trio.fail_after(15):
+        with trio.fail_after(DEADLINE_S):
             data = await self.mount.volume.seek_data(start)
             hole = await self.mount.volume.seek_hole(start)
         assert start <= hole <= self.size
@@ -206,7 +206,7 @@ class Model:
 
     async def reattach(self) -> None:
         self.history.append("detach")
-        with trio.fail_after(15):
+        with trio.fail_after(DEADLINE_S):
             await self.mount.volume.detach()
         self.settle()
         if self.random.random() < 0.5:
@@ -239,14 +239,14 @@ class Model:
             del self.since[len(self.since) - len(changes) :]
         self.mount = StaticMount(self.cluster, self.etcd)
         await self.mount.start()
-        with trio.fail_after(15):
+        with trio.fail_after(DEADLINE_S):
             await self.mount.volume.attach()
         size = self.mount.volume.size
         assert size in self.sizes, f"size {size:#x}, not of {self.sizes}"
         if self.random.random() < 0.5:
             # A holder that leaves before it saw everything must not hide what may differ.
             self.history.append("detach before the first read")
-            with trio.fail_after(15):
+            with trio.fail_after(DEADLINE_S):
                 await self.mount.volume.detach()
         # Grown, so that what lies beyond the end is seen too.
         await self.mount.volume.resize(MAX_SIZE)
@@ -285,7 +285,7 @@ class Model:
         await self.mount.end()
         self.mount = StaticMount(self.cluster, self.etcd, self.mount)
         await self.mount.start()
-        with trio.fail_after(15):
+        with trio.fail_after(DEADLINE_S):
             await self.mount.volume.attach()
         for change in changes:
             start, end, fill = change
@@ -338,7 +338,7 @@ class Model:
             self.grow(change[1])
 
     async def read_frozen(self, snapshot: SnapshotRecord) -> bytes:
-        with trio.fail_after(15):
+        with trio.fail_after(DEADLINE_S):
             return await read_bytes(self.mount.frozen(snapshot), 0, snapshot.size)
 
     async def read_snapshot(self) -> None:

@@ -16,7 +16,7 @@ from store.helpers import is_flushed
 
 from fakes.static_cluster import StaticCluster, static_cluster
 from fakes.static_mount import LAYER, StaticMount, StaticRecord
-from fakes.waiting import wait_until
+from fakes.waiting import DEADLINE_S, wait_until
 from sheepfs.callbacks import OperationError
 from sheepfs.core.errors import (
     CorruptError,
@@ -427,7 +427,7 @@ async def test_who_was_taken_over_waits_for_no_member_and_reads_no_more_of_the_m
             nursery.start_soon(opened)
             await trio.testing.wait_all_tasks_blocked()
             replicator.fence("another mount took it over")
-            with trio.fail_after(5):
+            with trio.fail_after(DEADLINE_S):
                 assert not await crash_resync.resync_all(vdi_map, replicator)
         assert len(loads) == 1
 
@@ -448,7 +448,7 @@ async def test_who_has_let_a_vdi_go_makes_no_replicas_equal(tmp_path: Path) -> N
             with pytest.raises(FencedError):
                 await known.open(state)
 
-        with trio.fail_after(10):
+        with trio.fail_after(DEADLINE_S):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(opened)
                 await trio.testing.wait_all_tasks_blocked()
@@ -591,7 +591,7 @@ async def test_a_detach_ends_when_the_links_do_and_says_nothing_is_clean(tmp_pat
         flusher = mount.held.flusher
         await wait_until(lambda: flusher.is_asked)
         mount._scope.cancel()
-        with trio.fail_after(5):
+        with trio.fail_after(DEADLINE_S):
             await detached.wait()
         assert etcd.holder is None
         assert not etcd.record.clean

@@ -19,6 +19,7 @@ from botocore.exceptions import BotoCoreError, ClientError
 
 from e2e.ebs.conftest import Ebs
 from e2e.soak import in_soak, slow
+from fakes.waiting import DEADLINE_S
 from sheepctl.quickstart.processes import wait_for
 
 pytestmark = slow
@@ -168,7 +169,7 @@ def test_a_copy_from_another_region_is_completed_by_the_next_service(ebs: Ebs) -
     listed = client.list_snapshot_blocks(SnapshotId=copy)["Blocks"]
     assert [each["BlockIndex"] for each in listed] == list(blocks)
     path = ebs.mounted.path / f"{copy}@{copy}.raw"
-    wait_for(path.exists, 10, "its file")
+    wait_for(path.exists, DEADLINE_S, "its file")
     assert content(path, blocks) == blocks
 
 
