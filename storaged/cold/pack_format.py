@@ -9,6 +9,7 @@ Always holds:
 from __future__ import annotations
 
 import struct
+from collections.abc import Collection
 from dataclasses import dataclass
 from enum import IntEnum
 from functools import cached_property
@@ -28,6 +29,8 @@ CHUNK_BLOCKS = 4
 CHUNK_SIZE = CHUNK_BLOCKS * BLOCK_SIZE
 CHUNKS = OBJECT_SIZE // CHUNK_SIZE
 RANDOM_BITS = 53
+NO_SUM = 0
+"""In place of the checksum of a page that could not be decoded; it reads as damaged."""
 _COPIES_OF_AN_OID = data_object(7, 0)
 """These bits are never all 0 in an object's id, and always in a pack's."""
 
@@ -166,12 +169,19 @@ def damaged(pack: int, why: str) -> CorruptError:
     return CorruptError(f"pack {pack:016x}: {why}")
 
 
-def encode_shard(pack: Pack, slot: int, payload: bytes) -> bytes:
-    """Return a shard's file. Raises CorruptError if the pack has another payload there."""
-    if xxh3_64_intdigest(payload) != pack.digests[slot]:
+def encode_shard(pack: Pack, slot: int, payload: bytes, lacking: Collection[int] = ()) -> bytes:
+    """Return a shard's file. Raises CorruptError if the pack has another payload there.
+
+    Args:
+        lacking: the unknown pages of a partial shard.
+    """
+    if not lacking and xxh3_64_intdigest(payload) != pack.digests[slot]:
         raise damaged(pack.id, f"shard {slot} does not have its digest")
     code, (cluster, *state) = pack.code, pack.origin
-    sums = (*pack.sums, *pack.digests, *block_digests(memoryview(payload)))
+    page_sums = list(block_digests(memoryview(payload)))
+    for page in lacking:
+        page_sums[page] = NO_SUM
+    sums = (*pack.sums, *pack.digests, *page_sums)
     header = (
         _FIXED.pack(
             MAGIC, FORMAT, code.data, code.parity, pack.codec, slot, cluster, pack.id, *state

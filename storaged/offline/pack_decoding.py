@@ -1,88 +1,15 @@
 """Decoding a pack from whatever shards some data directories have.
 
-Always holds:
-- Each 4 KiB page is decoded by itself, from any k shards that have it intact. So more than m
-  shards may be damaged, if in different places.
-- A block is returned only if it has the pack's checksum (C6). For all others there is a reason.
-- It holds at most one payload for each slot, however many files there are.
+Always holds: for each block that is not returned there is a reason.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
-from itertools import groupby
 
-from xxhash import xxh3_64_intdigest
-
-from sheepfs.core.checksums import block_digests
-from sheepfs.core.errors import CorruptError
-from sheepfs.core.geometry import BLOCK_SIZE
 from storaged.cold import galois
-from storaged.cold.pack_format import CHUNK_BLOCKS, Extent, Pack
-from storaged.cold.packing import reconstruct, unpack
+from storaged.cold.page_decoder import PageDecoder, pages_of
 from storaged.offline.shard_files import ShardFiles, StoredShard
-from storaged.store.format import block_sum
-
-
-def _pages(start: int, end: int) -> range:
-    return range(start // BLOCK_SIZE, -(-end // BLOCK_SIZE))
-
-
-def _good_blocks(pack: Pack, chunk: int, stored: bytes) -> dict[int, bytes]:
-    try:
-        return unpack(pack, chunk, stored)
-    except CorruptError:
-        # If the chunk is not compressed, damage spares its other blocks.
-        pieces = (stored[at : at + BLOCK_SIZE] for at in range(0, len(stored), BLOCK_SIZE))
-        pairs = zip(pack.blocks_of(chunk), pieces, strict=False)
-        return {block: data for block, data in pairs if block_sum(data) == pack.sums[block]}
-
-
-class _Payloads:
-    """The payloads of a pack's shards, as far as they are known.
-
-    Attributes:
-        lacking: the unknown pages of each slot. Past its end a shard is zeros, even an absent one.
-    """
-
-    def __init__(self, pack: Pack) -> None:
-        self._pack = pack
-        sizes = [pack.payload_size(slot) for slot in range(pack.code.shards)]
-        self._data = [bytearray(size) for size in sizes]
-        self.lacking = [set(_pages(0, size)) for size in sizes]
-
-    def add(self, slot: int, payload: bytes, pages: Iterable[int]) -> None:
-        """Take these pages of a payload, which are good."""
-        for page in self.lacking[slot].intersection(pages):
-            part = slice(page * BLOCK_SIZE, (page + 1) * BLOCK_SIZE)
-            self._data[slot][part] = payload[part]
-            self.lacking[slot].remove(page)
-
-    def slots_with(self, page: int) -> list[int]:
-        """Return the slots of which a page is known."""
-        return [slot for slot, lacking in enumerate(self.lacking) if page not in lacking]
-
-    def derive(self) -> None:
-        """Fill in each page of the data shards that k others have."""
-        needed = self._pack.code.data
-        for slot in range(needed):
-            pages = _pages(0, len(self._data[slot]))
-            # Neighbours with the same sources are decoded at once: each call has its price.
-            for known, group in groupby(pages, self.slots_with):
-                if slot in known or len(known) < needed:
-                    continue
-                run = list(group)
-                start = run[0] * BLOCK_SIZE
-                end = min((run[-1] + 1) * BLOCK_SIZE, len(self._data[slot]))
-                others = {each: self.read(Extent(each, start, end)) for each in known[:needed]}
-                self._data[slot][start:end] = reconstruct(
-                    self._pack, Extent(slot, start, end), others, galois.multiply
-                )
-                self.lacking[slot].difference_update(run)
-
-    def read(self, extent: Extent) -> bytes:
-        """Return a range, with zeros where it is not known."""
-        return bytes(self._data[extent.slot][extent.start : extent.end])
 
 
 class FoundPack:
@@ -110,36 +37,22 @@ class FoundPack:
         pack = self.pack
         if pack is None or not blocks:
             return {}
-        payloads = _Payloads(pack)
+        decoder = PageDecoder(pack, galois.multiply)
         for files, shard in self._shards:
-            if sum(not lacking for lacking in payloads.lacking) >= pack.code.data:
+            if sum(not lacking for lacking in decoder.lacking) >= pack.code.data:
                 break
-            if shard.name.slot < pack.code.shards and payloads.lacking[shard.name.slot]:
-                payloads.add(shard.name.slot, *self._read(pack, files, shard))
-        payloads.derive()
-        found: dict[int, bytes] = {}
-        for chunk in {block // CHUNK_BLOCKS for block in blocks}:
-            found |= _good_blocks(pack, chunk, payloads.read(pack.locate(chunk)))
-        return {block: found[block] for block in blocks if block in found}
+            if shard.name.slot < pack.code.shards and decoder.lacking[shard.name.slot]:
+                self._add(decoder, files, shard)
+        return decoder.blocks(blocks)
 
-    def _read(self, pack: Pack, files: ShardFiles, shard: StoredShard) -> tuple[bytes, list[int]]:
-        """Return a shard's payload, and its good pages."""
-        slot = shard.name.slot
+    def _add(self, decoder: PageDecoder, files: ShardFiles, shard: StoredShard) -> None:
+        pack, slot = decoder.pack, shard.name.slot
         payload = files.unchecked(shard.name, pack.payload_size(slot), pack.header_size(slot))
-        # Every header has all digests, so this also saves a shard that has lost its own.
-        if xxh3_64_intdigest(payload) == pack.digests[slot]:
-            return payload, list(_pages(0, len(payload)))
-        if shard.header is None:
-            return payload, []
-        sums = shard.header.page_sums if shard.header.pack == pack else ()
-        pairs = zip(block_digests(memoryview(payload)), sums, strict=False)
-        good = [page for page, (found, expected) in enumerate(pairs) if found == expected]
-        pages = len(_pages(0, len(payload)))
-        self.problems.append(
-            f"{files.path_of(shard.name)}: checksum mismatch in {pages - len(good)} of its"
-            f" {pages} pages"
-        )
-        return payload, good
+        if (bad := decoder.add(slot, payload, shard.header)) and shard.header:
+            self.problems.append(
+                f"{files.path_of(shard.name)}: checksum mismatch in {bad} of its"
+                f" {len(pages_of(0, len(payload)))} pages"
+            )
 
     def why_lost(self, block: int, checksum: int) -> str:
         """Return why `decode` did not give a block with this checksum."""
