@@ -83,6 +83,14 @@ FLAG_UNCHARGED = 1
 """USAGE: no inherited block counts as an object's own, even if its base was deleted."""
 FLAG_SLICE = 1
 """SHARD_READ: only what covers some chunks, instead of the whole file."""
+FLAG_UNCHECKED = 2
+"""SHARD_READ: the file even if it is damaged, with zeros for what cannot be read."""
+FLAG_VERIFY = 4
+"""SHARD_READ: only whether the file is good."""
+FLAG_QUARANTINED = 1
+"""SHARD_LIST: with those in quarantine."""
+FLAG_ONE_PACK = 2
+"""SHARD_LIST: only of the pack with the next id, whose shards return from quarantine."""
 RANGE = struct.Struct("<II")
 """RECLAIM's payload: index ranges [start, end) of the layer's data objects that are in use."""
 MAX_RANGES = MAX_PAYLOAD // RANGE.size
@@ -134,6 +142,7 @@ class Op(IntEnum):
     ALIGN = 39
     CENSUS = 40
     PACK_USAGE = 41
+    SHARD_HINT = 42
 
 
 class Header(NamedTuple):

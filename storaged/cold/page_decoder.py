@@ -55,7 +55,7 @@ class PageDecoder:
         """Pages that may be good, but whose checksums are lost."""
 
     def add(self, slot: int, payload: bytes, header: ShardHeader | None) -> int:
-        """Take a shard's unchecked payload; return how many of its pages are not seen to be good."""
+        """Take a shard's unchecked payload; return how many pages are not seen to be good."""
         size = len(self._data[slot])
         payload = payload[:size].ljust(size, b"\0")
         # Every header has all digests, so this also saves a shard that has lost its own.

@@ -113,8 +113,8 @@ def test_copies_with_other_packs_or_none_complement_each_other(monkeypatch):
     adopt(nodes.stores[1], [BASE], some, OTHER_PACK)
     nodes.disks[1].rot(nodes.stores[1].get(BASE).path, 0)
     decoded = []
-    derive = pack_decoding._Payloads.derive
-    monkeypatch.setattr(pack_decoding._Payloads, "derive", lambda s: decoded.append(derive(s)))
+    derive = pack_decoding.PageDecoder.derive
+    monkeypatch.setattr(pack_decoding.PageDecoder, "derive", lambda *s: decoded.append(derive(*s)))
     found = nodes.rescue(0, 1)
     assert (found.blocks, found.lost, len(decoded)) == (BLOCKS, [], 2)
 
