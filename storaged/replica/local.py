@@ -21,6 +21,7 @@ from sheepfs.core.wire import Buffer, Header
 from sheepfs.net.link import Link
 from sheepfs.net.object_lists import PIECE
 from sheepfs.net.router import Router
+from storaged.replica.damage import DamageRecord
 from storaged.replica.diskwork import DiskWork
 from storaged.replica.gate import Gate
 from storaged.replica.joining import Joins
@@ -123,6 +124,7 @@ class Local:
         self.gate = Gate(node, incarnation)
         self.peers = Peers(router, self.gate)
         self.joins = Joins(self.gate)
+        self.damage = DamageRecord(self.gate.place_of)
         self.packs = PackAccess(store, self.disk, self.gate)
         self.counters = Counters()
         self.awaited: set[int] = set()
