@@ -25,6 +25,7 @@ from sheepfs.core.records import ClusterConfig
 from sheepfs.core.room import FULL, NEARLY_FULL
 from sheepfs.metadata.etcd import Etcd
 from sheepfs.metadata.event_log import events_kept
+from sheepfs.metadata.restore_hold import check_in
 from sheepfs.metadata.store import NO_ANSWER, Store
 from sheepfs.metadata.transactions import Records
 from sheepfs.monitoring.exporter import Exporter
@@ -33,7 +34,7 @@ from sheepfs.net.transport import TCP, Network
 from sheepfs.tasks import first_error, sleep_about
 from storaged.leader.ping import ping
 from storaged.membership.device_class import detect_class
-from storaged.membership.epoch_memory import refuse_restored
+from storaged.membership.epoch_memory import refuse_restored, seen_by
 from storaged.membership.membership import (
     REMOVED,
     Announcer,
@@ -49,6 +50,7 @@ from storaged.membership.own_address import (
     listen_address,
     own_host,
 )
+from storaged.membership.saved_map import saved_map
 from storaged.membership.twins import TwinError, refuse_twin
 from storaged.membership.unmounted import note_place, refuse_unmounted
 from storaged.store.directory import DataDirectory
@@ -182,6 +184,9 @@ class Daemon:
                 node = await register(store, keys, known_as.uuid, known_as.node)
                 if known_as.node is None:
                     objects.directory.set_node_id(node)
+                await check_in(
+                    store, keys, seen_by(objects.directory), saved_map(objects.directory)
+                )
                 await refuse_removed(store, keys, node)
                 async with self._machine.keep_events(Records(store, keys), f"node {node}"):
                     await self._serve(store, keys, config, objects, node, ready)

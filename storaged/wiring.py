@@ -46,6 +46,7 @@ from storaged.leader.rooms import Rooms
 from storaged.membership.epoch_memory import EpochMemory, refuse_restored, seen_by
 from storaged.membership.hearsay import Hearsay
 from storaged.membership.membership import Announcer, MapFollower
+from storaged.membership.saved_map import save_map
 from storaged.metrics import node_metrics
 from storaged.observing import Observing
 from storaged.peering.divergence import Divergence
@@ -140,7 +141,8 @@ class Services:
         )
         self.quarantine_setting = Setting(store, keys.setting("quarantine"), QuarantineRecord())
         self.quarantine = Quarantine(
-            replica, catalog, families, self.leftovers, self.quarantine_setting, self._check_expiry
+            *(replica, catalog, families, self.leftovers, self.quarantine_setting),
+            *(self._check_expiry, self.shards.server.store.dropped),
         )
         scrubbing = Setting(store, keys.setting("scrub"), ScrubRecord())
         self.scrubber = Scrubber(replica, catalog, scrubbing, self.shards)
@@ -217,6 +219,7 @@ class Services:
             partial(ping_by_link, router=self.router, network=self._network),
             self.follower.take,
             out_after_s=lambda: self.recovery_setting.value.out_after_s,
+            peer_wait_s=lambda: self.recovery_setting.value.peer_wait_s,
             has_company=lambda: self.server.has_company(),
             heard=lambda: self.router.heard,
             served=lambda: self.replica.gate.map,
@@ -332,7 +335,9 @@ class Services:
         self.peering.map_changed()
         self.shards.map_changed()
         self.tiering.map_changed()
-        self.epochs.note(cluster_map.epoch)
+        if not cluster_map.awaits_saved_maps:
+            save = partial(save_map, self._objects.directory, cluster_map)
+            self.epochs.note(cluster_map.epoch, save)
         self.router.take_map(cluster_map)
         self.server.publish(cluster_map)
 
@@ -413,7 +418,7 @@ class Services:
             **headroom(self._objects.directory),
             "disk_hangs_s": self.disk_watch.hangs_s,
             "unreadable_blocks": self._objects.health.unreadable,
-            "quarantined": usage.quarantined,
+            "quarantined": usage.quarantined + len(self.shards.server.store.dropped),
             **counters,
             "laundered_objects": counters["unverified_objects"],  # Its former name.
             "unrepaired_blocks": self.replica.local.unrepaired_blocks(),

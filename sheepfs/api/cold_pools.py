@@ -175,6 +175,11 @@ async def plan_pool(
         )
     # After an import of older metadata, disks may have shards of pools that etcd has forgotten.
     on_disk = await ask_running(session, found, lambda _, link: pools_on_disk(link))
+    if found.restore and (found.awaits_saved_maps or found.nodes.keys() - on_disk.keys()):
+        raise TerminalError(
+            "the metadata was restored, and a node that is absent may have a pool with the next id:"
+            " start all nodes, or remove those that never come back"
+        )
     used = {*pools, *found.cold, *found.deleted_cold}.union(*on_disk.values())
     number = max((n for n in used if n in COLD_POOLS), default=COLD_POOLS[0] - 1) + 1
     if number not in COLD_POOLS:

@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 
 from sheepfs.core.errors import MALFORMED, ProtocolError, UsageError
 from sheepfs.core.geometry import pg_of, pool_of
+from sheepfs.core.restore import Restore
 from sheepfs.core.stripes import ColdPool
 
 MAX_COPIES = 5
@@ -142,6 +143,7 @@ class ClusterMap:
         class_rules: `HOT`, or the number of a cold pool -> the device class of its nodes.
         retired: pools that no VDI or snapshot used when the map was made.
         deleted_cold: the numbers of cold pools that were deleted.
+        restore: set while collection is held after a restore of metadata.
     """
 
     epoch: int
@@ -154,6 +156,12 @@ class ClusterMap:
     class_rules: Mapping[str, str] = field(default_factory=dict)
     retired: frozenset[int] = frozenset()
     deleted_cold: frozenset[int] = frozenset()
+    restore: Restore | None = None
+
+    @property
+    def awaits_saved_maps(self) -> bool:
+        """Whether it was restored, and a node that starts may still bring a newer one."""
+        return self.restore is not None and self.restore.open_in == self.epoch
 
     @property
     def used_pools(self) -> Mapping[int, tuple[PlacementGroup, ...]]:
@@ -234,6 +242,7 @@ class ClusterMap:
             **({"classes": self.class_rules} if self.class_rules else {}),
             **({"retired": {self.epoch: sorted(self.retired)}} if self.retired else {}),
             **({"deleted_cold": sorted(self.deleted_cold)} if self.deleted_cold else {}),
+            **({"restore": self.restore} if self.restore else {}),
         }
 
     @classmethod
@@ -258,7 +267,10 @@ class ClusterMap:
             retired = frozenset(map(int, raw.get("retired", {}).get(str(epoch), ())))
             # It copies this one too, even if an older sheepctl has used a number again.
             deleted = frozenset(map(int, raw.get("deleted_cold", ()))).difference(cold)
-            return cls(epoch, cluster, nodes, pools, unknown, sick, cold, rules, retired, deleted)
+            restore = Restore.parse(raw["restore"]) if "restore" in raw else None
+            return cls(
+                epoch, cluster, nodes, pools, unknown, sick, cold, rules, retired, deleted, restore
+            )
         except (*MALFORMED, UsageError) as error:
             raise ProtocolError(f"not a cluster map: {error}") from error
 
@@ -278,7 +290,7 @@ class ClusterMap:
 
 _FIELDS = {
     *("format", "epoch", "cluster", "nodes", "pools", "sick", "cold", "classes"),
-    *("retired", "deleted_cold"),
+    *("retired", "deleted_cold", "restore"),
 }
 
 

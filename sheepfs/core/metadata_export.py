@@ -37,6 +37,8 @@ from sheepfs.core.records import (
     TrashRecord,
     VdiRecord,
 )
+from sheepfs.core.restore import Restore
+from sheepfs.core.seen import HighestSeen
 
 _R = TypeVar("_R", bound=Record)
 WHAT = "sheepfs metadata"
@@ -222,10 +224,25 @@ def imported(export: Export) -> dict[str, bytes]:
         # Users belong to an etcd, and the new one has none.
         security = SecurityRecord.decode(keys[_SECURITY])
         keys[_SECURITY] = dataclasses.replace(security, etcd_users=False).encode()
-    if _MAP in keys:
-        found = ClusterMap.decode(keys[_MAP])
-        keys[_MAP] = dataclasses.replace(found, epoch=found.epoch + EPOCH_GAP).encoded
+    keys[_MAP] = _restored_map(export).encoded
     return keys
+
+
+def _restored_map(export: Export) -> ClusterMap:
+    """Return the map that holds collection (sheepfs.metadata.restore_hold)."""
+    encoded = export.keys.get(_MAP)
+    found = ClusterMap.decode(encoded) if encoded else ClusterMap(0, export.cluster)
+    epoch, token = found.epoch + EPOCH_GAP, export.fencing().token(export.revision)
+    known = HighestSeen(found.epoch, token, export.counter("layer"))
+    was_in_use = not all(record.clean for _, record in _records(export, "vdis/", VdiRecord))
+    if earlier := found.restore:
+        # Its doubts stay: the counters have skipped what it did not know.
+        known = (
+            earlier.known if found.awaits_saved_maps else earlier.known._replace(epoch=found.epoch)
+        )
+        was_in_use |= earlier.was_in_use
+    restore = Restore(epoch, epoch, known, was_in_use=was_in_use)
+    return dataclasses.replace(found, epoch=epoch, restore=restore)
 
 
 @dataclass(frozen=True, slots=True)

@@ -32,7 +32,9 @@ from sheepfs.core.errors import (
     UnreachableError,
     VdiNotFoundError,
 )
+from sheepfs.core.geometry import copies_of, serial_of
 from sheepfs.core.kv import KeyValue
+from sheepfs.core.metadata_export import ID_GAPS
 from sheepfs.core.records import FencingRecord, HolderRecord, LockRecord, Purpose, VdiRecord
 from sheepfs.journal import Journal
 from sheepfs.metadata.catalog import Catalog
@@ -393,10 +395,25 @@ async def _take(
     fencing = await draft.get(keys.fencing, FencingRecord) or FencingRecord()
     generation = fencing.generation_after(record.generation)
     mine = dataclasses.replace(record, generation=generation, clean=False)
+    if record.generation < fencing.generation:
+        mine = await _with_new_layer(draft, catalog, mine)
     held = Attachment(mine, 0, record.clean, owner, purpose, catalog)
     draft.put(keys.vdi(name), mine)
     held.put_lock(lease.lease, draft)
     return held, fencing
+
+
+async def _with_new_layer(draft: Draft, catalog: Catalog, record: VdiRecord) -> VdiRecord:
+    """Give a VDI a new open layer, if its own is from before a restore of metadata.
+
+    A snapshot that the metadata lacks may have frozen that one. Writes there would change the
+    snapshot, and meet objects that the VDI's later ones inherit from.
+    """
+    layer, last = record.next or record.layer, await draft.read(catalog.keys.counter("layer"))
+    if last is None or serial_of(layer) + ID_GAPS["layer"] > int(last.value):
+        return record
+    (new,) = await catalog.layers.add(record.id, record.family, copies_of(layer), 1, draft)
+    return dataclasses.replace(record, layer=layer, next=new)
 
 
 def _is_left_over(lock: KeyValue, owner: str, lease: LeaseKeeper) -> bool:

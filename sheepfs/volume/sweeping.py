@@ -31,6 +31,8 @@ async def find_orphans(replicator: Replicator, vdi_map: VdiMap, layer: int) -> d
     Raises:
         SheepError: a group's members cannot be asked or resynced.
     """
+    if replicator.router.map.restore:
+        return {}  # The record may lack a part of the map.
     found: dict[int, int] = {}
     pools = replicator.router.map.pools
     groups = [

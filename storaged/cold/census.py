@@ -21,6 +21,7 @@ from typing import NamedTuple
 
 from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.errors import MALFORMED, ProtocolError, RetryableError, UsageError
+from sheepfs.core.restore import HELD
 from sheepfs.core.stripe_placement import is_writable, nodes_in
 from sheepfs.core.wire import Buffer, Header, Op
 from sheepfs.tasks import gather
@@ -179,6 +180,8 @@ class Census:
         groups = gate.map.pools.get(group[0], ())[group[1] :]
         if not (gate.is_known and groups and groups[0].changed <= epoch <= gate.map.epoch):
             raise RetryableError(f"node {gate.node} has another map")
+        if gate.map.restore:
+            raise RetryableError(HELD)
         uncompared = self._uncompared(group)
         if group in gate.peering or (uncompared and epoch != gate.map.epoch):
             raise RetryableError(f"node {gate.node} is comparing its copies")

@@ -116,9 +116,9 @@ class ShardServer:
         return self.store.cached_slice(name, span) if is_small else None
 
     async def drop(self, names: Sequence[ShardName]) -> None:
-        """Remove shards; after a power cut they may be back. Raises DiskError."""
+        """Quarantine shards; after a power cut they may be back. Raises DiskError."""
         for name in names:
-            await self._disk.write(self.store.drop, name)
+            await self._disk.write(self.store.quarantine, name)
             self.on_drop(name)
 
     async def names(self, pool: int, pg: int, epoch: int) -> list[ShardName]:

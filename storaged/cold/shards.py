@@ -4,6 +4,7 @@ Always holds:
 - A shard is checked before it is stored, and appears whole and durable or not at all (C1).
 - A readable shard is never replaced by one of another content; a repair has the same bytes.
 - What is listed is durable, even if the process that stored it was killed halfway.
+- A shard in quarantine is not listed. It returns when it is read, since something names it.
 - Every byte that is returned has been checked (I11). A failed write or sync is final (I5).
 """
 
@@ -28,17 +29,20 @@ from storaged.cold.pack_format import (
     decode_shard,
     pool_of_pack,
 )
+from storaged.cold.shard_quarantine import PREFIX, ShardQuarantine
 from storaged.cold.slices import NO_DATA, Slice, Span
 from storaged.store.disk import (
     Disk,
     DiskHealth,
     closed_on_error,
+    fits,
     make_directory,
     read_around,
     read_error,
     write_all,
 )
 from storaged.store.reserve import SpaceGuard
+from storaged.store.retired import opened
 
 KEPT_OPEN = 128
 """Shards that were read last, with their headers of about 60 KiB each in memory."""
@@ -88,6 +92,7 @@ class ShardStore:
     """
 
     def __init__(self, disk: Disk, health: DiskHealth, space: SpaceGuard, cluster: int) -> None:
+        self.dropped = ShardQuarantine(disk, health, space)
         self._disk = disk
         self._health = health
         self._space = space
@@ -204,10 +209,22 @@ class ShardStore:
 
     def drop(self, name: ShardName) -> None:
         """Remove a shard, if it is here; after a power cut it may be back. Raises DiskError."""
+        self._remove(name, self._disk.unlink)
+
+    def quarantine(self, name: ShardName) -> None:
+        """Like `drop`, for a shard that may be the last copy (I4)."""
+
+        def make(directory: str) -> None:
+            with self._names:
+                self._make_durable(directory)
+
+        self._remove(name, lambda path: self.dropped.take(path, make))
+
+    def _remove(self, name: ShardName, remove: Callable[[str], None]) -> None:
         self._health.check()
         try:
             with suppress(FileNotFoundError):
-                self._disk.unlink(name.path)
+                remove(name.path)
         except OSError as error:
             raise self._health.refuse(error, name.path) from error
         self._forget(name)
@@ -220,7 +237,7 @@ class ShardStore:
 
     def header(self, name: ShardName) -> ShardHeader:
         """Return a shard's header. Raises ObjectNotFoundError, CorruptError, DiskError."""
-        with self._opened(name) as fd:
+        with self._reading(name), opened(self._disk, name.path) as fd:
             data = self._read(fd, MAX_HEADER_SIZE, 0)
         return decode_header(self._cluster, name.pack, name.slot, data)
 
@@ -235,7 +252,7 @@ class ShardStore:
         with self._reading(name):
             shard = self._open.get(name) if span.slot != NO_DATA else None
             if shard is None:
-                fd = self._disk.open(name.path)
+                fd = self._open_file(name)
                 with closed_on_error(self._disk, fd):
                     data = self._read(fd, MAX_HEADER_SIZE, 0)
                     shard = _OpenShard(
@@ -273,10 +290,28 @@ class ShardStore:
         decode_shard(self._cluster, name.pack, name.slot, data)
         return data
 
+    def restore(self, name: ShardName) -> bool:
+        """Take a shard out of quarantine if need be; return whether it is here (SheepError)."""
+        with suppress(ObjectNotFoundError), self._opened(name):
+            return True
+        return False
+
+    def _open_file(self, name: ShardName) -> int:
+        with suppress(FileNotFoundError):
+            return self._disk.open(name.path)
+        with self._names:
+            with suppress(FileNotFoundError):  # Another thread was first.
+                return self._disk.open(name.path)
+            fd = self._disk.open(PREFIX + name.path)
+            with closed_on_error(self._disk, fd):
+                if fits(self.dropped.give_back, name.path, fd):
+                    self._health.sync(self._disk.fsync_dir, name.directory)
+            return fd
+
     @contextmanager
     def _opened(self, name: ShardName) -> Iterator[int]:
         with self._reading(name):
-            fd = self._disk.open(name.path)
+            fd = self._open_file(name)
             try:
                 yield fd
             finally:

@@ -223,6 +223,7 @@ class Tiering:
                     stripes,
                     runs,
                     len(nodes),
+                    cluster_map.restore,
                 )
                 if surroundings != tended.surroundings:
                     tended.surroundings = surroundings

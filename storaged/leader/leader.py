@@ -28,6 +28,7 @@ from sheepfs.core.kv import Delete, Put, Transaction, Unchanged
 from sheepfs.core.outliers import Observation
 from sheepfs.core.records import ClusterConfig, LeaderRecord
 from sheepfs.core.room import Room
+from sheepfs.metadata.restore_hold import awaited
 from sheepfs.metadata.roots import EmptyPools
 from sheepfs.metadata.store import NO_ANSWER, Store
 from sheepfs.monitoring.logs import Complaint
@@ -72,6 +73,7 @@ class Leader:
         ping: checks whether a run is at an address (storaged.leader.ping).
         on_map: called with each map that this leader committed or found.
         out_after_s: how long a node may be down before it is given up; asked at each decision.
+        peer_wait_s: how long a few absent nodes are waited for after a restore of metadata.
         has_company: whether somebody on another host has talked with this daemon lately; decides
             which half leads when two halves of the cluster lose each other.
         heard: returns when other runs last answered on this daemon's links, which ping each second.
@@ -90,6 +92,7 @@ class Leader:
         on_map: Callable[[ClusterMap], object],
         *,
         out_after_s: Callable[[], float] = lambda: OUT_AFTER_S,
+        peer_wait_s: Callable[[], float] = lambda: 0.0,
         has_company: Callable[[], bool] = lambda: True,
         heard: Callable[[], Mapping[Run, float]] = dict,
         served: Callable[[], ClusterMap] = lambda: ClusterMap(0, ""),
@@ -106,6 +109,8 @@ class Leader:
         self._liveness = Liveness(announcer.node, ping, heard, has_company, self._hear_news)
         self._on_map = on_map
         self._out_after_s = out_after_s
+        self._peer_wait_s = peer_wait_s
+        self._leads_since = 0.0
         self._served = served
         self._wall = wall
         self._rooms = rooms
@@ -205,7 +210,7 @@ class Leader:
     async def _lead(self) -> None:
         """Lead until this daemon loses the leader key."""
         log.info("node %d leads the cluster", self._announcer.node)
-        self.is_leader = True
+        self.is_leader, self._leads_since = True, trio.current_time()
         self._liveness.begin_to_lead()
         self._ejection = Ejection()
         try:
@@ -254,6 +259,9 @@ class Leader:
 
     async def _decide(self, seen: EtcdState) -> None:
         self._publish(seen.map)
+        is_late = trio.current_time() >= self._leads_since + self._peer_wait_s()
+        if awaited(seen.map, seen.alive, is_late=is_late):
+            return
         alive = dict(seen.alive)
         if trio.current_time() < self._grace_until:
             alive = {**as_in_map(seen.map), **alive}

@@ -71,13 +71,18 @@ class EpochMemory:
         self._directory = directory
         self._on_disk_error = on_disk_error
         self._epoch = directory.epoch
+        self._save_map: Callable[[], None] = lambda: None
         self._news = trio.Event()
 
-    def note(self, epoch: int) -> None:
-        """Note the epoch of the map that is in use from now on."""
+    def note(self, epoch: int, save_map: Callable[[], None] = lambda: None) -> None:
+        """Note the epoch of the map that is in use from now on; `save_map` may block."""
         if epoch > self._epoch:
-            self._epoch = epoch
+            self._epoch, self._save_map = epoch, save_map
             self._news.set()
+
+    def _write(self, epoch: int, save_map: Callable[[], None]) -> None:
+        save_map()
+        self._directory.set_epoch(epoch)
 
     async def run(self) -> None:
         """Write until cancelled, or until the disk fails. Retries while the disk is full."""
@@ -86,7 +91,7 @@ class EpochMemory:
             await self._news.wait()
             self._news = trio.Event()
             try:
-                await trio.to_thread.run_sync(self._directory.set_epoch, self._epoch)
+                await trio.to_thread.run_sync(self._write, self._epoch, self._save_map)
             except ShortageError as error:
                 self._news.set()
                 if complaint.due():

@@ -86,12 +86,8 @@ async def register(store: Store, keys: Keys, store_uuid: str, node: int | None) 
         UnreachableError: etcd does not answer; calling again is safe and wastes no id.
     """
     if node is not None:
-        found = await store.get(keys.node(node))
-        if found is None:
-            raise WrongClusterError(
-                f"this data directory is node {node}, which this cluster does not know. "
-                "Was etcd's data lost or restored from an older backup?"
-            )
+        while (found := await store.get(keys.node(node))) is None:
+            await _register_again(store, keys, NodeRecord(node, store_uuid, time.time()))
         if NodeRecord.decode(found.value).uuid != store_uuid:
             raise WrongClusterError(
                 f"node {node} is another data directory; this one may be a copy of it"
@@ -115,6 +111,17 @@ async def register(store: Store, keys: Keys, store_uuid: str, node: int | None) 
         if await store.commit(Transaction(conditions, changes)) is not None:
             log.info("registered as node %d", new)
             return new
+
+
+async def _register_again(store: Store, keys: Keys, record: NodeRecord) -> None:
+    """Record a node that joined after the metadata was saved; a restore has skipped its id."""
+    last, key = await store.get(keys.counter("node")), keys.node(record.id)
+    if last is None or int(last.value) < record.id:
+        raise WrongClusterError(
+            f"this data directory is node {record.id}, which this cluster does not know. Keep it."
+            " If etcd's data was restored from an older backup: sheepctl metadata accept"
+        )
+    await store.commit(Transaction([Unchanged(key, 0)], [Put(key, record.encode())]))
 
 
 REMOVED = (

@@ -1,6 +1,8 @@
 """The shard files of a data directory whose daemon is not running.
 
-Always holds: a file that is there and cannot be used is reported, never taken for an absent one.
+Always holds:
+- A file that is there and cannot be used is reported, never taken for an absent one.
+- A shard in quarantine is not listed, but is read in place of an absent one.
 """
 
 from __future__ import annotations
@@ -14,6 +16,7 @@ from sheepfs.core.errors import CorruptError
 from sheepfs.core.geometry import OBJECT_SIZE
 from sheepfs.core.stripes import MAX_DATA, MAX_PARITY, is_pack
 from storaged.cold.pack_format import MAX_HEADER_SIZE, ShardHeader, decode_header, decode_shard
+from storaged.cold.shard_quarantine import PREFIX
 from storaged.cold.shards import ShardName
 from storaged.store.disk import Disk, read_around
 
@@ -96,7 +99,10 @@ class ShardFiles:
         return self._path / name.path
 
     def _read(self, name: ShardName, length: int, offset: int) -> bytes:
-        fd = self._disk.open(name.path)
+        try:
+            fd = self._disk.open(name.path)
+        except FileNotFoundError:
+            fd = self._disk.open(PREFIX + name.path)
         try:
             return read_around(self._disk, fd, length, offset)[0]
         finally:

@@ -64,6 +64,8 @@ class Compaction:
         """Compact what an earlier run has left, and whatever becomes due."""
         is_swept = not self._store.directory.superblock.has_retired
         while True:
+            while self._replica.gate.map.restore or not self._replica.gate.map.epoch:
+                await self._replica.local.map_changed.wait()
             with self._postponing({}):
                 if not is_swept:
                     await self._sweep()

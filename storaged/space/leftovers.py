@@ -58,6 +58,8 @@ class Leftovers:
     async def look(self) -> bool:
         """Remove what may go; return whether nothing is left that must wait."""
         cluster_map = self._gate.map
+        if cluster_map.restore:
+            return True  # The end of the hold is a new map.
         done = True
         for copies, pg in list(self._left(cluster_map)):
             group = cluster_map.pools[copies][pg]

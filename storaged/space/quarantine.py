@@ -6,6 +6,7 @@ Always holds:
     the same id is a different one, with versions of its own; or
   - every member of its group, which is whole, has the same or a newer version, undamaged.
 - All else stays: it may be the only copy (I4).
+- Shards are here because a census has proved that, so they only wait for the retention time.
 - Nothing is removed if etcd was restored from older data: it would miss references.
 """
 
@@ -15,6 +16,7 @@ import json
 import logging
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable
+from math import inf
 
 import trio
 
@@ -25,6 +27,7 @@ from sheepfs.metadata.catalog import Catalog
 from sheepfs.monitoring.logs import Complaint
 from sheepfs.tasks import sleep_about
 from sheepfs.turns import Turn
+from storaged.cold.shard_quarantine import ShardQuarantine
 from storaged.replica.replica import Replica
 from storaged.settings import Setting
 from storaged.space.ages import Ages
@@ -39,6 +42,10 @@ SAVE_EVERY_S = 600.0
 AGAIN_EVERY_S = 3600.0
 """How often objects that had to stay are checked again: that reads maps."""
 NOTE = "quarantine.json"
+SHARDS = "shards"
+"""Among the ages: how long there have been shards. It is the clock for their own ages."""
+ROOM_EVERY_S = 3.0
+FREED_AT_ONCE = 256
 
 
 class Quarantine:
@@ -55,7 +62,11 @@ class Quarantine:
         leftovers: Leftovers,
         setting: Setting[QuarantineRecord],
         check_etcd: Callable[[], Awaitable[None]],
+        shards: ShardQuarantine,
     ) -> None:
+        self._shards = shards
+        shards.keep_s = self._keep_s
+        replica.store.directory.space.free_spare = shards.make_room
         self._replica = replica
         self._catalog = catalog
         self._families = families
@@ -69,22 +80,38 @@ class Quarantine:
         self._asked: dict[str, float] = {}
         """Object that had to stay -> when it was last checked."""
 
+    def _keep_s(self) -> float:
+        cluster_map = self._replica.gate.map
+        return inf if cluster_map.restore or not cluster_map.epoch else self._setting.value.keep_s
+
     async def run(self) -> None:
         """Check the quarantine periodically."""
         complaint = Complaint()
+        is_counted = not self._replica.store.directory.superblock.has_packs
         while True:
-            await sleep_about(LOOK_EVERY_S)
             try:
+                if not is_counted:
+                    await trio.to_thread.run_sync(self._shards.find)
+                    is_counted = True
+                await self._keep_room()
                 await self.look()
             except SheepError as error:
                 if complaint.due():
                     log.warning("cannot clean up the quarantine yet: %s", error)
+                await sleep_about(ROOM_EVERY_S)
+
+    async def _keep_room(self) -> None:
+        """Until the next look, have shards give way before the drive counts as nearly full."""
+        shards, until = self._shards, trio.current_time() + LOOK_EVERY_S
+        while trio.current_time() < until:
+            if not (len(shards) and await trio.to_thread.run_sync(shards.make_room, FREED_AT_ONCE)):
+                await sleep_about(ROOM_EVERY_S)
 
     async def look(self) -> None:
         """Remove what may go. Raises SheepError: the rest stays for the next time."""
         found = {item.name: item for item in await self._found()}
         now = trio.current_time()
-        keep_s = self._setting.value.keep_s
+        keep_s = self._keep_s()
         self._asked = {name: at for name, at in self._asked.items() if name in found}
         due = [
             item
@@ -92,9 +119,14 @@ class Quarantine:
             if self._ages.seconds[name] >= keep_s
             and now >= self._asked.get(name, float("-inf")) + AGAIN_EVERY_S
         ]
-        if not due:
+        clock_s = self._ages.seconds.get(SHARDS, 0.0)
+        stripes = self._shards.due(clock_s) if keep_s < inf else []
+        if not (due or stripes):
             return
         await self._check_etcd()
+        for stripe in stripes:
+            late_s = trio.current_time() - now
+            await trio.to_thread.run_sync(self._shards.expire, stripe, clock_s + late_s)
         removed = await self._remove(await self._unnamed(due))
         rest = [item for item in due if item.name not in removed]
         removed |= await self._remove([item for item in rest if await self._is_spare(item)])
@@ -109,7 +141,8 @@ class Quarantine:
             self._saved = _parsed(await trio.to_thread.run_sync(store.directory.note, NOTE))
         found = await trio.to_thread.run_sync(store.put_aside)
         now = trio.current_time()
-        self._ages.look({item.name for item in found}, now, self._saved)
+        names = {item.name for item in found} | ({SHARDS} if len(self._shards) else set())
+        self._ages.look(names, now, self._saved)
         ages = self._ages.encoded()
         if ages != self._saved and (now >= self._saved_at + SAVE_EVERY_S or not ages):
             await trio.to_thread.run_sync(

@@ -24,6 +24,7 @@ from sheepfs.core.errors import MALFORMED, ProtocolError, SheepError, Unreachabl
 from sheepfs.core.geometry import copies_of
 from sheepfs.core.wire import FLAG_KEEP_MAPS, RANGE, Op
 from sheepfs.metadata.catalog import Catalog
+from sheepfs.metadata.restore_hold import reasons_to_hold, release
 from sheepfs.monitoring.logs import Complaint
 from sheepfs.net.link import Link
 from sheepfs.net.router import Router
@@ -91,6 +92,11 @@ class Reclaimer:
                             log.warning("reclaim waits: %s", error)
 
     async def _look(self) -> None:
+        cluster_map = self._replica.gate.map
+        if cluster_map.restore or not cluster_map.epoch:
+            if cluster_map.restore and not reasons_to_hold(cluster_map):
+                await release(self._catalog.store, self._catalog.keys, accepted=())
+            return
         await self._trash.look()
         await self._notice_abandoned()
         if trio.current_time() >= self._all_at:

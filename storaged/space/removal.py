@@ -16,8 +16,9 @@ from typing import NamedTuple
 
 import trio
 
-from sheepfs.core.errors import ShortageError, UsageError
+from sheepfs.core.errors import RetryableError, ShortageError, UsageError
 from sheepfs.core.geometry import BLOCK_SIZE, index_of, is_map_object
+from sheepfs.core.restore import HELD
 from sheepfs.core.wire import FLAG_KEEP_MAPS, FLAG_UNCHARGED, RANGE, USAGE, Buffer, Header, Op
 from sheepfs.turns import Turn
 from storaged.replica.replica import Replica
@@ -66,6 +67,8 @@ class Removal:
 
     async def remove(self, order: Order) -> RemovalCounts:
         """Remove what an order does not name as in use, durably."""
+        if self._replica.gate.map.restore:
+            raise RetryableError(HELD)  # An older leader does not know of it.
         async with self._one_at_a_time:
             store = self._replica.store
             in_use = LiveIndexes(order.live)

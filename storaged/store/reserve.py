@@ -18,6 +18,7 @@ Inodes have a reserve, too: without one, no log could be replaced. Each stands f
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
 
 from sheepfs.core.errors import NoSpaceError, SheepError
@@ -62,6 +63,8 @@ class SpaceGuard:
         self._early_room = max(_EARLY_ROOM, reserve_bytes // 2)
         self.has_room = False
         """Whether mounts may acknowledge a write before this node has it."""
+        self.free_spare: Callable[[], bool] = lambda: False
+        """Frees some files that are kept only while there is room; returns whether any."""
         self.look()
 
     def make_room_to_start(self) -> None:
@@ -136,7 +139,7 @@ class SpaceGuard:
         try:
             available = self._disk.space().free - self._reserve - need_bytes
             for _ in range(_FREED_FOR_ONE):
-                if available >= floor or not self._removed.left:
+                if available >= floor or not (self._removed.left or self.free_spare()):
                     break
                 self._removed.free(1)
                 available = self._disk.space().free - self._reserve - need_bytes

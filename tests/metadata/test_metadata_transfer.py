@@ -172,8 +172,7 @@ async def test_new_ids_are_none_that_were_given_out_after_the_export(
     assert made.id > late.id
     assert made.layer > late.layer
     assert await register(new, KEYS, "w" * 32, None) > node
-    with pytest.raises(WrongClusterError, match="does not know"):
-        await register(new, KEYS, "v" * 32, node)
+    assert await register(new, KEYS, "v" * 32, node) == node
 
 
 async def test_an_import_that_breaks_off_anywhere_is_completed_by_the_next(

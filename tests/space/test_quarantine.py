@@ -17,6 +17,7 @@ from sheepfs.core.keys import Keys
 from sheepfs.core.kv import Delete, Put, Transaction
 from sheepfs.core.records import LayerRecord, QuarantineRecord
 from sheepfs.metadata.catalog import Catalog
+from storaged.cold.shard_server import ShardServer
 from storaged.settings import Setting
 from storaged.space.ages import Ages
 from storaged.space.leftovers import Leftovers
@@ -75,6 +76,7 @@ class Aside:
             Leftovers(self.node.replica),
             Setting(store, "", QuarantineRecord(self.keep_s)),
             self._check_etcd,
+            ShardServer(self.node.replica).store.dropped,
         )
 
     async def _check_etcd(self) -> None:

@@ -20,6 +20,7 @@ from sheepfs.api.analysis.quarantine import QuarantinedCopy, list_quarantine, re
 from sheepfs.cluster.abandoned import abandoned, resync
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.cluster.space_used import stored_entries
+from sheepfs.cluster.unknown_layers import record_unknown_layers
 from sheepfs.core.errors import (
     CorruptError,
     HeldElsewhereError,
@@ -28,6 +29,7 @@ from sheepfs.core.errors import (
     VdiNotFoundError,
 )
 from sheepfs.core.geometry import data_object, describe_oid, layer_of, map_object
+from sheepfs.core.restore import HELD
 from sheepfs.core.runs import set_bits
 from sheepfs.core.wire import Op
 from sheepfs.metadata.roots import Roots
@@ -97,6 +99,7 @@ class ClusterCheck:
 
     Attributes:
         left_alone: VDI -> why `repair` did not open it: its holder has no lock, but may go on (I6).
+            Under 0: why no orphan was removed.
     """
 
     def __init__(self, cluster: Cluster) -> None:
@@ -253,6 +256,11 @@ class ClusterCheck:
                 if link := router.link(node):
                     where = router.map.address(oid)
                     await link.call(Op.REPAIR, b"", timeout_s=CALL_TIMEOUT_S, **where)
+        if router.map.restore:
+            self.left_alone[0] = HELD
+            return
+        if findings.orphans:
+            await record_unknown_layers(self._cluster, unnamed=True)
         catalog = self._cluster.catalog
         for family in await catalog.roots.all():
             await catalog.reclaim.add(family)

@@ -11,6 +11,7 @@ from typing import Any
 from sheepfs.api.analysis.classes import class_advice, class_reasons
 from sheepfs.api.analysis.cold_health import ColdSettings, cold_health
 from sheepfs.api.analysis.recovery import node_recoveries, sentence, whole_recovery
+from sheepfs.api.analysis.restore_health import hold_lines, restore_stops
 from sheepfs.api.analysis.shortages import etcd_alarms, etcd_shortages, node_shortages
 from sheepfs.api.analysis.zones import zone_advice, zone_reasons
 from sheepfs.api.units import format_duration
@@ -109,7 +110,8 @@ def assess(
     stalled = tuple(sorted({str(item) for a in answers for item in a.get("stalled") or ()}))
     by_node = {n: status for n, status in statuses.items() if not isinstance(status, str)}
     cold = cold_health(cluster_map, by_node, cold_settings or ColdSettings())
-    down = _what_stops(cluster_map, pools, bool(answers)) + cold.down
+    down = restore_stops(cluster_map, by_node)
+    down += _what_stops(cluster_map, pools, bool(answers)) + cold.down
     reasons = [*etcd_alarms(members), *(f"a volume waits: {item}" for item in stalled)]
     expected_s = _expected_s(answers)
     for node in cluster_map.nodes.values():
@@ -124,7 +126,8 @@ def assess(
     reasons += _room_reasons(cluster_map, rooms)
     for pool in pools:
         reasons += _pool_reasons(pool, len(cluster_map.nodes))
-    reasons += cold.reasons
+    held, hold_advice = hold_lines(cluster_map)
+    reasons += cold.reasons + held
     if (recovery := whole_recovery(node_recoveries(statuses))) is not None:
         reasons.append(sentence(recovery))
     reasons += zone_reasons(cluster_map) + class_reasons(cluster_map)
@@ -142,7 +145,7 @@ def assess(
         stalled,
         _sum(answers, "total"),
         _sum(answers, "free"),
-        (*cold.advice, *_all_advice(cluster_map, statuses, answers)),
+        (*hold_advice, *cold.advice, *_all_advice(cluster_map, statuses, answers)),
         cluster_map.hot_class or "any",
         sum(room.free for room in hot_rooms(cluster_map, rooms).values()),
     )

@@ -52,13 +52,40 @@ AREA = Area(
 
         Storage daemons refuse an etcd older than what they have seen. Use
         this command if you cannot bring back the newer etcd data. VDIs and
-        snapshots made since then lose their names, and `sheepctl cluster check
-        --repair` frees their space. See what they are with --data, and rescue
-        them first.
+        snapshots made since then lose their names. See what they are with
+        --data, and rescue them before `sheepctl metadata release`.
 
         Stop all storage daemons first. Afterwards restart them and all mounts.
         """,
         DATA,
+        flag("--yes", "do not ask"),
+    ),
+    Command(
+        "resume",
+        """
+        After a restore, serve without the nodes that are lost.
+
+          sheepctl metadata resume
+          sheepctl metadata resume --yes --json
+
+        After an import or accept, nothing is served until most nodes have
+        started: any of them may have a newer cluster map. Start them if you
+        possibly can. Without them, outdated copies may count as current.
+        """,
+        flag("--yes", "do not ask"),
+    ),
+    Command(
+        "release",
+        """
+        After a restore, let the nodes free unused data again.
+
+          sheepctl metadata release             says why it is held, and asks
+          sheepctl metadata release --yes --json
+
+        After an import or accept, nodes delete nothing: data that looks unused
+        may belong to what the metadata lacks. First start or remove every node,
+        rescue the disks that have no name, and look through the trash.
+        """,
         flag("--yes", "do not ask"),
     ),
     Command(

@@ -18,6 +18,8 @@ from sheepctl.offline.export_age import reasons_for_older, refuse_older
 from sheepctl.output import answer, confirm
 from sheepctl.progress_bar import progress
 from sheepfs.api.analysis.shortages import etcd_alarms, etcd_shortages
+from sheepfs.api.client import open_client
+from sheepfs.api.restored_metadata import get_hold, release, resume
 from sheepfs.api.session import Session, open_session, open_store
 from sheepfs.api.text import moment, printable
 from sheepfs.api.transfer.foreign_files import (
@@ -36,10 +38,11 @@ from storaged.offline.offline_directory import OfflineDirectory
 from storaged.offline.salvage import Salvage
 
 _MEANING = """\
-The cluster will go on with that. VDIs and snapshots made later lose their names, and sheepctl
-cluster check --repair frees their space. Older VDIs keep their data, but have the size they had.
+The cluster will go on with that. VDIs and snapshots made later lose their names; their data
+stays until sheepctl metadata release. Older VDIs keep their data, but have the size they had.
 If a part of 2 TiB was first written to later, it reads as zeros. Ids, tokens and epochs continue
 beyond all that may have been used."""
+_HELD = "No space is freed until all nodes are accounted for: sheepctl cluster status tells more."
 _STILL_FULL = """\
 If a member stays full, name it in --etcd, or raise ETCD_QUOTA_BACKEND_BYTES in its settings."""
 
@@ -132,6 +135,7 @@ async def metadata_import(arguments: Namespace) -> int:
         facts,
         f"Imported cluster {arguments.cluster}: {done.keys} keys, as of {moment(export.created)}."
         " Start the daemons now.",
+        _HELD,
     )
 
 
@@ -156,7 +160,7 @@ async def metadata_accept(arguments: Namespace) -> int:
         "cluster": export.cluster,
         "name": export.name,
         "revision": export.revision,
-        "epoch": export.epoch() + EPOCH_GAP if export.epoch() else 0,
+        "epoch": export.epoch() + EPOCH_GAP,
         "reasons": reasons,
     }
     return answer(
@@ -164,7 +168,40 @@ async def metadata_accept(arguments: Namespace) -> int:
         facts,
         f"Accepted. Start the storage daemons of cluster {export.name} now. Then start all"
         " mounts again: those that run may hold what etcd does not know.",
+        _HELD,
     )
+
+
+async def metadata_resume(arguments: Namespace) -> int:
+    async with open_session(arguments) as session:
+        awaited = (await get_hold(session)).awaited
+        if not awaited:
+            return answer(arguments, {"without": []}, "The cluster waits for no node's map")
+        nodes = f"node {', '.join(map(str, awaited))}"
+        _confirm(arguments, f"Go on without {nodes}? Disks may then show older data.")
+        await resume(session)
+    return answer(arguments, {"without": awaited}, f"The cluster goes on without {nodes}")
+
+
+async def metadata_release(arguments: Namespace) -> int:
+    async with open_client(arguments) as client:
+        hold = await get_hold(client.session)
+        facts = {"released": hold.is_held, "reasons": hold.reasons}
+        if not hold.is_held:
+            return answer(arguments, facts, "Collection is not held")
+        if not hold.obstacle:
+            for reason in () if arguments.json else hold.reasons:
+                print(f"held because {reason}")
+            _confirm(arguments, "Do all nodes run, and may they free what the metadata lacks?")
+        await release(client, hold)
+    return answer(arguments, facts, "Released: the nodes free unused data again")
+
+
+def _confirm(arguments: Namespace, question: str) -> None:
+    if arguments.json and not arguments.yes:
+        raise UsageError("nothing was changed: with --json, add --yes")
+    if not arguments.yes:
+        confirm(question, "nothing was changed")
 
 
 async def _refuse_running(session: Session) -> None:
@@ -185,8 +222,8 @@ def _reasons(export: Export, paths: Sequence[str]) -> list[str]:
         epoch = max(directory.superblock.epoch for directory in directories)
     if epoch > export.epoch():
         reasons.append(
-            f"the cluster map changed later, up to epoch {epoch}: a node that missed writes since"
-            " may be taken for a full member (sheepctl cluster check)"
+            f"the cluster map changed later, up to epoch {epoch}: start all nodes, also those that"
+            " joined since, so that they bring the newest one back"
         )
     return reasons
 

@@ -54,8 +54,7 @@ def _newer(export: Export, salvage: Salvage) -> Iterator[str]:
         yield "VDIs or snapshots were made later"
     pools = {pool_of_pack(name.pack) for one in salvage.directories for name in one.shards.names()}
     if unknown := sorted(pools - export.cold_pools()):
-        ids = ", ".join(map(str, unknown))
-        yield f"cold pools were created later (id {ids}), whose packed data could not be read"
+        yield f"cold pools were created later (id {', '.join(map(str, unknown))})"
     there = map_layers(salvage)
     for one in named_maps(export):
         numbers = there.get(one.map, [])

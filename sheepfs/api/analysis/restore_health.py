@@ -1,0 +1,40 @@
+"""What a restore of metadata adds to the cluster's health. Pure."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection
+
+from sheepfs.core.clustermap import ClusterMap, NodeState
+from sheepfs.core.restore import RELEASE
+from sheepfs.metadata.restore_hold import awaited, reasons_to_hold
+
+FORGOTTEN_S = 3600.0
+"""A hold that is a mere precaution is advice for so long. Then it degrades: it fills the drives."""
+
+
+def restore_stops(cluster_map: ClusterMap, answering: Collection[int]) -> list[str]:
+    """Return why nothing is served yet, if that is so."""
+    if not cluster_map.awaits_saved_maps:
+        return []
+    if not (absent := awaited(cluster_map, answering)):
+        return ["the metadata was restored, and the nodes are starting"]
+    return [
+        f"the metadata was restored, and node {', '.join(map(str, absent))} may have a newer"
+        " cluster map: start it. If it is lost: sheepctl metadata resume"
+    ]
+
+
+def hold_lines(cluster_map: ClusterMap) -> tuple[list[str], list[str]]:
+    """Return the reasons and the advice about held collection."""
+    restore, nodes = cluster_map.restore, cluster_map.nodes.values()
+    if restore is None or not (why := reasons_to_hold(cluster_map)):
+        return [], []
+    line = (
+        f"collection is held since the metadata was restored, so no space is freed:"
+        f" {'; '.join(why)}. Rescue what is missing, then: {RELEASE}"
+    )
+    is_urgent = restore.seen.layer > restore.known.layer or any(
+        node.state is NodeState.DOWN or node.up_since < time.time() - FORGOTTEN_S for node in nodes
+    )
+    return ([line], []) if is_urgent else ([], [line])

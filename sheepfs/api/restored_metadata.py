@@ -1,0 +1,65 @@
+"""The operator's decisions after a restore of metadata (docs/metadata.md)."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from sheepfs.api.client import Client
+from sheepfs.api.session import Session
+from sheepfs.cluster.unknown_layers import record_unknown_layers
+from sheepfs.core.clustermap import NodeState
+from sheepfs.core.errors import TerminalError
+from sheepfs.metadata import restore_hold
+
+
+@dataclass(frozen=True, slots=True)
+class Hold:
+    """Whether collection is held, and why.
+
+    Attributes:
+        awaited: the nodes without which nothing is served.
+        obstacle: why the hold cannot be released now; empty if it can.
+    """
+
+    is_held: bool
+    reasons: tuple[str, ...] = ()
+    awaited: tuple[int, ...] = ()
+    obstacle: str = ""
+
+
+async def get_hold(session: Session) -> Hold:
+    """Return what the last restore has left to decide."""
+    found = await session.cluster_map()
+    if found.restore is None:
+        return Hold(False)
+    statuses = await session.statuses(found)
+    answering = {node for node, status in statuses.items() if not isinstance(status, str)}
+    up = {n for n in answering if found.nodes[n].state is not NodeState.DOWN}
+    obstacle = ""
+    if found.awaits_saved_maps:
+        obstacle = "the nodes have not all started: sheepctl cluster status"
+    elif absent := sorted(found.nodes.keys() - up):
+        obstacle = (
+            f"node {', '.join(map(str, absent))} is not accounted for: start it, or if it never"
+            f" comes back: sheepctl node remove {absent[0]}"
+        )
+    reasons, awaited = restore_hold.reasons_to_hold(found), restore_hold.awaited(found, answering)
+    return Hold(True, tuple(reasons), tuple(awaited), obstacle)
+
+
+async def resume(session: Session) -> None:
+    """Serve without the awaited nodes, by the newest map of the others. The hold stays."""
+    await restore_hold.stop_waiting(session.store, session.keys)
+
+
+async def release(client: Client, hold: Hold) -> None:
+    """Let the nodes free what the metadata does not name.
+
+    Raises TerminalError: `hold` has an obstacle, or there are more reasons by now.
+    """
+    if hold.obstacle:
+        raise TerminalError(f"nothing was released: {hold.obstacle}")
+    async with client.connect() as cluster:
+        await record_unknown_layers(cluster, unnamed=False)
+    if not await restore_hold.release(client.session.store, client.session.keys, hold.reasons):
+        raise TerminalError("the cluster changed meanwhile, and nothing was released: look again")

@@ -1,0 +1,46 @@
+"""What the cluster map says after a restore of metadata, until that is settled. Pure."""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+from sheepfs.core.seen import HighestSeen
+
+RELEASE = "sheepctl metadata release"
+HELD = f"collection is held since the metadata was restored: {RELEASE}"
+
+
+class Restore(NamedTuple):
+    """While a map has this, nothing is deleted for not being named (I4).
+
+    Attributes:
+        epoch: of the map that the restore wrote.
+        open_in: a node may replace the map of this epoch by a newer one that it has saved. So any
+            decision of a leader ends that, even if its version only copies this field.
+        known: how far the restored metadata goes; its epoch is that of the newest map so far.
+        seen: how far the data directories go that have started since.
+        was_in_use: a disk was attached, and so may have changed without a new token.
+    """
+
+    epoch: int
+    open_in: int
+    known: HighestSeen
+    seen: HighestSeen = HighestSeen()
+    was_in_use: bool = False
+
+    @classmethod
+    def parse(cls, row: Any) -> Restore:
+        """Read its JSON. Raises one of MALFORMED."""
+        known, seen = map(HighestSeen.parse, row[2:4])
+        return cls(int(row[0]), int(row[1]), known, seen, bool(row[4]))
+
+    def doubts(self) -> list[str]:
+        """Say what the metadata may lack."""
+        found = []
+        if self.seen.epoch > self.known.epoch:
+            found.append("the cluster map changed later, so nodes or cold pools may be missing")
+        if self.seen.layer > self.known.layer:
+            found.append("disks or snapshots were made later, and have no name")
+        if self.was_in_use or self.seen.token > self.known.token:
+            found.append("disks were in use later, and may have grown or left the trash")
+        return found

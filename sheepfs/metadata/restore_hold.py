@@ -1,0 +1,103 @@
+"""From a restore of metadata until it is settled: finding the newest map, and holding collection.
+
+Always holds:
+- A node checks in before it announces itself. If it has saved a newer map than the restored one,
+  that takes its place, with its nodes, members and cold pools.
+- No leader decides, and so no node serves, until all that are up in that map have checked in; or
+  most of them, after the peer wait (I8). From then on no saved map counts.
+- The hold ends by itself only if all nodes are up, and none has seen more than the metadata knows.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import replace
+
+from sheepfs.core.clustermap import ClusterMap, NodeState
+from sheepfs.core.cold_records import ColdPoolRecord
+from sheepfs.core.keys import Keys
+from sheepfs.core.kv import Put, Transaction, Unchanged
+from sheepfs.core.records import ClassesRecord
+from sheepfs.core.seen import HighestSeen
+from sheepfs.metadata.store import Store
+
+
+async def check_in(store: Store, keys: Keys, seen: HighestSeen, saved: ClusterMap | None) -> None:
+    """Add what a data directory knows to a restored map. Raises SheepError; safe to repeat."""
+    while found := await store.get(keys.map):
+        current = base = ClusterMap.decode(found.value)
+        if current.restore is None or seen.epoch >= current.restore.epoch:
+            return
+        epoch, before = current.epoch + 1, current.restore
+        restore = before._replace(seen=HighestSeen(*map(max, before.seen, seen)))
+        changes = []
+        if current.awaits_saved_maps and saved and before.known.epoch < saved.epoch < before.epoch:
+            base, changes = saved, await _records_for(store, keys, current, saved)
+            restore = restore._replace(known=before.known._replace(epoch=saved.epoch))
+        if restore == before:
+            return
+        if current.awaits_saved_maps:
+            restore = restore._replace(open_in=epoch)
+        changes.append(Put(keys.map, replace(base, epoch=epoch, restore=restore).encoded))
+        if await store.commit(Transaction([Unchanged(keys.map, found.mod_revision)], changes)):
+            return
+
+
+async def _records_for(store: Store, keys: Keys, old: ClusterMap, new: ClusterMap) -> list[Put]:
+    """Return the records without which the leader would undo what a map says."""
+    puts = []
+    if new.hot_class != old.hot_class:
+        puts.append(Put(keys.setting("classes"), ClassesRecord(new.hot_class).encode()))
+    for number, pool in new.cold.items():
+        if await store.get(key := keys.cold_pool(number)) is None:
+            name, device_class = f"restored-{number}", new.cold_class(number)
+            record = ColdPoolRecord(number, str(pool.code), name, device_class=device_class)
+            puts.append(Put(key, record.encode()))
+    return puts
+
+
+def awaited(cluster_map: ClusterMap, alive: Collection[int], *, is_late: bool = False) -> list[int]:
+    """Return the nodes that may have a newer map, if the leader must wait for them."""
+    if not cluster_map.awaits_saved_maps:
+        return []
+    up = {node.id for node in cluster_map.nodes.values() if node.state is not NodeState.DOWN}
+    absent = sorted(up.difference(alive))
+    return [] if is_late and 2 * len(absent) < len(up) else absent
+
+
+def reasons_to_hold(cluster_map: ClusterMap) -> list[str]:
+    """Say why the hold does not end by itself."""
+    if cluster_map.restore is None:
+        return []
+    found = cluster_map.restore.doubts()
+    if cluster_map.awaits_saved_maps:
+        return ["nothing is served until the nodes have started and compared their maps", *found]
+    if down := [n.id for n in cluster_map.nodes.values() if n.state is NodeState.DOWN]:
+        found.insert(0, f"node {', '.join(map(str, down))} must be started, or removed")
+    return found
+
+
+async def release(store: Store, keys: Keys, accepted: Collection[str] | None = None) -> bool:
+    """End the hold, unless it has reasons beyond those `accepted`; return whether it has ended.
+
+    Raises SheepError; safe to repeat.
+    """
+    while found := await store.get(keys.map):
+        current = ClusterMap.decode(found.value)
+        if current.restore is None:
+            break
+        if accepted is not None and set(reasons_to_hold(current)).difference(accepted):
+            return False
+        put = Put(keys.map, replace(current, restore=None).with_changes().encoded)
+        await store.commit(Transaction([Unchanged(keys.map, found.mod_revision)], [put]))
+    return True
+
+
+async def stop_waiting(store: Store, keys: Keys) -> None:
+    """Let the leader go on with the newest map so far; the hold stays. Raises SheepError."""
+    while found := await store.get(keys.map):
+        current = ClusterMap.decode(found.value)
+        if not current.awaits_saved_maps:
+            return
+        put = Put(keys.map, current.with_changes().encoded)
+        await store.commit(Transaction([Unchanged(keys.map, found.mod_revision)], [put]))

@@ -1,0 +1,163 @@
+"""Stories in which etcd goes back to older metadata, and nothing that came later is destroyed."""
+
+from contextlib import asynccontextmanager
+
+import pytest
+import trio
+
+from sheepfs.api.analysis.restore_health import hold_lines, restore_stops
+from sheepfs.api.health import check_consistency
+from sheepfs.cluster.connecting import join
+from sheepfs.core.cold_records import ColdPoolRecord
+from sheepfs.core.kv import Delete, Transaction
+from sheepfs.core.records import NodeWish, QuarantineRecord
+from sheepfs.metadata.restore_hold import release, stop_waiting
+from sheepfs.metadata.transfer import export_metadata, import_metadata
+from sim.packed_cluster import DISK, POOL, noise, told, with_packs
+from sim.world import CLUSTER, SimNode, down
+from storaged.membership import saved_map
+
+
+def etcd(world):
+    return world.etcd_client(world.network.hosts["mount"])
+
+
+async def exported(world):
+    await trio.sleep(5)
+    return await export_metadata(etcd(world), world.keys, 0.0)
+
+
+async def restore(world, cold, export, *, has_maps=True):
+    await cold.mount.close()
+    await trio.sleep(2)
+    with down(*world.nodes):
+        for node in world.nodes:
+            await node.kill(power=False)
+            if not has_maps:
+                node.disk.unlink(saved_map.NOTE)
+        world.etcd.commit(Transaction([], [Delete(key) for key in list(world.etcd.keys)]))
+        await import_metadata(etcd(world), world.keys, export, 0.0, lambda _: None)
+
+
+@asynccontextmanager
+async def mounted(world, cold):
+    await cold.until("the nodes serve", lambda: not world.map().awaits_saved_maps)
+    former, host = cold.mount, world.network.hosts["mount"]
+    async with join(etcd(world), CLUSTER, "later", network=host) as cold.mount:
+        yield
+        await cold.mount.close()
+    cold.mount = former
+
+
+async def move_replicas_to_new_nodes(world, cold):
+    old, new = list(world.nodes), [SimNode(world, number) for number in (4, 5, 6)]
+    for node in new:
+        node.start()
+        world.nursery.start_soon(node.supervise)
+    world.nodes += new
+    world._node_count = 6
+    for number in 1, 2, 3:
+        cold.set(world.keys.wish(number), NodeWish(number, draining=True))
+    await cold.until("all has moved", lambda: not any(map(cold.objects, old)))
+
+
+def files(world, *parts):
+    paths = ((node.name, path) for node in world.nodes for path in node.disk.paths())
+    return {(name, path) for name, path in paths if path.startswith(parts)}
+
+
+@told()
+async def test_the_hold_ends_by_itself_if_nothing_came_later(world, cold):
+    await cold.pack()
+    await restore(world, cold, await exported(world))
+    await cold.until("the hold ends", lambda: world.map().restore is None)
+    async with mounted(world, cold):
+        await cold.check_reads()
+
+
+@told()
+async def test_later_nodes_and_cold_pools_come_back(world, cold):
+    export = await exported(world)
+    cold.set(world.keys.cold_pool(POOL + 1), ColdPoolRecord(POOL + 1, "2+1"))
+    await cold.set_policy(POOL + 1)
+    await cold.until_packed()
+    await move_replicas_to_new_nodes(world, cold)
+    await restore(world, cold, export)
+    async with mounted(world, cold):
+        await cold.check_reads()
+    assert world.keys.cold_pool(POOL + 1) in world.etcd.keys
+
+
+@told()
+async def test_directories_of_an_older_version_keep_all_that_the_map_misses(world, cold):
+    await cold.pack()
+    cold.set(world.keys.setting("quarantine"), QuarantineRecord(0))
+    export, packs = await exported(world), cold.stored()
+    await move_replicas_to_new_nodes(world, cold)
+    await restore(world, cold, export, has_maps=False)
+    await trio.sleep(80)
+    assert len(world.map().nodes) == 6
+    assert cold.stored() == packs == cold.named()
+    assert "cluster map changed later" in str(hold_lines(world.map()))
+
+
+@pytest.mark.parametrize("is_resumed", [False, True])
+def test_a_node_that_missed_later_writes_does_not_serve_by_itself(is_resumed):
+    async def story(world, cold):
+        export, (stale, *others) = await exported(world), cold.members
+        async with cold.without(stale):
+            await cold.write(0, noise(1))
+            await restore(world, cold, export)
+        with down(*others):
+            await trio.sleep(30)
+            assert "metadata resume" in str(restore_stops(world.map(), [cold.id_of(stale)]))
+            if is_resumed:
+                await stop_waiting(etcd(world), world.keys)
+                await cold.until("it is let in", lambda: cold.at(stale).replica.gate.is_known)
+                assert "must be started" in str(hold_lines(world.map())[0])
+        async with mounted(world, cold):
+            await world.wait_whole()
+            await cold.check_reads()
+            await cold.check_copies()
+
+    with_packs(story)
+
+
+@told()
+async def test_most_nodes_go_on_without_one_and_collect_nothing(world, cold):
+    await cold.pack()
+    export = await exported(world)
+    with down(world.nodes[0]):
+        await restore(world, cold, export)
+        async with mounted(world, cold):
+            await cold.check_reads()
+            before = files(world, "objects/", "packs/")
+            await cold.mount.catalog.vdis.delete(DISK, 1)
+            await trio.sleep(30)
+            assert await cold.mount.catalog.trash.all()
+            assert files(world, "objects/", "packs/") == before
+    await cold.until("all is freed", lambda: not files(world, "objects/", "packs/"), 120)
+
+
+@told()
+async def test_later_disks_stay_until_they_are_given_up(world, cold):
+    await cold.pack()
+    export = await exported(world)
+    await cold.mount.clone((await cold.mount.lookup(DISK)).id, "clone.raw")
+    await cold.write(0, noise(1, 2))
+    await cold.create("later.raw")
+    del cold.content["later.raw"]
+    await restore(world, cold, export)
+    before = files(world, "objects/", "packs/")
+    async with mounted(world, cold):
+        await world.wait_whole()
+        await cold.write(4096, noise(2, 2))
+        await cold.check_reads()
+        assert "held" in str((await check_consistency(cold.mount, repair=True)).left_alone)
+        await trio.sleep(20)
+        assert files(world, "objects/", "packs/") >= before
+        assert "made later" in str(hold_lines(world.map())[0])
+        await release(etcd(world), world.keys)
+        await trio.sleep(1)
+        assert (await check_consistency(cold.mount, repair=True)).findings.clean
+        await cold.check_reads()
