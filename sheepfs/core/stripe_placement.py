@@ -8,7 +8,8 @@ Pure. Always holds, for stripes made here from stripes made here:
   are filled (C2). A holder is forgotten only when its successor has reported (I4), so one that was
   given up and returns is used again.
 - Nothing is rebuilt while more than m holders are given up. It could not be decoded, and the slots
-  would count as filled without it.
+  would count as filled without it. Only an operator has such holders forgotten (`without_holders`);
+  then slots are filled at once, and empty, until the stripe has k holders again.
 - Rebuilds are never held back. A move begins only in a stripe whose nodes are all up and filled,
   and unless it drains a node, it does not spread the stripe less evenly over zones.
 - `changed` is the epoch in which a slot last got another node. Filling a slot leaves it alone, so
@@ -90,7 +91,9 @@ def next_stripes(
     for pg, row in enumerate(rows):
         if not _is_lost(row, code, nodes):
             _rebuild(row, pg, code, nodes, targets[pg], candidates)
-        if not stripes[pg].changed:
+        if stripes[pg].changed:
+            _begin_anew(row, code)
+        else:
             # No pack can exist yet, so there is nothing to wait for.
             fits = all(slot.node is not None for slot in row)
             row[:] = [Slot(slot.node, is_filled=True) if fits else Slot() for slot in row]
@@ -142,6 +145,30 @@ def needed_nodes(stripe: Stripe, code: Code, nodes: Nodes) -> set[int]:
     """Return the nodes that must not be removed; given-up ones only if it cannot do without."""
     is_lost = _is_lost(stripe.slots, code, nodes)
     return {n for n in _named(stripe.slots) if n in nodes or is_lost}
+
+
+def awaited_holders(stripe: Stripe, code: Code, up: Collection[int]) -> set[int]:
+    """Return the holders that are not up, if the stripe cannot be read without them."""
+    holders = {slot.holder for slot in stripe.slots if slot.holder is not None}
+    absent = {node for node in holders if node not in up}
+    return absent if len(holders - absent) < code.data else set()
+
+
+def without_holders(stripe: Stripe, lost: Collection[int], epoch: int) -> Stripe:
+    """Return a stripe that has forgotten some holders. A slot that was being filled stays."""
+    slots = (
+        Slot(None if slot.is_filled else slot.node) if slot.holder in lost else slot
+        for slot in stripe.slots
+    )
+    return Stripe(epoch, tuple(slots))
+
+
+def _begin_anew(row: list[Slot], code: Code) -> None:
+    """Count new slots as filled if a loss has left too few holders to fill them from."""
+    if sum(slot.holder is not None for slot in row) < code.data:
+        for index, slot in enumerate(row):
+            if slot.holder is None and slot.node is not None:
+                row[index] = Slot(slot.node, is_filled=True)
 
 
 def _settled(row: Sequence[Slot], code: Code, nodes: Nodes) -> list[Slot]:

@@ -143,6 +143,7 @@ class Op(IntEnum):
     CENSUS = 40
     PACK_USAGE = 41
     SHARD_HINT = 42
+    DAMAGE = 45
 
 
 class Header(NamedTuple):

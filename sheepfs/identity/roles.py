@@ -32,7 +32,7 @@ _MONITOR = frozenset({Op.PING, Op.MAP, Op.STATUS, Op.TRAFFIC, Op.CERTIFY})
 _MOUNT = _MONITOR | {
     *(Op.READ, Op.WRITE, Op.PUNCH, Op.FLUSH, Op.DELETE, Op.STAT, Op.EXTENTS, Op.LIST),
     *(Op.FENCE, Op.REPORT, Op.REPAIR, Op.SUMS, Op.USAGE, Op.PROBE, Op.LAYOUT, Op.READS),
-    Op.PACK_USAGE,
+    *(Op.PACK_USAGE, Op.DAMAGE),
 }
 MAY: dict[Role, frozenset[Op]] = {
     Role.MONITOR: _MONITOR,

@@ -12,12 +12,15 @@ import trio
 import trio.lowlevel
 
 from sheepfs.core.clustermap import NodeState
-from sheepfs.core.errors import SheepError, UnreachableError
+from sheepfs.core.errors import RetryableError, SheepError, UnreachableError
 from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.core.wire import USAGE, Op
+from sheepfs.net.object_lists import Listed, list_objects
 from sheepfs.net.router import Router
 
 CALL_TIMEOUT_S = 30.0
+LIST_TRIES = 10
+RETRY_S = 0.5
 PIECE = 1024
 """Records processed in one turn of the event loop: 1 to 2 ms."""
 
@@ -66,6 +69,19 @@ async def usage_of(
             yield memoryview(body)[start : start + PIECE * USAGE.size]
             await trio.lowlevel.checkpoint()
         after = USAGE.unpack_from(body, len(body) - USAGE.size)[0]
+
+
+async def list_group(router: Router, pool: int, pg: int) -> list[Listed]:
+    """Return a group's objects, as a `sync` member has them. Raises SheepError: none answers."""
+    problem = "no connection"
+    for _ in range(LIST_TRIES):
+        for link in filter(None, map(router.link, router.map.pools[pool][pg].sync)):
+            try:
+                return await list_objects(link, pool, pg, router.map.epoch)
+            except RetryableError as error:
+                problem = str(error)
+        await trio.sleep(RETRY_S)
+    raise UnreachableError(f"no node lists group {pg} of the pool of {pool} copies: {problem}")
 
 
 async def take_inventory(router: Router, layers: Collection[int] = (), flags: int = 0) -> Inventory:

@@ -5,8 +5,16 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 
-from sheepfs.core.clustermap import ClusterMap
-from sheepfs.core.stripe_placement import Filled, Nodes, needed_nodes, next_stripes
+from sheepfs.core.clustermap import ClusterMap, NodeState
+from sheepfs.core.records import AcceptedLoss
+from sheepfs.core.stripe_placement import (
+    Filled,
+    Nodes,
+    awaited_holders,
+    needed_nodes,
+    next_stripes,
+    without_holders,
+)
 from sheepfs.core.stripes import Code, ColdPool, Stripe
 
 
@@ -26,6 +34,26 @@ def with_deletions(current: ClusterMap, closed: Mapping[int, int]) -> ClusterMap
         # An older sheepctl does not know which numbers were used.
         deleted_cold=current.deleted_cold.union(gone).difference(closed),
     )
+
+
+def with_losses(
+    current: ClusterMap, accepted: AcceptedLoss | None, alive: Collection[int]
+) -> ClusterMap:
+    """Have stripes forget the nodes that an operator gave up, unless one of those runs again."""
+    # In a later map, a stripe may wait for a node that the operator has not heard of.
+    if accepted is None or accepted.epoch != current.epoch:
+        return current
+    chosen = accepted.chosen()
+    up = {node.id for node in current.nodes.values() if node.state is not NodeState.DOWN}
+    cold = {}
+    for number, pool in current.cold.items():
+        stripes = list(pool.stripes)
+        for pg, stripe in enumerate(stripes):
+            lost = awaited_holders(stripe, pool.code, up)
+            if (number, pg) in chosen and lost and lost.isdisjoint(alive):
+                stripes[pg] = without_holders(stripe, lost, current.epoch + 1)
+        cold[number] = replace(pool, stripes=tuple(stripes))
+    return replace(current, cold=cold)
 
 
 def next_cold_pools(

@@ -42,7 +42,12 @@ from sheepfs.core.placement import Candidate, place
 from sheepfs.core.records import AcceptedLoss, AliveRecord, Patience
 from sheepfs.core.stripe_placement import Filled, Nodes, NodeStatus
 from sheepfs.core.stripes import Code, ColdPool
-from storaged.leader.cold_decision import named_by_stripes, next_cold_pools, with_deletions
+from storaged.leader.cold_decision import (
+    named_by_stripes,
+    next_cold_pools,
+    with_deletions,
+    with_losses,
+)
 from storaged.leader.ejection import ejected
 from storaged.leader.flapping import held_out
 from storaged.leader.moves import Move, to_begin
@@ -177,7 +182,7 @@ def decide(
     )
     nodes = next_nodes(current.nodes, live, wishes, now, patience)
     nodes |= {n: replace(nodes[n], **changes) for n, changes in relief.items() if n in nodes}
-    ruled = _with_rules(replace(current, nodes=nodes), classes or {})
+    ruled = _with_rules(replace(with_losses(current, accepted, live), nodes=nodes), classes or {})
     view = _view(current, live, nodes, wishes, ended, overdue)
     view = replace(view, aside=aside, hot=ruled.of_class(ruled.hot_class))
     renewed = _renewed(current, view)

@@ -7,13 +7,14 @@ members, the data on a surviving node may be stale.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
 from sheepfs.api.analysis.node_groups import groups_of, waits
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
 from sheepfs.core.geometry import is_map_object, pool_of
+from sheepfs.core.stripe_placement import awaited_holders
 from sheepfs.replication.inventory import Replica
 
 GroupId = tuple[int, int]
@@ -32,6 +33,15 @@ class Survivor:
     objects: int
     known: int
     """Objects of the group that any node has."""
+
+
+@dataclass(frozen=True, slots=True)
+class WaitingStripe:
+    """A stripe of a cold pool that cannot be read without nodes that are down."""
+
+    pool: int
+    pg: int
+    waits_for: tuple[int, ...]
 
 
 @dataclass(slots=True)
@@ -55,11 +65,13 @@ class Assessment:
     damage: dict[str, Damage] = field(default_factory=dict)
     unreadable: list[str] = field(default_factory=list)
     """VDIs and snapshots that already lost part of their map; that part is not counted."""
+    stripes: list[WaitingStripe] = field(default_factory=list)
 
     @property
     def waits_for(self) -> list[int]:
         """The nodes that are waited for."""
-        return sorted({node for group in self.survivors for node in group.waits_for})
+        nodes = {node for group in self.survivors for node in group.waits_for}
+        return sorted(nodes.union(*(stripe.waits_for for stripe in self.stripes)))
 
 
 def waiting_groups(cluster_map: ClusterMap) -> dict[GroupId, PlacementGroup]:
@@ -69,6 +81,17 @@ def waiting_groups(cluster_map: ClusterMap) -> dict[GroupId, PlacementGroup]:
         for copies, pg, group in groups_of(cluster_map)
         if waits(cluster_map, group)
     }
+
+
+def waiting_stripes(cluster_map: ClusterMap) -> list[WaitingStripe]:
+    """Return the stripes that have too few shards on nodes that are up."""
+    up = {node.id for node in cluster_map.nodes.values() if node.state is not NodeState.DOWN}
+    return [
+        WaitingStripe(number, pg, tuple(sorted(awaited & cluster_map.nodes.keys())))
+        for number, pool in sorted(cluster_map.cold.items())
+        for pg, stripe in enumerate(pool.stripes)
+        if (awaited := awaited_holders(stripe, pool.code, up))
+    ]
 
 
 def group_of(cluster_map: ClusterMap, oid: int) -> GroupId:
@@ -123,21 +146,23 @@ def assess(
     cluster_map: ClusterMap,
     replicas: Mapping[int, Sequence[Replica]],
     named: Iterable[tuple[str, int]],
+    packed: Collection[int] = (),
 ) -> Assessment:
     """Work out what is lost.
 
     Args:
         named: (VDI or snapshot, object id) for every map object and every object a map names.
+        packed: the objects that have blocks in stripes that wait.
     """
     survivors = choose(cluster_map, replicas)
     node_of = {(s.pool, s.pg): s.node for s in survivors}
-    found = Assessment(survivors)
+    found = Assessment(survivors, stripes=waiting_stripes(cluster_map))
     for what, oid in named:
         node = node_of.get(group_of(cluster_map, oid))
-        if node is None:
+        if node is None and oid not in packed:
             continue
         damage = found.damage.setdefault(what, Damage())
-        is_there = any(copy.node == node for copy in replicas.get(oid, ()))
+        is_there = oid not in packed and any(c.node == node for c in replicas.get(oid, ()))
         if is_map_object(oid):
             damage.maps_old += is_there
             damage.maps_lost += not is_there

@@ -1,0 +1,221 @@
+"""Continuing without nodes that will never come back: what it costs, and the decision.
+
+Always holds:
+- The operator's decision is one record in etcd, written only if the same groups and stripes wait
+  for the same nodes as when the losses were assessed. The leader applies it at most once.
+- Before that, the surviving nodes fence every holder that any node knows to be replaced (I6). They
+  cannot learn this from the groups' former members, which are gone.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Collection, Iterable
+
+import trio
+
+from sheepfs.api.analysis.loss_assessment import (
+    Assessment,
+    Survivor,
+    assess,
+    choose,
+    group_of,
+    waiting_groups,
+    waiting_stripes,
+)
+from sheepfs.api.client import Client
+from sheepfs.api.session import Session
+from sheepfs.cluster.cluster import Cluster
+from sheepfs.cluster.space_used import stored_entries
+from sheepfs.core.clustermap import ClusterMap, NodeState
+from sheepfs.core.errors import (
+    CorruptError,
+    FencedError,
+    ObjectNotFoundError,
+    TerminalError,
+    UnreachableError,
+)
+from sheepfs.core.fence_table import FenceTable
+from sheepfs.core.geometry import data_object, layer_of, map_object
+from sheepfs.core.kv import KeyValue, Put, Transaction, Unchanged
+from sheepfs.core.records import AcceptedLoss, FencingRecord, LockRecord
+from sheepfs.core.runs import set_bits
+from sheepfs.core.stripes import POOL_SHIFT
+from sheepfs.core.wire import Op
+from sheepfs.metadata.roots import RootMap
+from sheepfs.net.object_lists import learn_fences
+from sheepfs.net.pack_usage import objects_of
+from sheepfs.net.router import Router
+from sheepfs.replication.inventory import Inventory, list_group, take_inventory
+from sheepfs.replication.object_reader import ObjectReader
+
+LEADER_ACTS_S = 15.0
+CALL_TIMEOUT_S = 10.0
+LINKS_S = 5.0
+
+
+async def assess_loss(client: Client) -> tuple[ClusterMap, Assessment]:
+    """Return the map, and what is lost if the nodes that it waits for never return.
+
+    Raises SheepError: a node that is up, or etcd, does not answer.
+    """
+    cluster_map, _ = await client.session.known_map()
+    if not (waiting_groups(cluster_map) or waiting_stripes(cluster_map)):
+        return cluster_map, Assessment()
+    async with client.connect() as cluster:
+        return cluster_map, await _scan(cluster, cluster_map)
+
+
+async def accept_loss(client: Client, cluster_map: ClusterMap, losses: Assessment) -> None:
+    """Give up what `assess_loss` returned, and wait until its groups and stripes go on.
+
+    Raises:
+        TerminalError: nodes came or went meanwhile.
+        UnreachableError: no node is up, or no leader acts.
+    """
+    session, assessed = client.session, _situation(cluster_map)
+    if all(node.state is NodeState.DOWN for node in cluster_map.nodes.values()):
+        raise UnreachableError("no node is up to go on with: start one, or add one")
+    chosen = {
+        (s.pool, s.pg): (s.node, cluster_map.nodes[s.node].incarnation) for s in losses.survivors
+    }
+    # A stripe goes on with all its other nodes. Older leaders skip these rows.
+    chosen |= {(stripe.pool, stripe.pg): (0, 0) for stripe in losses.stripes}
+    async with client.connect() as cluster:
+        await _fence(session, cluster, losses.survivors)
+    while True:
+        # Other groups may be recovering, with a new map each second.
+        now, revision = await session.known_map()
+        if _situation(now) != assessed:
+            raise TerminalError(
+                "the cluster changed meanwhile, and nothing was given up: look again"
+            )
+        put = Put(session.keys.accepted_loss, AcceptedLoss.of(now.epoch, chosen).encode())
+        unchanged = Unchanged(session.keys.map, revision)
+        if await session.store.commit(Transaction([unchanged], [put])) is not None:
+            break
+    if left := await _wait(session):
+        raise TerminalError(
+            f"{left} groups or stripes still wait, as a node changed meanwhile or the leader runs"
+            " an older version: look again with sheepctl cluster recover"
+        )
+
+
+def _situation(cluster_map: ClusterMap) -> object:
+    """Return all that an assessment depends on."""
+    runs = {n.id: (n.incarnation, n.state is NodeState.DOWN) for n in cluster_map.nodes.values()}
+    return runs, waiting_groups(cluster_map), waiting_stripes(cluster_map)
+
+
+async def _scan(cluster: Cluster, cluster_map: ClusterMap) -> Assessment:
+    await cluster.router.wait_links(LINKS_S)
+    found = await take_inventory(cluster.router) if waiting_groups(cluster_map) else Inventory()
+    for node in cluster_map.nodes.values():
+        if node.state is not NodeState.DOWN and node.id in found.unanswered:
+            raise UnreachableError(
+                f"node {node.id} did not list its objects ({found.unanswered[node.id]}): cannot "
+                "assess the loss"
+            )
+    packed = await _in_waiting_stripes(cluster.router, cluster_map, found)
+    named: list[tuple[str, int]] = []
+    unreadable: set[str] = set()
+    reader = ObjectReader(cluster.router, 0)
+    for roots in (await cluster.catalog.roots.all()).values():
+        for root in roots.maps:
+            touched = _touched(cluster_map, reader, root, packed, unreadable)
+            named += [(root.what, oid) async for oid in touched]
+    losses = assess(cluster_map, found.replicas, named, packed)
+    losses.unreadable = sorted(unreadable)
+    return losses
+
+
+async def _in_waiting_stripes(
+    router: Router, cluster_map: ClusterMap, found: Inventory
+) -> set[int]:
+    """Return the objects that name a pack of a stripe that waits."""
+    stripes = {(stripe.pool, stripe.pg) for stripe in waiting_stripes(cluster_map)}
+    groups = {(copies, pg) for copies in cluster_map.used_pools for _, pg in stripes}
+
+    def is_hit(oid: int, packs: Iterable[int]) -> bool:
+        pg = group_of(cluster_map, oid)[1]
+        return any((pack >> POOL_SHIFT, pg) in stripes for pack in packs)
+
+    hit: set[int] = set()
+    for group in sorted(groups - waiting_groups(cluster_map).keys()):
+        hit |= {row.oid for row in await list_group(router, *group) if is_hit(row.oid, row.packs)}
+    # A group that waits has no member that would answer LIST.
+    survivors = [s for s in choose(cluster_map, found.replicas) if (s.pool, s.pg) in groups]
+    for node in sorted({s.node for s in survivors if s.objects}):
+        its = {(s.pool, s.pg) for s in survivors if s.node == node}
+        oids = {oid for oid in found.replicas if group_of(cluster_map, oid) in its}
+        if (link := router.link(node)) is None:
+            raise UnreachableError(f"node {node} cannot be reached: cannot assess the loss")
+        uses = await objects_of(link, set(map(layer_of, oids)))
+        hit |= {use.oid for use in uses if use.oid in oids and is_hit(use.oid, use.packed)}
+    return hit
+
+
+async def _touched(
+    cluster_map: ClusterMap,
+    reader: ObjectReader,
+    root: RootMap,
+    packed: Collection[int],
+    unreadable: set[str],
+) -> AsyncIterator[int]:
+    """Yield a map's own objects and those it names, if their groups wait or they are `packed`."""
+    waiting = waiting_groups(cluster_map)
+    for number in set_bits(root.maps):
+        oid = map_object(root.map, number)
+        if group_of(cluster_map, oid) in waiting:
+            yield oid
+            continue
+        try:
+            async for index, layer in stored_entries(reader, root.map, 1 << number):
+                oid = data_object(layer, index)
+                if oid in packed or group_of(cluster_map, oid) in waiting:
+                    yield oid
+        except (ObjectNotFoundError, CorruptError):
+            unreadable.add(root.what)
+
+
+async def _fence(session: Session, cluster: Cluster, survivors: Iterable[Survivor]) -> None:
+    """Fence, on the surviving nodes, every token that is known to be replaced."""
+    router = cluster.router
+    await router.wait_links(LINKS_S)
+    fences = FenceTable()
+    for node in router.map.nodes.values():
+        if node.state is NodeState.DOWN:
+            continue
+        link = router.link(node.id)
+        if link is None:
+            raise UnreachableError(f"node {node.id} cannot be reached: nothing was given up")
+        await learn_fences(link, router.map.epoch, fences, fences.learn)
+    known = await session.catalog.records.get(session.keys.fencing, FencingRecord)
+    for kv in (await session.store.list(session.keys.locks))[0]:
+        vdi, token = token_of(kv, known or FencingRecord())
+        fences.learn({vdi: token})
+    for node_id in sorted({survivor.node for survivor in survivors}):
+        link = router.link(node_id)
+        if link is None:
+            raise UnreachableError(f"node {node_id} cannot be reached: nothing was given up")
+        for vdi, token in fences.tokens.items():
+            try:
+                await link.call(Op.FENCE, vdi=vdi, token=token, timeout_s=CALL_TIMEOUT_S)
+            except FencedError:
+                continue  # It knows of a newer holder.
+
+
+def token_of(lock: KeyValue, fencing: FencingRecord) -> tuple[int, int]:
+    """Return the VDI of a lock, and its holder's token."""
+    record = LockRecord.decode(lock.value)
+    return record.vdi, record.token or fencing.token(lock.create_revision)
+
+
+async def _wait(session: Session) -> int:
+    """Wait for the leader to act; return how many groups and stripes are still waiting."""
+    with trio.move_on_after(LEADER_ACTS_S):
+        async with session.store.watch(session.keys.accepted_loss) as hints:
+            async for _ in hints:
+                if await session.store.get(session.keys.accepted_loss) is None:
+                    after = await session.cluster_map()
+                    return len(waiting_groups(after)) + len(waiting_stripes(after))
+    raise UnreachableError("no leader acts upon it yet: see sheepctl cluster status")
