@@ -43,7 +43,7 @@ from sheepfs.metadata.transactions import Draft
 from sheepfs.metadata.unlock import force_unlock
 from sheepfs.net.fencing import fence_everywhere
 from sheepfs.net.router import Router
-from sheepfs.volume.read_lease import READ_LEASE_S
+from sheepfs.volume.read_lease import READ_LEASE_S, READER_LEASE_S
 from sheepfs.volume.volume import Volume
 
 log = logging.getLogger(__name__)
@@ -196,8 +196,12 @@ class Attachments:
         return await force_unlock(self._catalog, vdi, self._fence, seen)
 
     async def _fence(self, vdi: int, token: int) -> None:
-        await fence_everywhere(self._router, vdi, token, partial(self._catalog.vdis.pools_of, vdi))
-        await self.read_record(vdi)  # Whoever holds it needs the map that has its pool.
+        pools = partial(self._catalog.vdis.pools_of, vdi)
+        has_fenced_all = await fence_everywhere(self._router, vdi, token, pools)
+        _, record = await self.read_record(vdi)  # Whoever holds it needs the map that has its pool.
+        if record.maps and not has_fenced_all:
+            # Another host may be reading its data from the node that is out.
+            await trio.sleep(READER_LEASE_S)
 
     async def is_held(self, vdi: int) -> bool:
         """Return whether any mount has a lock on the VDI."""

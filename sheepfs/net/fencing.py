@@ -8,9 +8,10 @@ from collections.abc import Awaitable, Callable, Collection
 import trio
 
 from sheepfs.core.clustermap import NodeState
-from sheepfs.core.errors import FencedError, RetryableError, SheepError, Status, UnreachableError
-from sheepfs.core.wire import FLAG_READER, Header, Op
-from sheepfs.net.link import Link, next_request
+from sheepfs.core.errors import RetryableError, SheepError, UnreachableError
+from sheepfs.core.wire import Op
+from sheepfs.net.epoch_checks import ask_group
+from sheepfs.net.link import Link
 from sheepfs.net.router import Router
 
 log = logging.getLogger(__name__)
@@ -25,7 +26,7 @@ Pools = Callable[[], Awaitable[Collection[int]]]
 
 async def fence_everywhere(
     router: Router, vdi: int, token: int, pools: Pools | None = None
-) -> None:
+) -> bool:
     """Make every node that may serve `vdi`, now or later, refuse its tokens below `token`.
 
     A node that was voted out serves nobody, and learns the tokens from a sync member before it
@@ -39,6 +40,9 @@ async def fence_everywhere(
 
     Args:
         pools: read only if a last member is down or sick; None: the VDI may use every pool.
+
+    Returns:
+        Whether all nodes were fenced. One that is out may still serve a client with an older map.
 
     Durability: the fences are on disk at every node asked.
 
@@ -57,7 +61,7 @@ async def fence_everywhere(
                 used = await _read(pools)
                 missing = _missing(router, done, used)
             if not missing and await _is_newest(router):
-                return
+                return all((n.id, n.incarnation) in done for n in router.map.nodes.values())
             async with trio.open_nursery() as nursery:
                 for node, _ in missing:
                     if link := router.link(node):
@@ -89,28 +93,8 @@ async def is_token_accepted(
 
     Raises FencedError: there is a later holder.
     """
-    groups = router.map.pools[pool]
-    pg = (vdi + attempt) % len(groups)
-    links = [link for node in groups[pg].sync if (link := router.link(node))]
-    statuses: list[int] = []
-    answered = trio.Event()
-
-    def answer(link: Link, header: Header | None, payload: memoryview | None) -> None:
-        statuses.append(Status.BUSY if header is None else header.status)
-        if len(statuses) == len(links) or Status.FENCED in statuses:
-            answered.set()
-
-    if not links:
-        return False
-    # There is no object 0, so NOT_FOUND means that token and epoch have passed.
-    address = {"epoch": router.map.epoch, "pool": pool, "pg": pg, "vdi": vdi, "token": token}
-    for link in links:
-        link.request(Op.STAT, next_request(), answer, b"", flags=FLAG_READER, **address)
-    with trio.move_on_after(CALL_TIMEOUT_S):
-        await answered.wait()
-    if Status.FENCED in statuses:
-        raise FencedError("another mount took it over")
-    return statuses.count(Status.NOT_FOUND) == len(groups[pg].sync)
+    pg = (vdi + attempt) % len(router.map.pools[pool])
+    return await ask_group(router, (pool, pg), vdi=vdi, token=token)
 
 
 def _is_out(router: Router, node: int) -> bool:

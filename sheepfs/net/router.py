@@ -21,6 +21,7 @@ import trio
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, endpoint
 from sheepfs.core.errors import ProtocolError, SheepError, UnreachableError, UsageError
 from sheepfs.core.wire import Buffer, Op
+from sheepfs.net.epoch_checks import EpochChecks, take_mark
 from sheepfs.net.greeting import connect
 from sheepfs.net.link import Link, connect_node, ignore_answer, next_request
 from sheepfs.net.transport import TCP, Network
@@ -59,6 +60,7 @@ class Router:
         self.heard: dict[tuple[int, int], float] = {}
         """(node, incarnation) -> when it last answered a ping; of nodes that are up."""
         self.client = uuid4().hex
+        self.epochs = EpochChecks(self)
         self.on_map: list[Callable[[ClusterMap, ClusterMap], object]] = []
         """Called with (old, new) after each new map."""
         self.on_link: list[Callable[[Link], None]] = []
@@ -130,9 +132,11 @@ class Router:
 
     async def refresh(self) -> None:
         """Take the map that etcd has now. Raises UnreachableError, ProtocolError."""
+        began = take_mark()
         found = await self._fetch_map()
-        if found is not None:
+        if found is not None and found.cluster == self.map.cluster:
             self.take_map(found)
+            self.epochs.map_was_read(began)
 
     async def wait_map(self) -> None:
         """Wait for the next map."""

@@ -3,6 +3,8 @@
 Always holds:
 - Only `sync` members are asked; the request carries the epoch, so a member that was voted out
   and does not know it yet is never believed by a holder that does.
+- Without a holder, a group is read only once its members are known to have all that was written
+  before `mark` (sheepfs.net.epoch_checks).
 - Missing is never zeros (I3): an object that no member can give is an error.
 - Reads see every acknowledged write: if the members may not have one yet, the read takes its bytes
   from the cache.
@@ -13,8 +15,8 @@ from __future__ import annotations
 import errno
 import logging
 from collections import deque
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -32,6 +34,7 @@ from sheepfs.core.errors import (
 )
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, describe_oid, index_of
 from sheepfs.core.wire import FLAG_AHEAD, FLAG_READER, Buffer, Header, Op, prepare
+from sheepfs.net.epoch_checks import take_mark
 from sheepfs.net.link import Link, ignore_answer, next_request
 from sheepfs.net.router import Router
 from sheepfs.replication.local_copies import LocalCopies
@@ -61,6 +64,8 @@ class ObjectReader:
     Attributes:
         compares: members may differ, and nobody resyncs them: the newest copy is read each time.
         token: sent without a holder, so that reads fail once the VDI is attached; 0: none.
+        mark: without a holder, reads see what was written before it; at first, before the reader
+            was made. So make it after reading the record that names the objects.
         local: reads what members on this host have; None: they are asked like all others.
     """
 
@@ -68,11 +73,12 @@ class ObjectReader:
         self.holder = holder
         self.compares = False
         self.token = 0
+        self.mark = take_mark()
         self.local: LocalCopies | None = None
         self._router = router
         self.vdi = vdi
-        self._waiting: dict[object, int] = {}
-        """A key for each pending read -> its object, oldest first."""
+        self._waiting: dict[object, tuple[int, bool]] = {}
+        """A key for each pending read -> its object and whether etcd could help; oldest first."""
         self._batches = ReadBatches(vdi, self._retry, self._was_cold)
         self._streams: deque[tuple[int, int]] = deque(maxlen=STREAMS)
         """Object and offset at which the latest reads ended."""
@@ -119,8 +125,14 @@ class ObjectReader:
         self.local.asked(oid, copy)
         return None
 
-    def read(self, oid: int, offset: int, length: int, done: ReadDone, later: Later) -> None:
-        """Read from one member; the buffers are valid during `done` only."""
+    def read(
+        self, oid: int, offset: int, length: int, done: ReadDone, later: Later, mark: int = 0
+    ) -> None:
+        """Read from one member; the buffers are valid during `done` only.
+
+        Args:
+            mark: the attribute as it was when the read began, if that has waited since.
+        """
         holder = self.holder
         if holder is not None:
             state = holder.objects.get(oid)
@@ -132,6 +144,10 @@ class ObjectReader:
         pool, pg = cluster_map.place(oid)
         link = self.source(oid, pool, pg)
         if holder is None:
+            if not self._router.epochs.covers((pool, pg), mark or self.mark):
+                read = partial(self.read, oid, offset, length, done, later)
+                later(partial(self._confirm_and_read, oid, self.mark, read), _failed(done))
+                return
             flags, token, is_good = FLAG_READER, self.token, not self.compares
         else:
             flags, token, is_good = 0, holder.token, not holder.must_open(oid)
@@ -152,6 +168,14 @@ class ObjectReader:
             offset, length, 0, 0, 0, 0,
         )  # fmt: skip
         link.connection.send_prepared(unsealed)
+
+    async def _confirm_and_read(self, oid: int, mark: int, read: Callable[[int], None]) -> None:
+        await self._confirm_group(oid, mark)
+        read(mark)
+
+    async def _confirm_group(self, oid: int, mark: int) -> None:
+        with self.waiting_for(oid, or_etcd=True):
+            await self._router.epochs.confirm(self._router.map.place(oid), mark)
 
     def read_ahead(self, oid: int, read_bytes: int) -> None:
         """Prepare for a stream that is about to reach an object in reads of `read_bytes`."""
@@ -235,6 +259,16 @@ class ObjectReader:
         _, body = await link.call(Op.LAYOUT, b"", timeout_s=CALL_TIMEOUT_S, **self._fields(oid))
         return body
 
+    @contextmanager
+    def waiting_for(self, oid: int, *, or_etcd: bool = False) -> Iterator[None]:
+        """Count the block as a pending read, so that a stall names the object's group (I12)."""
+        read = object()
+        self._waiting[read] = oid, or_etcd
+        try:
+            yield
+        finally:
+            del self._waiting[read]
+
     @property
     def oldest(self) -> object:
         """Return the key of the oldest pending read; None if there is none."""
@@ -242,8 +276,9 @@ class ObjectReader:
 
     def why_stalled(self) -> str:
         """Return why nobody answers the oldest read."""
-        oid = next(iter(self._waiting.values()))
-        return f"a read waits: {why_silent(self._router, self._router.map.place(oid))}"
+        oid, or_etcd = next(iter(self._waiting.values()))
+        why = why_silent(self._router, self._router.map.place(oid))
+        return f"a read waits: {why}{', and etcd does not answer' if or_etcd else ''}"
 
     async def _ask(
         self,
@@ -261,12 +296,10 @@ class ObjectReader:
             may_be_lost: raise LostWritesError where the object may be one that nobody has any more
                 (sheepfs.volume.losses).
         """
-        read = object()
-        self._waiting[read] = oid
-        try:
+        if self.holder is None:
+            await self._confirm_group(oid, self.mark)
+        with self.waiting_for(oid):
             return await self._ask_until_answered(oid, op, offset, span, first, may_be_lost)
-        finally:
-            del self._waiting[read]
 
     async def _ask_until_answered(
         self, oid: int, op: int, offset: int, span: int, first: int, may_be_lost: bool

@@ -1,34 +1,54 @@
-"""A holder's proof that nobody else has written, which it needs for reading (I6).
+"""A mount's proof that nobody else has written, which it needs for reading (I6).
 
 Every member checks the token of a write. A read may reach no node at all (a hole, a file on this
 host), or one that was voted out and does not know it. So reads need a lease.
 
 Always holds:
-- A read begins within `READ_LEASE_S` after a successful check of the token began, or before one.
-- Whoever attaches a VDI that was not detached cleanly waits that long before using it.
+- A read begins within the lease's length after a successful check of its token began, or before
+  one.
+- Whoever attaches a VDI waits out the leases that its fence may have missed: the holder's if that
+  has not detached, and those of other readers (stored_reads.py) if a node is out.
 - A VDI that is not read is not checked.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
-from itertools import count
 
 import trio
 
-from sheepfs.core.errors import FencedError, SheepError
+from sheepfs.core.errors import FencedError
+from sheepfs.net.epoch_checks import ask_members_or_etcd
 from sheepfs.net.fencing import is_token_accepted
 from sheepfs.replication.replicator import Replicator
 from sheepfs.replication.stalls import why_silent
 
 READ_LEASE_S = 0.5
-ASK_ETCD_AFTER_S = 0.1
-RETRY_S = 0.05
-ETCD_RETRY_S = 0.5
+READER_LEASE_S = 0.2
+"""Of a mount that does not hold the VDI. Shorter, because far more attaches wait for it."""
 
 
-class ReadLease:
+class Lease:
+    """The time for which a check of a token lets reads begin.
+
+    Attributes:
+        renew_at: from this time on, a read starts the next check.
+        ends_at: from this time on, it also waits for it.
+    """
+
+    def __init__(self, length_s: float) -> None:
+        self._length_s = length_s
+        self.renew_at = self.ends_at = -math.inf
+
+    def begin(self, checked_at: float) -> None:
+        """Note when a successful check began. Its end would count a pause of this host too."""
+        # Renewed halfway, so that a busy disk never waits.
+        self.renew_at = checked_at + self._length_s / 2
+        self.ends_at = checked_at + self._length_s
+
+
+class ReadLease(Lease):
     """The lease of one attach.
 
     Args:
@@ -48,24 +68,20 @@ class ReadLease:
         generation: Callable[[], Awaitable[int]],
         since: float,
     ) -> None:
+        super().__init__(READ_LEASE_S)
         self._replicator = replicator
         self._nursery = nursery
         self._pool = pool
         self._generation = generation
         self._waiting: list[Callable[[], None]] = []
         self._is_renewing = False
-        self._begin(since)
+        self.begin(since)
         replicator.watch(self)
-
-    def _begin(self, checked_at: float) -> None:
-        # Renewed halfway, so that a busy disk never waits.
-        self.renew_at = checked_at + READ_LEASE_S / 2
-        self._ends_at = checked_at + READ_LEASE_S
 
     def admit(self, read: Callable[[], None]) -> None:
         """Renew the lease; call `read` as soon as it may begin, or the attach is over."""
         self._renew_soon()
-        if trio.current_time() < self._ends_at:
+        if trio.current_time() < self.ends_at:
             read()
         else:
             self._waiting.append(read)
@@ -94,11 +110,8 @@ class ReadLease:
 
     async def _renew(self) -> None:
         began, covered = trio.current_time(), len(self._waiting)
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._ask_etcd, nursery.cancel_scope)
-            await self._ask_members()
-            nursery.cancel_scope.cancel()
-        self._begin(began)
+        await ask_members_or_etcd(self._ask_members, self._ask_etcd)
+        self.begin(began)
         self._is_renewing = False
         ready, self._waiting = self._waiting[:covered], self._waiting[covered:]
         if self._waiting:
@@ -106,26 +119,18 @@ class ReadLease:
         for read in ready:
             read()
 
-    async def _ask_members(self) -> None:
+    async def _ask_members(self, attempt: int) -> bool:
         holder = self._replicator
-        for attempt in count():
-            try:
-                if holder.is_over or await is_token_accepted(
-                    holder.router, holder.vdi, holder.token, self._pool, attempt
-                ):
-                    return
-            except FencedError as error:
-                holder.fence(str(error))
-                return
-            await trio.sleep(RETRY_S)
+        try:
+            return holder.is_over or await is_token_accepted(
+                holder.router, holder.vdi, holder.token, self._pool, attempt
+            )
+        except FencedError as error:
+            holder.fence(str(error))
+            return True
 
-    async def _ask_etcd(self, check: trio.CancelScope) -> None:
-        await trio.sleep(ASK_ETCD_AFTER_S)
-        while True:
-            with suppress(SheepError):
-                generation = await self._generation()
-                if generation > self._replicator.generation:
-                    self._replicator.fence("another mount took it over")
-                if generation >= self._replicator.generation:
-                    check.cancel()
-            await trio.sleep(ETCD_RETRY_S)
+    async def _ask_etcd(self) -> bool:
+        generation = await self._generation()
+        if generation > self._replicator.generation:
+            self._replicator.fence("another mount took it over")
+        return generation >= self._replicator.generation

@@ -2,11 +2,13 @@
 
 Always holds:
 - A read sees all that any host had flushed when it began. While nobody holds the VDI, the cached
-  map is good: requests carry a token that the next attach fences. While another mount holds it, the
-  record and the map are read again, once for all the reads that wait.
+  map is good: requests carry a token that the next attach fences, under a lease (read_lease.py).
+  Without a lease, the record and the map are read again and the groups' epochs are checked, once
+  for all the reads that wait.
 - If the holder died, the replicas are resynced first (I2), but a reader never takes the VDI from a
   holder that may go on (I6).
-- Reads continue while etcd does not answer (I10), with the cached record.
+- Reads continue while etcd does not answer (I10), with the cached record, in groups that answer
+  in full.
 """
 
 from __future__ import annotations
@@ -22,13 +24,15 @@ import trio
 from sheepfs.callbacks import in_task
 from sheepfs.core.backend import ReadDone
 from sheepfs.core.errors import FencedError, HeldElsewhereError, UnreachableError, VdiNotFoundError
-from sheepfs.core.geometry import OBJECT_SIZE
+from sheepfs.core.geometry import MAP_ENTRIES_PER_OBJECT, OBJECT_SIZE, map_object
 from sheepfs.core.wire import Buffer
 from sheepfs.metadata.store import NO_ANSWER
+from sheepfs.net.epoch_checks import ask_group, take_mark
 from sheepfs.net.fencing import is_token_accepted
 from sheepfs.net.router import Router
 from sheepfs.replication.object_reader import ObjectReader
 from sheepfs.volume.attacher import Attacher
+from sheepfs.volume.read_lease import READER_LEASE_S, Lease
 from sheepfs.volume.reading import MapReader, failed
 from sheepfs.volume.vdimap import VdiMap
 
@@ -42,6 +46,8 @@ READER_MAP_S = 1.0
 LOOK_S = 2.0
 """How long a refresh waits for etcd. Reads then use the cached record until etcd answers."""
 TOKEN_CHECK_S = 0.1
+_MAPPED_BYTES = MAP_ENTRIES_PER_OBJECT * OBJECT_SIZE
+"""What one map object covers."""
 
 Result = TypeVar("Result")
 ReaderToken = Callable[[int], Awaitable[tuple[int, int]]]
@@ -74,9 +80,13 @@ class StoredReads:
         self.reader = MapReader(volume.name, nursery, *self._stored(0))
         self._token = (-1, 0)
         """The last result of `reader_token`."""
+        self._lease = Lease(READER_LEASE_S)
+        self._now = trio.lowlevel.current_clock().current_time
         self._looked_at = self._resync_tried_at = -math.inf
         self._checking = trio.Lock()
         self._checks_begun = self._checks_ended = 0
+        self._failed_checks = 0
+        """Each makes the next check of the token ask another group."""
         self._is_cut_off = False
         """Etcd does not answer: nobody waits for it."""
 
@@ -95,7 +105,7 @@ class StoredReads:
 
         first_try = self._retrying(offset, length, done, None)
         reaches_node = offset < self._volume.size and self.reader.map.get(offset // OBJECT_SIZE)
-        if reaches_node and self._has_token():
+        if reaches_node and self._has_token() and self._has_lease():
             self._read_to_end(offset, length, first_try)
             return
 
@@ -147,8 +157,16 @@ class StoredReads:
             done(0, ())
 
     def _has_token(self) -> bool:
-        is_recent = self._is_cut_off or trio.current_time() - self._looked_at < READER_MAP_S
+        is_recent = self._is_cut_off or self._now() - self._looked_at < READER_MAP_S
         return is_recent and bool(self.reader.objects.token)
+
+    def _has_lease(self) -> bool:
+        """Return whether a read may begin without a check; renew the lease if that is due."""
+        now, lease = self._now(), self._lease
+        if lease.renew_at < now < lease.ends_at:
+            lease.renew_at = lease.ends_at
+            in_task(self._nursery, self._volume.name, self.check, lambda code: None)
+        return now < lease.ends_at
 
     async def _drop_cache(self) -> None:
         """Like `check`, but go on without a token, which the next attach could fence again."""
@@ -169,16 +187,48 @@ class StoredReads:
 
     async def _is_unchanged(self) -> bool:
         if self._has_token():
-            record, token = self._volume.record, self.reader.objects.token
+            record, token, began = self._volume.record, self.reader.objects.token, self._now()
             with trio.move_on_after(TOKEN_CHECK_S), suppress(FencedError):
-                return await is_token_accepted(self._router, record.id, token, record.copies)
+                if await is_token_accepted(
+                    self._router, record.id, token, record.copies, self._failed_checks
+                ):
+                    self._lease.begin(began)
+                    return True
+            self._failed_checks += 1
         return False
 
     async def _refresh(self) -> None:
-        if self._is_cut_off:
-            self._use(0, compares=not self._volume.record.clean)
-        elif not await self.look_again(LOOK_S):
+        while self._is_cut_off or not await self.look_again(LOOK_S):
             self._cut_off()
+            self._use(self.reader.objects.token, compares=not self._volume.record.clean)
+            if await self._do_without_etcd():
+                return
+
+    async def _do_without_etcd(self) -> bool:
+        """Wait until the nodes bear out the cached record; False if etcd is back first.
+
+        Where the record names no map object, a read is a hole and would reach no node.
+        """
+        volume = self._volume
+        with self.reader.objects.waiting_for(map_object(self.reader.map.layer, 0), or_etcd=True):
+            while volume.attached is None and not await self._knows_all_maps():
+                if not volume.handles:
+                    raise UnreachableError(f"{volume.name} was closed while a read waited")
+                if not self._is_cut_off:
+                    return False
+                await trio.sleep(TOKEN_CHECK_S)
+                if await self._is_unchanged():
+                    break
+        return True
+
+    async def _knows_all_maps(self) -> bool:
+        router, known = self._router, self.reader.map
+        for index in range(max(1, -(-self._volume.size // _MAPPED_BYTES))):
+            oid = map_object(known.layer, index)
+            is_known = known.existing >> index & 1
+            if not is_known and not await ask_group(router, router.map.place(oid), absent=oid):
+                return False
+        return True
 
     def _cut_off(self) -> None:
         async def wait_for_etcd() -> None:
@@ -216,20 +266,26 @@ class StoredReads:
         volume = self._volume
         if volume.attached is not None:
             return True
+        began = self._now()
         is_in_order = await self._ask_etcd(patience_s)
         compares = not is_in_order and not volume.record.clean
         if compares and is_in_order is not None:
             compares = not await self._see_to_replicas()
         generation, token = self._token
         is_free = volume.record.clean and volume.record.generation == generation
-        self._use(token if is_free else 0, compares=compares)
+        is_unchanged = is_free and is_in_order is not None
+        self._use(token if is_free else 0, compares=compares, is_unchanged=is_unchanged)
+        if is_unchanged:
+            self._lease.begin(began)
         self._looked_at = trio.current_time()
         return is_in_order is not None
 
-    def _use(self, token: int, *, compares: bool) -> None:
+    def _use(self, token: int, *, compares: bool, is_unchanged: bool = False) -> None:
         if self._volume.attached is None:
             if token != self.reader.objects.token:
                 self.restart(token)
+            if not is_unchanged:
+                self.reader.objects.mark = take_mark()
             self.reader.objects.compares = compares
             self.reader.map.forget_clean()
 

@@ -9,13 +9,14 @@ from typing import Any
 
 import trio
 
+from sheepfs.cluster import attachments
 from sheepfs.core import holding
 from sheepfs.core.clustermap import PlacementGroup
 from sheepfs.core.errors import UnreachableError
 from sheepfs.core.kv import KeyValue, Transaction
 from sheepfs.core.wire import Header
 from sheepfs.metadata import claims, outcomes
-from sheepfs.net import fencing, router
+from sheepfs.net import epoch_checks, fencing, router
 from sheepfs.replication import object_writes
 from sheepfs.volume import stored_reads, write_back
 from sim.planted_packs import IN_PACKS
@@ -261,6 +262,17 @@ def trust_the_map_for_a_second(put: Put) -> None:
     put(stored_reads.StoredReads, "_is_unchanged", is_unchanged)
 
 
+def read_without_a_lease(put: Put) -> None:
+    """A host that does not hold a disk believes any one node that accepts its map and token."""
+    put(stored_reads.StoredReads, "_has_lease", lambda self: True)
+    put(epoch_checks.EpochChecks, "covers", lambda self, group, mark: True)
+
+
+def attach_within_a_readers_lease(put: Put) -> None:
+    """A new holder writes at once, though a node that it could not fence may serve a reader."""
+    put(attachments, "READER_LEASE_S", 0.0)
+
+
 IN_FAMILIES: dict[str, Callable[[Put], None]] = {
     take_lost_answers_for_failures.__name__: take_lost_answers_for_failures
 }
@@ -303,7 +315,7 @@ PLANTED: dict[str, Callable[[Put], None]] = {
         trust_the_first_node_back,
         keep_the_leader_key, serve_before_caught_up, fence_for_every_pool,
         take_whatever_has_no_lock, never_give_up_a_hung_disk,
-        free_the_disks_of_a_dead_process, let_the_source_write_again,
+        free_the_disks_of_a_dead_process, let_the_source_write_again, read_without_a_lease,
     )
 }  # fmt: skip
 """What seeds find soon."""
@@ -316,7 +328,7 @@ IN_STORIES: dict[str, Callable[[Put], None]] = {
         level_from_the_stale_side, keep_links_to_the_voted_out, acknowledge_early,
         ask_nobody_about_doubts, flush_before_early_writes,
         trust_the_map_for_a_second, answer_before_the_append, replay_over_newer_data,
-        free_the_log_too_early,
+        free_the_log_too_early, attach_within_a_readers_lease,
     )
 }  # fmt: skip
 """What a story finds in a second; most need what few seeds bring, like the loss of all copies."""

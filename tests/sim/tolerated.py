@@ -20,7 +20,7 @@ from sim.clients import SimClient
 from sim.faults import Faults
 from sim.kernel import SimMount
 from sim.promises import MOVING_S, PROMISES, QUIET, Promise, Wait
-from sim.vm import Vm
+from sim.vm import Vm, reading_beside
 from sim.world import POLL_S, SimNode, World, down
 
 CALM_S = 1.0
@@ -133,8 +133,9 @@ class Tolerated(Faults):
     # -- faults -----------------------------------------------------------------------------
 
     async def isolate_node(self) -> None:
-        """From everybody, etcd included, for up to a minute."""
-        await self._cut_off(self._node().name, etcd=True)
+        """From everybody, etcd included, for up to a minute; a reader on its host goes with it."""
+        async with reading_beside(self.world, self.vms) as reader:
+            await self._cut_off(self._node().name, reader, etcd=True)
 
     async def cut_node_from_storage(self) -> None:
         """From daemons and mounts, but not from etcd."""
@@ -206,22 +207,22 @@ class Tolerated(Faults):
         """But not from the daemons."""
         await self._cut_off(self._victim().name, network=False)
 
-    async def _cut_off(self, name: str, *, etcd: bool = True, network: bool = True) -> None:
+    async def _cut_off(self, *names: str, etcd: bool = True, network: bool = True) -> None:
         world = self.world
         length_s = world.rng.choice((3.0, 11.0, 15.0, 30.0, 60.0))
         ways = [what for what, is_cut in (("etcd", etcd), ("the others", network)) if is_cut]
-        self.say(f"cut {name} off from {' and '.join(ways)} for {length_s:g} s")
-        client = world.clients.get(name)
-        if etcd and client is not None:
+        self.say(f"cut {' and '.join(names)} off from {' and '.join(ways)} for {length_s:g} s")
+        clients = [world.clients[name] for name in names if etcd and name in world.clients]
+        for client in clients:
             client.partition(silent=world.rng.random() < 0.5)
-        if network:
+        for name in names if network else ():
             for other in world.network.hosts:
-                if other != name:
+                if other not in names:
                     world.network.cut(name, other)
                     world.network.cut(other, name)
         await trio.sleep(length_s)
         world.network.repair()
-        if etcd and client is not None:
+        for client in clients:
             client.heal()
 
     async def fail_read(self) -> None:

@@ -4,16 +4,20 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
 
 import trio
 
+from sheepfs.callbacks import read_bytes
+from sheepfs.cluster.connecting import join
 from sim.clients import Shelf, SimClient
 from sim.kernel import File, SimMount
+from sim.machine import HOST
 from sim.promises import QUIET
 from sim.registers import SECTOR
 from sim.registers import Volume as Model
+from sim.world import CLUSTER, World
 
 LOOK_EVERY_S = 0.5
 RETRY_S = 0.2
@@ -236,3 +240,34 @@ class Visitor(PromisedClient):
             data = await file.read(first * SECTOR, count * SECTOR)
         self.say(f"{name} looked at {first}+{count}")
         self._check_read(first, data)
+
+
+@asynccontextmanager
+async def reading_beside(world: World, vms: Sequence[Vm]) -> AsyncIterator[str]:
+    """Have a program on another host read a VM's disk in the block; gives the host's name.
+
+    A read may wait, but sees all that was flushed before it began.
+    """
+    host, vm = world.network.host("reader"), world.rng.choice(vms)
+    is_over = trio.Event()
+
+    async def read(task_status) -> None:
+        HOST.set(host)
+        async with join(world.etcd_client(host), CLUSTER, host.name, network=host) as cluster:
+            async with cluster.opened(vm._model.number) as volume:
+                await read_bytes(volume, 0, SECTOR)
+                while volume.attached:  # Cut off within a resync, it would hold up the VM.
+                    await trio.sleep(RETRY_S)
+                await volume.settled()
+                task_status.started()
+                while not is_over.is_set():
+                    first, count = vm._last_written
+                    await trio.sleep(1)
+                    check = vm._model.opened_elsewhere()
+                    check(first, await read_bytes(volume, first * SECTOR, count * SECTOR))
+            await cluster.close()
+
+    async with trio.open_nursery() as nursery:
+        await nursery.start(read)
+        yield host.name
+        is_over.set()

@@ -128,13 +128,15 @@ class Access:
             frozen = (await self._catalog.snapshots.get(found.name, found.tag)).record
             return Image(ObjectReader(router, frozen.vdi), frozen.size, frozen.map, frozen.maps)
         _, record, _ = await self._catalog.vdis.find(found.vdi)
-        reader = ObjectReader(router, record.id)
+        compares = False
         if not record.clean and not await self._cluster.attachments.is_kept_in_order(record.id):
             try:
                 await resync(self._cluster, record.id)
                 _, record, _ = await self._catalog.vdis.find(found.vdi)
             except HeldElsewhereError:
-                reader.compares = True
+                compares = True
+        reader = ObjectReader(router, record.id)
+        reader.compares = compares
         return Image(reader, record.size, record.map, record.maps)
 
     def identity(self, found: ImageInfo) -> str:

@@ -1,0 +1,156 @@
+"""Proof that the members which a client's map names for a group have missed no write.
+
+A node that was voted out and does not know it accepts any client whose map is as old as its own.
+So one member's answer proves nothing. That of all does: a group goes on only through one of its
+`sync` members, which then refuses the old epoch. So does the map in etcd, for all groups.
+
+Always holds:
+- A check counts only for marks that were taken before it began.
+- Either proof is enough: losing etcd, or a node, stops no read (I10).
+- A group that is not read is not checked (I16).
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import defaultdict
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from itertools import count
+from typing import TYPE_CHECKING
+
+import trio
+
+from sheepfs.core.errors import FencedError, SheepError, Status
+from sheepfs.core.wire import FLAG_READER, Header, Op
+from sheepfs.monitoring.logs import Complaint
+from sheepfs.net.link import Link, next_request
+
+if TYPE_CHECKING:
+    from sheepfs.net.router import Router
+
+log = logging.getLogger(__name__)
+
+ASK_ETCD_AFTER_S = 0.1
+CALL_TIMEOUT_S = 2.0
+RETRY_S = 0.05
+ETCD_RETRY_S = 0.5
+COMPLAIN_AFTER_S = 5.0
+
+Group = tuple[int, int]
+"""Pool and placement group."""
+
+take_mark = count(1).__next__
+"""Returns a number that stands for this moment. A clock could give two moments the same."""
+
+
+class EpochChecks:
+    """Up to which mark the groups in one router's map are known to have been current."""
+
+    def __init__(self, router: Router) -> None:
+        self._router = router
+        self._all = 0
+        self._groups: dict[Group, int] = {}
+        self._asking: dict[Group, trio.Lock] = defaultdict(trio.Lock)
+        self._asking_etcd = trio.Lock()
+        self._complaint = Complaint()
+
+    def map_was_read(self, mark: int) -> None:
+        """Note that the router has the map which etcd gave after `mark` was taken."""
+        self._all = max(self._all, mark)
+
+    def covers(self, group: Group, mark: int) -> bool:
+        """Return whether each `sync` member has all writes that were complete at `mark`."""
+        return self._all > mark or self._groups.get(group, 0) > mark
+
+    async def confirm(self, group: Group, mark: int) -> None:
+        """Wait until `covers` holds; readers that wait together share one check."""
+        if self.covers(group, mark):
+            return
+        async with self._asking[group]:
+            if not self.covers(group, mark):
+                members = partial(self._ask_members, group, trio.current_time())
+                await ask_members_or_etcd(members, partial(self._ask_etcd, mark))
+
+    async def _ask_members(self, group: Group, waits_since: float, attempt: int) -> bool:
+        began = take_mark()
+        if await ask_group(self._router, group):
+            self._groups[group] = began
+            return True
+        if trio.current_time() - waits_since > COMPLAIN_AFTER_S and self._complaint.due():
+            log.warning("a read waits: neither etcd nor all members of group %d answer", group[1])
+        return False
+
+    async def _ask_etcd(self, mark: int) -> bool:
+        async with self._asking_etcd:
+            if self._all <= mark:
+                await self._router.refresh()
+        return self._all > mark
+
+
+async def ask_members_or_etcd(
+    members: Callable[[int], Awaitable[bool]], etcd: Callable[[], Awaitable[bool]]
+) -> None:
+    """Repeat two checks until one passes; etcd is spared while the members answer promptly.
+
+    Args:
+        members: takes the number of the attempt.
+        etcd: may raise SheepError, which counts as False.
+    """
+
+    async def ask_etcd() -> None:
+        await trio.sleep(ASK_ETCD_AFTER_S)
+        while True:
+            with suppress(SheepError):
+                if await etcd():
+                    nursery.cancel_scope.cancel()
+            await trio.sleep(ETCD_RETRY_S)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(ask_etcd)
+        for attempt in count():
+            if await members(attempt):
+                break
+            await trio.sleep(RETRY_S)
+        nursery.cancel_scope.cancel()
+
+
+async def ask_group(
+    router: Router, group: Group, *, vdi: int = 0, token: int = 0, absent: int = 0
+) -> bool:
+    """Return whether all `sync` members accept the group's epoch, and the token if there is one.
+
+    Args:
+        absent: an object of the group that none of them may have. There is no object 0.
+
+    Raises FencedError: the VDI has a later token.
+    """
+    pool, pg = group
+    known = router.map.pools[pool][pg]
+    links = [link for node in known.sync if (link := router.link(node))]
+    statuses: list[int] = []
+    newer: list[bytes] = []
+    answered = trio.Event()
+
+    def answer(link: Link, header: Header | None, payload: memoryview | None) -> None:
+        statuses.append(Status.BUSY if header is None else header.status)
+        if statuses[-1] == Status.STALE_EPOCH and payload:
+            newer.append(bytes(payload))
+        if len(statuses) == len(links) or newer or Status.FENCED in statuses:
+            answered.set()
+
+    if not links:
+        return False
+    # Not the map's epoch: a member that lacks a later change of other groups would refuse that.
+    fields = {"epoch": known.changed, "pool": pool, "pg": pg, "vdi": vdi, "token": token}
+    flags = FLAG_READER if token else 0
+    for link in links:
+        link.request(Op.STAT, next_request(), answer, b"", flags=flags, oid=absent, **fields)
+    with trio.move_on_after(CALL_TIMEOUT_S):
+        await answered.wait()
+    if newer:
+        router.take_encoded(newer[0])
+    if Status.FENCED in statuses:
+        raise FencedError("another mount took it over")
+    return statuses.count(Status.NOT_FOUND) == len(known.sync)
