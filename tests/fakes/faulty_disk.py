@@ -26,6 +26,10 @@ SECTOR = 512
 _HOLE = bytes(BLOCK)
 
 
+class _Unreadable(bytes):
+    """A block with a bad sector. Writing it anew replaces it."""
+
+
 @dataclass(eq=False)
 class _File:
     blocks: dict[int, bytes] = field(default_factory=dict)
@@ -90,6 +94,7 @@ class FaultyDisk:
         self.calls: list[str] = []
         self._cache: dict[_File, tuple[dict[int, bytes], int]] = {}
         """The blocks and sizes that files will have on the platter once the cache is flushed."""
+        self._has_bad_sectors = False
         self._root = _Directory()
         self._pending: list[list[_Change]] = []
         self._fds: dict[int, _File] = {}
@@ -324,7 +329,19 @@ class FaultyDisk:
         number, skip = divmod(offset, BLOCK)
         block = bytearray(file.blocks.get(number, bytes(BLOCK)))
         block[skip] ^= 1
-        file.blocks[number] = file.durable_blocks[number] = bytes(block)
+        self.replace_block(path, number, bytes(block))
+
+    def make_unreadable(self, path: str, offset: int) -> None:
+        """Have reads of a block fail until it is written. A hole has no sector that could."""
+        if offset // BLOCK in self.blocks_of(path):
+            self._has_bad_sectors = True
+            self.replace_block(path, offset // BLOCK, _Unreadable(BLOCK))
+
+    def replace_block(self, path: str, number: int, block: bytes) -> None:
+        """Change a block, on the platter and in memory."""
+        parent, name = self._parent(path)
+        file = parent.names[name]
+        file.blocks[number] = file.durable_blocks[number] = block
         if file in self._cache:
             self._cache[file][0][number] = file.blocks[number]
 
@@ -462,6 +479,11 @@ class FaultyDisk:
         if file.blocks.keys().isdisjoint(range(first, -(-end // BLOCK))):
             return bytes(end - offset)
         blocks = [file.blocks.get(n, _HOLE) for n in range(first, -(-end // BLOCK))]
+        if self._has_bad_sectors:
+            # As Linux does, return what comes before a bad sector.
+            blocks = list(itertools.takewhile(lambda b: not isinstance(b, _Unreadable), blocks))
+            if not blocks:
+                raise OSError(errno.EIO, os.strerror(errno.EIO))
         return b"".join(blocks)[offset - first * BLOCK : end - first * BLOCK]
 
     def _parent(self, path: str) -> tuple[_Directory, str]:

@@ -3,6 +3,7 @@
 8: one fault at a time, and no virtual machine notices it but by a wait. h8: faults come on top of
 each other. f8: rollbacks, copies, the trash, and what else is done to families of VDIs.
 a8: weeks of schedules, templates and backups, in which nothing may grow.
+`python -m sim damage` enumerates damage, outages and repairs instead; it has its own --help.
 """
 
 from __future__ import annotations
@@ -87,11 +88,19 @@ def _arguments() -> argparse.Namespace:
 
 def main() -> int:
     """Run the program."""
-    arguments = _arguments()
     if os.environ.get("PYTHONHASHSEED") != "0":
         # A seed must mean the same run everywhere.
         os.environ["PYTHONHASHSEED"] = "0"
         os.execv(sys.executable, [sys.executable, "-m", "sim", *sys.argv[1:]])
+    # A simulated cluster is many small objects that live long: looking through them for circles at
+    # the usual pace takes a fifth of the time.
+    gc.freeze()
+    gc.set_threshold(50_000, 20, 100)
+    if sys.argv[1:2] == ["damage"]:
+        from sim.enumeration import command  # Imported late: seeds need no sheepctl.
+
+        return command.main(sys.argv[2:])
+    arguments = _arguments()
     size = Size(
         nodes=arguments.nodes,
         faults=arguments.faults,
@@ -105,10 +114,6 @@ def main() -> int:
         runs=arguments.runs,
     )
     seeds = [seed for text in arguments.seeds for seed in _seeds(text)]
-    # A simulated cluster is many small objects that live long: looking through them for circles at
-    # the usual pace takes a fifth of the time.
-    gc.freeze()
-    gc.set_threshold(50_000, 20, 100)
     failed, packing = [], Counter[str]()
     for seed, outcome in zip(seeds, _outcomes(seeds, size, arguments.jobs), strict=False):
         print(

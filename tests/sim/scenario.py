@@ -90,6 +90,8 @@ class Size:
     """Name of a planted one."""
     has_write_cache: bool = True
     packs: bool = False
+    watches_scrubs: bool = True
+    """Whether it fails if scrubbing finds what it should not."""
     runs: int = 100
     """Of an ageing seed's hourly schedule."""
 
@@ -117,7 +119,7 @@ def run(
         # Each take-over would read the map in 1,024 requests, for disks that fill one page.
         del world.knobs[vdimap, "PAGES_PER_LOAD"]
     prepare(world)
-    handlers = (HistoryLog(world.history), ScrubWatch(world))
+    handlers = [HistoryLog(world.history), *[ScrubWatch(world)] * size.watches_scrubs]
     root = logging.getLogger()
     level = root.level
     for handler in handlers:

@@ -1,0 +1,1 @@
+"""Damage on one node, combined with outages and operators: docs/internals/damage-enumeration.md."""

@@ -1,0 +1,94 @@
+"""The dimensions of the enumeration, the names of its cases, and which of them are run."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from fnmatch import fnmatchcase
+from functools import cache
+from itertools import combinations, product
+from random import Random
+from typing import NamedTuple
+
+from sim.enumeration.layout import DAMAGES, Reach
+
+COPIES = (3, 2, 1)
+VICTIMS = ("head", "tail")
+"""The damaged node's place among its group's members: the first one decides much."""
+ORDERS = ("together", "first", "last", "alone", "late", "dies", "peer-dies", "only")
+OUTAGES = (*product(("stop", "kill", "power"), ORDERS), ("live", "stays"), ("live", "cut-off"))
+ACTIONS = (
+    "none", "scrub", "repair", "drain", "drain-peer", "stop-peer", "accept-loss", "import",
+    "move-import",
+)  # fmt: skip
+
+
+class Case(NamedTuple):
+    """One run. Its name is its fields, joined by dots."""
+
+    copies: int
+    victim: str
+    damage: str
+    ending: str
+    order: str
+    action: str
+
+    def __str__(self) -> str:
+        return ".".join(map(str, self))
+
+    @property
+    def is_possible(self) -> bool:
+        damage = DAMAGES[self.damage]
+        if self.ending == "live" and not damage.while_running:
+            return False
+        if self.ending == "stop" and damage.needs_crash:
+            return False
+        return self.copies > 1 or (
+            self.victim == "head"
+            and self.order in ("together", "dies", "only", "stays")
+            and self.action not in ("drain-peer", "stop-peer")
+            # A single copy cannot be packed.
+            and not (damage.hits_shards and damage.reach is Reach.NOTHING)
+        )
+
+
+@cache
+def every_case() -> list[Case]:
+    rows = product(COPIES, VICTIMS, DAMAGES, OUTAGES, ACTIONS)
+    cases = (Case(*first, *outage, action) for *first, outage, action in rows)
+    return [case for case in cases if case.is_possible]
+
+
+def _covering(*groups: tuple[str, ...]) -> list[Case]:
+    """Choose few cases in which each group of fields takes all its combinations of values."""
+    left = Random(0).sample(every_case(), len(every_case()))
+    keys = {c: {(g, *(getattr(c, field) for field in g)) for g in groups} for c in left}
+    covered, chosen = set(), set()
+    for least in range(len(groups), 0, -1):
+        for case in left:
+            if len(keys[case] - covered) >= least:
+                covered |= keys[case]
+                chosen.add(case)
+    return [case for case in every_case() if case in chosen]
+
+
+@cache
+def whole() -> list[Case]:
+    """Every pair of values, and the triples that decide which copy counts."""
+    return _covering(
+        *combinations(Case._fields, 2),
+        ("damage", "ending", "order"),
+        ("damage", "copies", "ending"),
+        ("damage", "copies", "order"),
+        ("copies", "order", "action"),
+    )
+
+
+def sample() -> list[Case]:
+    """Every value, and every outage."""
+    return _covering(*combinations(Case._fields, 1), ("ending", "order"), ("copies", "action"))
+
+
+def matching(pattern: str, cases: Callable[[], list[Case]]) -> list[Case]:
+    """Return the case of a name, even if it is not among `cases`; or those that match a glob."""
+    among = cases() if set(pattern) & set("*?[") else every_case()
+    return [case for case in among if fnmatchcase(str(case), pattern)]
