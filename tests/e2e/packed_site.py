@@ -117,6 +117,7 @@ class Scales:
 
     def __init__(self, site: PackedSite) -> None:
         self._site = site
+        site.ask("node quarantine --keep 0")
         self._empty = self._du("--exclude=intent.log")
 
     def _du(self, *options):
@@ -159,7 +160,7 @@ class Scales:
     def delete(self, name):
         site = self._site
         site.ask(f"vdi delete {name} --now")
-        parts = "objects", "packs", "quarantine"
+        parts = "objects", "packs", "quarantine", "quarantine.packs"
         wait_for(lambda: not pack_files.files_in(site.directories, *parts), WAIT_S, "all to go")
 
 

@@ -10,6 +10,8 @@ from sim import test_packing_stories as stories
 from sim.planted import planted
 from sim.planted_packs import IN_PACKS
 
+pytestmark = pytest.mark.usefixtures("final_drops")
+
 EIO = "the guest gets an error.*EIO"
 LOST = "a sync member has lost data: PackLostError"
 TOLD = {

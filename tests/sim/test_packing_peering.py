@@ -17,6 +17,8 @@ from sim.world import down
 from storaged.store.format import META_OFFSET
 from storaged.store.objects import ObjectStore
 
+pytestmark = pytest.mark.usefixtures("final_drops")
+
 HOT = BLOCKS * BLOCK_SIZE
 """The offset of a block that is in no pack."""
 

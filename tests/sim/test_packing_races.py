@@ -29,6 +29,8 @@ from storaged.replica.local import Local
 from storaged.store.format import META_SIZE, decode_header
 from storaged.store.open_files import OpenFiles
 
+pytestmark = pytest.mark.usefixtures("final_drops")
+
 SECTOR = 512
 
 

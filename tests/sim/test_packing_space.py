@@ -20,7 +20,7 @@ from storaged.cold import census
 from storaged.cold.packer import Packer
 from storaged.store.entry import CORRUPT, OK, SUSPECT
 
-pytestmark = slow
+pytestmark = [slow, pytest.mark.usefixtures("final_drops")]
 
 CLONES = ("a.raw", "b.raw", "c.raw")
 
@@ -116,9 +116,8 @@ async def test_a_pack_stays_for_nodes_that_a_group_went_on_without(world, cold):
     path = cold.at(first).replica.store.get(cold.objects(first)[0]).path
     with down(*others):
         with down(first):
-            async with trio.open_nursery() as nursery:
-                for node in (*others, first):
-                    nursery.start_soon(node.stop)
+            for node in (*others, first):
+                await node.stop()
             remove_file(first.disk, path)
         await trio.sleep(60)
         assert (cold.group.away, cold.group.lost) == ((), 0)

@@ -26,6 +26,8 @@ from storaged.cold.tiering import Tiering
 from storaged.recovery.recovery import Recovery
 from storaged.replica import diskwork
 
+pytestmark = pytest.mark.usefixtures("final_drops")
+
 HEADER_BLOCKS = 3
 """Of each shard. Packs are tiny here, so they would outweigh the data."""
 
