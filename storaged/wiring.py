@@ -239,6 +239,7 @@ class Services:
             Op.PEER: self.queries.handle,
             Op.QUARANTINE: self.restoring.handle,
             Op.SCRUB: self.scrubber.handle,
+            Op.DAMAGE: self.scrubber.keeper.handle,
             Op.TRAFFIC: self._tell_traffic,
             Op.PROBE: Probing(self.replica.local, self.replica.requests, self._work).handle,
             **self._certification(),

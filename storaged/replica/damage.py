@@ -1,7 +1,7 @@
 """The one record of what a node has found damaged: copies, packs and shards.
 
-Whoever finds damage notes it here. `storaged.scrub.damage_keeper` saves the record, and examines
-each entry until it ends.
+Whoever finds damage notes it here. The scrubber saves the record, and
+`storaged.scrub.damage_keeper` examines each entry until it ends.
 
 Always holds:
 - An entry is a reason to look, and to tell the operator. No data is changed on its word alone.
@@ -10,8 +10,10 @@ Always holds:
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Any
 
 import trio
@@ -37,7 +39,7 @@ KINDS = (*OF_OBJECTS, LOST_PACK, SHARD)
 Group = tuple[int, int]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Problem:
     """One entry.
 
@@ -46,6 +48,7 @@ class Problem:
         blocks: of `DAMAGED`; empty: header or table.
         group: (copies, pg) of a pack, (cold pool, pg) of a shard; an object's follows from its id.
         is_final: it is confirmed, and a repair has failed.
+        seen: how many bad blocks a read has met, before `blocks` are known. Not saved.
     """
 
     oid: int
@@ -54,6 +57,12 @@ class Problem:
     blocks: tuple[int, ...] = ()
     group: Group | None = None
     is_final: bool = True
+    seen: int = 0
+
+    @cached_property
+    def mask(self) -> str:
+        """`blocks` as a hexadecimal bit mask."""
+        return f"{sum(1 << block for block in self.blocks):x}"
 
     def as_json(self) -> dict[str, Any]:
         """Return the JSON form, for operators."""
@@ -71,17 +80,30 @@ class DamageRecord:
 
     Attributes:
         overflow: (kind, group) that had more entries than there was room for.
-        changed: set at each change; the keeper replaces it.
+        refused: how many those were.
+        to_repack: packs that have lost shards for good, but no block that is in use. Not saved.
+        on_pack: called with a group that has such a pack, or a lost one.
+        changed: set, and replaced by another event, at each change.
     """
 
     def __init__(self, place_of: Callable[[int], Group]) -> None:
         self.overflow: set[tuple[str, Group]] = set()
+        self.refused = 0
+        self.to_repack: deque[int] = deque(maxlen=MAX_PROBLEMS)
+        self.on_pack: Callable[[Group], None] = lambda group: None
         self.changed = trio.Event()
         self._place_of = place_of
         self._entries: dict[str, dict[int, Problem]] = {kind: {} for kind in KINDS}
 
     def __iter__(self) -> Iterator[Problem]:
         return iter([problem for kind in KINDS for problem in self.of(kind)])
+
+    def __len__(self) -> int:
+        return sum(map(len, self._entries.values()))
+
+    def __contains__(self, oid: int) -> bool:
+        """Return whether an object or a pack has a final entry."""
+        return any(each[oid].is_final for each in self._entries.values() if oid in each)
 
     def of(self, what: str) -> Collection[Problem]:
         """Return the entries of one kind."""
@@ -104,14 +126,30 @@ class DamageRecord:
         entries = self._entries[problem.what]
         known = entries.get(problem.oid)
         if known is None and len(entries) >= MAX_PROBLEMS:
-            self.overflow.add((problem.what, self.group_of(problem)))
-            self.changed.set()
+            self.overflowed(problem.what, self.group_of(problem))
             return False
         if known == problem or (known and known.is_final and not problem.is_final):
             return False
         entries[problem.oid] = problem
-        self.changed.set()
-        return known is None or (known.is_final, known.blocks) != (problem.is_final, problem.blocks)
+        self._note_change()
+        if known and (known.is_final, known.blocks) == (problem.is_final, problem.blocks):
+            return False
+        if problem.what == LOST_PACK and problem.is_final:
+            self.on_pack(self.group_of(problem))
+        return True
+
+    def overflowed(self, what: str, group: Group) -> None:
+        """Remember that a group has damage without an entry."""
+        self.refused += 1
+        if (what, group) not in self.overflow:
+            self.overflow.add((what, group))
+            self._note_change()
+
+    def want_repacked(self, pack: int, group: Group) -> None:
+        """Have what is in use of a pack moved to a new one."""
+        if pack not in self.to_repack:
+            self.to_repack.append(pack)
+        self.on_pack(group)
 
     def suspect(self, oid: int, what: str, group: Group | None = None) -> None:
         """Have something examined, unless it has an entry."""
@@ -121,4 +159,8 @@ class DamageRecord:
     def solved(self, oid: int, what: str) -> None:
         """End an entry, if there is one."""
         if self._entries[what].pop(oid, None):
-            self.changed.set()
+            self._note_change()
+
+    def _note_change(self) -> None:
+        self.changed.set()
+        self.changed = trio.Event()

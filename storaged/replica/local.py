@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import trio
 import trio.lowlevel
@@ -21,7 +21,7 @@ from sheepfs.core.wire import Buffer, Header
 from sheepfs.net.link import Link
 from sheepfs.net.object_lists import PIECE
 from sheepfs.net.router import Router
-from storaged.replica.damage import DamageRecord
+from storaged.replica.damage import DAMAGED, DamageRecord, Problem
 from storaged.replica.diskwork import DiskWork
 from storaged.replica.gate import Gate
 from storaged.replica.joining import Joins
@@ -125,12 +125,10 @@ class Local:
         self.peers = Peers(router, self.gate)
         self.joins = Joins(self.gate)
         self.damage = DamageRecord(self.gate.place_of)
-        self.packs = PackAccess(store, self.disk, self.gate)
+        self.packs = PackAccess(store, self.disk, self.gate, self.damage)
         self.counters = Counters()
         self.awaited: set[int] = set()
         """Objects that are being resynced for their holder."""
-        self._damage: dict[int, int] = {}
-        """Object -> the corrupt blocks found in it, until it is seen to be whole or gone."""
         self.map_changed = trio.Event()
 
     def set_map(self, cluster_map: ClusterMap) -> None:
@@ -175,20 +173,21 @@ class Local:
             await self.disk.read(self.store.sums, oid)
 
     def found_corrupt(self, oid: int, blocks: int) -> None:
-        """Count an object's blocks that failed their checksums."""
+        """Count and record an object's blocks that failed their checksums."""
         self.counters.corrupt_blocks += blocks
-        self._damage[oid] = max(blocks, self._damage.get(oid, 0))
+        known = self.damage.get(oid, DAMAGED) or Problem(oid, DAMAGED, is_final=False)
+        self.damage.add(replace(known, seen=max(blocks, known.seen)))
 
     def unrepaired_blocks(self) -> int:
         """Return the corrupt blocks of objects that are still damaged.
 
         The counters cannot tell: a block may be found twice, and an object be replaced or deleted.
         """
-        for oid in list(self._damage):
-            entry = self.store.get(oid)
-            if entry is None or not (entry.damaged or entry.suspect):
-                del self._damage[oid]
-        return sum(self._damage.values())
+        return sum(
+            len(problem.blocks) or problem.seen
+            for problem in self.damage.of(DAMAGED)
+            if (entry := self.store.get(problem.oid)) and (entry.damaged or entry.suspect)
+        )
 
     def resync_floor(self, pool: int, pg: int, oid: int | None = None) -> int:
         """Return the bytes above the reserve that copies of a group's objects must leave (I14)."""
@@ -221,3 +220,5 @@ class Local:
             store.leave_patch(job)
             raise
         store.end_patch(job)
+        if patch.damaged:
+            self.damage.suspect(oid, DAMAGED)

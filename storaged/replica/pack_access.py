@@ -16,6 +16,7 @@ from typing import TypeVar, TypeVarTuple
 from sheepfs.core.errors import RetryableError
 from sheepfs.core.geometry import describe_oid
 from sheepfs.core.wire import Buffer
+from storaged.replica.damage import LOST_PACK, DamageRecord
 from storaged.replica.diskwork import DiskWork
 from storaged.replica.gate import Gate
 from storaged.store.objects import ObjectStore
@@ -43,13 +44,16 @@ class PackAccess:
         begun, under_way: group -> how often `arriving` was entered, and is not left yet.
     """
 
-    def __init__(self, store: ObjectStore, disk: DiskWork, gate: Gate) -> None:
+    def __init__(
+        self, store: ObjectStore, disk: DiskWork, gate: Gate, damage: DamageRecord
+    ) -> None:
         self.fetch: Fetch = _no_cold_pools
         self.begun = Counter[tuple[int, int]]()
         self.under_way = Counter[tuple[int, int]]()
         self._store = store
         self._disk = disk
         self._gate = gate
+        self._damage = damage
 
     @contextmanager
     def arriving(self, group: tuple[int, int]) -> Iterator[None]:
@@ -61,10 +65,18 @@ class PackAccess:
         finally:
             self.under_way[group] -= 1
 
+    async def _fetch_for(self, oid: int, needs: Needs) -> Sequence[Fetched]:
+        group = self._gate.place_of(oid)
+        parts = await self.fetch(group[1], needs)
+        for part in parts:
+            if not all(part.blocks.values()):
+                self._damage.suspect(part.pack, LOST_PACK, group)
+        return parts
+
     @asynccontextmanager
     async def fetched(self, oid: int, needs: Needs) -> AsyncIterator[None]:
         """Let the store have parts of an object's packs in the block. Raises RetryableError."""
-        parts = await self.fetch(self._gate.place_of(oid)[1], needs)
+        parts = await self._fetch_for(oid, needs)
         with self._store.packed.lent(parts):
             yield
 
@@ -73,7 +85,7 @@ class PackAccess:
     ) -> Sequence[Buffer]:
         """Finish a read that has raised PacksNeededError. Raises as `Reader.read`."""
         store = self._store
-        with store.packed.lent(await self.fetch(self._gate.place_of(oid)[1], needs)):
+        with store.packed.lent(await self._fetch_for(oid, needs)):
             with suppress(PacksNeededError):
                 if data := store.read(oid, offset, length, wait=False):
                     return data

@@ -19,6 +19,7 @@ import trio
 from sheepfs.core.errors import (
     CorruptError,
     DiskError,
+    ObjectNotFoundError,
     RecoveringError,
     RetryableError,
     SheepError,
@@ -31,6 +32,7 @@ from storaged.membership.hearsay import Hearsay
 from storaged.replica.cold_reads import ColdReads
 from storaged.replica.cold_reads import as_buffer as as_buffer
 from storaged.replica.comparing import Comparing
+from storaged.replica.damage import MISSING
 from storaged.replica.durability import STREAM_BYTES, Durability
 from storaged.replica.fences import Fences
 from storaged.replica.gate import Refusal, Role, check_token, check_write_token
@@ -48,6 +50,8 @@ from storaged.store.entry import StoredObject
 
 _MAKES = FLAG_CREATE | FLAG_COPY
 _NEED_ROOM = frozenset({Op.WRITE, Op.WRITES, Op.PUNCH, Op.DELETE, Op.FLUSH, Op.FENCE})
+_BY_MAP = frozenset({Op.READ, Op.EXTENTS, Op.DAMAGE})
+"""These ask only for objects that a map names, or has just stopped naming."""
 _SYNC, _WRITE = Role.SYNC, int(Op.WRITE)
 """For the data path: looking up an enum member costs as much as two calls."""
 
@@ -168,6 +172,8 @@ class Replica:
         elif isinstance(error, NoDescriptorsError) and header.op not in _NEED_ROOM:
             # Who only reads asks another member, or again; NO_SPACE would be final.
             error = RetryableError(str(error))
+        elif isinstance(error, ObjectNotFoundError) and header.op in _BY_MAP and header.oid:
+            self.local.damage.suspect(header.oid, MISSING)
         version = self.local.version(header.oid)
         client.refuse(header, error, version=version)
 

@@ -15,7 +15,7 @@ Always holds:
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field
 
 import trio
@@ -30,7 +30,7 @@ from sheepfs.core.errors import (
     StaleEpochError,
     UnreachableError,
 )
-from sheepfs.core.geometry import describe_oid, layer_of
+from sheepfs.core.geometry import describe_oid
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.roots import Roots
 from storaged.replica.replica import Replica
@@ -154,7 +154,7 @@ class Agreement:
             return
         await trio.sleep(SECOND_LOOK_S / 2)
         families = await self._catalog.roots.all()
-        owners = {oid: await self._owner(families, oid) for oid in first}
+        owners = {oid: await self._maps.owner(families, oid) for oid in first}
         await trio.sleep(SECOND_LOOK_S / 2)
         for oid, copies in first.items():
             if await self._members.look(group, oid) != copies:
@@ -206,16 +206,6 @@ class Agreement:
     def _report(self, oid: int, why: str) -> None:
         if self.findings.add(Problem(oid, UNEQUAL, why)):
             log.error("%s: copies differ, and are left as they are: %s", describe_oid(oid), why)
-
-    async def _owner(self, families: Mapping[int, Roots], oid: int) -> Roots | None:
-        """Return the family whose maps name an object, if any."""
-        layer = layer_of(oid)
-        for roots in families.values():
-            if layer in roots.layers:
-                for root in roots.maps:
-                    if await self._maps.names(root.map, root.maps, oid, root.settled):
-                        return roots
-        return None
 
 
 def _is_settled(roots: Roots) -> bool:

@@ -16,38 +16,20 @@ from typing import Any
 from xxhash import xxh3_64_hexdigest
 
 from sheepfs.core.errors import MALFORMED, ProtocolError
-from sheepfs.core.geometry import BLOCKS_PER_OBJECT, describe_oid
+from sheepfs.core.geometry import BLOCKS_PER_OBJECT, pool_of
 from sheepfs.core.quoting import cause
+from sheepfs.core.runs import set_bits
+from storaged.replica.damage import DAMAGED as DAMAGED
+from storaged.replica.damage import KINDS, DamageRecord
+from storaged.replica.damage import MAX_PROBLEMS as MAX_PROBLEMS
+from storaged.replica.damage import UNEQUAL as UNEQUAL
+from storaged.replica.damage import Problem as Problem
 from storaged.scrub.schedule import Kind, Pass, Position, Schedule
 
 FORMAT = 1
-MAX_PROBLEMS = 1000
-"""More are counted, and not kept."""
-
-DAMAGED = "damaged"
-"""This node's copy is bad, and no other member could repair it."""
-UNEQUAL = "unequal"
-"""Copies of one group differ, and nothing tells which one is right."""
-
-
-@dataclass(frozen=True, slots=True)
-class Problem:
-    """What could not be repaired. `blocks`: of `DAMAGED`; empty: header or table."""
-
-    oid: int
-    what: str
-    detail: str
-    blocks: tuple[int, ...] = ()
-
-    def as_json(self) -> dict[str, Any]:
-        """Return the JSON form, for operators and `problems_of`."""
-        return {
-            "oid": self.oid,
-            "object": describe_oid(self.oid),
-            "what": self.what,
-            "detail": self.detail,
-            "blocks": list(self.blocks),
-        }
+"""Older readers know only `problems`; `entries` and `overflow` are optional."""
+_FOR_OLDER = 10
+"""Enough for a downgraded daemon to report damage; its scrubbing finds the rest."""
 
 
 @dataclass(slots=True)
@@ -59,7 +41,9 @@ class Findings:
     found: int = 0
     """Copies that were damaged, missing or behind, and damaged shards."""
     repaired: int = 0
-    problems: dict[int, Problem] = field(default_factory=dict)
+    problems: DamageRecord = field(
+        default_factory=lambda: DamageRecord(lambda oid: (pool_of(oid), 0)), compare=False
+    )
     left_to_holders: int = 0
     """Objects that differed when their VDI was in use or not yet resynced, in the last pass."""
     left_out: int = 0
@@ -67,16 +51,11 @@ class Findings:
 
     def add(self, problem: Problem) -> bool:
         """Keep a problem; return whether it is a new one."""
-        known = self.problems.get(problem.oid)
-        if known is None and len(self.problems) >= MAX_PROBLEMS:
-            return False
-        self.problems[problem.oid] = problem
-        return known is None or (known.what, known.blocks) != (problem.what, problem.blocks)
+        return self.problems.add(problem)
 
     def solved(self, oid: int, what: str) -> None:
         """Forget a problem that an object no longer has."""
-        if (known := self.problems.get(oid)) is not None and known.what == what:
-            del self.problems[oid]
+        self.problems.solved(oid, what)
 
 
 def encode(schedule: Schedule, findings: Findings, now: float, wall: float) -> bytes:
@@ -95,7 +74,11 @@ def encode(schedule: Schedule, findings: Findings, now: float, wall: float) -> b
         "checked_bytes": findings.checked_bytes,
         "found": findings.found,
         "repaired": findings.repaired,
-        "problems": [problem.as_json() for problem in findings.problems.values()],
+        "problems": [p.as_json() for p in findings.problems.final(DAMAGED, UNEQUAL)[:_FOR_OLDER]],
+        "entries": [
+            [p.oid, p.what, p.detail, p.mask, p.group, p.is_final] for p in findings.problems
+        ],
+        "overflow": sorted(findings.problems.overflow),
     }
     return json.dumps({**content, "check": _checksum(content)}).encode()
 
@@ -123,8 +106,13 @@ def decode(data: bytes, now: float, wall: float) -> tuple[Schedule, Findings]:
             int(content["checked_bytes"]),
             int(content["found"]),
             int(content["repaired"]),
-            {problem.oid: problem for problem in problems_of(content["problems"])},
         )
+        for problem in (*problems_of(content["problems"]), *_entries(content.get("entries", ()))):
+            if problem.what in KINDS:
+                findings.add(problem)
+        for what, (pool, pg) in content.get("overflow", ()):
+            if what in KINDS:
+                findings.problems.overflowed(what, (int(pool), int(pg)))
     except MALFORMED as error:
         raise ProtocolError(f"not the state of scrubbing: {cause(error)}") from error
     return schedule, findings
@@ -140,6 +128,13 @@ def problems_of(rows: Iterable[Any]) -> list[Problem]:
             raise ValueError(f"no object, or no block of one: {row}")
         problems.append(Problem(oid, str(row["what"]), str(row["detail"]), blocks))
     return problems
+
+
+def _entries(rows: Iterable[Any]) -> Iterable[Problem]:
+    for oid, what, detail, mask, group, is_final, *_ in rows:
+        place = (int(group[0]), int(group[1])) if group else None
+        blocks = tuple(set_bits(int(mask, 16)))
+        yield Problem(int(oid), str(what), str(detail), blocks, place, bool(is_final))
 
 
 def _position(row: Any) -> Position:

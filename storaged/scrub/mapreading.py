@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 
 import trio
 
@@ -22,6 +22,7 @@ from sheepfs.core.geometry import (
 from sheepfs.core.map_page import PAGES_PER_OBJECT
 from sheepfs.core.runs import ranges
 from sheepfs.core.wire import Op
+from sheepfs.metadata.roots import Roots
 from storaged.replica.replica import Replica, as_buffer
 from storaged.store.format import blocks_in
 
@@ -77,6 +78,16 @@ class MapReading:
             if int.from_bytes(data, "little") != layer_of(oid):
                 return False
         return True
+
+    async def owner(self, families: Mapping[int, Roots], oid: int) -> Roots | None:
+        """Return the family whose maps name an object, if any. Raises as `pages`."""
+        layer = layer_of(oid)
+        for roots in families.values():
+            if layer in roots.layers:
+                for root in roots.maps:
+                    if await self.names(root.map, root.maps, oid, root.settled):
+                        return roots
+        return None
 
     async def _pages_of(self, oid: int, nodes: Sequence[int]) -> AsyncIterator[tuple[int, bytes]]:
         stored = blocks_in(await self._ask(nodes, oid, Op.EXTENTS, 0, 0))

@@ -6,7 +6,7 @@ node's copies) and `agreement` (all members of a group).
 Always holds:
 - One object at a time; clients come first (`allowed_rate`).
 - The position of a pass survives a restart, except for the last minute (`scrub.json`).
-- A failed repair is retried periodically, and listed in STATUS and SCRUB until it succeeds.
+- The record of damage is saved with it, within seconds of a change.
 """
 
 from __future__ import annotations
@@ -26,9 +26,11 @@ from sheepfs.core.stripes import COLD_POOLS
 from sheepfs.core.wire import Buffer, Header
 from sheepfs.metadata.catalog import Catalog
 from storaged.cold.shard_recovery import ShardRecovery
+from storaged.replica.damage import OF_OBJECTS
 from storaged.replica.replica import Replica
 from storaged.scrub.agreement import Agreement
-from storaged.scrub.findings import UNEQUAL, Findings, decode, encode
+from storaged.scrub.damage_keeper import DamageKeeper
+from storaged.scrub.findings import Findings, decode, encode
 from storaged.scrub.schedule import (
     END_OF_GROUP,
     ClientLoad,
@@ -41,7 +43,7 @@ from storaged.scrub.schedule import (
     allowed_rate,
     policy_of,
 )
-from storaged.scrub.selfcheck import RETRY_S, SelfCheck
+from storaged.scrub.selfcheck import SelfCheck
 from storaged.server import Client, json_object
 from storaged.settings import Setting
 
@@ -49,6 +51,7 @@ log = logging.getLogger(__name__)
 
 NOTE = "scrub.json"
 SAVE_EVERY_S = 60.0
+SAVE_DAMAGE_EVERY_S = 2.0
 WAIT_S = 5.0
 """How often to check whether this node has finished resyncing."""
 SHOWN = 100
@@ -77,14 +80,17 @@ class Scrubber:
         self._replica = replica
         self._shards = shards
         self._setting = setting
-        self._findings = Findings()
+        self._findings = Findings(problems=replica.local.damage)
         self._schedule = Schedule.fresh(replica.gate.node, trio.current_time(), self._policy())
         self._selfcheck = SelfCheck(replica, self._findings)
         self._agreement = Agreement(replica, catalog, self._findings, self._pace)
+        self.keeper = DamageKeeper(
+            replica, catalog, self._selfcheck, self._agreement, shards, self._pace
+        )
         self._skipped = _Skipped(0)
         self._activity = ClientLoad()
         self._wanted = trio.Event()
-        self._compare_again_at = trio.current_time()
+        self._saving = trio.Lock()
         self._free_at = self._paced_at = self._saved_at = trio.current_time()
         self._saved = b""
         self._rate = 0.0
@@ -110,10 +116,18 @@ class Scrubber:
             nursery.start_soon(self._follow_setting)
             try:
                 await self._load()
-                while True:
-                    await self._work()
             except DiskError as error:
                 self._replica.local.disk.failed(error)
+                return
+            for work in (self._work, self.keeper.run, self._save_damage):
+                nursery.start_soon(self._repeat, work)
+
+    async def _repeat(self, work: Callable[[], Awaitable[None]]) -> None:
+        try:
+            while True:
+                await work()
+        except DiskError as error:
+            self._replica.local.disk.failed(error)
 
     async def _follow_setting(self) -> None:
         while True:
@@ -128,8 +142,6 @@ class Scrubber:
         """Do the work that is due, or wait; return when other work may be due."""
         wanted = self._wanted
         now, policy = trio.current_time(), self._policy()
-        if policy.enabled:
-            await self._retry(now)
         kind = self._schedule.next(now, policy)
         if kind is not None and not self._may_work():
             with trio.move_on_after(WAIT_S):
@@ -144,8 +156,7 @@ class Scrubber:
         await self._save()
         wait_s = float("inf")
         if policy.enabled:
-            dues = (self._schedule.due_in_s(kind, now, policy) for kind in Kind)
-            wait_s = min(*dues, max(0.0, self._next_retry() - now))
+            wait_s = min(self._schedule.due_in_s(kind, now, policy) for kind in Kind)
         with trio.move_on_after(wait_s):
             await wanted.wait()
 
@@ -161,7 +172,6 @@ class Scrubber:
         return (
             self._schedule.next(now, self._policy()) is not kind
             or self._schedule.passes[kind].number != number
-            or now >= self._next_retry()
         )
 
     async def _check(self, work: Pass) -> None:
@@ -239,29 +249,6 @@ class Scrubber:
         self._rate += weight * (read_bytes / passed - self._rate)
         self._paced_at = trio.current_time()
 
-    # -- what could not be repaired ---------------------------------------------------------
-
-    def _unequal(self) -> list[int]:
-        problems = self._findings.problems
-        return [oid for oid, problem in problems.items() if problem.what == UNEQUAL]
-
-    def _next_retry(self) -> float:
-        again = self._compare_again_at if self._unequal() else float("inf")
-        return min(self._selfcheck.next_retry(), again)
-
-    async def _retry(self, now: float) -> None:
-        await self._selfcheck.retry(now)
-        if now < self._compare_again_at:
-            return
-        self._compare_again_at = now + RETRY_S
-        for oid in self._unequal():
-            group = self._replica.gate.place_of(oid)
-            if self._agreement.is_mine(*group):
-                await self._agreement.compare(*group, only=[oid])
-            else:
-                # Another member compares this group now.
-                self._findings.solved(oid, UNEQUAL)
-
     # -- what survives ----------------------------------------------------------------------
 
     async def _load(self) -> None:
@@ -274,27 +261,40 @@ class Scrubber:
             log.warning("%s is damaged, all passes restart: %s", NOTE, error)
             return
         self._schedule.passes = schedule.passes
-        for name in ("checked_objects", "checked_bytes", "found", "repaired", "problems"):
+        for name in ("checked_objects", "checked_bytes", "found", "repaired"):
             setattr(self._findings, name, getattr(found, name))
+        for problem in found.problems:
+            self._findings.add(problem)
+        self._findings.problems.overflow |= found.problems.overflow
+
+    async def _save_damage(self) -> None:
+        """Save the record, and wait for its next change; on a full disk, for the next attempt."""
+        changed = self._findings.problems.changed
+        is_saved = await self._save()
+        await trio.sleep(SAVE_DAMAGE_EVERY_S if len(self._findings.problems) else 0)
+        with trio.move_on_after(float("inf") if is_saved else SAVE_EVERY_S):
+            await changed.wait()
 
     async def _save_now_and_then(self) -> None:
         if trio.current_time() >= self._saved_at + SAVE_EVERY_S:
             await self._save()
 
-    async def _save(self) -> None:
-        """Save the state if it has changed. Raises DiskError."""
-        now = trio.current_time()
-        self._saved_at = now
-        # Compare in monotonic time: converting to the wall clock rarely gives the same digits.
-        comparable = encode(self._schedule, self._findings, 0.0, 0.0)
-        if comparable == self._saved:
-            return
-        state = encode(self._schedule, self._findings, now, time.time())
-        try:
-            await trio.to_thread.run_sync(self._replica.store.directory.write_note, NOTE, state)
+    async def _save(self) -> bool:
+        """Save the state if it has changed; False: there is no room. Raises DiskError."""
+        async with self._saving:
+            now = self._saved_at = trio.current_time()
+            # Compare in monotonic time: converting to the wall clock rarely gives the same digits.
+            comparable = encode(self._schedule, self._findings, 0.0, 0.0)
+            if comparable == self._saved:
+                return True
+            state = encode(self._schedule, self._findings, now, time.time())
+            try:
+                await trio.to_thread.run_sync(self._replica.store.directory.write_note, NOTE, state)
+            except ShortageError as error:
+                log.debug("cannot save %s: %s", NOTE, error)
+                return False
             self._saved = comparable
-        except ShortageError as error:
-            log.debug("cannot save %s: %s", NOTE, error)
+            return True
 
     # -- reporting --------------------------------------------------------------------------
 
@@ -312,8 +312,7 @@ class Scrubber:
         """Start passes now; running ones start over."""
         for kind in kinds:
             self._schedule.passes[kind].begin()
-            self._selfcheck.retry_now()
-            self._compare_again_at = trio.current_time()
+            self.keeper.retry_now()
             self._wake()
 
     def status(self, shown: int = 0) -> dict[str, Any]:
@@ -324,7 +323,7 @@ class Scrubber:
             Kind.DEEP: self._groups(self._selfcheck.is_mine),
         }
         running = [kind for kind in Kind if self._schedule.passes[kind].position is not None]
-        problems = list(found.problems.values())
+        problems = found.problems.final(*OF_OBJECTS)
         return {
             "enabled": policy.enabled,
             "limit": policy.rate,

@@ -10,7 +10,7 @@ Always holds:
 from __future__ import annotations
 
 import logging
-from dataclasses import dataclass
+from dataclasses import replace
 
 import trio
 
@@ -28,21 +28,12 @@ RETRY_S = 300.0
 """How often a failed repair is retried."""
 
 
-@dataclass(slots=True)
-class _PendingRepair:
-    """Damage that is not repaired yet."""
-
-    due: float
-    tries: int = 1
-
-
 class SelfCheck:
     """Checks the copies of one node."""
 
     def __init__(self, replica: Replica, findings: Findings) -> None:
         self.findings = findings
         self._replica = replica
-        self._pending: dict[int, _PendingRepair] = {}
 
     def is_mine(self, pool: int, pg: int) -> bool:
         """Return whether this node is a sync member of a group, as far as it knows."""
@@ -60,12 +51,13 @@ class SelfCheck:
                 await self._resolve(oid)
             found = await self._check_twice(oid)
             if found is None:
+                if not self._replica.store.has(oid):
+                    findings.solved(oid, DAMAGED)
                 return 0
             findings.checked_objects += 1
             findings.checked_bytes += found.read_bytes
             if found.is_good:
                 findings.solved(oid, DAMAGED)
-                self._pending.pop(oid, None)
             elif self._is_here(oid):
                 await self._repair(oid, found)
             return found.read_bytes
@@ -74,38 +66,11 @@ class SelfCheck:
                 raise
             # This error ends the daemon in a client's request, but not in a background check.
             log.info("%s: %s", describe_oid(oid), error)
-            damage = self._note_attempt(oid)
-            if damage.tries > 1:
-                damage.due = trio.current_time() + RETRY_S
+            if self._note_attempt(oid):
                 self._report(Problem(oid, DAMAGED, f"it cannot be read: {error}"))
         except SheepError as error:
             log.debug("%s is not checked now: %s", describe_oid(oid), error)
         return OBJECT_SIZE
-
-    async def retry(self, now: float) -> None:
-        """Retry the repairs that are due. Raises DiskError (as `check`)."""
-        for oid in self.findings.problems.keys() - self._pending.keys():
-            problem = self.findings.problems[oid]
-            if problem.what == DAMAGED:
-                # Known from a former run.
-                self._pending[oid] = _PendingRepair(now, 2)
-        for oid, damage in list(self._pending.items()):
-            if damage.due <= now:
-                damage.due = now + RETRY_S
-                if self._replica.store.get(oid) is None or not self._is_here(oid):
-                    self.findings.solved(oid, DAMAGED)
-                    del self._pending[oid]
-                else:
-                    await self.check(oid)
-
-    def next_retry(self) -> float:
-        """Return when `retry` has something to do, in monotonic seconds."""
-        return min((damage.due for damage in self._pending.values()), default=float("inf"))
-
-    def retry_now(self) -> None:
-        """Have the next `retry` try everything."""
-        for damage in self._pending.values():
-            damage.due = float("-inf")
 
     async def _check_twice(self, oid: int) -> Checked | None:
         """Check an object, twice if it seems damaged; None: there is nothing to check."""
@@ -147,16 +112,15 @@ class SelfCheck:
         node, group = replica.gate.node, replica.gate.group_of(oid)
         is_only = (*group.members, *group.away) == (node,)
         what = f"blocks {', '.join(map(str, found.blocks[:8]))}" if found.blocks else "header"
-        if oid not in self._pending and oid not in findings.problems:
+        is_retry = self._note_attempt(oid)
+        if not is_retry:
             findings.found += 1
             replica.local.found_corrupt(oid, len(found.blocks))
             log.warning("%s: damage in %s; repairing it", describe_oid(oid), what)
-        damage = self._note_attempt(oid)
         try:
             if not found.blocks and await self._rewrite_header(oid):
                 findings.repaired += 1
                 findings.solved(oid, DAMAGED)
-                self._pending.pop(oid, None)
                 return
             if is_only:
                 raise CorruptError("there is no other copy")
@@ -166,20 +130,15 @@ class SelfCheck:
             if after is None or after.is_good:
                 findings.repaired += 1
                 findings.solved(oid, DAMAGED)
-                self._pending.pop(oid, None)
                 log.warning("%s: %s repaired", describe_oid(oid), what)
-        except CorruptError as error:
+        except (CorruptError, ObjectNotFoundError) as error:
             others = [other for other in group.sync if other != node]
-            if is_only or (
-                damage.tries > 1 and others and all(map(replica.peers.can_reach, others))
-            ):
-                damage.due = trio.current_time() + RETRY_S
+            if is_only or (is_retry and others and all(map(replica.peers.can_reach, others))):
                 detail = str(error) if is_only else "no member has a good copy"
                 self._report(Problem(oid, DAMAGED, f"{what}: {detail}", found.blocks))
         except SheepError as error:
             if replica.store.health.failed is not None:
                 raise
-            # If no other node has it, it is being deleted, or the group's comparison reports it.
             log.info("%s: cannot be repaired yet: %s", describe_oid(oid), error)
 
     async def _rewrite_header(self, oid: int) -> bool:
@@ -193,18 +152,12 @@ class SelfCheck:
         after = await self._check_once(oid)
         return after is not None and after.is_good
 
-    def _note_attempt(self, oid: int) -> _PendingRepair:
-        """Record a repair attempt, and schedule its retry."""
-        now = trio.current_time()
-        damage = self._pending.get(oid)
-        if damage is None:
-            # Not all members at the same time: they would refuse each other again.
-            due = now + AGAIN_S * (1 + self._replica.gate.node % 4 / 4)
-            damage = self._pending[oid] = _PendingRepair(due)
-        else:
-            damage.tries += 1
-            damage.due = max(damage.due, now + AGAIN_S)
-        return damage
+    def _note_attempt(self, oid: int) -> bool:
+        """Record an attempt at a repair, so that it is retried; return whether it is a retry."""
+        known = self.findings.problems.get(oid, DAMAGED) or Problem(oid, DAMAGED, is_final=False)
+        if not known.detail:
+            self.findings.add(replace(known, detail="it is being repaired"))
+        return bool(known.detail)
 
     def _report(self, problem: Problem) -> None:
         if self.findings.add(problem):

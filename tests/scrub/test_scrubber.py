@@ -49,6 +49,7 @@ class Scrubbed:
         self._nursery = nursery
         self._version = 1 << 40
         self.scrubbers: dict[int, Scrubber] = {}
+        self._scopes: dict[int, trio.CancelScope] = {}
 
     async def start(self, *nodes: int) -> None:
         for number in nodes or (1, 2, 3):
@@ -57,10 +58,20 @@ class Scrubbed:
             setting = Setting(etcd, KEYS.setting("scrub"), ScrubRecord())
             scrubber = Scrubber(node.replica, Catalog(etcd, KEYS), setting)
             self.scrubbers[number] = scrubber
-            self._nursery.start_soon(scrubber.run)
+            self._nursery.start_soon(self._scrub, number)
         await wait_until(
             lambda: all(len(self.nodes[n].router.links) == 2 for n in nodes or (1, 2, 3))
         )
+
+    async def _scrub(self, number: int) -> None:
+        with trio.CancelScope() as self._scopes[number]:
+            await self.scrubbers[number].run()
+        del self._scopes[number]
+
+    async def stop(self, number: int) -> None:
+        self._scopes[number].cancel()
+        await wait_until(lambda: number not in self._scopes)
+        self.nodes[number].stop()
 
     async def put(self, key: str, value: bytes) -> None:
         await self._etcd.commit(Transaction([], [Put(key, value)]))
@@ -132,6 +143,7 @@ def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(agreement, "SECOND_LOOK_S", 0.1)
     monkeypatch.setattr(selfcheck, "AGAIN_S", 0.1)
     monkeypatch.setattr(scrub, "WAIT_S", 0.05)
+    monkeypatch.setattr(scrub, "SAVE_DAMAGE_EVERY_S", 0.05)
 
 
 @asynccontextmanager
@@ -416,7 +428,7 @@ async def test_how_far_a_pass_came_and_what_it_found_survive_a_restart(tmp_path:
         note = whole.nodes[1].path / "scrub.json"
         await wait_until(lambda: note.exists() and json.loads(note.read_bytes())["problems"])
         for content, expected in ((None, told["checked_objects"]), (b"{", 0)):
-            whole.nodes[1].stop()
+            await whole.stop(1)
             if content is not None:
                 note.write_bytes(content)
             await whole.nodes[1].start()
