@@ -167,7 +167,8 @@ AREA = Area(
         A node that was away may have objects that no other node has. It quarantines
         them. They are deleted after the --keep time, once no map names them or every
         member of their group has a version at least as new. An object that may be
-        the only copy is kept.
+        the only copy is kept. Shards of unused packs count as objects here; they go
+        early if the drive is over 80 percent full.
         """,
         Argument("--keep", metavar="TIME", help="keep it at least this long (default 1h)"),
     ),
