@@ -59,9 +59,9 @@ class Connection:
         self.queued_bytes = 0
         """Bytes held for the peer: replies not yet sent, requests not yet answered."""
         self.received_bytes = 0
+        """Total; as long as it grows, the peer is not silent."""
         self.frame_bytes = 0
         """What the frame that is being handled took of them."""
-        """Total; as long as it grows, the peer is not silent."""
         self.pause_above_bytes = 1 << 62
         """Stop reading while more is held: bounds the memory that a peer can take."""
         self.closed = False

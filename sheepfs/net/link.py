@@ -83,7 +83,10 @@ class Link:
 
     @property
     def answered_bytes(self) -> int:
-        """Bytes that have arrived, but for maps: a node that hears nothing sends those too."""
+        """Bytes that have arrived, but for maps: a node that hears nothing sends those too.
+
+        It falls when a map that came in pieces is complete, so only growth means an answer.
+        """
         return self.connection.received_bytes - self._pushed_bytes
 
     async def run(self) -> None:

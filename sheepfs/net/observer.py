@@ -87,7 +87,7 @@ class _Peer:
         if link is not None:
             received_bytes = link.answered_bytes
             # A greeting proves little: it passes a link that drops all large packets.
-            if link is self._link and received_bytes != self._received_bytes:
+            if link is self._link and received_bytes > self._received_bytes:
                 self.heard = now
             self._link, self._received_bytes = link, received_bytes
 

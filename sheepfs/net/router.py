@@ -277,7 +277,7 @@ class Router:
         """Notice a node that went silent while its connection still looks alive."""
         while True:
             await sleep_about(PING_EVERY_S)
-            received_bytes = link.connection.received_bytes
+            answered_bytes = link.answered_bytes
             try:
                 await link.call(Op.PING, timeout_s=PING_TIMEOUT_S)
                 self.heard[link.node, link.incarnation] = trio.current_time()
@@ -286,7 +286,7 @@ class Router:
                 if node is not None and not link.lost:
                     log.warning("node %d does not answer", link.node)
                     self.report(node)
-                    if link.connection.received_bytes == received_bytes:
+                    if link.answered_bytes <= answered_bytes:
                         # Only if silent, not merely slow: this resends everything in flight.
                         link.give_up()
 
@@ -298,7 +298,7 @@ class Router:
         node = self.map.nodes.get(link.node)
         if node is None:
             return False
-        received_bytes = link.connection.received_bytes
+        answered_bytes = link.answered_bytes
         try:
             async with connect_node(node.address, self.map.cluster, network=self._network) as new:
                 # An older version refuses it, but only once all of it has arrived.
@@ -307,7 +307,7 @@ class Router:
         except SheepError:
             return False
         is_same_run = (new.node, new.incarnation) == (link.node, link.incarnation)
-        if link.lost or not is_same_run or link.connection.received_bytes != received_bytes:
+        if link.lost or not is_same_run or link.answered_bytes > answered_bytes:
             return False
         log.info("node %d answers only on a new connection", link.node)
         link.give_up()

@@ -20,6 +20,7 @@ from sim.machine import HOST
 from sim.test_stories import MIB, change, cut_off, tell, write
 from sim.world import CLUSTER, POLL_S, SimNode, down
 from storaged.leader.ejection import PROBATION_S
+from storaged.server import Server
 
 pytestmark = slow
 
@@ -473,3 +474,27 @@ def test_maps_from_a_node_that_hears_nothing_do_not_prolong_the_wait():
         assert max(vm.times) < LONGEST_WAIT_S
 
     with_vm(story)
+
+
+def test_maps_from_a_node_that_hears_nothing_do_not_keep_its_link(monkeypatch):
+    servers, publish = {}, Server.publish
+
+    def noted(server, cluster_map):
+        servers[server] = None
+        publish(server, cluster_map)
+
+    monkeypatch.setattr(Server, "publish", noted)
+
+    async def story(world, cluster):
+        await cluster.router.wait_links(5)
+        links = list(cluster.router.links.values())
+        for node in world.nodes:
+            world.network.cut("mount", node.name)
+        with trio.fail_after(7):
+            while not all(link.lost for link in links):
+                assert servers
+                for server in servers:
+                    publish(server, world.map())
+                await trio.sleep(1)
+
+    tell(story, as_it_is=True)
