@@ -22,6 +22,8 @@ import logging
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
+import trio
+
 from sheepfs.core.errors import HeldElsewhereError, ProtocolError, SheepError
 from sheepfs.core.keys import Keys
 from sheepfs.core.kv import KeyValue
@@ -29,12 +31,15 @@ from sheepfs.core.quoting import command
 from sheepfs.core.records import HolderRecord, LockRecord, OpenerRecord, Purpose, VdiRecord
 from sheepfs.core.wire import Op
 from sheepfs.metadata.store import Store
-from sheepfs.net.router import Router
+from sheepfs.net.router import CONNECT_TIMEOUT_S, RECONNECT_MAX_S, Router
 
 log = logging.getLogger(__name__)
 
 GIVEN_UP_S = 3600.0
 """A holder that no storage node has heard from for this long is presumed dead."""
+RETURNS_WITHIN_S = CONNECT_TIMEOUT_S + RECONNECT_MAX_S
+"""A holder that gave up a connection while cut off could not say that it goes on. It seems to have
+ended as the network returns, until it reconnects. A dead holder's lock lasts longer anyway."""
 ASKED = 5
 """How many nodes to ask about a mount: each mount is connected to all of them."""
 ASK_TIMEOUT_S = 1.0
@@ -128,7 +133,7 @@ class Claims:
             return (
                 HeldElsewhereError(f"VDI {name!r} is in use here", last.owner) if is_used else None
             )
-        answers = await self._answers({"client": last.client})
+        answers = await self._settled_answers(last.client)
         if any(answer.get("heard") for answer in answers):
             return HeldElsewhereError(
                 f"VDI {name!r} is in use by {last.owner}, which does not reach etcd", last.owner
@@ -173,6 +178,15 @@ class Claims:
             return None
         # A process that ends in order leaves the VDI clean, and still held for the next one.
         return last if last.resumes or not record.clean else None
+
+    async def _settled_answers(self, client: str) -> list[Answer]:
+        """Ask about a client; if it seems to have ended just now, again once it could be back."""
+        answers = await self._answers({"client": client})
+        ended_s = [answer.get("silent_s", 0.0) for answer in answers if answer.get("ended")]
+        if not ended_s or max(ended_s) >= RETURNS_WITHIN_S:
+            return answers
+        await trio.sleep(RETURNS_WITHIN_S - max(ended_s))
+        return await self._answers({"client": client})
 
     async def _answers(self, question: dict[str, Any]) -> list[Answer]:
         return [] if self.ask is None else await self.ask(question)

@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+import trio
 
 from fakes.memory_etcd import FakeServer
 from sheepfs.core.errors import HeldElsewhereError
@@ -60,6 +61,18 @@ async def test_a_holder_keeps_its_vdi_until_it_is_known_to_have_ended(purpose: P
     assert "may be in use" in await refusal([], purpose=purpose), "no node could be asked"
     assert not await refusal([SILENT, ENDED], purpose=purpose)
     assert not await refusal([GIVEN_UP, GIVEN_UP], purpose=purpose)
+
+
+async def test_a_holder_that_has_just_ended_gets_time_to_reconnect(autojump_clock, nursery) -> None:
+    answers = [{**ENDED, "silent_s": 0.5}]
+    assert not await refusal(answers)
+
+    async def reconnect() -> None:
+        await trio.sleep(2)
+        answers[0] = HEARD
+
+    nursery.start_soon(reconnect)
+    assert "is in use" in await refusal(answers)
 
 
 async def test_who_wants_to_write_takes_it_in_any_case() -> None:
