@@ -88,6 +88,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has read damaged shards"
           description: "They are rebuilt from other shards. Look at the health of this disk."
+      - alert: SheepfsMetadataExportOverdue
+        expr: min(sheepfs_node_export_overdue) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "No host has exported the metadata lately"
+          description: "Run sheepctl metadata backup on a metadata host, and look at sheepfs-export.timer."
       - alert: SheepfsSlowWrites
         expr: histogram_quantile(0.99, sum by (le, vdi) (rate(sheepfs_vdi_write_seconds_bucket[5m]))) > 0.5
         for: 10m

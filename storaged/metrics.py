@@ -32,6 +32,8 @@ _GAUGES = {
     "diverged": ("diverged_objects", "Objects in quarantine that the cluster went on without."),
     "suspects": ("suspect_objects", "Objects to be compared with a peer's before they are used."),
     "joining": ("joining_groups", "Placement groups that this node is resyncing."),
+    "export_age_s": ("export_age_seconds", "Age of the newest metadata export; 0: none is due."),
+    "export_overdue": ("export_overdue", "1 while the regular metadata export is overdue."),
     "connections": ("connections", "Open connections of mounts, tools and peers."),
     "held_bytes": ("held_bytes", "Memory held for replies and waiting requests."),
 }

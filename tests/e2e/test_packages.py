@@ -175,6 +175,11 @@ def wait_at_shutdown(host: System) -> None:
     assert writer.has_ended()
 
 
+def export_the_metadata(host: System) -> None:
+    host.type("systemctl is-active sheepfs-export.timer && systemctl start sheepfs-export")
+    assert ".json" in host.type("ls /var/lib/sheepfs-metadata/*")
+
+
 JOBS = {
     "sheepfs-storaged@": store_an_image,
     "sheepfs-mount@": read_it,
@@ -183,6 +188,7 @@ JOBS = {
     "sheepfs-csi": serve_a_claim,
     "sheepfs-scheduler": run_a_schedule,
     "sheepfs-alerts": watch_the_cluster,
+    "sheepfs-export": export_the_metadata,
     "sheepfs-upkeep": renew_a_certificate_that_has_expired,
     "sheepfs-linger": wait_at_shutdown,
 }
@@ -203,7 +209,8 @@ def use(root: Path, disk: Path) -> None:
         host.boot()
         host.type("sheepctl cluster init 10.0.0.1")
         add_a_disk(host)
-        # As after an upgrade from a version without this service.
+        # As after an upgrade from a version without these services.
+        host.type("systemctl disable --now sheepfs-export.timer; rm -rf /var/lib/sheepfs-metadata")
         host.type("systemctl stop sheepfs-linger; dpkg -i /root/sheepfs_*.deb")
         is_active = "systemctl is-active sheepfs-linger || true"
         wait_for(lambda: host.type(is_active) == "active\n", WAIT_S, "the upgrade to start it")

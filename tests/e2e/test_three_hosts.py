@@ -264,6 +264,18 @@ def found_cluster(systems: list[System], steps: Steps) -> None:
     systems[0].type(f"echo STORAGED_OPTIONS=--pgs={GROUPS} >/etc/default/sheepfs-storaged-disk1")
     set_up(systems, steps)
     wait_healthy(systems[1], steps)
+    *with_metadata, guests = systems
+    for system in with_metadata:
+        check_exports(system)
+    guests.type("! systemctl is-enabled sheepfs-export.timer")
+
+
+def check_exports(system: System) -> None:
+    """The timer runs, and its service gets through its sandbox and etcd's authentication."""
+    system.type("systemctl is-enabled sheepfs-export.timer")
+    system.type("systemctl is-active sheepfs-export.timer && systemctl start sheepfs-export")
+    newest = system.type("cat $(ls /var/lib/sheepfs-metadata/*/*.json | tail -1)")
+    assert json.loads(json.loads(newest)["keys"]["settings/exports"])["since"]
 
 
 @slow
@@ -340,6 +352,7 @@ def test_any_one_of_two_hosts_and_a_witness_may_die(
     without_storage = first.type("sheepctl cluster token --no-storage").strip()
     assert "--witness" in witness.type(f"! {without_storage} 2>&1")
     typed(witness, f"{join} --witness")
+    check_exports(witness)
     assert known_hosts(witness) == dict.fromkeys(NAMES, True)
     assert "10.0.0.3:12400" in witness.type("ss -ltn")
     units = "systemctl list-units --plain --no-legend 'sheepfs-storaged@*' 'sheepfs-mount@*'"
@@ -409,6 +422,7 @@ def leave(system: System, heir: System, machine: Machine, steps: Steps, record_s
         refused = "! sheepctl leave 2>&1"
         wait_for(lambda: advice in system.type(refused), 60, "only metadata to be in the way")
         typed(heir, f"{join} --replaces 10.0.0.1")
+        check_exports(heir)
     with longest_waits_s(machine) as longest:
         typed(system, "sheepctl leave")
     record_stall("a commit while a host leaves", max(longest.values()), LONGEST_WAIT_S)

@@ -274,6 +274,13 @@ def test_a_drop_in_of_others_is_neither_hidden_nor_removed(
     assert units[whose].read_text() == "theirs"
 
 
+@pytest.mark.parametrize("address", ["10.0.0.1", None])
+def test_only_a_host_that_keeps_metadata_exports_it(address: str | None) -> None:
+    plan = host_plan.HostPlan("default", ["10.0.0.1"], None, Path("/mnt"), is_witness=True)
+    planned = [step.what for step in host_plan.steps(plan, address, None, [])]
+    assert ("hourly metadata exports" in planned) == bool(address)
+
+
 def test_the_mount_is_at_the_real_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "link").symlink_to(tmp_path / "real")
     monkeypatch.chdir(tmp_path)

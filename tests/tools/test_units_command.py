@@ -25,7 +25,11 @@ def test_only_an_etcd_of_ours_gets_the_drop_in(host, tmp_path, is_member):
     assert main(["units"]) == 0
     assert "=/srv/venv/bin/sheepfs " in (tmp_path / "etc/sheepfs-mount@.service").read_text()
     assert (tmp_path / "etc" / host_etcd.DROP_IN).exists() == is_member
+    if is_member:
+        assert host.pop() == ("systemctl", "enable", "--now", "sheepfs-export.timer")
     assert host[-1] == ("systemctl", "daemon-reload")
+    assert main(["units"]) == 0
+    assert host[-1] == ("systemctl", "daemon-reload"), "exports are turned on only once"
 
 
 @pytest.mark.parametrize("programs", ["/root/venv/bin", "/srv/my venv/bin", "/srv/100%/bin"])

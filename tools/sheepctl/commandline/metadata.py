@@ -24,6 +24,28 @@ AREA = Area(
         flag("--force", "replace FILE if it exists"),
     ),
     Command(
+        "backup",
+        """
+        Add an export to a directory that keeps a week of them.
+
+          sheepctl metadata backup
+          sheepctl metadata backup /backup/sheepfs --json
+          sheepctl metadata backup --off
+
+        Metadata hosts run this hourly (sheepfs-export.timer). After the first
+        run, health warns if no host has made an export for three hours. The
+        last export before etcd lost data is pinned, and stays longer.
+        """,
+        Argument(
+            "directory",
+            metavar="DIR",
+            nargs="?",
+            help="where to keep them (default: /var/lib/sheepfs-metadata)",
+            completer=files,
+        ),
+        flag("--off", "export nothing, and end health's warning until the next run"),
+    ),
+    Command(
         "import",
         """
         Restore an exported cluster into an etcd that lost it.

@@ -22,6 +22,7 @@ from sheepctl.setup.host_plan import (
 )
 from sheepctl.setup.steps import carry_out
 from sheepctl.setup.token import Token
+from sheepfs.api.metadata_backups import expect_exports
 from sheepfs.api.session import open_session
 from sheepfs.core.errors import UsageError
 from sheepfs.core.names import check_cluster_name
@@ -51,6 +52,8 @@ async def cluster_init(arguments: Namespace) -> int:
         async with Etcd(plan.etcd, identity=IDENTITY) as store:
             await keep_authority(store, plan.cluster)
         TCP.use_identity(IDENTITY)
+        async with open_session(Namespace(etcd=plan.etcd, cluster=plan.cluster)) as session:
+            await expect_exports(session)
         token = await _make_token(plan.etcd, plan.cluster, Role.NODE)
         print(f"This host has a cluster. Disks are files in {plan.mount}")
         print(

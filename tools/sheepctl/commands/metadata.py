@@ -12,6 +12,7 @@ import time
 from argparse import Namespace
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, aclosing, contextmanager
+from dataclasses import asdict
 from pathlib import Path
 
 from sheepctl.offline.export_age import reasons_for_older, refuse_older
@@ -19,6 +20,7 @@ from sheepctl.output import answer, confirm
 from sheepctl.progress_bar import progress
 from sheepfs.api.analysis.shortages import etcd_alarms, etcd_shortages
 from sheepfs.api.client import open_client
+from sheepfs.api.metadata_backups import DIRECTORY, back_up, expect_no_exports
 from sheepfs.api.restored_metadata import get_hold, release, resume
 from sheepfs.api.session import Session, open_session, open_store
 from sheepfs.api.text import moment, printable
@@ -82,6 +84,22 @@ async def metadata_export(arguments: Namespace) -> int:
         "bytes": len(data),
     }
     return answer(arguments, facts, text)
+
+
+async def metadata_backup(arguments: Namespace) -> int:
+    if arguments.off and arguments.directory:
+        raise UsageError("--off exports nothing: leave DIR out")
+    async with open_session(arguments) as session:
+        if arguments.off:
+            await expect_no_exports(session)
+            return answer(arguments, {"off": True}, "No exports are expected until the next one")
+        made = await back_up(session, Path(arguments.directory or DIRECTORY))
+    return answer(
+        arguments,
+        asdict(made),
+        f"Exported cluster {arguments.cluster} to {made.file}: {made.keys} keys",
+        *([f"etcd was restored or emptied: {made.pinned} stays"] if made.pinned else []),
+    )
 
 
 def _vdis(export: Export) -> int:

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from sheepctl.output import answer
 from sheepctl.setup import host_etcd, steps
+from sheepctl.setup.host_plan import EXPORT
 from sheepfs.core.errors import UsageError
 
 _SOURCE = Path(steps.__file__).with_name("units")
@@ -25,6 +26,7 @@ def units(arguments: Namespace) -> int:
     if is_for_systemd:
         _check_usable(programs)
     directory = steps.UNITS[0] if is_for_systemd else Path(arguments.directory)
+    had_exports = (directory / EXPORT).exists()
     written = []
     for unit in sorted(_SOURCE.glob("sheepfs-*")):
         written.append(directory / unit.name)
@@ -33,6 +35,9 @@ def units(arguments: Namespace) -> int:
         if host_etcd.HostEtcd.is_ours():
             host_etcd.add_drop_in()
         steps.run("systemctl", "daemon-reload")
+        # Only once: the operator may turn them off.
+        if host_etcd.HostEtcd.is_ours() and not had_exports:
+            steps.run("systemctl", "enable", "--now", EXPORT)
     facts = {"files": [str(path) for path in written], "programs": str(programs)}
     return answer(arguments, facts, f"Wrote {len(written)} units to {directory}")
 

@@ -1,7 +1,7 @@
 """Steps that undo `sheepctl join` on this host.
 
 Always holds:
-- The data disk and the operator's own settings are left untouched.
+- The data disk, the metadata exports and the operator's own settings are left untouched.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import shutil
 from pathlib import Path
 
 from sheepctl.setup.enrollment import NEW
-from sheepctl.setup.host_plan import DISK, IDENTITY
+from sheepctl.setup.host_plan import DISK, EXPORT, IDENTITY
 from sheepctl.setup.steps import Step, run, sync, without_settings, write
 from sheepfs.core.errors import TerminalError
 from sheepfs.mount import openers
@@ -26,7 +26,7 @@ USERS = (
     "sheepfs-scheduler.service",
 )
 """Services that use the cluster."""
-KEEPERS = ("sheepfs-storaged@*.service", "sheepfs-upkeep.timer", "sheepfs-linger.service")
+KEEPERS = ("sheepfs-storaged@*.service", "sheepfs-upkeep.timer", "sheepfs-linger.service", EXPORT)
 """Services that others need."""
 ENABLED = Path("/etc/systemd/system")
 
@@ -45,7 +45,7 @@ def end_mounts() -> Step:
 
 def end_services() -> Step:
     """Return the step that stops the services that other hosts needed."""
-    return Step("its services stop", lambda: _stop(*KEEPERS), lambda: not services(*KEEPERS))
+    return Step("its services stop", _end_services, lambda: not services(*KEEPERS))
 
 
 def forget_cluster() -> Step:
@@ -69,6 +69,13 @@ def services(*patterns: str) -> list[str]:
 def _stop(*patterns: str) -> None:
     for service in services(*patterns):
         run("systemctl", "disable", "--now", service)
+
+
+def _end_services() -> None:
+    _stop(*KEEPERS)
+    _stop("sheepfs-export.service")
+    # No later run would clear a failure. A pattern, because the unit may not be loaded.
+    run("systemctl", "reset-failed", "sheepfs-export.*")
 
 
 def _end_mounts() -> None:

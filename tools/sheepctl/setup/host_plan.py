@@ -34,6 +34,7 @@ USER = "sheepfs"
 IDENTITY = Path("/etc/sheepfs/identity")
 DISK = Path("/var/lib/sheepfs/disk1")
 UPKEEP = "sheepfs-upkeep.timer"
+EXPORT = "sheepfs-export.timer"
 LINGER = "sheepfs-linger.service"
 FSTAB = Path("/etc/fstab")
 LABEL = "sheepfs"
@@ -78,7 +79,7 @@ def check_host(*, keeps_data: bool = True, needs_etcd: bool = True) -> None:
     etcd = ("etcd", "etcdctl") if needs_etcd else ()
     programs = (*etcd, "sheepfs-storaged") if keeps_data else ()
     missing = missing_programs("systemctl", "sheepfs", *programs)
-    units = ["sheepfs-storaged@.service", "sheepfs-mount@.service", UPKEEP]
+    units = ["sheepfs-storaged@.service", "sheepfs-mount@.service", UPKEEP, EXPORT]
     missing += [u for u in units if not any((directory / u).exists() for directory in UNITS)]
     if missing:
         raise UsageError(
@@ -145,6 +146,8 @@ def steps(
         yield Step("etcd's wait for the network at boot", add_drop_in, has_drop_in)
     yield Step(f"settings in {SETTINGS_FILE}", lambda: _set(plan), lambda: _is_set(plan))
     yield Step("its daily upkeep", lambda: _enable(UPKEEP), lambda: _is_active(UPKEEP))
+    if address is not None:
+        yield Step("hourly metadata exports", lambda: _enable(EXPORT), lambda: _is_active(EXPORT))
     if plan.is_witness:
         # On other hosts, the storage daemons start it.
         yield Step("its wait at shutdown", lambda: _enable(LINGER), lambda: _is_active(LINGER))

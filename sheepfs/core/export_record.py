@@ -1,0 +1,36 @@
+"""What a cluster knows of the regular exports of its metadata."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from sheepfs.core.record_format import Record
+
+EXPORTS = "exports"
+"""The name of the setting."""
+STALE_S = 3 * 3600.0
+"""Exports are hourly, and one that fails is no cause for alarm."""
+FIRST_WITHIN_S = 900.0
+
+
+@dataclass(frozen=True, slots=True)
+class ExportsRecord(Record):
+    """Times are in seconds since 1970, and decide nothing but a warning.
+
+    Attributes:
+        since: when exports were set up; 0: none are expected.
+        made: when any host last made one; 0: never.
+        host: which one.
+    """
+
+    since: float = 0.0
+    made: float = 0.0
+    host: str = ""
+
+    def status(self, now: float) -> dict[str, float | str]:
+        """Return the fields of a daemon's STATUS; none if no exports are expected."""
+        if not self.since:
+            return {}
+        age_s = max(0.0, now - (self.made or self.since))
+        is_overdue = age_s > (STALE_S if self.made else FIRST_WITHIN_S)
+        return {"export_age_s": age_s, "export_overdue": is_overdue, "export_host": self.host}
