@@ -13,6 +13,7 @@ _PUBLIC = {
     "sheepfs.api.blocking": ("connect", "Connection", "Vdi", "Snapshot"),
     "sheepfs.api.connection": ("connect_async",),
     "sheepfs.api.health": ("Health",),
+    "sheepfs.api.damage": ("DamageReport", "DamagedFile", "DamagedRange"),
     "sheepfs.api.classes": ("HotClass",),
     "sheepfs.api.cold_pools": ("ColdPoolInfo", "ColdStatus", "Packing"),
     "sheepfs.api.nodes": ("NodeStatus",),

@@ -19,6 +19,7 @@ from sheepfs.api import classes, cold_deletion, cold_pools, health, nodes, snaps
 from sheepfs.api.client import Client
 from sheepfs.api.connection import connect_async
 from sheepfs.api.default_copies import get_default_copies, set_default_copies
+from sheepfs.api.lazy_steps import at_target, find_damage, transfer
 from sheepfs.api.loop_thread import Entered, LoopThread
 from sheepfs.api.records import (
     Deleted,
@@ -40,6 +41,7 @@ if TYPE_CHECKING:
     from sheepfs.api.backups import restoring, sending
     from sheepfs.api.backups.points import Point
     from sheepfs.api.backups.repository import Repository
+    from sheepfs.api.damage import DamageReport
     from sheepfs.api.transfer.backup import BackedUp, Restored
     from sheepfs.api.transfer.images import Exported, Imported
 
@@ -243,19 +245,19 @@ class Connection:
         from sheepfs.api.transfer.images import import_image
 
         work = partial(import_image, image_format=image_format, copies=copies, member=member)
-        return self._run(_transfer, work, os.fspath(file), name)
+        return self._run(transfer, work, os.fspath(file), name)
 
     def restore_backup(self, file: File, name: str, *, copies: int | None = None) -> Restored:
         """Create a disk from a full backup, or apply an increment to it."""
         from sheepfs.api.transfer.backup import restore
 
-        return self._run(_transfer, partial(restore, copies=copies), os.fspath(file), name)
+        return self._run(transfer, partial(restore, copies=copies), os.fspath(file), name)
 
     # -- backup targets -----------------------------------------------------------------------
 
     def points(self, target: str) -> list[Point]:
         """Return what a backup target can restore, oldest first."""
-        return self._run(_at_target, target, lambda _, repository: repository.points())
+        return self._run(at_target, target, lambda _, repository: repository.points())
 
     def restore_point(
         self, target: str, point: str, name: str | None = None, *, update: bool = False
@@ -267,13 +269,17 @@ class Connection:
             how = restoring.update if update else restoring.restore
             return await how(client, repository, await repository.point(point), name)
 
-        return self._run(_at_target, target, work)
+        return self._run(at_target, target, work)
 
     # -- the cluster --------------------------------------------------------------------------
 
     def health(self) -> health.Health:
         """Return the verdict (`ok`, `degraded`, `down`), its reasons, and the free space."""
         return self._run(lambda client: health.get_health(client.session))
+
+    def damage(self, *, deep: bool = False) -> DamageReport:
+        """Return the disks, snapshots and byte ranges that are damaged; `deep` reads all data."""
+        return self._run(find_damage, deep)
 
     def nodes(self) -> list[nodes.NodeStatus]:
         """Return the storage nodes."""
@@ -526,7 +532,7 @@ class Snapshot(SnapshotInfo):
         now = self.refresh()
         base = None if since is None else f"{now.vdi_name}@{since}"
         work = partial(backup, since=base, compress=compress, force=force)
-        return self._connection._run(_transfer, work, now.name, os.fspath(file))
+        return self._connection._run(transfer, work, now.name, os.fspath(file))
 
     def back_up(self, target: str, *, full: bool = False) -> sending.BackedUp:
         """Back it up to a target, unless that has it."""
@@ -568,30 +574,10 @@ def _export(source: Vdi | Snapshot, file: File, image_format: str | None, force:
     from sheepfs.api.transfer.images import export_image
 
     work = partial(export_image, image_format=image_format, force=force)
-    return source._connection._run(_transfer, work, source.name, os.fspath(file))
+    return source._connection._run(transfer, work, source.name, os.fspath(file))
 
 
 def _back_up(source: Vdi | Snapshot, target: str, full: bool) -> sending.BackedUp:
     from sheepfs.api.backups.sending import run
 
-    return source._connection._run(_at_target, target, partial(run, item=source.id, full=full))
-
-
-async def _at_target(
-    client: Client, target: str, work: Callable[[Client, Repository], Awaitable[_T]]
-) -> _T:
-    from sheepfs.api.backups import targets
-
-    vdis.check_text(target=target)
-    async with targets.opened(client, target) as repository:
-        return await work(client, repository)
-
-
-async def _transfer(client: Client, work: Callable[..., Awaitable[_T]], *names: str) -> _T:
-    from sheepfs.api.transfer.access import Access
-
-    for name in names:
-        vdis.check_text(name=name)
-    async with client.connect() as cluster:
-        cluster.names_changed()
-        return await work(Access(cluster, exact_names=True), *names)
+    return source._connection._run(at_target, target, partial(run, item=source.id, full=full))

@@ -180,6 +180,10 @@ def _all_advice(
             )
         else:
             lines.append(_advice(node, status))
+    if any(
+        a.get("unrepaired_blocks") or (a.get("scrub") or {}).get("unrepairable") for a in answers
+    ):
+        lines.append("see which disks and snapshots are damaged: sheepctl cluster damage")
     lines += class_advice(cluster_map)
     return tuple(filter(None, (*lines, _rotation_advice(answers), zone_advice(cluster_map))))
 

@@ -199,6 +199,21 @@ AREA = Area(
         module="cluster_upgrade",
     ),
     Command(
+        "damage",
+        """
+        List the disks, snapshots and byte ranges that are damaged.
+
+          sheepctl cluster damage          what nodes have found, and what is missing
+          sheepctl cluster damage --deep   read all data first
+
+        Clones and the trash are included. A block that one replica can still supply
+        is not listed: it is repaired. Exits with 1 if anything is hit, or if a node
+        does not answer.
+        """,
+        flag("--deep", "read all data, to find damage that nobody has noticed"),
+        module="cluster_damage",
+    ),
+    Command(
         "recover",
         """
         Continue without nodes that will never come back.
@@ -207,9 +222,10 @@ AREA = Area(
           sheepctl cluster recover --accept-loss        continue; asks first
           sheepctl cluster recover --accept-loss --yes  does not ask
 
-        A placement group whose nodes are all down waits for one of them. This
-        command shows these nodes, and what each VDI and snapshot would lose
-        without them. It changes nothing, and exits with 1 if a group waits.
+        A placement group whose nodes are all down waits for one of them, and so
+        does a stripe of a cold pool with too few nodes left. This command shows
+        these nodes, and what each VDI and snapshot would lose without them. It
+        changes nothing, and exits with 1 if a group or a stripe waits.
 
         With --accept-loss the groups continue with the newest data that is left.
         Lost data reads as an I/O error, never as zeros. There is no way back:

@@ -1,0 +1,136 @@
+"""Which objects may be damaged, by the nodes' records, and which of their blocks really are.
+
+Always holds: a block counts as lost only if no `sync` member can read it now. The records only
+say where to look.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+
+import trio
+
+from sheepfs.api.analysis.loss_assessment import GroupId, waiting_groups, waiting_stripes
+from sheepfs.core.clustermap import NodeState
+from sheepfs.core.errors import ObjectNotFoundError, RetryableError, SheepError, UsageError
+from sheepfs.core.stripes import POOL_SHIFT
+from sheepfs.net.damage_queries import ALL_BLOCKS, WHOLE_GROUP, Entry, bad_blocks, entries_of
+from sheepfs.net.router import Router
+from sheepfs.replication.inventory import list_group
+from sheepfs.tasks import for_each
+
+AT_ONCE = 8
+LINKS_S = 5.0
+TRIES = 4
+RETRY_S = 0.5
+OLDER = "it runs an older version"
+
+CORRUPT = "corrupt"
+MISSING = "missing"
+LOST_PACK = "lost-pack"
+LOST_MAP = "lost-map"
+UNEQUAL = "unequal"
+UNAVAILABLE = "unavailable"
+
+Causes = dict[str, int]
+"""Cause -> bit mask of an object's blocks."""
+
+
+@dataclass(slots=True)
+class Suspects:
+    """Where to look for damage.
+
+    Attributes:
+        objects: they, their packs or their groups are on record.
+        waiting, unavailable: groups, and objects with packs in stripes, whose nodes are down.
+        present: all objects of the groups that were listed.
+    """
+
+    objects: set[int] = field(default_factory=set)
+    unequal: set[int] = field(default_factory=set)
+    waiting: set[GroupId] = field(default_factory=set)
+    unavailable: set[int] = field(default_factory=set)
+    present: set[int] = field(default_factory=set)
+    unanswered: dict[int, str] = field(default_factory=dict)
+
+
+async def find_suspects(router: Router, also: Iterable[GroupId] = ()) -> Suspects:
+    """Collect the records, and list the groups that they concern and some more.
+
+    Raises SheepError: no member lists a group.
+    """
+    found = Suspects(waiting=set(waiting_groups(router.map)))
+    entries = await _entries(router, found.unanswered)
+    ids = {entry.id for entry in entries}
+    whole = {(entry.pool, entry.pg) for entry in entries if entry.id == WHOLE_GROUP}
+    stripes = {(stripe.pool, stripe.pg) for stripe in waiting_stripes(router.map)}
+    found.objects |= ids
+    found.unequal = {entry.id for entry in entries if entry.what == UNEQUAL}
+
+    async def look(group: GroupId) -> None:
+        for row in await list_group(router, *group):
+            found.present.add(row.oid)
+            if any((pack >> POOL_SHIFT, group[1]) in stripes for pack in row.packs):
+                found.unavailable.add(row.oid)
+            elif row.suspect or group in whole or not ids.isdisjoint(row.packs):
+                found.objects.add(row.oid)
+
+    pools = router.map.used_pools
+    groups = {*also, *((entry.pool, entry.pg) for entry in entries if entry.pool in pools)}
+    groups |= {(copies, pg) for copies in pools for _, pg in stripes}
+    await for_each(look, sorted(groups - found.waiting), AT_ONCE)
+    return found
+
+
+async def _entries(router: Router, unanswered: dict[int, str]) -> set[Entry]:
+    entries: set[Entry] = set()
+
+    async def ask(node: int) -> None:
+        if (link := router.link(node)) is None:
+            unanswered[node] = "no connection"
+            return
+        try:
+            entries.update(await entries_of(link))
+        except SheepError as error:
+            unanswered[node] = OLDER if isinstance(error, UsageError) else str(error)
+
+    await router.wait_links(LINKS_S)
+    up = [node.id for node in router.map.nodes.values() if node.state is not NodeState.DOWN]
+    await for_each(ask, up, AT_ONCE)
+    return entries
+
+
+async def examine(router: Router, suspects: Suspects, oid: int) -> Causes:
+    """Return the blocks of an object that cannot be read or trusted, and why."""
+    if oid in suspects.unavailable or router.map.place(oid) in suspects.waiting:
+        return {UNAVAILABLE: ALL_BLOCKS}
+    for _ in range(TRIES):
+        causes = await _ask_members(router, oid)
+        if UNAVAILABLE not in causes:
+            break
+        await trio.sleep(RETRY_S)
+    return causes or ({UNEQUAL: ALL_BLOCKS} if oid in suspects.unequal else {})
+
+
+async def _ask_members(router: Router, oid: int) -> Causes:
+    bad, packed, exists, is_sure = ALL_BLOCKS, 0, False, True
+    for node in router.map.group(oid).sync:
+        try:
+            if (link := router.link(node)) is None:
+                raise RetryableError("no connection")
+            found = await bad_blocks(link, router.map.address(oid))
+        except ObjectNotFoundError:
+            continue
+        except UsageError:
+            return {}  # An older version may have a good copy; it counts as unanswered.
+        except SheepError:
+            is_sure = False
+            continue
+        bad, packed, exists = bad & (found.corrupt | found.packed), packed | found.packed, True
+        if not bad:
+            return {}
+    if not (is_sure and exists):
+        return {MISSING if is_sure else UNAVAILABLE: bad}
+    causes = {CORRUPT: bad & ~packed, LOST_PACK: bad & packed}
+    return {cause: blocks for cause, blocks in causes.items() if blocks}

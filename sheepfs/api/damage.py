@@ -1,0 +1,181 @@
+"""The disks, snapshots and byte ranges that damage has hit."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, replace
+from typing import NamedTuple
+
+from sheepfs.api.analysis import damage_search
+from sheepfs.api.analysis.damage_search import LOST_MAP, MISSING, UNAVAILABLE, UNEQUAL, Causes
+from sheepfs.api.analysis.node_groups import groups_of
+from sheepfs.api.feedback import progress
+from sheepfs.cluster.cluster import Cluster
+from sheepfs.cluster.space_used import stored_entries
+from sheepfs.core.errors import CorruptError, ObjectNotFoundError
+from sheepfs.core.geometry import (
+    BLOCK_SIZE,
+    BLOCKS_PER_OBJECT,
+    MAP_ENTRIES_PER_BLOCK,
+    OBJECT_SIZE,
+    data_object,
+    index_of,
+    map_object,
+)
+from sheepfs.core.names import snapshot_file
+from sheepfs.core.records import SnapshotRecord, VdiRecord
+from sheepfs.core.runs import bit_ranges, set_bits
+from sheepfs.metadata.catalog import Catalog
+from sheepfs.net.damage_queries import ALL_BLOCKS
+from sheepfs.net.router import Router
+from sheepfs.replication.object_reader import ObjectReader
+from sheepfs.tasks import for_each
+
+_PAGE_COVERS = MAP_ENTRIES_PER_BLOCK * OBJECT_SIZE
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class DamagedRange:
+    """The bytes [start, end) of a disk or snapshot. docs/scrub.md explains each `cause`."""
+
+    start: int
+    end: int
+    cause: str
+
+
+@dataclass(frozen=True, slots=True)
+class DamagedFile:
+    """What damage has hit. `kind` is `disk` (also a clone), `snapshot` or `trash`."""
+
+    name: str
+    kind: str
+    id: int
+    ranges: tuple[DamagedRange, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class DamageReport:
+    """`unanswered`: nodes that are up and did not tell what they know, and why."""
+
+    files: tuple[DamagedFile, ...]
+    unanswered: Mapping[int, str]
+
+
+class _File(NamedTuple):
+    name: str
+    kind: str
+    record: VdiRecord | SnapshotRecord
+
+
+async def list_damage(cluster: Cluster, *, deep: bool = False) -> DamageReport:
+    """List what is hit by the damage that nodes have on record, and by missing objects.
+
+    Args:
+        deep: have all data read, to find what nobody has noticed yet.
+
+    Raises:
+        SheepError: etcd does not answer, or no member of a group that should.
+    """
+    router = cluster.router
+    files = await _files(cluster.catalog)
+    groups = [(copies, pg) for copies, pg, _ in groups_of(router.map)]
+    suspects = await damage_search.find_suspects(router, groups)
+    walk, hit = _Walk(router, suspects, deep), []
+    with progress("disks and snapshots", len(files), things=True) as moved:
+        for file in files:
+            if ranges := await walk.ranges(file.record):
+                hit.append((file, ranges))
+            moved(1)
+    # What was deleted or rolled back meanwhile has lost its objects rightly.
+    maps = {file.record.map for file in await _files(cluster.catalog)} if hit else set()
+    found = (DamagedFile(f.name, f.kind, f.record.id, at) for f, at in hit if f.record.map in maps)
+    return DamageReport(tuple(found), suspects.unanswered)
+
+
+async def _files(catalog: Catalog) -> list[_File]:
+    files = [_File(name, "disk", record) for name, record, _ in await catalog.vdis.all_alive()]
+    files += [_File(each.file, "snapshot", each.record) for each in await catalog.snapshots.all()]
+    for item, _ in await catalog.trash.all():
+        name = snapshot_file(item.name, item.tag) if item.tag else item.name
+        record = (SnapshotRecord if item.tag else VdiRecord).decode(item.record.encode())
+        files.append(_File(name, "trash", record))
+    return sorted(files, key=lambda file: file[:2])
+
+
+class _PageSkipper(ObjectReader):
+    """Reads a map object as if it lacked some pages, so that a walk gets past lost ones."""
+
+    def __init__(self, router: Router, skipped: int) -> None:
+        super().__init__(router, 0)
+        self._skipped = skipped
+
+    async def extents(self, oid: int) -> bytes:
+        stored = b"" if self._skipped == ALL_BLOCKS else await super().extents(oid)
+        return (int.from_bytes(stored, "little") & ~self._skipped).to_bytes(len(stored), "little")
+
+
+class _Walk:
+    """Goes through maps; an object is examined once, however many name it."""
+
+    def __init__(self, router: Router, suspects: damage_search.Suspects, deep: bool) -> None:
+        self._router = router
+        self._suspects = suspects
+        self._deep = deep
+        self._causes: dict[int, Causes] = {}
+
+    async def ranges(self, record: VdiRecord | SnapshotRecord) -> tuple[DamagedRange, ...]:
+        found: list[DamagedRange] = []
+        for number in set_bits(record.maps):
+            oid = map_object(record.map, number)
+            if self._is_suspect(oid):
+                await self._examine(oid)
+            named = await self._named(record.map, number)
+            unknown = sorted(named.difference(self._causes))
+            await for_each(self._examine, unknown, damage_search.AT_ONCE)
+            if any(MISSING in self._causes[each] for each in unknown):
+                # It may have been discarded since the map was read.
+                named &= await self._named(record.map, number)
+            for part in self._parts(oid, _PAGE_COVERS):
+                is_lost = part.cause not in (UNAVAILABLE, UNEQUAL)
+                found.append(replace(part, cause=LOST_MAP) if is_lost else part)
+            found += [part for each in named for part in self._parts(each, BLOCK_SIZE)]
+        return _joined(found, record.size)
+
+    async def _named(self, layer: int, number: int) -> set[int]:
+        """Return the suspects that the readable pages of a map object name."""
+        oid = map_object(layer, number)
+        for _ in range(damage_search.TRIES):
+            lost = sum(at for cause, at in self._causes.get(oid, {}).items() if cause != UNEQUAL)
+            entries = stored_entries(_PageSkipper(self._router, lost), layer, 1 << number)
+            try:
+                oids = [data_object(owner, index) async for index, owner in entries]
+                return set(filter(self._is_suspect, oids))
+            except (CorruptError, ObjectNotFoundError):
+                await self._examine(oid)
+        self._causes[oid] = {LOST_MAP: ALL_BLOCKS}
+        return set()
+
+    def _is_suspect(self, oid: int) -> bool:
+        known = self._suspects
+        is_noted = oid in known.objects or oid in known.unavailable
+        return self._deep or is_noted or oid not in known.present
+
+    async def _examine(self, oid: int) -> None:
+        self._causes[oid] = await damage_search.examine(self._router, self._suspects, oid)
+
+    def _parts(self, oid: int, block_bytes: int) -> Iterator[DamagedRange]:
+        """Yield an object's damage, if each of its blocks stands for so many bytes."""
+        at = index_of(oid) * BLOCKS_PER_OBJECT
+        for cause, blocks in self._causes.get(oid, {}).items():
+            for first, end in bit_ranges(blocks):
+                yield DamagedRange((at + first) * block_bytes, (at + end) * block_bytes, cause)
+
+
+def _joined(parts: Iterable[DamagedRange], size: int) -> tuple[DamagedRange, ...]:
+    """Sort ranges, join those that touch, and cut them at the end of the disk."""
+    joined: list[DamagedRange] = []
+    for part in sorted(part for part in parts if part.start < size):
+        touches = joined and (joined[-1].end, joined[-1].cause) == (part.start, part.cause)
+        start = joined.pop().start if touches else part.start
+        joined.append(DamagedRange(start, min(part.end, size), part.cause))
+    return tuple(joined)

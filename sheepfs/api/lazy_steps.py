@@ -1,0 +1,45 @@
+"""Runs the operations that take more than a client; their modules load on first use."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, TypeVar
+
+from sheepfs.api import vdis
+from sheepfs.api.client import Client
+
+if TYPE_CHECKING:
+    from sheepfs.api.backups.repository import Repository
+    from sheepfs.api.damage import DamageReport
+
+_T = TypeVar("_T")
+
+
+async def at_target(
+    client: Client, target: str, work: Callable[[Client, Repository], Awaitable[_T]]
+) -> _T:
+    """Do some work while a backup target is open."""
+    from sheepfs.api.backups import targets
+
+    vdis.check_text(target=target)
+    async with targets.opened(client, target) as repository:
+        return await work(client, repository)
+
+
+async def transfer(client: Client, work: Callable[..., Awaitable[_T]], *names: str) -> _T:
+    """Do some work with an `Access` and exact names."""
+    from sheepfs.api.transfer.access import Access
+
+    for name in names:
+        vdis.check_text(name=name)
+    async with client.connect() as cluster:
+        cluster.names_changed()
+        return await work(Access(cluster, exact_names=True), *names)
+
+
+async def find_damage(client: Client, deep: bool) -> DamageReport:
+    """Connect, and run `list_damage`."""
+    from sheepfs.api.damage import list_damage
+
+    async with client.connect() as cluster:
+        return await list_damage(cluster, deep=deep)

@@ -1,0 +1,55 @@
+"""`sheepctl cluster damage`: the disks, snapshots and byte ranges that are hit."""
+
+from __future__ import annotations
+
+from argparse import Namespace
+from collections.abc import Iterator
+from dataclasses import asdict
+
+from sheepctl.output import answer, print_table
+from sheepfs.api.analysis.damage_search import UNAVAILABLE
+from sheepfs.api.damage import DamagedFile, DamageReport, list_damage
+from sheepfs.api.session import open_cluster
+from sheepfs.api.units import format_size
+from sheepfs.service import go_first_without_memory
+
+SHOWN = 5
+"""Ranges of each file; --json gives all."""
+_REMEDIES = {
+    "disk": "Restore a disk (sheepctl backup restore TARGET VDI --overwrite), or delete it"
+    " (sheepctl vdi delete VDI --now).",
+    "snapshot": "A snapshot cannot be repaired: sheepctl snapshot delete VDI@TAG --now",
+    "trash": "What is in the trash expires, or goes with sheepctl trash purge.",
+}
+
+
+async def cluster_damage(arguments: Namespace) -> int:
+    go_first_without_memory()  # It keeps the id of each object.
+    async with open_cluster(arguments) as cluster:
+        report = await list_damage(cluster, deep=arguments.deep)
+    if report.files and not arguments.json:
+        rows = [row for file in report.files for row in _rows(file)]
+        print_table(("NAME", "KIND", ">FROM BYTE", ">TO BYTE", ">SIZE", "CAUSE"), rows)
+        print()
+    answer(arguments, asdict(report), *_lines(report, arguments.deep))
+    return 1 if report.files or report.unanswered else 0
+
+
+def _rows(file: DamagedFile) -> Iterator[tuple[object, ...]]:
+    for at in file.ranges[:SHOWN]:
+        yield file.name, file.kind, at.start, at.end, format_size(at.end - at.start), at.cause
+    if rest := file.ranges[SHOWN:]:
+        size = format_size(sum(at.end - at.start for at in rest))
+        yield file.name, file.kind, rest[0].start, rest[-1].end, size, f"{len(rest)} more: --json"
+
+
+def _lines(report: DamageReport, deep: bool) -> Iterator[str]:
+    for node, why in sorted(report.unanswered.items()):
+        yield f"node {node} did not tell what it has found: {why}"
+    if not report.files:
+        yield "no damage found" if deep else "no known damage; --deep reads all data"
+    causes = {(file.kind, at.cause) for file in report.files for at in file.ranges}
+    if any(cause == UNAVAILABLE for _, cause in causes):
+        yield "What is unavailable waits for nodes: start them, or see sheepctl cluster recover"
+    for kind in sorted({kind for kind, cause in causes if cause != UNAVAILABLE}):
+        yield _REMEDIES[kind]
