@@ -15,6 +15,7 @@ from sheepfs.core.records import RecoveryRecord
 
 if TYPE_CHECKING:
     from sheepfs.api.analysis.cluster_check import CheckFindings
+    from sheepfs.api.damage import DamagedFile
     from sheepfs.cluster.cluster import Cluster
 
 __all__ = [
@@ -76,11 +77,13 @@ class ConsistencyReport:
         findings: what is wrong now, after any repair.
         restored: objects that came back from quarantine.
         left_alone: why some were not repaired.
+        damaged: the disks and snapshots that known damage has hit.
     """
 
     findings: CheckFindings
     restored: tuple[int, ...]
     left_alone: tuple[str, ...]
+    damaged: tuple[DamagedFile, ...] = ()
 
 
 async def get_health(session: Session) -> Health:
@@ -125,6 +128,7 @@ async def check_consistency(
     """
     # Imported late: the health query needs none of the data path.
     from sheepfs.api.analysis.cluster_check import ClusterCheck
+    from sheepfs.api.damage import list_damage
 
     check = ClusterCheck(cluster)
     restored = await check.restore(keep) if repair else []
@@ -132,4 +136,5 @@ async def check_consistency(
     if repair and not findings.clean:
         await check.repair(findings)
         findings = await check.run()
-    return ConsistencyReport(findings, tuple(restored), tuple(check.left_alone.values()))
+    damaged = () if findings.unanswered else (await list_damage(cluster)).files
+    return ConsistencyReport(findings, tuple(restored), tuple(check.left_alone.values()), damaged)

@@ -119,12 +119,17 @@ async def _scan(cluster: Cluster, cluster_map: ClusterMap) -> Assessment:
     named: list[tuple[str, int]] = []
     unreadable: set[str] = set()
     reader = ObjectReader(cluster.router, 0)
+    files = {each.record.map: each.file for each in await cluster.catalog.snapshots.all()}
+    names: dict[str, str] = {}
     for roots in (await cluster.catalog.roots.all()).values():
         for root in roots.maps:
+            if root.map in files:
+                names[root.what] = files[root.map]
             touched = _touched(cluster_map, reader, root, packed, unreadable)
             named += [(root.what, oid) async for oid in touched]
     losses = assess(cluster_map, found.replicas, named, packed)
     losses.unreadable = sorted(unreadable)
+    losses.names = {what: name for what, name in names.items() if what in losses.damage}
     return losses
 
 

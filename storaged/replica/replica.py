@@ -50,8 +50,6 @@ from storaged.store.entry import StoredObject
 
 _MAKES = FLAG_CREATE | FLAG_COPY
 _NEED_ROOM = frozenset({Op.WRITE, Op.WRITES, Op.PUNCH, Op.DELETE, Op.FLUSH, Op.FENCE})
-_BY_MAP = frozenset({Op.READ, Op.EXTENTS, Op.DAMAGE})
-"""These ask only for objects that a map names, or has just stopped naming."""
 _SYNC, _WRITE = Role.SYNC, int(Op.WRITE)
 """For the data path: looking up an enum member costs as much as two calls."""
 
@@ -172,7 +170,7 @@ class Replica:
         elif isinstance(error, NoDescriptorsError) and header.op not in _NEED_ROOM:
             # Who only reads asks another member, or again; NO_SPACE would be final.
             error = RetryableError(str(error))
-        elif isinstance(error, ObjectNotFoundError) and header.op in _BY_MAP and header.oid:
+        elif isinstance(error, ObjectNotFoundError) and _is_by_map(header):
             self.local.damage.suspect(header.oid, MISSING)
         version = self.local.version(header.oid)
         client.refuse(header, error, version=version)
@@ -336,6 +334,13 @@ class Replica:
             self.store.punch(oid, offset, header.span, version, pool=pool, pg=pg, base=parent)
         else:
             self.store.delete(oid)
+
+
+def _is_by_map(header: Header) -> bool:
+    """Return whether a request is for an object that a map names, or has just stopped naming."""
+    if header.op == Op.STAT:
+        return bool(header.oid and header.vdi)  # A holder's; peers ask for any object.
+    return header.op in (Op.READ, Op.EXTENTS, Op.DAMAGE) and bool(header.oid)
 
 
 def check_range(header: Header) -> None:

@@ -66,6 +66,8 @@ class Assessment:
     unreadable: list[str] = field(default_factory=list)
     """VDIs and snapshots that already lost part of their map; that part is not counted."""
     stripes: list[WaitingStripe] = field(default_factory=list)
+    names: dict[str, str] = field(default_factory=dict)
+    """The file names of the snapshots in `damage`, whose keys have only their VDIs' ids."""
 
     @property
     def waits_for(self) -> list[int]:

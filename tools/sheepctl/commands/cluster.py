@@ -201,11 +201,14 @@ async def cluster_check(arguments: Namespace) -> int:
     if arguments.json:
         done = {"restored": [describe_oid(oid) for oid in restored]} if restored else {}
         left = {"left_alone": report.left_alone} if report.left_alone else {}
-        print_json({**_as_json(findings), **done, **left})
+        hit = {"damaged": list(map(asdict, report.damaged))} if report.damaged else {}
+        print_json({**_as_json(findings), **done, **left, **hit})
     else:
         if restored:
             print(f"{len(restored)} objects restored from quarantine")
         _print_findings(findings)
+        if names := ", ".join(file.name for file in report.damaged):
+            answer(arguments, None, f"DAMAGED: {names}; sheepctl cluster damage lists the ranges")
         for reason in report.left_alone:
             print(f"left alone: {reason}")
         if (findings.diverged or findings.quarantined) and not arguments.repair:
@@ -217,7 +220,7 @@ async def cluster_check(arguments: Namespace) -> int:
             )
         if findings.orphans and not arguments.repair:
             print("sheepctl cluster check --repair removes what no map names")
-    return 0 if findings.clean else 1
+    return 0 if findings.clean and not report.damaged else 1
 
 
 def _print_findings(findings: CheckFindings) -> None:

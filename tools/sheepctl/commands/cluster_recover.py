@@ -93,7 +93,7 @@ def _print(cluster_map: ClusterMap, losses: Assessment) -> None:
         ("VDI OR SNAPSHOT", ">LOST", ">MAY BE OLD", "ITS MAP"),
         (
             (
-                what,
+                f"snapshot {losses.names[what]}" if what in losses.names else what,
                 format_size(damage.lost * OBJECT_SIZE),
                 format_size(damage.old * OBJECT_SIZE),
                 _map_state(damage.maps_lost, damage.maps_old),
