@@ -380,10 +380,19 @@ class Cluster:
         record, _ = await self.catalog.vdis.get(name)
         return self._attributes(ListedFile(name, record, name))
 
-    async def rollback(self, vdi: int, snapshot: SnapshotRecord) -> None:
-        """Roll a VDI back to a snapshot of its family. Raises HeldElsewhereError."""
+    async def create_relative(self, vdi: int, name: str) -> None:
+        """Create an empty VDI in the family of another, with as many copies."""
+        await self._snapshots.create_relative((await self.catalog.vdis.find(vdi))[1], name)
+        self._listing.forget()
+
+    async def rollback(self, vdi: int, snapshot: SnapshotRecord, keep_as: str = "") -> None:
+        """Roll a VDI back to a snapshot of its family. Raises HeldElsewhereError.
+
+        Args:
+            keep_as: the tag of a snapshot that keeps what the VDI held, even if it is damaged.
+        """
         async with self._opened_vdi(vdi) as volume:
-            await self._snapshots.rollback(volume, snapshot)
+            await self._snapshots.rollback(volume, snapshot, keep_as)
         self._listing.forget()
 
     async def resize(self, vdi: int, size: int) -> None:

@@ -24,8 +24,9 @@ from sheepfs.metadata.transactions import Draft, patiently
 from sheepfs.net.router import Router
 from sheepfs.replication.replicator import Replicator
 from sheepfs.tasks import plain_errors
+from sheepfs.volume.attached import Attached
 from sheepfs.volume.capture import Captured, copy_maps
-from sheepfs.volume.mapping import replace_map
+from sheepfs.volume.mapping import replace_map, seal_map
 from sheepfs.volume.together import ALONE, Together
 from sheepfs.volume.volume import Volume
 
@@ -123,18 +124,28 @@ class Snapshots:
 
         await self._transactions.capture(volume, publish)
 
-    async def rollback(self, volume: Volume, snapshot: SnapshotRecord) -> None:
+    async def rollback(self, volume: Volume, snapshot: SnapshotRecord, keep_as: str = "") -> None:
         """Roll the VDI back to the snapshot; what was written since is gone.
+
+        Args:
+            keep_as: a new snapshot of this tag takes over the VDI's map, in the same transaction.
 
         Raises: HeldElsewhereError, SheepError.
         """
         await volume.borrow()
         catalog, record = self._catalog, volume.record
+        kept: SnapshotRecord | None = None
         async with self._transactions.new_layers() as layers:
             copies = copies_of(snapshot.map)
             target, layer = await layers.make(record.id, record.family, copies, 2)
 
-            async def make(replicator: Replicator) -> None:
+            async def make(held: Attached, replicator: Replicator) -> None:
+                nonlocal kept
+                if keep_as:
+                    sealed, ident = await seal_map(held), await catalog.vdis.new_id()
+                    kept = _frozen(record, sealed, ident, record.mode & 0o444)
+                    attributes = AS_USUAL.attributes_after(kept.attributes)
+                    kept = dataclasses.replace(kept, attributes=attributes)
                 await copy_maps(replicator, snapshot.map, target, snapshot.maps)
                 await replicator.unflushed.make_durable()
 
@@ -145,6 +156,8 @@ class Snapshots:
                 # If it was deleted during the copy, reclaim may have freed its objects.
                 await catalog.snapshots.demand(snapshot, draft)
                 draft.put(catalog.keys.reclaim_family(record.family))
+                if kept is not None:
+                    await catalog.snapshots.add(keep_as, kept, draft)
 
             def rolled_back(old: VdiRecord) -> VdiRecord:
                 return dataclasses.replace(
@@ -154,7 +167,7 @@ class Snapshots:
                 )  # fmt: skip
 
             commit = partial(self._transactions.commit_map, volume, rolled_back, more)
-            await volume.as_holder(lambda held: replace_map(held, make, commit))
+            await volume.as_holder(lambda held: replace_map(held, partial(make, held), commit))
 
     # -- of a snapshot ------------------------------------------------------------------------
 
@@ -233,6 +246,17 @@ class Snapshots:
             raise
 
     # -- the new VDI --------------------------------------------------------------------------
+
+    async def create_relative(self, vdi: VdiRecord, name: str) -> None:
+        """Make an empty VDI in the family of another. Raises VdiExistsError."""
+        check_vdi_name(name)
+        await self._catalog.names.check_free(name)
+        async with self._transactions.new_layers() as layers:
+            (target,) = await layers.make(vdi.id, vdi.family, vdi.copies)
+            empty = _frozen(vdi, Captured(0, target, 0, 0, target), 0, vdi.mode)
+            record = await self._new_vdi(empty, vdi.parent, 0, layers, AS_USUAL)
+            decide = partial(self._add_vdi, name, record, AS_USUAL)
+            await patiently(lambda: self._catalog.records.commit(decide))
 
     async def _new_vdi(
         self,

@@ -10,13 +10,13 @@ from __future__ import annotations
 
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 
 import trio
 
 from sheepfs.callbacks import Completed, completion
-from sheepfs.core.errors import OutcomeUnknownError
+from sheepfs.core.errors import CorruptError, ObjectNotFoundError, OutcomeUnknownError
 from sheepfs.core.geometry import OBJECT_SIZE, data_object
 from sheepfs.core.map_page import format_pages
 from sheepfs.core.records import VdiRecord
@@ -24,6 +24,8 @@ from sheepfs.core.wire import Op
 from sheepfs.replication.replicator import Replicator
 from sheepfs.tasks import for_each
 from sheepfs.volume.attached import Attached
+from sheepfs.volume.capture import Captured
+from sheepfs.volume.crash_resync import resync_all
 from sheepfs.volume.flusher import store_pages
 from sheepfs.volume.vdimap import VdiMap
 
@@ -57,6 +59,19 @@ async def replace_map(held: Attached, make: Make, commit: CommitMap) -> None:
         # Frozen objects were equal on all members when they were frozen.
         held.replicator.is_resynced = True
         held.crash_resync.stop()
+
+
+async def seal_map(held: Attached) -> Captured:
+    """Make the stored map fit for a snapshot, within `replace_map`. Raises SheepError.
+
+    Unlike `capture` it copies nothing and waits for no repair, so what is lost just stays lost.
+    """
+    if not held.replicator.is_resynced:
+        await resync_all(held.map, held.replicator)
+    with suppress(CorruptError, ObjectNotFoundError):
+        await held.flusher.store(held.flusher.begin())
+    allocated = max(held.live.allocated, 0)
+    return Captured(held.live.size, held.map.layer, held.map.existing, allocated, held.open_layer)
 
 
 async def move_map(

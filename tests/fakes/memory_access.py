@@ -16,6 +16,7 @@ from fakes.memory_backend import MemoryNamespace, MemoryVdi, MemoryVolume
 from fakes.memory_objects import MemoryObjects
 from sheepfs.api.transfer.access import Access, ImageInfo
 from sheepfs.api.transfer.disk_settings import DiskSettings
+from sheepfs.api.transfer.verification import Unreadable
 from sheepfs.core.errors import HeldElsewhereError, VdiExistsError, VdiNotFoundError
 from sheepfs.core.geometry import BLOCKS_PER_OBJECT, data_object, make_layer
 from sheepfs.core.names import check_tag, full_name
@@ -92,6 +93,9 @@ class MemoryAccess(Access):
                 self.objects.put(data_object(layer, index), 0, content)
             owners[index] = layer
         return self.objects.image(found.size, self._new_layer(), owners)
+
+    async def unreadable(self, found: ImageInfo) -> Unreadable:
+        return Unreadable()
 
     def _new_layer(self) -> int:
         self._serial += 1

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterable
 from functools import partial
 from typing import NamedTuple, TypeAlias
 
@@ -43,12 +43,17 @@ class _Emit(NamedTuple):
 
 
 async def read_point(
-    repository: Repository, point: Point, write: Write, since: tuple[Point, Punch] | None = None
+    repository: Repository,
+    point: Point,
+    write: Write,
+    since: tuple[Point, Punch] | None = None,
+    emptied: Collection[int] = (),
 ) -> int:
     """Pass a point's data to `write`, each piece authenticated first; return how many bytes.
 
     Args:
         since: leave out what is the same in this other point, and punch what only it has.
+        emptied: segments that count as zeros in that point.
 
     Raises:
         DamagedError: an object is missing or altered.
@@ -69,7 +74,7 @@ async def read_point(
     # Never cleared: only blocks that a piece has just covered are taken from it.
     blocks = bytearray(SEGMENT_BYTES)
     total = 0
-    jobs = _plan(repository, point, since[0] if since else None)
+    jobs = _plan(repository, point, since[0] if since else None, emptied)
     try:
         async with in_order(fetch, jobs, _BATCHES_IN_FLIGHT) as results:
             async for result in results:
@@ -93,14 +98,17 @@ async def read_point(
 
 
 async def _plan(
-    repository: Repository, point: Point, base: Point | None
+    repository: Repository, point: Point, base: Point | None, emptied: Collection[int]
 ) -> AsyncGenerator[_Fetch | _Emit]:
     old_pages = base.pages if base else {}
+    touched = {number // index.PAGE_SEGMENTS for number in emptied}
     for page_number in sorted({*point.pages, *old_pages}):
-        if point.pages.get(page_number) == old_pages.get(page_number):
+        is_same = point.pages.get(page_number) == old_pages.get(page_number)
+        if is_same and page_number not in touched:
             continue
         new = await repository.page(point, page_number)
         old = await repository.page(base, page_number) if base else {}
+        old = {number: segment for number, segment in old.items() if number not in emptied}
         for number in sorted({*new, *old}):
             segment = new.get(number) or Segment()
             if segment == old.get(number):

@@ -3,19 +3,22 @@
 Always holds:
 - A disk is never seen half restored. Data goes to a temporary disk, which then gets its name, or
   to which the existing disk is rolled in one transaction.
-- Nothing that was written to an existing disk is lost: it is refused, or snapshotted first.
+- Nothing that was written to an existing disk is lost: it is refused, or kept in a snapshot.
+- Data that is left in place has been read, so a restore repairs what is damaged.
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass
+from typing import NamedTuple
 
 import trio
 
 from sheepfs.api import snapshots
+from sheepfs.api.backups.index import SEGMENT_BYTES
 from sheepfs.api.backups.points import Point, includes, versions_of
 from sheepfs.api.backups.points import newest as newest
 from sheepfs.api.backups.reading import read_point
@@ -35,7 +38,15 @@ from sheepfs.api.transfer.files import check_target, new_file, write_at
 from sheepfs.api.transfer.images import incoming
 from sheepfs.api.units import format_size
 from sheepfs.core.backend import OpenVolume
-from sheepfs.core.errors import ConflictError, SheepError, SnapshotProtectedError, VdiNotFoundError
+from sheepfs.core.errors import (
+    ConflictError,
+    CorruptError,
+    ObjectNotFoundError,
+    SheepError,
+    SnapshotProtectedError,
+    VdiNotFoundError,
+)
+from sheepfs.core.geometry import OBJECT_SIZE
 from sheepfs.core.names import INTERNAL
 
 UPDATED = INTERNAL + "updated"
@@ -60,6 +71,14 @@ class Restored:
         if self.is_current:
             return f"{self.name} has {self.point}, or a later state, already"
         return f"Restored {self.point} as {self.name}: {format_size(self.data)} of data"
+
+
+class _Base(NamedTuple):
+    """A snapshot that a restore builds on, its point, and its segments that are damaged."""
+
+    snapshot: ImageInfo
+    point: Point
+    damaged: Collection[int]
 
 
 async def to_file(repository: Repository, point: Point, file: str, force: bool = False) -> Restored:
@@ -100,7 +119,11 @@ async def restore(
         with suppress(VdiNotFoundError):
             disk = await access.find(name)
             for each in await access.snapshots(disk):
-                if access.identity(each) == point.identity and await _is_same(access, disk, each):
+                if access.identity(each) != point.identity:
+                    continue
+                if await access.unreadable(disk):
+                    raise _conflict(f"{name} exists, and is damaged", repository, disk, point)
+                if await _is_same(access, disk, each):
                     return Restored(point, name, 0, is_current=True)
         return await _create(access, repository, point, name, copies, {})
 
@@ -112,11 +135,13 @@ async def update(
     name: str | None = None,
     *,
     overwrite: bool = False,
+    deep: bool = True,
 ) -> Restored:
-    """Bring a disk up to a point, reading only what differs; create it if it is missing.
+    """Bring a disk up to a point, fetching what differs or is damaged; create it if missing.
 
     Args:
         overwrite: even if the disk has changes that the point lacks. A snapshot keeps them.
+        deep: read all data that stays; else only what nodes have on record as damaged.
 
     Raises:
         ConflictError: the disk has such changes.
@@ -124,21 +149,25 @@ async def update(
     """
     name = name or point.name
     async with client.connected() as client, client.connect() as cluster:
-        access = Access(cluster, exact_names=True)
+        access = Access(cluster, exact_names=True, deep=deep)
         try:
             disk = await access.find(name)
         except VdiNotFoundError:
             return await _create(access, repository, point, name, None, _BY_UPDATE)
         await _settle(access, disk)
-        if not overwrite and await _has_reached(access, disk, point):
+        has_reached = not overwrite and await _has_reached(access, disk, point)
+        if has_reached and not await access.unreadable(disk):
             return Restored(point, name, 0, is_current=True)
         # Attached throughout, so that nobody writes between the check and the switch.
         async with access.open(name) as volume:
             await volume.attach()
             disk, local = await access.find_again(disk), await access.snapshots(disk)
+            keep_as = ""
             if not await _is_behind(access, disk, local, point):
-                await _keep_or_refuse(access, repository, disk, point, overwrite)
-            data = await _switch(access, repository, disk, point)
+                if not overwrite:
+                    raise await _refusal(access, repository, disk, point)
+                keep_as = await _free_tag(access, disk, f"before-restore-{snapshots.default_tag()}")
+            data = await _switch(access, repository, disk, point, keep_as)
         for old in local:
             if UPDATED in old.attributes and not overwrite:
                 with suppress(SnapshotProtectedError):
@@ -173,7 +202,7 @@ async def _create(
 
 
 async def _fill(
-    repository: Repository, point: Point, volume: OpenVolume, base: Point | None
+    repository: Repository, point: Point, volume: OpenVolume, base: _Base | None
 ) -> int:
     """Write a point to a disk that is empty, or that holds `base`; durably."""
     writer = VolumeWriter(volume, point.name)
@@ -184,7 +213,8 @@ async def _fill(
                 await writer.write(start, part)
             moved(len(data))
 
-        data = await read_point(repository, point, write, (base, volume.punch) if base else None)
+        since = (base.point, volume.punch) if base else None
+        data = await read_point(repository, point, write, since, base.damaged if base else ())
         await writer.flush()
     return data
 
@@ -209,42 +239,57 @@ async def _is_behind(
 
 async def _is_same(access: Access, disk: ImageInfo, snapshot: ImageInfo) -> bool:
     now, then = await access.image(disk), await access.image(snapshot)
-    async with aclosing(now.changes(then)) as changes:
-        return now.size == then.size and await anext(changes, None) is None
+    try:
+        async with aclosing(now.changes(then)) as changes:
+            return now.size == then.size and await anext(changes, None) is None
+    except (CorruptError, ObjectNotFoundError):
+        return False  # Nobody can tell.
 
 
-async def _keep_or_refuse(
-    access: Access, repository: Repository, disk: ImageInfo, point: Point, overwrite: bool
-) -> None:
-    if not overwrite:
-        remedy = command("sheepctl backup restore", repository.name, point.name)
-        raise ConflictError(
-            f"{disk.name} has changes that point {point.id} lacks: it was changed at both sites."
-            f" To take the backup, and keep those changes in a snapshot: {remedy} --overwrite"
-        )
-    tag = await _free_tag(access, disk, f"before-restore-{snapshots.default_tag()}")
-    await access.snapshot(disk.name, tag, {})
-    note(f"what {disk.name} held is in its snapshot {tag}")
+async def _refusal(
+    access: Access, repository: Repository, disk: ImageInfo, point: Point
+) -> ConflictError:
+    why = f"has changes that point {point.id} lacks: it was changed at both sites"
+    if await access.unreadable(disk):
+        why = f"is damaged, and may have changes that point {point.id} lacks"
+    return _conflict(f"{disk.name} {why}", repository, disk, point)
 
 
-async def _switch(access: Access, repository: Repository, disk: ImageInfo, point: Point) -> int:
-    """Build the point in a clone of the disk or of a snapshot, and roll the disk to it."""
-    source, base = await _find_base(access, repository, disk, point)
+def _conflict(why: str, repository: Repository, disk: ImageInfo, point: Point) -> ConflictError:
+    remedy = command("sheepctl backup restore", repository.name, point.name)
+    if disk.name != point.name:
+        remedy += " " + command("--name", disk.name)
+    return ConflictError(
+        f"{why}. To take the backup, and keep any changes in a snapshot: {remedy} --overwrite"
+    )
+
+
+async def _switch(
+    access: Access, repository: Repository, disk: ImageInfo, point: Point, keep_as: str
+) -> int:
+    """Build the point in a clone of a snapshot or in an empty disk, and roll the disk to it."""
+    base = await _find_base(access, repository, disk, point)
     temporary = _workspace(disk)
     try:
-        await access.clone(source, temporary)
+        if base:
+            await access.clone(base.snapshot, temporary)
+        else:
+            await access.create_relative(disk, temporary)
         async with access.open(temporary) as volume, access.unlinked(temporary, volume):
-            if base is None:
-                await volume.resize(0)
+            # Whole objects are dropped from the map; a write would need what is lost of them.
+            for segment in sorted(base.damaged) if base else ():
+                await volume.punch(segment * SEGMENT_BYTES, SEGMENT_BYTES)
             await volume.resize(point.size)
             data = await _fill(repository, point, volume, base)
         await access.apply(temporary, point.settings)
         await access.snapshot_restored(temporary, point.tag, point.identity)
-        await access.roll_to(disk, temporary, point.tag)
+        await access.roll_to(disk, temporary, point.tag, keep_as)
     except BaseException:
         with trio.move_on_after(_CLEAN_UP_S, shield=True), suppress(SheepError):
             await _settle(access, disk)
         raise
+    if keep_as:
+        note(f"what {disk.name} held is in its snapshot {keep_as}")
     await _settle(access, disk)
     return data
 
@@ -273,8 +318,8 @@ def _workspace(disk: ImageInfo) -> str:
 
 async def _find_base(
     access: Access, repository: Repository, disk: ImageInfo, point: Point
-) -> tuple[ImageInfo, Point | None]:
-    """Return the disk's last snapshot that the target has, with its point; else the disk."""
+) -> _Base | None:
+    """Return the disk's last snapshot that the target has, and whose map can be read."""
     listing = await repository.listing()
     for snapshot in sorted(await access.snapshots(disk), key=lambda each: -each.snapshot):
         # The disk gets the copies of what it is rolled to.
@@ -284,8 +329,16 @@ async def _find_base(
             with suppress(DamagedError):
                 for number, _ in base.pages.items() - point.pages.items():
                     await repository.page(base, number)
-                return snapshot, base
-    return disk, None
+                if lost := await access.unreadable(snapshot):
+                    note(
+                        f"{snapshot} is damaged, so more is fetched. Snapshots are not repaired:"
+                        " sheepctl cluster damage lists those to delete"
+                    )
+                if lost.is_map_hit:
+                    break
+                segments = {index * OBJECT_SIZE // SEGMENT_BYTES for index in lost.indexes}
+                return _Base(snapshot, base, segments)
+    return None
 
 
 async def _free_tag(access: Access, disk: ImageInfo, wanted: str) -> str:

@@ -65,7 +65,8 @@ async def apply(
             for disk, point in sorted(points.items()):
                 if schedule.matches(disk) and point.cluster != client.session.config.cluster:
                     with outcome.step(disk):
-                        await restoring.update(client, repository, point)
+                        # Reading every disk every few minutes would cost too much: scrubs do it.
+                        await restoring.update(client, repository, point, deep=False)
                         current[disk] = point.created
     if listing.cancelled_caught:
         with outcome.step(target_step(schedule.standby)):

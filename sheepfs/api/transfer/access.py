@@ -16,6 +16,7 @@ from sheepfs.api.names import find_snapshot, find_vdi
 from sheepfs.api.text import note_lookalike
 from sheepfs.api.transfer.disk_settings import DiskSettings
 from sheepfs.api.transfer.file_copy import CHUNK
+from sheepfs.api.transfer.verification import Unreadable, Verifier
 from sheepfs.callbacks import completion, read_bytes
 from sheepfs.cluster.abandoned import resync
 from sheepfs.cluster.birth import Birth
@@ -86,11 +87,13 @@ class Access:
 
     Args:
         exact_names: `vm1` never means `vm1.raw`.
+        deep: see `Verifier`.
     """
 
     exact_names = False
 
-    def __init__(self, cluster: Cluster, *, exact_names: bool = False) -> None:
+    def __init__(self, cluster: Cluster, *, exact_names: bool = False, deep: bool = True) -> None:
+        self._verifier = Verifier(cluster.router, deep)
         self.exact_names = exact_names
         self._cluster = cluster
         self._catalog = cluster.catalog
@@ -139,6 +142,14 @@ class Access:
         reader.compares = compares
         return Image(reader, record.size, record.map, record.maps)
 
+    async def unreadable(self, found: ImageInfo) -> Unreadable:
+        """Return what cannot be read of a snapshot, or of a VDI as it was last flushed."""
+        if found.tag:
+            frozen = (await self._catalog.snapshots.get(found.name, found.tag)).record
+            return await self._verifier.unreadable(str(found), frozen)
+        _, record, _ = await self._catalog.vdis.find(found.vdi)
+        return await self._verifier.unreadable(str(found), record)
+
     def identity(self, found: ImageInfo) -> str:
         """Name a snapshot's contents across clusters: `cluster/vdi/snapshot` of the original."""
         if found.is_restored:
@@ -170,13 +181,17 @@ class Access:
         self._cluster.names_changed()
         await self._cluster.clone(source.snapshot or source.vdi, name)
 
-    async def roll_to(self, found: ImageInfo, name: str, tag: str) -> None:
-        """Roll a VDI to a snapshot of another VDI of its family."""
+    async def create_relative(self, found: ImageInfo, name: str) -> None:
+        """Make an empty VDI in another's family, without reading that. Raises VdiExistsError."""
+        await self._cluster.create_relative(found.vdi, name)
+
+    async def roll_to(self, found: ImageInfo, name: str, tag: str, keep_as: str = "") -> None:
+        """Roll a VDI to a snapshot of another VDI of its family (`Cluster.rollback`)."""
         record = (await self._catalog.snapshots.get(name, tag)).record
         # Reclaim would not see that a VDI of another family uses its objects.
         if record.family != (await self.find_again(found)).family:
             raise UsageError(f"{name}@{tag} is not related to {found.name}")
-        await self._cluster.rollback(found.vdi, record)
+        await self._cluster.rollback(found.vdi, record, keep_as)
 
     async def create(self, name: str, size: int, copies: int | None) -> None:
         """Make an empty VDI. Raises VdiExistsError, UsageError."""

@@ -8,6 +8,7 @@ Always holds:
 
 from __future__ import annotations
 
+import errno
 import os
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator
 from contextlib import aclosing, asynccontextmanager, contextmanager, nullcontext
@@ -58,8 +59,10 @@ from sheepfs.api.transfer.files import (
 from sheepfs.api.transfer.image_formats import FORMATS, HEAD, identify, shown
 from sheepfs.api.transfer.images import incoming, read_exactly
 from sheepfs.api.units import format_size
+from sheepfs.callbacks import read_bytes
 from sheepfs.core.backend import OpenVolume
-from sheepfs.core.errors import SheepError, UsageError
+from sheepfs.core.errors import CorruptError, SheepError, UsageError
+from sheepfs.core.geometry import OBJECT_SIZE
 from sheepfs.core.names import check_tag, split_name
 from sheepfs.tasks import in_order
 from sheepfs.volume.stored_image import Change, Image
@@ -401,6 +404,9 @@ async def _restore_increment(access: Access, stream: _Verified, name: str) -> Re
         raise UsageError(f"{name} is a snapshot: those never change; give the VDI's name")
     found = await access.find(vdi)
     base = await _find_base(access, found, header)
+    lost = await access.unreadable(base)
+    if lost.is_map_hit:
+        raise _damaged(base)
     began = False
     try:
         async with access.open(found.name) as volume:
@@ -412,9 +418,18 @@ async def _restore_increment(access: Access, stream: _Verified, name: str) -> Re
                     f" back to that and lose what was written: {_rollback(base)}"
                 )
             began = True
-            if header.size != volume.size:
-                await volume.resize(header.size)
-            await stream.apply(volume, found.name)
+            try:
+                if header.size != volume.size:
+                    await volume.resize(header.size)
+                await stream.apply(volume, found.name)
+                # The increment may have replaced all that was lost.
+                for at in sorted(index * OBJECT_SIZE for index in lost.indexes):
+                    if at < header.size:
+                        await read_bytes(volume, at, min(OBJECT_SIZE, header.size - at))
+            except SheepError as error:
+                if lost and error.errno == errno.EIO:
+                    raise _damaged(base) from error
+                raise
             await _finish(access, found.name, header)
     except BaseException as error:
         if began:
@@ -422,6 +437,13 @@ async def _restore_increment(access: Access, stream: _Verified, name: str) -> Re
                 await _take_back(access, base, error)
         raise
     return _outcome(stream, found.name, base.tag)
+
+
+def _damaged(base: ImageInfo) -> CorruptError:
+    return CorruptError(
+        f"{base} is damaged, and this increment cannot repair it: restore the full backup and its"
+        " increments under another name. sheepctl cluster damage lists what is hit"
+    )
 
 
 def _rollback(base: ImageInfo) -> str:
