@@ -49,7 +49,9 @@ from storaged.membership.membership import Announcer, MapFollower
 from storaged.membership.saved_map import save_map
 from storaged.metrics import node_metrics
 from storaged.observing import Observing
+from storaged.peering.activation import Activation
 from storaged.peering.divergence import Divergence
+from storaged.peering.issued_fences import issued_fences
 from storaged.peering.named_objects import NamedObjects
 from storaged.peering.peer_queries import PeerQueries
 from storaged.peering.peering import Peering
@@ -157,7 +159,7 @@ class Services:
         for part in (
             *(self.router, self.recovery, self.follower, self.leader, self.rooms),
             *(self.hearsay, self.curves, self.notes, self.divergence, self.observing),
-            self.removal.compaction,
+            *(self.removal.compaction, self.activation),
             *(self.reclaimer, self.leftovers, self.quarantine, self.scrubber, self.shards),
             *(self.disk_watch, self.disk_patience, self.security),
             *(self.recovery_setting, self.quarantine_setting),
@@ -174,8 +176,10 @@ class Services:
             queries,
             named,
             lambda: self.recovery_setting.value.peer_wait_s,
+            partial(issued_fences, self._store, self._keys),
             self.tiering.reader.size,
         )
+        self.activation = Activation(replica.gate, self._tell_joined)
         self.divergence = Divergence(replica, notes, queries, named)
         self.restoring = Restoring(replica, notes, self.divergence)
 
@@ -204,11 +208,15 @@ class Services:
             lambda: self.replica.gate.map,
             self._hear_of_map,
             self._hear_joined,
-            lambda: self.replica.local.joins.resynced_groups() + self.shards.filled(),
+            self._reported_groups,
             self._status,
             self._client,
             self.observing.take,
         )
+
+    def _reported_groups(self) -> list[JoinedGroup]:
+        resynced = self.replica.local.joins.resynced_groups()
+        return resynced + self.shards.filled() + self.activation.wanted
 
     def _make_leader(self, config: ClusterConfig) -> Leader:
         return Leader(

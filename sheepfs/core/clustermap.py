@@ -4,7 +4,7 @@ Always holds:
 - A map never changes; each change makes a new one whose epoch is one higher.
 - A PG's `changed` is the epoch in which its members last changed; a request made with an older
   epoch is refused by every member (the epoch gate).
-- A PG that ever had a `sync` member always has one: the last one is never voted out (I8).
+- A PG that ever had a `sync` member always has one: only a standby replaces the last (I8).
 - A replicated pool never leaves the map. While nothing uses it, it is `retired`.
 - Fields added by a newer version are preserved in later maps (I17); they come last in a row.
 """
@@ -22,6 +22,7 @@ from sheepfs.core.errors import MALFORMED, ProtocolError, UsageError
 from sheepfs.core.geometry import pg_of, pool_of
 from sheepfs.core.restore import Restore
 from sheepfs.core.stripes import ColdPool
+from sheepfs.core.unwritten import NO_MARK, Marks, Unwritten, encode_marks, parse_marks
 
 MAX_COPIES = 5
 SSD = "ssd"
@@ -144,6 +145,7 @@ class ClusterMap:
         retired: pools that no VDI or snapshot used when the map was made.
         deleted_cold: the numbers of cold pools that were deleted.
         restore: set while collection is held after a restore of metadata.
+        unwritten: the groups that have taken no write since they lost members.
     """
 
     epoch: int
@@ -157,6 +159,7 @@ class ClusterMap:
     retired: frozenset[int] = frozenset()
     deleted_cold: frozenset[int] = frozenset()
     restore: Restore | None = None
+    unwritten: Marks = field(default_factory=dict)
 
     @property
     def awaits_saved_maps(self) -> bool:
@@ -204,6 +207,10 @@ class ClusterMap:
         pool, pg = self.place(oid)
         return self.pools[pool][pg]
 
+    def mark(self, pool: int, pg: int) -> Unwritten:
+        """Return a PG's entry in `unwritten`, or `NO_MARK`."""
+        return self.unwritten.get((pool, pg), NO_MARK)
+
     def needed(self, copies: int) -> int:
         """Return how many `sync` members a PG of `copies` needs to take writes.
 
@@ -243,6 +250,7 @@ class ClusterMap:
             **({"retired": {self.epoch: sorted(self.retired)}} if self.retired else {}),
             **({"deleted_cold": sorted(self.deleted_cold)} if self.deleted_cold else {}),
             **({"restore": self.restore} if self.restore else {}),
+            **({"unwritten": {self.epoch: encode_marks(self.unwritten)}} if self.unwritten else {}),
         }
 
     @classmethod
@@ -265,11 +273,13 @@ class ClusterMap:
             epoch, cluster = int(raw["epoch"]), str(raw["cluster"])
             # By epoch, because an older leader copies the field whether it is still true or not.
             retired = frozenset(map(int, raw.get("retired", {}).get(str(epoch), ())))
+            marks = parse_marks(raw.get("unwritten", {}).get(str(epoch), ()))
             # It copies this one too, even if an older sheepctl has used a number again.
             deleted = frozenset(map(int, raw.get("deleted_cold", ()))).difference(cold)
             restore = Restore.parse(raw["restore"]) if "restore" in raw else None
             return cls(
-                epoch, cluster, nodes, pools, unknown, sick, cold, rules, retired, deleted, restore
+                *(epoch, cluster, nodes, pools, unknown, sick, cold, rules),
+                *(retired, deleted, restore, marks),
             )
         except (*MALFORMED, UsageError) as error:
             raise ProtocolError(f"not a cluster map: {error}") from error
@@ -290,7 +300,7 @@ class ClusterMap:
 
 _FIELDS = {
     *("format", "epoch", "cluster", "nodes", "pools", "sick", "cold", "classes"),
-    *("retired", "deleted_cold", "restore"),
+    *("retired", "deleted_cold", "restore", "unwritten"),
 }
 
 

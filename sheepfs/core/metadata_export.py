@@ -242,7 +242,7 @@ def _restored_map(export: Export) -> ClusterMap:
         )
         was_in_use |= earlier.was_in_use
     restore = Restore(epoch, epoch, known, was_in_use=was_in_use)
-    return dataclasses.replace(found, epoch=epoch, restore=restore)
+    return dataclasses.replace(found, epoch=epoch, unwritten={}, restore=restore)
 
 
 @dataclass(frozen=True, slots=True)

@@ -32,7 +32,8 @@ async def check_in(store: Store, keys: Keys, seen: HighestSeen, saved: ClusterMa
         restore = before._replace(seen=HighestSeen(*map(max, before.seen, seen)))
         changes = []
         if current.awaits_saved_maps and saved and before.known.epoch < saved.epoch < before.epoch:
-            base, changes = saved, await _records_for(store, keys, current, saved)
+            base = replace(saved, unwritten={})  # A write may have followed it.
+            changes = await _records_for(store, keys, current, saved)
             restore = restore._replace(known=before.known._replace(epoch=saved.epoch))
         if restore == before:
             return

@@ -3,6 +3,7 @@
 A node that was voted out and does not know it accepts any client whose map is as old as its own.
 So one member's answer proves nothing. That of all does: a group goes on only through one of its
 `sync` members, which then refuses the old epoch. So does the map in etcd, for all groups.
+Only etcd can speak for a group with standbys (sheepfs.core.unwritten).
 
 Always holds:
 - A check counts only for marks that were taken before it began.
@@ -140,7 +141,7 @@ async def ask_group(
         if len(statuses) == len(links) or newer or Status.FENCED in statuses:
             answered.set()
 
-    if not links:
+    if not links or router.map.mark(pool, pg).nodes:
         return False
     # Not the map's epoch: a member that lacks a later change of other groups would refuse that.
     fields = {"epoch": known.changed, "pool": pool, "pg": pg, "vdi": vdi, "token": token}

@@ -150,7 +150,8 @@ class ObjectReader:
                 return
             flags, token, is_good = FLAG_READER, self.token, not self.compares
         else:
-            flags, token, is_good = 0, holder.token, not holder.must_open(oid)
+            flags, token = 0, holder.token
+            is_good = not (holder.must_open(oid) or holder.tentative.applies(oid))
         if link is None or link.lost or not is_good:
             self._retry(oid, offset, length, done, later)
             return
@@ -306,6 +307,7 @@ class ObjectReader:
     ) -> bytes:
         holder = self.holder
         while True:
+            flags = FLAG_READER if self.token else 0
             if holder is not None and holder.fenced:
                 raise FencedError(f"VDI {self.vdi} was taken over by another holder")
             if holder is not None and not holder.is_over:
@@ -315,6 +317,9 @@ class ObjectReader:
                     await holder.open(holder.state(oid))
                 if op == Op.SUMS and (state := holder.objects.get(oid)):
                     await holder.wait_early(state)
+                if op != Op.STAT and holder.tentative.applies(oid):
+                    await holder.tentative.note(oid)
+                    flags = FLAG_READER
             fields = self._fields(oid)
             sync = self._router.map.pools[fields["pool"]][fields["pg"]].sync
             bad: dict[int, SheepError] = {}
@@ -327,7 +332,7 @@ class ObjectReader:
                     continue
                 try:
                     _, body = await link.call(
-                        op, b"", offset=offset, span=span, flags=FLAG_READER if self.token else 0,
+                        op, b"", offset=offset, span=span, flags=flags,
                         timeout_s=CALL_TIMEOUT_S, **fields,
                     )  # fmt: skip
                 except (CorruptError, ObjectNotFoundError) as error:

@@ -35,6 +35,7 @@ from sheepfs.replication.postponed import Postponed, needing_room
 from sheepfs.replication.resync import Resyncer
 from sheepfs.replication.sending import Sender
 from sheepfs.replication.stalls import StallWatch, Waits
+from sheepfs.replication.tentative_reads import TentativeReads
 from sheepfs.replication.unflushed import Unflushed, lost_groups
 
 log = logging.getLogger(__name__)
@@ -75,6 +76,7 @@ class Replicator:
         self._resyncer = Resyncer(self, nursery)
         self._sequence = generation << SEQUENCE_BITS
         self.sender = Sender(router, vdi, token)
+        self.tentative = TentativeReads(self, nursery)
         self._watches: list[StallWatch] = []
         self.postponed = Postponed(self, nursery)
         for waits in (self.sender, self._resyncer, self.postponed, self.unflushed):
@@ -407,6 +409,7 @@ class Replicator:
                     watch.look()
 
     def _map_changed(self, old: ClusterMap, new: ClusterMap) -> None:
+        self.tentative.map_changed()
         self.sender.forget_routes()
         self._resyncer.stop_asking()
         self.unflushed.map_changed(old.epoch, new)

@@ -44,10 +44,12 @@ class Sender:
     Attributes:
         under_way: the writes in flight, in the order of the versions.
         takes_batches: whether all linked nodes know WRITES; older versions do not.
+        is_paused: writes are parked, from the next `forget_routes` on.
     """
 
     def __init__(self, router: Router, vdi: int, token: int) -> None:
         self.under_way: dict[ObjectWrite, None] = {}
+        self.is_paused = False
         self._router = router
         self._vdi = vdi
         self._token = token
@@ -183,7 +185,7 @@ class Sender:
         """Return links to all members, if the group takes writes and all of them are linked."""
         cluster_map = self._router.map
         pool, pg = group
-        if not cluster_map.writable(pool, pg):
+        if self.is_paused or not cluster_map.writable(pool, pg):
             return None
         links = []
         for node in cluster_map.pools[pool][pg].members:

@@ -90,9 +90,8 @@ class Census:
 
     async def _unnamed(self, cluster_map: ClusterMap, group: Group, packs: list[int]) -> set[int]:
         members = cluster_map.pools[group[0]][group[1]]
-        _check_up(
-            cluster_map, cluster_map.nodes if members.lost else members.members + members.away
-        )
+        expected = members.members + members.away + cluster_map.mark(*group).nodes
+        _check_up(cluster_map, cluster_map.nodes if members.lost else expected)
         nodes, epoch = _up(cluster_map), cluster_map.epoch
         first = await gather(lambda node: self._ask(node, group, epoch, packs), nodes)
         second = await gather(lambda node: self._ask(node, group, epoch, ()), nodes)

@@ -4,6 +4,7 @@ Pure. Always holds, for every map made here from a map made here:
 - The epoch is one higher, and something besides the epoch differs.
 - A PG that has a `sync` member keeps one. If all of them fail at once, all stay in `sync` although
   they are down, and the PG waits for the first that comes back: each has all that was flushed (I8).
+  After the peer wait, a former member that has as much takes over (storaged.leader.standby).
   Only a retired pool is recreated on other nodes.
 - A `joining` member becomes `sync` only after it reported a complete resync as of the PG's
   `changed`. A restarted node (another incarnation) does not stay `sync`, unless it has one of the
@@ -42,6 +43,7 @@ from sheepfs.core.placement import Candidate, place
 from sheepfs.core.records import AcceptedLoss, AliveRecord, Patience
 from sheepfs.core.stripe_placement import Filled, Nodes, NodeStatus
 from sheepfs.core.stripes import Code, ColdPool
+from sheepfs.core.unwritten import Marks
 from storaged.leader.cold_decision import (
     named_by_stripes,
     next_cold_pools,
@@ -54,14 +56,20 @@ from storaged.leader.moves import Move, to_begin
 from storaged.leader.nodes import Wishes, admitted, next_nodes, without_removed
 from storaged.leader.reachability import Run
 from storaged.leader.relief import NO_CHANGES, Changes
+from storaged.leader.standby import Runs, next_marks, successors
 
 DEFAULT_PATIENCE = Patience()
 
 Groups = tuple[PlacementGroup, ...]
+Chosen = Mapping[tuple[int, int], int]
+"""(pool, pg) -> the node that replaces all its `sync` members."""
 
 
 class Joined(NamedTuple):
-    """A node's report that it holds all of a PG, as of the PG's `changed`."""
+    """A node's report that it holds all of a PG, as of the PG's `changed`.
+
+    With `changed` negated, a `sync` member asks to end the PG's mark (storaged.peering.activation).
+    """
 
     node: int
     incarnation: int
@@ -94,6 +102,10 @@ class _View:
     overdue: AbstractSet[int] = frozenset()
     hot: AbstractSet[int] = frozenset()
     """Nodes of the hot class; all, if there is none."""
+
+    @property
+    def runs(self) -> Runs:
+        return Runs(self.live, self.same, self.intact, self.aside)
 
     def of_pool(self, copies: int) -> _View:
         """Return what applies to the groups of one pool."""
@@ -148,6 +160,7 @@ def decide(
     cold_wanted: Mapping[int, Code] | None = None,
     classes: Mapping[str, str] | None = None,
     cold_closed: Mapping[int, int] | None = None,
+    late: Collection[int] = (),
 ) -> ClusterMap | None:
     """Return the next map, or None when there is nothing to change.
 
@@ -170,6 +183,7 @@ def decide(
         cold_wanted: the cold pools that operators ask for.
         classes: changes to the map's `class_rules`; an empty class ends a rule.
         cold_closed: see `with_deletions`.
+        late: nodes that have been down for the whole peer wait.
     """
     before = current
     retired = current.retired.difference(pools_wanted).union(empty)
@@ -185,17 +199,44 @@ def decide(
     ruled = _with_rules(replace(with_losses(current, accepted, live), nodes=nodes), classes or {})
     view = _view(current, live, nodes, wishes, ended, overdue)
     view = replace(view, aside=aside, hot=ruled.of_class(ruled.hot_class))
-    renewed = _renewed(current, view)
-    kept = replace(current, pools={n: g for n, g in current.pools.items() if n not in renewed})
-    pools = _next_pools(kept, view, joined, _words(kept, live, accepted)) | renewed
-    for copies in sorted({*pools_wanted} - pools.keys()) if live else ():
-        pools[copies] = _new_groups(copies, pg_count, view.of_pool(copies))
+    chosen = _with_successors(ruled, view, late, _words(current, live, accepted))
+    pools = _all_pools(current, view, joined, chosen, pools_wanted, pg_count)
     holders, filled = _shard_holders(nodes, live, view), _filled(current, view, joined)
     cold = next_cold_pools(ruled, cold_wanted or {}, pg_count, holders, filled)
     nodes = without_removed(_with_activity(nodes, pools), wishes, _named(pools, cold, holders))
     sick = {n: s for n, s in sick.items() if n in nodes and nodes[n].incarnation == s.incarnation}
-    after = replace(ruled, nodes=nodes, pools=dict(sorted(pools.items())), sick=sick, cold=cold)
+    after = replace(ruled, nodes=nodes, pools=pools, sick=sick, cold=cold)
+    after = replace(after, unwritten=_marks(current, after, view, joined, chosen))
     return None if after == before else after.with_changes()
+
+
+def _all_pools(
+    current: ClusterMap,
+    view: _View,
+    joined: Collection[Joined],
+    chosen: Chosen,
+    wanted: Collection[int],
+    pg_count: int,
+) -> dict[int, Groups]:
+    renewed = _renewed(current, view)
+    kept = replace(current, pools={n: g for n, g in current.pools.items() if n not in renewed})
+    pools = _next_pools(kept, view, joined, chosen) | renewed
+    for copies in {*wanted} - pools.keys() if view.live else ():
+        pools[copies] = _new_groups(copies, pg_count, view.of_pool(copies))
+    return dict(sorted(pools.items()))
+
+
+def _with_successors(
+    ruled: ClusterMap, view: _View, late: Collection[int], words: Chosen
+) -> Chosen:
+    return {**words, **successors(ruled, view.runs, {*late, *view.overdue, *view.removed}, words)}
+
+
+def _marks(
+    current: ClusterMap, after: ClusterMap, view: _View, joined: Collection[Joined], chosen: Chosen
+) -> Marks:
+    activated = {(each.pool, each.pg, -each.changed) for each in joined if each.changed < 0}
+    return next_marks(current, after, view.runs, chosen, activated)
 
 
 def _with_rules(current: ClusterMap, classes: Mapping[str, str]) -> ClusterMap:

@@ -30,6 +30,10 @@ class Downtimes:
         ]
         self._since = {absence: self._since.get(absence, now) for absence in down}
 
+    def longer_than(self, limit_s: float, now: float) -> list[int]:
+        """Return the nodes that have been down for so long, in maintenance or not."""
+        return [node for (node, _, _), since in self._since.items() if now - since >= limit_s]
+
     def left_s(self, out_after_s: float, wishes: Wishes, now: float) -> dict[int, float]:
         """Return down node -> seconds until it is given up; 0 if it already is.
 

@@ -73,7 +73,7 @@ class Leader:
         ping: checks whether a run is at an address (storaged.leader.ping).
         on_map: called with each map that this leader committed or found.
         out_after_s: how long a node may be down before it is given up; asked at each decision.
-        peer_wait_s: how long a few absent nodes are waited for after a restore of metadata.
+        peer_wait_s: how long absent nodes are waited for by standbys, or after a restore.
         has_company: whether somebody on another host has talked with this daemon lately; decides
             which half leads when two halves of the cluster lose each other.
         heard: returns when other runs last answered on this daemon's links, which ping each second.
@@ -265,6 +265,9 @@ class Leader:
         alive = dict(seen.alive)
         if trio.current_time() < self._grace_until:
             alive = {**as_in_map(seen.map), **alive}
+        me = self._announcer.record
+        if alive.get(me.id, me).incarnation != me.incarnation:
+            return  # Nobody pings its former run, which would count as the last survivor.
         self._liveness.watch(alive.values())
         if self._liveness.is_cut_off(seen.map, alive):
             await self._give_up(CUT_OFF)
@@ -305,6 +308,7 @@ class Leader:
             seen.cold_pools,
             seen.classes,
             seen.cold_closed,
+            self._downtimes.longer_than(self._peer_wait_s(), now),
         )
         is_news = following is not None or seen.accepted_revision
         if is_news and not await self._commit(seen, following, empty):

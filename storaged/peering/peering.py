@@ -1,5 +1,6 @@
 """Peering: a daemon that starts as a `sync` member compares with the group's other nodes first.
 
+So does a standby that takes a group over (storaged.leader.standby).
 The map only knows what the node's former run had. Its data directory may hold less by now.
 
 Always holds:
@@ -9,13 +10,15 @@ Always holds:
   holder may be about to: else it was deleted.
 - An older directory may name packs that were dropped since. Such a copy counts as missing.
 - It waits a bounded time for absent nodes, and leaves a baseline for each that it did not compare.
-- If such a node returns before a holder or another member relies on the group, it peers again.
+- If such a node returns before anybody relies on the group, all members peer again. While the map
+  marks it as resumed, neither a new member nor a holder's tentative read does.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection, Iterable, Mapping
+import math
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -63,6 +66,7 @@ class _Wait:
         nodes: all others that the group has named since.
         absent: those that it waits for.
         maps_since: when it first asked what the maps name.
+        is_repeat: this node has served the group since the outage.
     """
 
     began: float
@@ -70,10 +74,14 @@ class _Wait:
     nodes: set[int] = field(default_factory=set)
     absent: set[int] = field(default_factory=set)
     maps_since: float | None = None
+    is_repeat: bool = False
 
 
 class Peering:
-    """Peers this node's groups. `wait_s` returns how long absent nodes are waited for."""
+    """Peers this node's groups.
+
+    `wait_s` returns how long absent nodes are waited for, and `issued` the fences that etcd knows.
+    """
 
     def __init__(
         self,
@@ -82,6 +90,7 @@ class Peering:
         queries: PeerQueries,
         named: Callable[[], NamedObjects],
         wait_s: Callable[[], float],
+        issued: Callable[[], Awaitable[Mapping[int, int]]],
         pack_size: PackSize | None = None,
     ) -> None:
         self._replica = replica
@@ -91,6 +100,10 @@ class Peering:
         self._read_named = named
         self._named = named()
         self._wait_s = wait_s
+        self._began = 0.0
+        self._issued = issued
+        self._issued_as_of = 0
+        self._asking_etcd = trio.Lock()
         self._waits: dict[Group, _Wait] = {}
         """Groups that are peering, or may do so again."""
         self._map: ClusterMap | None = None
@@ -107,28 +120,47 @@ class Peering:
         if not gate.is_known:
             return
         self._map, self._named = gate.map, self._read_named()
-        now = trio.current_time()
+        if before is None:
+            self._began = trio.current_time()
         for pool, groups in gate.map.pools.items():
-            former = before.pools.get(pool) if before else None
             for pg, members in enumerate(groups):
                 group = pool, pg
                 if gate.node not in members.sync:
                     self._waits.pop(group, None)
                     gate.peering.pop(group, None)
-                elif before is None:
-                    self._begin(group, _Wait(now, now))
-                elif former is None or gate.node not in former[pg].sync:
+                elif before is None or self._has_taken_over(group, before):
+                    self._begin(group, _Wait(self._began, trio.current_time()))
+                elif pool not in before.pools:
                     self._record(group)
-                elif (wait := self._waits.get(group)) and group not in gate.peering:
-                    if members.sync != (gate.node,):
-                        del self._waits[group]
-                    elif members.changed != former[pg].changed and members.joining:
-                        self._begin(group, _Wait(wait.began, now, wait.nodes))
+                elif group not in gate.peering:
+                    self._follow(group, before)
         for group, baselines in list(self._notes.baselines.items()):
             sync = self._members(group).sync if group[0] in gate.map.pools else ()
             left = {n: b for n, b in baselines.items() if n in gate.map.nodes and n not in sync}
             if len(left) < len(baselines):
                 self._notes.set_baselines(group, left)
+
+    def _has_taken_over(self, group: Group, before: ClusterMap) -> bool:
+        return self._gate.map.mark(*group).taken_over > before.epoch
+
+    def _follow(self, group: Group, before: ClusterMap) -> None:
+        """Decide whether a group that this node serves peers again, may do so later, or never."""
+        members, former = self._members(group), before.pools[group[0]][group[1]]
+        was_open, is_open = (each.mark(*group).is_resumed for each in (before, self._gate.map))
+        if self._gate.node not in former.sync:
+            if not is_open:
+                self._record(group)
+            elif uncompared := self._notes.baselines.get(group):
+                self._waits[group] = _Wait(-math.inf, -math.inf, set(uncompared))
+        wait, is_alone = self._waits.get(group), len(members.sync) == 1
+        # Another member may have taken copies from a node that has come and gone.
+        may_get_more = bool(members.joining) if is_alone else was_open
+        if wait and may_get_more and members.changed != former.changed:
+            self._begin(group, _Wait(wait.began, trio.current_time(), wait.nodes, is_repeat=True))
+        elif not (is_alone or is_open):
+            self._waits.pop(group, None)
+            if was_open:
+                self._record(group)
 
     def waits(self) -> list[str]:
         """Describe the groups that are peering (I12)."""
@@ -164,12 +196,13 @@ class Peering:
 
     def _begin(self, group: Group, wait: _Wait) -> None:
         members, gate = self._members(group), self._gate
-        wait.nodes |= {*members.members, *members.away} - {gate.node}
+        mark = gate.map.mark(*group)
+        wait.nodes |= {*members.members, *members.away, *mark.nodes} - {gate.node}
         if members.sync == (gate.node,):
             # Those that were given up are not waited for, but may have more than this directory.
             former = self._notes.served.get(group, Served()).sync
             wait.nodes |= {node for node in former if node in gate.map.nodes} - {gate.node}
-        if wait.nodes:
+        if wait.nodes or mark.taken_over:
             self._waits[group] = wait
             self._gate.peering[group] = False
             self._replica.requests.nursery.start_soon(self._peer, group, wait)
@@ -197,13 +230,19 @@ class Peering:
             if self._waits.get(group) is not wait or self._members(group) != members:
                 raise RecoveringError("the group changed meanwhile")
 
+        await self._learn_issued(group)
         heard = await self._hear(group, wait)
+        unheard = wait.nodes - heard.keys()
+        # Members must end up equal, so one that serves has decided for all.
+        serving = {n: each for n, each in heard.items() if each.serves and wait.is_repeat}
+        heard = serving or heard
         await self._queries.forget_missing(group)
-        own = {copy.oid: copy.version for copy in await local.list_group(*group)}
+        copies = await local.list_group(*group)
+        own = {copy.oid: copy.version for copy in copies}
         readable = {oid for oid, version in own.items() if version}
         served = self._notes.served.get(group, Served())
         records = [served, *(holdings.served for holdings in heard.values())]
-        compared = {n for n in heard if not is_behind(n, heard[n].served, records)}
+        compared = {n for n in heard if serving or not is_behind(n, heard[n].served, records)}
         hollow = await self._dropped.users(group, own, [heard[node] for node in compared])
         better = self._better(own, heard, compared, hollow, members.lost > served.epoch)
         vanished = self._queries.vanished
@@ -224,24 +263,43 @@ class Peering:
         # A node that lost objects is no witness that higher versions were never acknowledged.
         records = [served] if own.keys() <= readable else []
         records += [holdings.served for holdings in heard.values() if _has_all(holdings, own)]
-        # Nodes that are behind have nothing to add, unless it is the only copy that is left.
-        behind = {n for n in heard if is_behind(n, heard[n].served, records)}
-        settled = compared | {n for n in behind if heard[n].offers.keys() <= own.keys()}
+        if members.lost > served.epoch and any(
+            _has_newer(heard[n], {c.oid: own.get(c.oid, 0) for c in copies if not c.suspect})
+            for n in heard.keys() - compared
+        ):
+            records = []  # After a crash, no index shows whether those files were rolled back.
         check_unchanged()
-        baselines = dict.fromkeys(wait.nodes - settled, Baseline(members.changed, records, own))
-        earlier = self._notes.baselines.get(group, {})
-        baselines |= {
-            n: baseline
-            for n, baseline in earlier.items()
-            if n not in compared or baseline.hides(heard[n].offers, own)
-        }
-        self._notes.set_baselines(group, baselines)
-        self._notes.lower_baselines(group, own)
+        self._leave_baselines(group, Baseline(members.changed, records, own), heard, compared)
         with _unless_full():
             await self._replica.fences.save()
             await self._notes.save()
         check_unchanged()
-        self._end(group, wait.nodes - heard.keys())
+        self._end(group, unheard)
+
+    def _leave_baselines(
+        self, group: Group, now: Baseline, heard: Mapping[int, Holdings], compared: set[int]
+    ) -> None:
+        """Note what the group goes on with, for each node that may have more."""
+        own = now.versions
+        # Nodes that are behind have nothing to add, unless it is the only copy that is left.
+        behind = {n for n in heard if is_behind(n, heard[n].served, now.witnesses)}
+        settled = compared | {n for n in behind if heard[n].offers.keys() <= own.keys()}
+        baselines = dict.fromkeys(self._waits[group].nodes - settled, now)
+        baselines |= {
+            n: baseline
+            for n, baseline in self._notes.baselines.get(group, {}).items()
+            if n not in compared or baseline.hides(heard[n].offers, own)
+        }
+        self._notes.set_baselines(group, baselines)
+        self._notes.lower_baselines(group, own)
+
+    async def _learn_issued(self, group: Group) -> None:
+        """Fence whom only the members before a takeover may have fenced (I6)."""
+        while (cluster_map := self._gate.map).mark(*group).taken_over > self._issued_as_of:
+            async with self._asking_etcd:
+                if cluster_map.epoch > self._issued_as_of:
+                    self._replica.fences.learn(await self._issued())
+                    self._issued_as_of = cluster_map.epoch
 
     def _better(
         self,
@@ -267,7 +325,8 @@ class Peering:
 
     def _end(self, group: Group, unheard: set[int]) -> None:
         del self._gate.peering[group]
-        if not unheard or len(self._members(group).sync) > 1:
+        may_repeat = len(self._members(group).sync) == 1 or self._gate.map.mark(*group).is_resumed
+        if not (unheard and may_repeat):
             del self._waits[group]
         if unheard and not self._gate.peering:
             log.warning(
@@ -357,6 +416,11 @@ def _unless_full() -> suppress:
     Other shortages pass by themselves, and going on could give up flushed data.
     """
     return suppress(NoSpaceError)
+
+
+def _has_newer(holdings: Holdings, own: Mapping[int, int]) -> bool:
+    """Return whether a node has a higher version of one of these objects."""
+    return any(0 < own.get(oid, 0) < offer.version for oid, offer in holdings.offers.items())
 
 
 def _has_all(holdings: Holdings, oids: Iterable[int]) -> bool:

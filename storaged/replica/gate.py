@@ -11,7 +11,10 @@ from enum import Enum
 from sheepfs.core.clustermap import ClusterMap, PlacementGroup
 from sheepfs.core.errors import Status
 from sheepfs.core.geometry import is_map_object, pg_of, pool_of
-from sheepfs.core.wire import FLAG_READER, Header
+from sheepfs.core.wire import FLAG_READER, Header, Op
+
+_CHANGES = frozenset({Op.WRITE, Op.PUNCH, Op.DELETE})
+_READS = frozenset({Op.READ, Op.READS, Op.EXTENTS, Op.SUMS})
 
 
 class Role(Enum):
@@ -55,6 +58,7 @@ class Gate:
     `peering`: groups that serve nothing yet (storaged.peering) -> whether their maps may be read.
     `on_first_use` is called when a holder first uses this node as a `sync` member, in each epoch.
     `serving`: groups for which that has happened: requests of the newest epoch pass as `SYNC`.
+    `on_refused_write` is called when only a group's mark in the map holds up a write.
     """
 
     def __init__(self, node: int, incarnation: int) -> None:
@@ -62,6 +66,7 @@ class Gate:
         self.incarnation = incarnation
         self.peering: dict[tuple[int, int], bool] = {}
         self.on_first_use: Callable[[tuple[int, int]], None] = lambda group: None
+        self.on_refused_write: Callable[[tuple[int, int]], None] = lambda group: None
         self.set_map(ClusterMap(0, ""))
 
     def set_map(self, cluster_map: ClusterMap) -> None:
@@ -104,16 +109,33 @@ class Gate:
             raise Refusal(Status.STALE_EPOCH, f"group {header.pg} changed in epoch {changed}")
         if role is None:
             raise Refusal(Status.NOT_MEMBER, f"this node is not a member of group {header.pg}")
-        if not is_used and role is Role.SYNC:
+        if not is_used:
             group = header.pool, header.pg
             if group in self.peering:
                 if header.token or not (self.peering[group] and is_map_object(header.oid)):
                     raise Refusal(Status.BUSY, "this node compares its copies with the others'")
-            elif header.token and not header.flags & FLAG_READER:
+            elif group in self.map.unwritten:
+                self._check_unwritten(header, role)
+            elif role is Role.SYNC and header.token and not header.flags & FLAG_READER:
                 self._groups[header.pool][header.pg] = changed, role, True
                 self.serving.add(group)
                 self.on_first_use(group)
         return role
+
+    def _check_unwritten(self, header: Header, role: Role) -> None:
+        """Keep a group's mark true (sheepfs.core.unwritten)."""
+        group = header.pool, header.pg
+        mark = self.map.unwritten[group]
+        if header.op in _CHANGES:
+            if role is Role.SYNC:
+                self.on_refused_write(group)
+            raise Refusal(Status.BUSY, "the map has yet to record that this group is written to")
+        if header.op == Op.STAT and not header.oid and mark.nodes:
+            raise Refusal(Status.BUSY, "no lease: this node may have been replaced by a standby")
+        # A holder that reads without the flag would not notice if the data were replaced.
+        is_relied_on = header.token and not header.flags & FLAG_READER
+        if role is Role.SYNC and is_relied_on and (header.op in _READS or not mark.is_resumed):
+            self.on_first_use(group)
 
     def check_sync(self, header: Header) -> None:
         """Like `check`, and only a member that has everything passes."""

@@ -83,7 +83,8 @@ class Leftovers:
 
     def _has_left(self, copies: int, pg: int) -> bool:
         group = self._gate.map.pools[copies][pg]
-        return self._gate.node not in (*group.members, *group.away)
+        standby = self._gate.map.mark(copies, pg).nodes
+        return self._gate.node not in (*group.members, *group.away, *standby)
 
     async def _clear(self, copies: int, pg: int, group: PlacementGroup) -> None:
         replica, store = self._replica, self._replica.store

@@ -1,0 +1,154 @@
+"""A holder's reads from groups that have resumed after a total outage and are still unwritten.
+
+A node that returns late may yet replace that data with a newer copy (storaged.peering). The holder
+would then write on the basis of an outdated map, and its program on that of outdated data.
+
+Always holds:
+- An object's checksums are noted before it is read there, and compared whenever its group changes.
+  No write is sent meanwhile. If they differ, the holder is fenced.
+- Once the group takes writes, one ordinary read makes its members keep what they have served.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from typing import TYPE_CHECKING
+
+import trio
+from xxhash import xxh3_64_intdigest
+
+from sheepfs.core.errors import (
+    CorruptError,
+    FencedError,
+    ObjectNotFoundError,
+    RetryableError,
+    SheepError,
+)
+from sheepfs.core.geometry import describe_oid
+from sheepfs.core.wire import FLAG_READER, Op
+from sheepfs.replication.object_writes import Group
+from sheepfs.tasks import for_each
+
+if TYPE_CHECKING:
+    from sheepfs.replication.replicator import Replicator
+
+PARALLEL = 16
+RETRY_S = 0.02
+TIMEOUT_S = 5.0
+
+
+@dataclass(slots=True)
+class _Read:
+    """What was read of one group.
+
+    Attributes:
+        changed: the group's, when all of it was last known to be true.
+        objects: the digest of each one's checksums, and the lowest version that this holder may
+            give it afterwards.
+    """
+
+    changed: int
+    objects: dict[int, tuple[int, int]] = field(default_factory=dict)
+    is_checking: bool = False
+
+
+class TentativeReads:
+    """Those of one attach."""
+
+    def __init__(self, holder: Replicator, nursery: trio.Nursery) -> None:
+        self._holder = holder
+        self._router = holder.router
+        self._nursery = nursery
+        self._groups: dict[Group, _Read] = {}
+
+    def applies(self, oid: int) -> bool:
+        """Return whether a read of an object needs `note` first, and FLAG_READER."""
+        found = self._router.map
+        return bool(found.unwritten) and found.mark(*found.place(oid)).is_resumed
+
+    async def note(self, oid: int) -> None:
+        """Remember what an object holds. Raises SheepError, as a read of it would."""
+        holder, group = self._holder, self._router.map.place(oid)
+        if group in self._groups and oid in self._groups[group].objects:
+            return
+        state = holder.objects.get(oid)
+        own = state.writes[0].version if state and state.writes else holder.last_version + 1
+        if (found := await self._ask(oid)) is not None:
+            read = self._groups.setdefault(group, _Read(self._changed(group)))
+            read.objects.setdefault(oid, (found[0], own))
+            self._check_soon(group, read)
+
+    def map_changed(self) -> None:
+        """Follow a new map, before any write is sent by it."""
+        self._pause_writes()
+        for group, read in self._groups.items():
+            self._check_soon(group, read)
+
+    def _changed(self, group: Group) -> int:
+        return self._router.map.pools[group[0]][group[1]].changed
+
+    def _pause_writes(self) -> None:
+        groups = self._groups.items()
+        self._holder.sender.is_paused = any(r.changed != self._changed(g) for g, r in groups)
+
+    def _check_soon(self, group: Group, read: _Read) -> None:
+        is_due = (
+            read.changed != self._changed(group) or not self._router.map.mark(*group).is_resumed
+        )
+        if is_due and not (read.is_checking or self._holder.is_over):
+            read.is_checking = True
+            self._nursery.start_soon(self._check, group, read)
+
+    async def _check(self, group: Group, read: _Read) -> None:
+        changed, is_final = self._changed(group), not self._router.map.mark(*group).is_resumed
+        oids = list(read.objects)
+        try:
+            if changed == read.changed:
+                await self._ask(oids[0])
+            else:
+                await for_each(partial(self._compare, read), oids, min(PARALLEL, len(oids)))
+        except SheepError as error:
+            self._holder.fence(str(error))
+        read.changed, read.is_checking = changed, False
+        if is_final and changed == self._changed(group):
+            del self._groups[group]
+        else:
+            self._check_soon(group, read)
+        self._pause_writes()
+
+    async def _compare(self, read: _Read, oid: int) -> None:
+        digest, own = read.objects[oid]
+        found = await self._ask(oid)
+        if found is not None and found[0] != digest and found[1] < own:
+            self._holder.fence(
+                f"it has read an outdated copy of {describe_oid(oid)}, and a node has returned"
+                " with a newer one: restart its VM"
+            )
+
+    async def _ask(self, oid: int) -> tuple[int, int] | None:
+        """Return the digest of an object's checksums, and its version; None if nobody has them."""
+        holder, router = self._holder, self._router
+        while not holder.is_over:
+            members, lacking = router.map.group(oid), 0
+            flags = FLAG_READER if self.applies(oid) else 0
+            for link in filter(None, map(router.link, members.sync)):
+                with suppress(RetryableError):
+                    try:
+                        header, sums = await link.call(
+                            Op.SUMS, b"", flags=flags, timeout_s=TIMEOUT_S, **holder.fields(oid)
+                        )
+                    except (CorruptError, ObjectNotFoundError):
+                        lacking += 1
+                        continue
+                    except FencedError as error:
+                        holder.fence(str(error))
+                        raise
+                    if router.map.group(oid).changed == members.changed:
+                        return xxh3_64_intdigest(sums), header.version
+            if lacking == len(members.sync):
+                break
+            with trio.move_on_after(RETRY_S):
+                await router.wait_map()
+        return None

@@ -1,0 +1,120 @@
+"""Which former members of a group have missed no write, and when one takes over. Pure.
+
+Always holds:
+- A group has a mark (sheepfs.core.unwritten) only if no write was acknowledged since it got it.
+- A group that has enough members for writes gets one only when all of them have restarted. It ends
+  when a member asks for that, before the first write. So a single failure costs no extra epoch.
+- There are no marks while a daemon runs that would ignore them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from collections.abc import Set as AbstractSet
+from typing import NamedTuple
+
+from sheepfs.core.clustermap import ClusterMap, Node, PlacementGroup
+from sheepfs.core.features import STANDBY
+from sheepfs.core.unwritten import NO_MARK, Marks, Unwritten
+
+Group = tuple[int, int]
+
+
+class Runs(NamedTuple):
+    """The nodes that are up in the next map; those that have not restarted; or did so cleanly."""
+
+    live: AbstractSet[int]
+    same: AbstractSet[int]
+    intact: AbstractSet[int]
+    aside: AbstractSet[int]
+    """Sick ones, which are up only for single copies."""
+
+    def respect_marks(self, nodes: Mapping[int, Node]) -> bool:
+        """Return whether all know of marks."""
+        return all(nodes[n].supports(STANDBY) for n in self.live if n in nodes)
+
+
+def successors(
+    current: ClusterMap, runs: Runs, late: Collection[int], given_up: Collection[Group]
+) -> dict[Group, int]:
+    """Return group -> the standby that becomes its only `sync` member.
+
+    Args:
+        late: nodes that have been down for the whole peer wait.
+        given_up: groups for whose members an operator does not want to wait.
+    """
+    if not runs.respect_marks(current.nodes):
+        return {}
+    found, gone, usable = {}, set(late) - runs.live, runs.live - runs.aside
+    for (pool, pg), mark in current.unwritten.items():
+        if (pool, pg) in given_up or gone.issuperset(current.pools[pool][pg].sync):
+            back = [n for n in _after_restarts(mark, runs).standby if n in usable]
+            if back:
+                found[pool, pg] = back[0]
+    return found
+
+
+def next_marks(
+    current: ClusterMap,
+    following: ClusterMap,
+    runs: Runs,
+    chosen: Mapping[Group, int],
+    activated: Collection[tuple[int, int, int]],
+) -> Marks:
+    """Return the marks of the map that follows.
+
+    Args:
+        chosen: group -> the node that replaces all its `sync` members.
+        activated: pool, number and `changed` of groups that a member wants to take writes for.
+    """
+    if not runs.respect_marks(following.nodes):
+        return {}
+    marks = {}
+    for pool, groups in following.used_pools.items():
+        whole = min(pool, len(following.nodes))
+        for pg, (old, new) in enumerate(zip(current.pools.get(pool, ()), groups, strict=False)):
+            mark = current.mark(pool, pg)
+            if mark is NO_MARK and old is new:
+                continue
+            mark = _after_restarts(mark, runs)
+            if (pool, pg) in chosen:
+                if chosen[pool, pg] not in mark.standby:
+                    continue  # An operator has chosen another history.
+                mark = mark._replace(is_resumed=True, taken_over=current.epoch + 1)
+            elif (pool, pg, new.changed) in activated:
+                continue
+            mark = _with_leavers(mark, old, new, runs, following.nodes)
+            if mark.is_resumed:
+                # A successor must learn that it is one, even if no other node is left.
+                is_needed = len(new.sync) < max(whole, 2 if mark.taken_over else 1)
+            else:
+                is_needed = bool(mark.nodes) and not following.writable(pool, pg)
+            if is_needed:
+                marks[pool, pg] = mark
+    return marks
+
+
+def _after_restarts(mark: Unwritten, runs: Runs) -> Unwritten:
+    """Decide about the `unflushed` nodes that are back in a new run."""
+    back = [n for n in mark.unflushed if n in runs.live and n not in runs.same]
+    return mark._replace(
+        standby=(*mark.standby, *(n for n in back if n in runs.intact)),
+        unflushed=tuple(n for n in mark.unflushed if n not in back),
+    )
+
+
+def _with_leavers(
+    mark: Unwritten, old: PlacementGroup, new: PlacementGroup, runs: Runs, known: Collection[int]
+) -> Unwritten:
+    """Add the nodes that leave `sync`, and drop those that enter it."""
+    # Either nothing is unflushed, or holders are told that it is lost: no flush can cover it.
+    if mark.is_resumed or new.lost != old.lost:
+        mark = mark._replace(standby=mark.standby + old.sync)
+    else:
+        mark = _after_restarts(mark._replace(unflushed=mark.unflushed + old.sync), runs)
+    has_restarted = runs.same.isdisjoint(new.sync) and not runs.live.isdisjoint(new.sync)
+    return mark._replace(
+        is_resumed=mark.is_resumed or has_restarted,
+        standby=tuple(n for n in mark.standby if n in known and n not in new.sync),
+        unflushed=tuple(n for n in mark.unflushed if n in known and n not in new.sync),
+    )

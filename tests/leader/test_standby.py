@@ -1,0 +1,141 @@
+"""Which former members may take a group over."""
+
+from __future__ import annotations
+
+import random
+from dataclasses import replace
+
+import pytest
+
+from leader.test_decision import EMPTY, alive, reports
+from sheepfs.core.clustermap import ClusterMap
+from sheepfs.core.features import FEATURES
+from sheepfs.core.records import AcceptedLoss, NodeWish, Patience
+from storaged.leader.decision import Joined, decide
+
+
+def running(*nodes, run=1):
+    return {n: replace(each, features=FEATURES) for n, each in alive(*nodes, run=run).items()}
+
+
+def step(current, records, copies=3, joined=(), **more):
+    """Decide as a new leader would, from the stored map alone."""
+    never_held = Patience(returns=1000)
+    following = decide(current, records, set(), {copies}, 1, joined, 0, patience=never_held, **more)
+    return ClusterMap.decode((following or current).encoded)
+
+
+def resumed(copies=3):
+    whole = step(EMPTY, running(*range(1, copies + 1)), copies)
+    return step(whole, running(1, run=2), copies)
+
+
+@pytest.mark.parametrize("copies", [2, 3, 5])
+def test_a_standby_takes_over_after_the_peer_wait(copies):
+    waiting = step(resumed(copies), running(2, run=2), copies)
+    assert waiting.pools[copies][0].sync == (1,)
+    after = step(waiting, running(2, run=2), copies, late={1})
+    (group,) = after.pools[copies]
+    assert (group.sync, group.changed, group.lost) == ((2,), after.epoch, after.epoch)
+    again = step(after, running(1, run=3), copies, late={2})
+    assert again.pools[copies][0].sync == (1,)
+
+
+def test_a_standby_that_was_given_up_replaces_a_removed_node_at_once():
+    alone = step(resumed(), running(1, run=2), overdue={2, 3})
+    after = step(alone, running(3, run=2), wishes={1: NodeWish(1, removed=True)})
+    assert after.pools[3][0].sync == (3,)
+    assert 1 not in after.nodes
+
+
+def test_an_accepted_loss_prefers_a_standby_and_otherwise_ends_their_claim():
+    accepted = AcceptedLoss.of(99, {(3, 0): (4, 402)})
+    assert step(resumed(), running(2, 4, run=2), accepted=accepted).pools[3][0].sync == (2,)
+    assert not step(resumed(), running(4, run=2), accepted=accepted).unwritten
+
+
+def test_an_older_daemon_or_leader_ends_all_marks():
+    current = resumed()
+    assert current.unwritten
+    after = step(current, alive(2, run=2), late={1})
+    assert (after.pools[3][0].sync, after.unwritten) == ((1,), {})
+    copied = current.encoded.replace(b'"epoch":%d' % current.epoch, b'"epoch":99')
+    assert not ClusterMap.decode(copied).unwritten
+
+
+class Model:
+    """One group, and which nodes have all its writes: acknowledged ones, and flushed ones."""
+
+    def __init__(self, copies):
+        self.copies, self.records = copies, running(*range(1, copies + 1))
+        self.map = step(EMPTY, self.records, copies)
+        self.written, self.flushed = set(self.records), set(self.records)
+        self.is_dirty, self.ended, self.joined, self.takeovers = False, set(), [], 0
+        self.dirty = set()
+
+    @property
+    def group(self):
+        return self.map.pools[self.copies][0]
+
+    def answers(self):
+        runs = {record.incarnation for record in self.records.values()}
+        return all(self.map.nodes[n].incarnation in runs for n in self.group.members)
+
+    def toggle(self, node, run, is_clean):
+        if (record := self.records.pop(node, None)) is None:
+            self.records |= running(node, run=run)
+        elif is_clean:
+            self.ended.add((node, record.incarnation))
+            self.dirty.discard(node)
+        else:
+            if node in self.dirty:
+                self.written.discard(node)
+                if not self.is_dirty:  # The holder has flushed without it.
+                    self.flushed.discard(node)
+            self.ended = {each for each in self.ended if each[0] != node}
+
+    def write(self):
+        group = self.group
+        if self.answers() and self.map.writable(self.copies, 0):
+            if self.map.unwritten:
+                self.joined.append(Joined(group.sync[0], 0, self.copies, 0, -group.changed))
+            else:
+                self.written &= set(group.sync)
+                self.is_dirty, self.dirty = True, set(group.sync)
+
+    def flush(self):
+        if self.answers() and self.is_dirty:
+            self.flushed &= self.written
+            self.is_dirty = False
+            self.dirty -= set(self.group.members)
+
+    def resync(self):
+        if self.answers():
+            self.joined += reports(self.map, self.records)
+            self.written |= set(self.group.joining)
+            self.flushed |= set(self.group.joining)
+            self.dirty -= set(self.group.joining)
+            self.lead()
+
+    def lead(self):
+        late = self.map.nodes.keys() - self.records.keys()
+        before, joined, self.joined = self.group, self.joined, []
+        self.map = step(self.map, self.records, self.copies, joined, ended=self.ended, late=late)
+        self.takeovers += set(before.sync).isdisjoint(self.group.sync)
+        if self.group.lost != before.lost:
+            self.written, self.is_dirty, self.dirty = set(self.flushed), False, set()
+        assert self.flushed.issuperset(self.group.sync)
+
+
+@pytest.mark.parametrize("copies", [2, 3, 5])
+def test_no_node_becomes_sync_without_every_flushed_write(copies):
+    takeovers = 0
+    for seed in range(60):
+        model, chance = Model(copies), random.Random(seed)
+        for run in range(2, 40):
+            model.toggle(chance.randint(1, copies), run, chance.random() < 0.4)
+            for action in (model.lead, model.flush, model.resync, model.write):
+                if chance.random() < 0.6:
+                    action()
+        takeovers += model.takeovers
+    assert takeovers

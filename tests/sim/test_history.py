@@ -1,0 +1,162 @@
+"""Only an acknowledged write makes history: who may serve a group after a total outage."""
+
+from __future__ import annotations
+
+import pytest
+import trio
+
+from e2e.soak import slow
+from sheepfs.api.analysis.loss_assessment import waiting_groups
+from sheepfs.callbacks import OperationError, completion, read_bytes
+from sheepfs.core.errors import FencedError
+from sheepfs.net.fencing import is_token_accepted
+from sim.test_peering import (
+    LATER,
+    NEW,
+    OLD,
+    WAIT_S,
+    ZEROS,
+    assert_well,
+    content,
+    end,
+    health,
+    prepare,
+    start,
+)
+from sim.test_stories import MIB, change, tell, write
+
+pytestmark = slow
+
+
+async def opened(cluster):
+    return cluster.opened((await cluster.lookup("v.raw")).id)
+
+
+async def resume_from_stale(world, cluster, count=1, how="kill"):
+    """Have some nodes go on with older directories; return them, and the others."""
+    before = await prepare(world, cluster)
+    stale, good = world.nodes[:count], world.nodes[count:]
+    await end(good + stale, how)
+    for node in stale:
+        node.disk = before[node]
+    await start(stale, WAIT_S + 10)
+    return stale, good
+
+
+@pytest.mark.parametrize(
+    ("nodes", "count", "how"),
+    [(2, 1, "kill"), (2, 1, "stop in turn"), (3, 1, "kill"), (3, 2, "kill")],
+)
+def test_a_holder_that_read_stale_data_is_fenced_and_the_newer_copy_wins(nodes, count, how):
+    async def story(world, cluster):
+        _, good = await resume_from_stale(world, cluster, count, how)
+        async with await opened(cluster) as volume:
+            await volume.attach()
+            assert await read_bytes(volume, 0, 4096) == OLD
+            await start(good)
+            await world.wait_whole()
+            with pytest.raises(OperationError):
+                await write(volume, 8 * MIB + 4096, LATER)
+        await assert_well(world, cluster, [NEW] * 3)
+
+    tell(story, groups=2, nodes=nodes, as_it_is=True)
+
+
+@pytest.mark.parametrize("first", ["runs on", "restarts", "dies"])
+def test_a_waiting_write_into_a_hole_of_a_stale_map_destroys_nothing(first):
+    async def story(world, cluster):
+        stale, good = await resume_from_stale(world, cluster)
+        async with await opened(cluster) as volume, trio.open_nursery() as nursery:
+            await volume.attach()
+            assert await read_bytes(volume, 8 * MIB, 4096) == ZEROS
+
+            @nursery.start_soon
+            async def create():
+                with pytest.raises(OperationError):
+                    await write(volume, 8 * MIB + 4096, LATER)
+
+            if first != "runs on":
+                await end(stale)
+            if first == "restarts":
+                await start(stale)
+            await start(good)
+        assert await content(cluster) == [NEW] * 3
+
+    tell(story, groups=2, as_it_is=True)
+
+
+@pytest.mark.parametrize(("nodes", "how"), [(2, "kill"), (3, "kill"), (3, "stop in turn")])
+def test_the_others_take_over_from_a_first_node_that_dies_while_it_waits(nodes, how):
+    async def story(world, cluster):
+        await prepare(world, cluster)
+        *others, first = world.nodes
+        await end(world.nodes, how)
+        await start([first], 7)
+        assert "which may have newer data" in await health(cluster)
+        await end([first])
+        await start(others)
+        assert await content(cluster) == [NEW] * 3
+        await change(cluster, "v.raw", 0, LATER)
+        await start([first])
+        await assert_well(world, cluster, [LATER, NEW, NEW])
+
+    tell(story, groups=2, nodes=nodes, as_it_is=True)
+
+
+@pytest.mark.parametrize("nodes", [2, 3])
+def test_a_takeover_keeps_the_holder_and_the_fence_that_only_the_first_node_had(nodes):
+    async def story(world, cluster):
+        await prepare(world, cluster)
+        first, *others = world.nodes
+        await end(world.nodes)
+        await start([first], WAIT_S + 10)
+        async with await opened(cluster) as volume:
+            await volume.attach()
+            assert await read_bytes(volume, 0, 4096) == NEW
+            vdi, token, pool = volume.record.id, volume.attachment.token, volume.record.copies
+            # It may be replaced without knowing it.
+            assert not await is_token_accepted(cluster.router, vdi, token, pool)
+            await end([first])
+            await start(others)
+            await write(volume, 0, LATER)
+            await completion(volume.flush)
+            with pytest.raises(FencedError):
+                await is_token_accepted(cluster.router, vdi, token - 1, pool)
+        assert await content(cluster) == [LATER, NEW, NEW]
+
+    tell(story, groups=2, nodes=nodes, as_it_is=True)
+
+
+@pytest.mark.parametrize("nodes", [2, 3])
+def test_a_node_that_missed_a_write_takes_nothing_over(nodes):
+    async def story(world, cluster):
+        await prepare(world, cluster)
+        late, *first = world.nodes
+        await end(world.nodes)
+        await start(first)
+        await change(cluster, "v.raw", 0, LATER)
+        await end(first)
+        await start([late], 3 * WAIT_S)
+        assert waiting_groups(world.map())
+        await start(first)
+        await assert_well(world, cluster, [LATER, NEW, NEW])
+
+    tell(story, groups=1, nodes=nodes, as_it_is=True)
+
+
+def test_a_node_that_missed_only_a_flush_takes_nothing_over():
+    async def story(world, cluster):
+        await prepare(world, cluster)
+        first, second, last = world.nodes
+        await end([first])
+        async with await opened(cluster) as volume:
+            await volume.attach()
+            await write(volume, 0, LATER)
+            await volume.attached.replicator.settle()
+            await end([second])
+            await completion(volume.flush)
+        await end([last])
+        await start([first, second], 3 * WAIT_S)
+        assert waiting_groups(world.map())
+
+    tell(story, groups=1, as_it_is=True)
