@@ -33,8 +33,9 @@ async def fence_everywhere(
     serves again. One that is silent is waited for until it answers or is voted out. The last
     members of a group are never voted out, though they are down: they may be alive, cut off from
     the leader but not from the former holder, and would have nobody to learn from when they return.
-    So they are waited for until one of them is back, from which the others must learn. This applies
-    only to pools that the VDI uses. A sick node that has left all their groups counts as voted out.
+    So they are waited for until one of them is back, from which the others must learn, or a standby
+    has taken over. This applies only to pools that the VDI uses. A sick node that has left all
+    their groups counts as voted out.
 
     On return the router has the newest map, whatever the old holder did before.
 
