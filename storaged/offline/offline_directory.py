@@ -61,8 +61,10 @@ class StoredCopy:
         problem: what is damaged; empty: header and table are good.
         changed: when the file was changed last, in seconds since 1970.
         unchecked: the table of a copy whose version is lost; empty for all others.
-        may_be_behind: the intent log is damaged, and may have had later flushes of it.
+        may_be_behind: the intent log is damaged, and may have had later flushes of it; or it
+            builds on flushes that the file lacks.
         pg: its placement group, which is also the stripe of its packs (C4).
+        logged: the version that the intent log names, if the file is too old for it.
     """
 
     oid: int
@@ -78,6 +80,7 @@ class StoredCopy:
     unchecked: tuple[int, ...] = ()
     may_be_behind: bool = False
     pg: int = 0
+    logged: int = 0
 
     def packed(self) -> dict[int, int]:
         """Return block -> pack, in order, for the blocks with data that lie in one."""
@@ -116,6 +119,7 @@ class OfflineDirectory:
         self.marked |= replay.objects.keys()
         marked = None if self.marks_lost else self.marked
         self._redone = {redo.path: redo for redo in replay.redo(marked)}
+        self._stale = replay.stale
         self.tokens, self.tokens_lost = TokenLog(disk, DiskHealth()).read()
         self.quarantined = sorted(disk.listdir("quarantine"))
         self._places: dict[int, StoredObject] = {}
@@ -249,7 +253,9 @@ class OfflineDirectory:
         except OSError as error:
             problem = f"cannot be read: {error.strerror or error}"
         unchecked = () if version else unchecked_table(meta)
-        may_be_behind = suspect and self._is_log_damaged
+        may_be_behind = oid in self._stale or (suspect and self._is_log_damaged)
+        if oid in self._stale and not (problem or self._is_log_damaged):
+            problem = f"lacks flushed writes that {intent_format.NAME} builds on"
         if may_be_behind and not problem:
             problem = f"may lack its last flushes: {intent_format.NAME} is damaged"
         return StoredCopy(
@@ -266,6 +272,7 @@ class OfflineDirectory:
             unchecked,
             may_be_behind,
             entry.pg,
+            self._stale.get(oid, 0),
         )
 
     def _open_source(self, copy: StoredCopy, source: int) -> int:

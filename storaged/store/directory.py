@@ -209,6 +209,7 @@ class DataDirectory:
         if not self.was_clean:
             startup.sync_leftovers(self.disk, marked)
             replay.apply(marked)
+            self.files.indexed |= replay.stale
             headers_read = startup.complete(self.disk, cluster, self.catalog, marked)
         startup.assume_bases(self.disk, cluster, self.catalog, has_packs=self.superblock.has_packs)
         if marked is None:
@@ -325,12 +326,16 @@ class DataDirectory:
 
     def grow_log(self) -> bool:
         """Make or enlarge the intent log: see `IntentLog.grow`. Blocks."""
-        return self.log.grow(self.space, lambda nonce: self._record(log=nonce))
+        return self.log.grow(self.space, lambda nonce: self._record(log=nonce, is_log_chained=True))
 
-    def trim_marks(self) -> None:
+    def trim_marks(self, only: set[int] | None = None) -> None:
         """Forget the marks of clean objects. Blocks; safe beside writes. Raises DiskError."""
+
+        def staying() -> set[int]:
+            return self._must_stay_marked() | (set() if only is None else self.marks.marked - only)
+
         with self._trimming:
-            self.marks.trim(self._must_stay_marked, self._index.add_changed)
+            self.marks.trim(staying, self._index.add_changed)
             self._index.renew()
 
     def _must_stay_marked(self) -> set[int]:

@@ -55,6 +55,9 @@ _ZERO_DIGEST = xxh3_64_intdigest(ZERO_BLOCK)
 EMPTY_TABLE = bytes(TABLE_SIZE)
 UNKNOWN_SUM = 1
 """Placeholder checksum for a block that holds unknown data."""
+LOST_BLOCK = b"SHEEPBAD" * (BLOCK_SIZE // 8)
+"""Stands for flushed data that the intent log has lost: older data would pass for a write."""
+LOST_SUM = xxh3_64_intdigest(LOST_BLOCK)
 SUMS = [struct.Struct(f"<{count}Q") for count in range(BLOCKS_PER_OBJECT + 1)]
 """`SUMS[n]` packs and unpacks n table entries at once."""
 
@@ -209,6 +212,11 @@ def decode_meta(oid: int, cluster: int, meta: Buffer) -> tuple[Header, bytearray
 def unchecked_table(meta: bytes) -> tuple[int, ...]:
     """Return the table's entries, whatever the header says; 0 past the end of the file."""
     return SUMS[BLOCKS_PER_OBJECT].unpack(meta[HEADER_SIZE:].ljust(TABLE_SIZE, b"\0"))
+
+
+def own_blocks(sums: Iterable[int], sources: Iterable[int]) -> int:
+    """Count the blocks that are neither zeros nor inherited."""
+    return sum(1 for entry, source in zip(sums, sources, strict=True) if entry and not source)
 
 
 def block_sum(block: Buffer) -> int:

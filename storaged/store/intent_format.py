@@ -27,14 +27,16 @@ UNLABELLED = "intent.unlabelled"
 """An empty file: a replay has checked the labels, and freed them for their room."""
 SPENT = "intent.spent"
 """Its name once nothing depends on it, if there was no room to say so in the superblock."""
-MAGIC = b"SHEEPINT"
+MAGIC = b"SHEEPIN2"
 _LABEL_MAGIC = b"SHEEPLEN"
 LABELS = 2
 REVOKE = 0xFFFF
 """In place of a block number: the object's entries numbered below `version` are void."""
 _SUM = struct.Struct("<Q")
 _HEADER = struct.Struct("<QQQQI")
-_ENTRY = struct.Struct("<QQQIHHB3x")
+_ENTRY = struct.Struct("<QQQIHHB3xQI")
+_ENTRIES = {MAGIC: _ENTRY, b"SHEEPINT": struct.Struct("<QQQIHHB3x")}
+"""By a header's magic. Entries of formats 3 to 5 do not name the state that they build on."""
 _START = len(MAGIC) + _SUM.size
 ENTRIES_PER_FRAME = (BLOCK_SIZE - _START - _HEADER.size) // _ENTRY.size
 
@@ -46,6 +48,8 @@ class Entry(NamedTuple):
         version: the object's, at that flush.
         check: the block's entry in the object's table.
         place: the block of the log that has the data.
+        prev, lineage: the state that the flush builds on: its blocks are all that the object
+            lacks at this version. 0: unknown.
     """
 
     oid: int
@@ -55,6 +59,8 @@ class Entry(NamedTuple):
     block: int
     pg: int
     pool: int
+    prev: int = 0
+    lineage: int = 0
 
 
 class Frame(NamedTuple):
@@ -95,11 +101,12 @@ def encode_frame(nonce: int, frame: Frame) -> bytes:
 
 def decode_frame(nonce: int, block: Buffer) -> Frame | None:
     """Return the frame whose header this block is; None if it is data, or damaged."""
-    if len(block) != BLOCK_SIZE or block[: len(MAGIC)] != MAGIC:
+    layout = _ENTRIES.get(bytes(block[: len(MAGIC)]))
+    if len(block) != BLOCK_SIZE or layout is None:
         return None
     first, begin, end, floor, count = _HEADER.unpack_from(block, _START)
-    body = block[_START : _START + _HEADER.size + count * _ENTRY.size]
+    body = block[_START : _START + _HEADER.size + count * layout.size]
     if _SUM.unpack_from(block, len(MAGIC)) != (xxh3_64_intdigest(body, nonce),):
         return None
-    entries = [Entry(*fields) for fields in _ENTRY.iter_unpack(body[_HEADER.size :])]
+    entries = [Entry(*fields) for fields in layout.iter_unpack(body[_HEADER.size :])]
     return Frame(first, begin, end, floor, entries)

@@ -18,7 +18,7 @@ from __future__ import annotations
 import os
 import threading
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
 from sheepfs.core.geometry import BLOCK_SIZE
@@ -45,6 +45,13 @@ _STEP_BLOCKS = 1024
 _HEADERS = 2
 
 
+class Delta(NamedTuple):
+    """The blocks of an object that were written since it had version `prev`."""
+
+    prev: int
+    blocks: dict[int, bytes]
+
+
 class _Queued(NamedTuple):
     """An entry that has no place yet; a revocation has no data."""
 
@@ -54,6 +61,8 @@ class _Queued(NamedTuple):
     pg: int
     pool: int
     data: bytes | None
+    prev: int = 0
+    lineage: int = 0
 
 
 class IntentLog:
@@ -86,9 +95,9 @@ class IntentLog:
         self.durable = 0
         """How many of them are on stable storage."""
 
-    def add(self, records: Sequence[tuple[StoredObject, Mapping[int, bytes]]]) -> bool:
+    def add(self, records: Sequence[tuple[StoredObject, Delta]]) -> bool:
         """Queue objects' changed blocks with their present versions; False if there is no room."""
-        blocks = sum([len(changed) for _, changed in records])
+        blocks = sum([len(delta.blocks) for _, delta in records])
         cost = blocks + _HEADERS * -(-blocks // ENTRIES_PER_FRAME)
         reserve = _HEADERS * len(records)
         with self._lock:
@@ -96,11 +105,12 @@ class IntentLog:
                 return False
             self._promised += cost + reserve
             self._queue_cost += cost
-            for entry, changed in records:
+            for entry, (prev, changed) in records:
                 oid, version, pg, pool = entry.oid, entry.version, entry.pg, entry.pool
                 self._live.setdefault(oid, []).append(self.count)
                 for block, data in changed.items():
-                    self._queue.append(_Queued(oid, version, block, pg, pool, data))
+                    item = _Queued(oid, version, block, pg, pool, data, prev, entry.lineage)
+                    self._queue.append(item)
                 self.count += len(changed)
         return True
 
@@ -181,12 +191,13 @@ class IntentLog:
             front = len(blocks)
             blocks.append(b"")
             entries = []
-            for oid, version, block, pg, pool, data in queue[start : start + ENTRIES_PER_FRAME]:
+            for item in queue[start : start + ENTRIES_PER_FRAME]:
+                oid, version, block, pg, pool, data, prev, lineage = item
                 check = place = 0
                 if data is not None:
                     check, place = block_sum(data), places[len(blocks)]
                     blocks.append(data)
-                entries.append(Entry(oid, version, check, place, block, pg, pool))
+                entries.append(Entry(oid, version, check, place, block, pg, pool, prev, lineage))
             frame = Frame(begin + start, begin, end, self._floor, entries)
             blocks[front] = encode_frame(self._nonce, frame)
             blocks.append(blocks[front])

@@ -7,6 +7,8 @@ Always holds:
 - A replayed object looks as if its last logged flush had synced its file, and is a suspect like
   any other. It gets that flush's version even if its header has a later one, whose data may be
   missing.
+- A file that is older than what a flush builds on gets its blocks, but never its version: the
+  drive has lost writes in between, and a peer's copy must win.
 - A block whose logged data is damaged still gets its checksum, so that peers are asked for it.
   If entries may be lost, no marked object's table is trusted. A revocation may be among them, so
   a block that is intact under a later header then stays.
@@ -32,16 +34,19 @@ from storaged.store.entry import StoredObject
 from storaged.store.format import (
     EMPTY_TABLE,
     HEADER_SIZE,
+    LOST_BLOCK,
     META_OFFSET,
     META_SIZE,
     SUMS,
     ZERO_BLOCK,
+    Header,
     Sources,
     SourcesLostError,
     block_sum,
     decode_first_sector,
     decode_header,
     encode_meta,
+    own_blocks,
     unchecked_table,
     with_first_sector,
 )
@@ -75,6 +80,7 @@ class Replay:
     Attributes:
         objects: object -> its entries that count, oldest first.
         is_damaged: entries that were durable may be lost.
+        stale: objects whose files `redo` found too old -> the version of their last logged flush.
     """
 
     def __init__(self, disk: Disk, cluster: int, nonce: int, *, is_rescue: bool = False) -> None:
@@ -89,8 +95,10 @@ class Replay:
         self._cluster = cluster
         self._data = b""
         self._unused: list[int] = []
+        self._last_append: set[Entry] = set()
         self.objects: dict[int, list[Entry]] = {}
         self.is_damaged = False
+        self.stale: dict[int, int] = {}
         if not nonce:
             return
         unreadable = 0
@@ -108,6 +116,8 @@ class Replay:
         # The loss of the newest frame leaves no gap, and two blocks may be both of its headers.
         self.is_damaged = has_gaps or not 0 < max(labels) <= size or unreadable > 1
         self.objects = _unrevoked(entries)
+        durable = max((frame.begin for frame in frames.values()), default=0)
+        self._last_append = {entry for number, entry in entries if number >= durable}
         if not self.is_damaged:
             last = max(frames.values(), key=lambda frame: frame.end)
             used = {i for i, f in frames.items() if f.end > last.floor or f.end == last.end}
@@ -173,7 +183,10 @@ class Replay:
         return read_around(self._disk, fd, BLOCK_SIZE, number * BLOCK_SIZE)[0]
 
     def _newest_good(self, fd: int, history: list[Entry]) -> bytes | None:
-        """Return the latest logged content of a block that the log or the object still has."""
+        """Return the latest logged content of a block that the log or the object still has.
+
+        An earlier one will do for a rescue, or if the entry may be void or torn by the crash.
+        """
         own = None
         for entry in reversed(history):
             # Zeros cannot be in doubt: their table entry is that of a hole.
@@ -183,6 +196,8 @@ class Replay:
             own = own or self._own(fd, entry.block)
             if len(own) == BLOCK_SIZE and block_sum(own) == entry.check:
                 return own
+            if not (self._is_rescue or self.is_damaged or entry in self._last_append):
+                return LOST_BLOCK
         return None
 
     def _meta(self, oid: int, meta: bytes, entries: list[Entry], own: Collection[int]) -> bytes:
@@ -201,21 +216,32 @@ class Replay:
         check = xxh3_64_intdigest(table) if is_good else 0
         # Version 0 is a later file that was still being fetched: it lacks the rest of that flush.
         if entries and header.version:
-            least = header.version if self.is_damaged else 0
-            header = header._replace(version=max(least, entries[-1].version))
+            header = header._replace(version=self._version(header, entries))
         try:
             sources = decode_header(oid, self._cluster, meta, strict=True)[1]
         except SourcesLostError:
             return with_first_sector(meta[:HEADER_SIZE] + table, header, bases, check)
         inherited = bytearray(BLOCKS_PER_OBJECT if sources is None else sources.sources)
+        # The count includes inherited blocks that were being overwritten; doubts.py relies on it.
+        pending = header.blocks - own_blocks(unchecked_table(meta), inherited) if is_good else 0
         for number in own:
             inherited[number] = 0
+        pending = max(pending, len({entry.block for entry in entries if inherited[entry.block]}))
         if sources is not None:
             sources = Sources(bytes(inherited), sources.layers)
         sums = SUMS[BLOCKS_PER_OBJECT].unpack(table)
-        blocks = sum(1 for was, source in zip(sums, inherited, strict=True) if was and not source)
-        header = header._replace(blocks=blocks)
+        header = header._replace(blocks=own_blocks(sums, inherited) + pending)
         return with_first_sector(encode_meta(header, table, sources), header, bases, check)
+
+    def _version(self, header: Header, entries: list[Entry]) -> int:
+        """Return the version that a file has once these entries are in it."""
+        reached = header.version
+        for entry in entries:
+            if not _builds_on(entry, reached, header.lineage):
+                self.stale[header.oid] = entries[-1].version
+                return reached
+            reached = max(reached, entry.version)
+        return reached if self.is_damaged else entries[-1].version
 
     def apply(self, marked: Collection[int] | None) -> None:
         """Replay durably, once what a killed process left is synced. Blocks. Raises OSError."""
@@ -237,6 +263,8 @@ class Replay:
                     write_all(self._disk, fd, redo.meta, META_OFFSET)
         startup.sync_leftovers(self._disk, changed)
         log.info("%d objects were replayed from %s", len(self.objects), NAME)
+        if self.stale:
+            log.error("%d objects lack flushed writes that %s builds on", len(self.stale), NAME)
 
     def _free_unused(self) -> None:
         with _opened(self._disk, NAME) as fd:
@@ -262,6 +290,11 @@ class Replay:
                 self._disk.punch(fd, number * BLOCK_SIZE, BLOCK_SIZE)
             else:
                 write_all(self._disk, fd, data, number * BLOCK_SIZE)
+
+
+def _builds_on(entry: Entry, version: int, lineage: int) -> bool:
+    """Return whether a file in this state has all that came before an entry's flush."""
+    return version > entry.version or (version >= entry.prev and lineage >= entry.lineage)
 
 
 @contextmanager

@@ -7,8 +7,8 @@ Always holds:
   copy after the other, so that a crash tears at most one.
 - A second copy, which is never older, stands in for a damaged one. It is in `tmp/`, which older
   versions empty at startup: they do not update it, so it must not survive them.
-- While there is an intent log it has format 3, which older versions refuse: they would lose what
-  the log holds.
+- While there is an intent log it has format 6, which older versions refuse: they would lose what
+  the log holds. Their own logs come with formats 3 to 5.
 - Before an object first names a pack it gets format 4, for good: older versions would take
   packed blocks for damaged ones.
 - Likewise format 5, before a base is first retired or an heir goes to quarantine.
@@ -46,6 +46,9 @@ WITH_PACKS = 4
 """The format of a directory whose objects may name packs, with or without an intent log."""
 WITH_RETIRED = 5
 """The format of a directory that may have retired bases; a field says if it has packs too."""
+WITH_CHAINED_LOG = 6
+"""The format of a directory whose log entries name what they build on; fields say the rest."""
+_NEWEST = WITH_CHAINED_LOG
 _DIRECTORIES = ("objects", "quarantine", "tmp")
 _SKELETON = {*_DIRECTORIES, LOCK, "dirty.log", "tokens.log", "lost+found"}
 
@@ -63,6 +66,7 @@ class Superblock:
         log: the nonce of the intent log; 0: there is none.
         has_packs: objects may name packs.
         has_retired: there may be retired bases, and heirs in quarantine.
+        is_log_chained: the intent log, if there is one, is of format 6.
     """
 
     cluster: str
@@ -73,10 +77,13 @@ class Superblock:
     log: int = 0
     has_packs: bool = False
     has_retired: bool = False
+    is_log_chained: bool = False
 
     @property
     def format(self) -> int:
         """The directory's format number."""
+        if self.log and self.is_log_chained:
+            return WITH_CHAINED_LOG
         if self.has_retired:
             return WITH_RETIRED
         return WITH_PACKS if self.has_packs else WITH_LOG if self.log else FORMAT
@@ -88,7 +95,8 @@ def _checksum(fields: dict[str, object]) -> str:
 
 def _encode(superblock: Superblock) -> bytes:
     fields: dict[str, object] = {"format": superblock.format, **asdict(superblock)}
-    if not fields.pop("has_retired"):
+    del fields["is_log_chained"]
+    if superblock.format < WITH_CHAINED_LOG and not fields.pop("has_retired"):
         del fields["has_packs"]
     if not superblock.log:
         del fields["log"]
@@ -161,12 +169,12 @@ def _decode(data: bytes) -> Superblock:
         found = int(fields["format"])
         # Another format may have another checksum, but one flipped bit also makes a 3 of a 2.
         check = fields.pop("check", None)
-        others = {FORMAT, WITH_LOG, WITH_PACKS, WITH_RETIRED} - {found}
+        others = set(range(FORMAT, _NEWEST + 1)) - {found}
         if any(check == _checksum(fields | {"format": other}) for other in others):
             raise CorruptError(f"{NAME}: the checksum does not match format {found}")
-        if found > WITH_RETIRED:
+        if found > _NEWEST:
             raise WrongClusterError(
-                f"the data directory has format {found}; this version knows up to {WITH_RETIRED}"
+                f"the data directory has format {found}; this version knows up to {_NEWEST}"
             )
         if found < FORMAT:
             raise WrongClusterError(
@@ -183,8 +191,9 @@ def _decode(data: bytes) -> Superblock:
             int(fields.get("epoch", 0)),
             tuple(int(run) for run in fields.get("ended", ())),
             int(fields["log"] if found == WITH_LOG else fields.get("log", 0)),
-            bool(fields["has_packs"]) if found == WITH_RETIRED else found == WITH_PACKS,
-            found == WITH_RETIRED,
+            bool(fields["has_packs"]) if found >= WITH_RETIRED else found == WITH_PACKS,
+            bool(fields["has_retired"]) if found > WITH_RETIRED else found == WITH_RETIRED,
+            found == WITH_CHAINED_LOG,
         )
     except MALFORMED as error:
         raise CorruptError(f"{NAME} is damaged: {cause(error)}") from error

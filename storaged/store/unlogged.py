@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from sheepfs.core.geometry import BLOCK_SIZE, layer_of
 from sheepfs.core.wire import Buffer
 from storaged.store.entry import StoredObject
-from storaged.store.intent_log import IntentLog
+from storaged.store.intent_log import Delta, IntentLog
 
 LAYER_BLOCKS = 512
 """A flush of more syncs the object files, so that streams are written only once."""
@@ -37,7 +37,7 @@ class LayerChanges:
 
     needs_sync: bool = False
     is_kept: bool = True
-    objects: dict[StoredObject, dict[int, bytes]] = field(default_factory=dict)
+    objects: dict[StoredObject, Delta] = field(default_factory=dict)
     size: int = 0
     new: dict[StoredObject, bool] = field(default_factory=dict)
 
@@ -61,8 +61,8 @@ class Unlogged:
         changes = self._layers.get(layer_of(entry.oid))
         return changes is None or (changes.is_kept and changes.new.get(entry, True))
 
-    def wrote(self, entry: StoredObject, first: int, data: Buffer) -> None:
-        """Keep whole blocks that were just written to an unclean object."""
+    def wrote(self, entry: StoredObject, first: int, data: Buffer, prev: int) -> None:
+        """Keep whole blocks that were just written to an unclean object of version `prev`."""
         layer = layer_of(entry.oid)
         with self._lock:
             changes = self._layers.get(layer)
@@ -74,7 +74,10 @@ class Unlogged:
             if changes.size + count > LAYER_BLOCKS:
                 self._give_up(layer)
                 return
-            blocks = changes.objects.setdefault(entry, {})
+            delta = changes.objects.get(entry)
+            if delta is None:
+                delta = changes.objects[entry] = Delta(prev, {})
+            blocks = delta.blocks
             before = len(blocks)
             if count == 1:
                 blocks[first] = bytes(data)
@@ -134,17 +137,15 @@ class Unlogged:
                 self._drop(changes, entry)
             return list(changes.new)
 
-    def _queue(
-        self, changes: LayerChanges, records: list[tuple[StoredObject, dict[int, bytes]]]
-    ) -> bool:
+    def _queue(self, changes: LayerChanges, records: list[tuple[StoredObject, Delta]]) -> bool:
         if changes.needs_sync or any(entry.state for entry, _ in records):
             return False
         return self._log.add(records)
 
     def _drop(self, changes: LayerChanges, entry: StoredObject) -> None:
-        count = len(changes.objects.pop(entry, ()))
-        changes.size -= count
-        self._size -= count
+        if delta := changes.objects.pop(entry, None):
+            changes.size -= len(delta.blocks)
+            self._size -= len(delta.blocks)
 
     def syncing(self, layers: Iterable[int]) -> Covered:
         """Record that a sync of all that these layers need begins; `synced` takes the result."""

@@ -157,7 +157,7 @@ class Writer:
             if failure is not None:
                 yield index, part, failure
             elif unlogged.keeps(entry):
-                unlogged.wrote(entry, first, part)
+                unlogged.wrote(entry, first, part, prev)
 
     def punch(
         self,
@@ -446,7 +446,7 @@ class Writer:
             self._space.take_to_overwrite(entry.oid, file.fd, (count - grown) * BLOCK_SIZE)
         if not entry.changed:
             file = self._begin(entry, file)
-        length = len(data)
+        length, prev = len(data), entry.version
         file.sequence += 1
         try:
             if empty == count:
@@ -470,11 +470,13 @@ class Writer:
         finally:
             file.sequence += 1
         if length == count * BLOCK_SIZE:
-            self._unlogged.wrote(entry, first, data)
+            self._unlogged.wrote(entry, first, data, prev)
         else:
-            self._keep_ragged(entry, file, first, new)
+            self._keep_ragged(entry, file, first, new, prev)
 
-    def _keep_ragged(self, entry: StoredObject, file: OpenFile, first: int, new: list[int]) -> None:
+    def _keep_ragged(
+        self, entry: StoredObject, file: OpenFile, first: int, new: list[int], prev: int
+    ) -> None:
         """Keep the whole blocks of a ragged write for the log; they are in the page cache now."""
         if not self._unlogged.keeps(entry):
             return
@@ -485,7 +487,7 @@ class Writer:
         except OSError:
             is_whole = False
         if is_whole:
-            self._unlogged.wrote(entry, first, blocks)
+            self._unlogged.wrote(entry, first, blocks, prev)
         else:
             self._tracker.needs_sync(entry)
 

@@ -148,7 +148,7 @@ def test_the_former_version_refuses_an_intent_log_and_starts_after_a_clean_stop(
     cluster.start_node(1, wait=False)
     wait_for(lambda: node.exit_code is not None, 30, "the former daemon to end")
     assert node.exit_code
-    assert "format 3" in node.last_words()
+    assert "format 6" in node.last_words()
     assert files() == before
     node.env = OURS
     cluster.start_node(1)

@@ -95,11 +95,20 @@ def content(store, oid):
 def test_golden_bytes():
     entries = [Entry(A, 0x0102, 0x0304, 5, 6, 7, 3), Entry(B, 9, 0, 0, REVOKE, 0, 0)]
     frame = Frame(11, 10, 13, 2, entries)
-    block = intent_format.encode_frame(0x1234, frame)
-    assert block == bytes.fromhex(
+    former = bytes.fromhex(
         "5348454550494e54 f6b0dbb5b175da04"
         "0b00000000000000 0a00000000000000 0d00000000000000 0200000000000000 02000000"
         "000000b022000000 0201000000000000 0403000000000000 0500000006000700 03000000"
+        "040000b022000000 0900000000000000 0000000000000000 00000000ffff0000 00000000"
+    ).ljust(BLOCK_SIZE, b"\0")
+    assert intent_format.decode_frame(0x1234, former) == frame
+    entries[0] = entries[0]._replace(prev=0x0101, lineage=8)
+    block = intent_format.encode_frame(0x1234, frame)
+    assert block == bytes.fromhex(
+        "5348454550494e32 97995287d9b58990"
+        "0b00000000000000 0a00000000000000 0d00000000000000 0200000000000000 02000000"
+        "000000b022000000 0201000000000000 0403000000000000 0500000006000700 03000000"
+        "0101000000000000 08000000"
         "040000b022000000 0900000000000000 0000000000000000 00000000ffff0000 00000000"
     ).ljust(BLOCK_SIZE, b"\0")
     assert intent_format.decode_frame(0x1234, block) == frame
@@ -522,7 +531,7 @@ def test_a_failed_append_is_final(call):
 # -- formats ------------------------------------------------------------------------------------
 
 
-def test_a_directory_has_format_3_only_while_it_has_a_log(tmp_path):
+def test_a_directory_has_format_6_only_while_it_has_a_log(tmp_path):
     def state():
         names = (superblock.NAME, superblock.SECOND)
         (found,) = {json.loads((tmp_path / name).read_text())["format"] for name in names}
@@ -531,18 +540,19 @@ def test_a_directory_has_format_3_only_while_it_has_a_log(tmp_path):
     for is_clean in (True, False):
         store = prepared(FileDisk(tmp_path))
         logged(store, A, 0, "b")
-        assert state() == (3, True)
+        assert state() == (6, True)
         store.close(is_clean)
-        assert state() == ((2, False) if is_clean else (3, True))
+        assert state() == ((2, False) if is_clean else (6, True))
     start(FileDisk(tmp_path)).close(clean=False)
     assert state() == (2, False)
 
 
-def test_a_crashed_directory_of_format_3_opens_whole(tmp_path):
+@pytest.mark.parametrize("name", ["logged", "chained"], ids=["format 3", "format 6"])
+def test_a_crashed_directory_opens_whole(tmp_path, name):
     """Its power failed while these blocks were only in the log. Never make it anew (I17)."""
-    archive = Path(__file__).with_name("logged_directory.tar.xz")
+    archive = Path(__file__).with_name(f"{name}_directory.tar.xz")
     subprocess.run(["tar", "-xJf", archive, "-C", tmp_path], check=True)
-    store = ObjectStore(DataDirectory.open(tmp_path / "logged", cluster=CLUSTER))
+    store = ObjectStore(DataDirectory.open(tmp_path / name, cluster=CLUSTER))
     found = {oid: content(store, oid) for oid in (A, B, HEIR)}
     store.close()
     assert found == {A: blocks("baaa"), B: blocks("aef0"), HEIR: blocks("bg0a")}
