@@ -20,6 +20,7 @@ from storaged.replica.checkpoints import Checkpoints
 from storaged.replica.diskwork import Done
 from storaged.replica.gate import Refusal, check_token
 from storaged.replica.local import Local
+from storaged.replica.mark_expiry import MarkExpiry
 from storaged.replica.marking import AHEAD as AHEAD
 from storaged.replica.marking import Marking
 from storaged.replica.requests import TASK_BYTES, Request, Requests
@@ -58,6 +59,7 @@ class Durability:
         self._is_appending = False
         self._checkpoints = Checkpoints(local, self.flush)
         self._marking = Marking(local, requests, self._checkpoints)
+        self._expiry = MarkExpiry(local, self.flush_objects)
         self._filled: deque[int] = deque(maxlen=BEHIND)
         """Objects that a stream has written to their end."""
         self._has_filled = trio.Event()
@@ -70,6 +72,7 @@ class Durability:
         """Mark and flush for all requests; runs as long as the daemon."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._marking.run)
+            nursery.start_soon(self._expiry.run)
             nursery.start_soon(self._write_filled)
             nursery.start_soon(self._checkpoints.run)
             nursery.start_soon(self._trim)

@@ -3,7 +3,8 @@
 Always holds:
 - A clean object is marked, durably, before any byte of it changes (I2).
 - A mark is removed only when the object is clean: data, table and name are on stable storage.
-- Marks outlive flushes, so a hot set costs no log writes (like DRBD's activity log).
+- Marks outlive flushes, so a hot set costs no log writes (like DRBD's activity log). Those of
+  idle objects expire (storaged.replica.mark_expiry).
 - `lock` guards the step from clean to dirty against a trim: whoever makes an object dirty
   checks its mark and records it as unclean under the lock, and a trim decides under it.
 """
@@ -35,6 +36,7 @@ class DirtyLog:
         mark that it has just set."""
         self._spare: set[int] = set()
         """Marked ahead, and not created yet: they cost no resync, so they do not count."""
+        self._used: set[int] = set()
         self._floor = 0
 
     def load(self) -> tuple[set[int], bool]:
@@ -82,6 +84,7 @@ class DirtyLog:
             with self.lock:
                 self.marked.update(new)
                 self._fresh.update(oids)
+                self._used.update(oids)
 
     def unmarked(self, oids: Iterable[int]) -> set[int]:
         """Return those of some objects that may not be changed yet."""
@@ -92,13 +95,21 @@ class DirtyLog:
         with self.lock:
             unused = self._fresh.intersection(oids)
             self._fresh -= unused
+            self._used -= unused
             self._spare |= unused
 
     def use(self, oid: int) -> bool:
         """Return whether `oid` is marked as it becomes dirty. The caller holds `lock`."""
         self._fresh.discard(oid)
         self._spare.discard(oid)
+        self._used.add(oid)
         return oid in self.marked
+
+    def take_used(self) -> set[int]:
+        """Return the objects that were marked, or became dirty, since the last call."""
+        with self.lock:
+            used, self._used = self._used, set()
+        return used
 
     @property
     def needs_trim(self) -> bool:

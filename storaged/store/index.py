@@ -72,6 +72,8 @@ class Index:
         self._health = health
         self._catalog = catalog
         self._changes = RecordLog(disk, CHANGES, b"SHEEPCHG", "<Q")
+        self._added: set[int] = set()
+        """Known to be in `changes`: a mark that expires again and again is recorded once."""
 
     def load(self, marked: AbstractSet[int] | None) -> IndexKind:
         """Fill the catalog with what is known without reading object files (OSError).
@@ -109,6 +111,7 @@ class Index:
     def begin(self) -> None:
         """Write the index of a store that has none, if there is room (OSError)."""
         _remove(self._disk, RUNNING)
+        self._added.clear()
         if fits(self._changes.rewrite, ()):
             fits(self._write, RUNNING)
 
@@ -119,12 +122,14 @@ class Index:
             ShortageError: nothing was recorded.
             DiskError: the disk failed; the store is out of use.
         """
-        if not (oids and self._changes.is_started):
+        new = [oid for oid in oids if oid not in self._added]
+        if not (new and self._changes.is_started):
             return
         try:
-            self._changes.append([(oid,) for oid in oids])
+            self._changes.append([(oid,) for oid in new])
         except OSError as error:
             raise self._health.refuse(error, CHANGES) from error
+        self._added.update(new)
 
     def renew(self) -> None:
         """Rewrite the index if it is stale for many objects. Blocks.
@@ -138,6 +143,7 @@ class Index:
                 self.begin()
             elif self._changes.count > MAX_CHANGES:
                 self._write(RUNNING)
+                self._added.clear()
                 self._changes.rewrite(())
         except OSError as error:
             # On a full disk the old one stays in use.
