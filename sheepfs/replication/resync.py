@@ -2,7 +2,7 @@
 
 Always holds:
 - All `sync` members are asked for their version. If they differ, one copy is chosen, and the others
-  get it before the object counts as open.
+  get it before the object counts as open. Within a version, one lineage never overrules two equal.
 - Joining members have no vote. If members differ, joining ones get the chosen copy as well, or
   learn that they lack it. So none becomes a `sync` member with a write that was undone, or without
   one that was kept.
@@ -27,6 +27,7 @@ from sheepfs.core.errors import (
     SheepError,
 )
 from sheepfs.core.geometry import describe_oid
+from sheepfs.core.majority import majority
 from sheepfs.core.wire import Header, Op, prepare
 from sheepfs.net.link import Link, next_request
 from sheepfs.net.router import Router
@@ -224,6 +225,7 @@ class Resyncer:
             if not copies:
                 raise CorruptError("replicas differ, and all are damaged")
         best = (min if state.replicas is Replicas.OVERFULL else max)(copies.values())
+        best = majority(copy for copy in copies.values() if copy[0] == best[0]) or best
         behind = [node for node in found if found[node] != best]
         sources = [node for node in copies if copies[node] == best]
         source = next((node for node in sources if node not in damaged), None)

@@ -1,7 +1,8 @@
 """Choosing the newest good copy of an object, and a source for each of its blocks. Pure.
 
 Always holds:
-- The newest version wins; ties go to the later lineage, then to a copy that is not marked dirty.
+- The newest version wins; ties go to the table that most copies agree on, then to the later
+  lineage, then to a copy that is not marked dirty.
 - A block is good if it has the checksum that the winner's table names, in whatever copy it lies:
   equal checksums are equal bytes, also in an older copy, or in one whose header is lost.
 - Only verified blocks are returned, with one exception, which is reported: if the winner is marked
@@ -10,8 +11,10 @@ Always holds:
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Hashable, Mapping, Sequence
 from typing import NamedTuple
+
+from sheepfs.core.majority import majority
 
 
 class CandidateCopy(NamedTuple):
@@ -29,12 +32,19 @@ class CandidateCopy(NamedTuple):
     readable: bool
 
 
-def ranking(candidates: Sequence[CandidateCopy]) -> list[int]:
-    """Return the indexes of all candidates, the best first; unreadable ones come last."""
+def ranking(candidates: Sequence[CandidateCopy], tables: Sequence[Hashable] = ()) -> list[int]:
+    """Return the indexes of all candidates, the best first; unreadable ones come last.
 
-    def worth(place: int) -> tuple[bool, int, int, bool]:
+    `tables`: the checksums of each; None if it has no vote.
+    """
+    newest = max((c.version for c in candidates if c.readable), default=0)
+    votes = {i: t for i, t in enumerate(tables) if t and candidates[i].version == newest}
+    agreed = majority(votes.values())
+
+    def worth(place: int) -> tuple[bool, int, bool, int, bool]:
         one = candidates[place]
-        return one.readable, one.version, one.lineage, not one.suspect
+        is_agreed = place in votes and votes[place] == agreed
+        return one.readable, one.version, is_agreed, one.lineage, not one.suspect
 
     return sorted(range(len(candidates)), key=worth, reverse=True)
 

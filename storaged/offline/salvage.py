@@ -37,7 +37,8 @@ class Salvaged:
         unverified: blocks in `blocks` that match no table: written after the last flush, or
             damaged, in a copy that is marked dirty.
         outdated: a newer copy is there, and its table is unreadable; or one that differs has
-            lost its version; or all of the newest may have lost flushes with their intent logs.
+            lost its version; or all of the newest may have lost flushes with their intent logs; or
+            a log names a later flush.
         version: of the copy that won; 0: there is no readable copy.
         changed: when that copy's file was changed last, in seconds since 1970.
         problems: what is wrong with copies that are damaged, one line for each.
@@ -88,7 +89,9 @@ class Salvage:
             CandidateCopy(p.copy.version, p.copy.lineage, p.copy.suspect, p.copy.table is not None)
             for p in places
         ]
-        order = [places[number] for number in ranking(candidates)]
+        # The header of a new object has the version of its first write, but not yet its blocks.
+        tables = [p.copy.table if p.copy.blocks or not p.copy.suspect else None for p in places]
+        order = [places[number] for number in ranking(candidates, tables)]
         result = Salvaged(copies=len(places), outdated=is_outdated(candidates))
         result.problems = [_line(p, p.copy.problem) for p in places if p.copy.problem]
         if not order or order[0].copy.table is None:
@@ -98,6 +101,7 @@ class Salvage:
         result.outdated |= any(table != best.copy.table for table in undated)
         newest = (p.copy for p in places if p.copy.version == best.copy.version)
         result.outdated |= all(copy.may_be_behind for copy in newest)
+        result.outdated |= any(p.copy.logged > best.copy.version for p in places)
         result.version, result.changed = best.copy.version, best.copy.changed
         self._assemble(order, best.copy.table or (), result)
         return result

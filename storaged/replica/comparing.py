@@ -173,8 +173,7 @@ class Comparing:
             raise Refusal(Status.NOT_FOUND, f"{describe_oid(oid)} is older here")
         async with self._requests.holding(oid):
             if self._entry(oid).state == SUSPECT:
-                better = await resyncer.last_copy.verify(oid, wait_for_away=False)
-                await resyncer.accept_unverified(oid, better)
+                await resyncer.settle(oid)
             if hashes:
                 await self._export(client, header, hashes)
             else:
@@ -182,9 +181,23 @@ class Comparing:
                 client.reply(header, layout.encode(with_packs=False))
 
     def vouch(self, client: Client, header: Header, payload: Buffer) -> None:
-        """VOUCH: a peer has blocks in doubt. Any copy may answer, held or not, member or not."""
+        """VOUCH: a peer has blocks in doubt. Any copy may answer, held or not, member or not.
+
+        Without doubts, it asks for this copy's table.
+        """
+        if not payload:
+            self._requests.answer(client, header, self._vote)
+            return
         doubts = Doubts.decode(header.version, header.span, payload)
         self._requests.answer(client, header, self._vouch_for, doubts)
+
+    async def _vote(self, client: Client, header: Header) -> None:
+        found = await self._local.disk.read(self._store.ballot, header.oid)
+        # The header of a new object has the version of its first write, but not yet its blocks.
+        if found is None or not found.blocks:
+            client.reply(header)
+        else:
+            client.reply(header, found.table, version=found.version, span=found.lineage)
 
     async def _vouch_for(self, client: Client, header: Header, doubts: Doubts) -> None:
         found = await self._local.packs.read(self._store.vouch, header.oid, doubts)

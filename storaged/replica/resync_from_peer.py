@@ -6,14 +6,11 @@ Always holds:
 - A copy is patched block by block until it equals the source's at one version of it.
 - A copy is in sync only if it has every change that this node acknowledged (`Join.missed`).
 - It goes on naming only those packs that the source names, too: the others may be gone (C4).
-- A block of the last copy that differs from its last flush is accepted only after asking every node
-  that may have a better one: all members of the group, and those that are expected back.
 """
 
 from __future__ import annotations
 
 import logging
-from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
@@ -31,20 +28,21 @@ from sheepfs.core.errors import (
     UnreachableError,
     UsageError,
 )
-from sheepfs.core.geometry import BLOCKS_PER_OBJECT, describe_oid
+from sheepfs.core.geometry import describe_oid
 from sheepfs.core.stripes import is_pack
 from sheepfs.core.wire import FLAG_PACKS, FLAG_SALVAGE, Header, Op
 from sheepfs.monitoring.logs import fields
 from sheepfs.net.link import Link
+from storaged.replica.last_copy import ASKED_S as ASKED_S
+from storaged.replica.last_copy import LastCopy
 from storaged.replica.layouts import Layout
 from storaged.replica.layouts import decode_layout as decode_layout
 from storaged.replica.layouts import encode_layout as encode_layout
 from storaged.replica.local import PATIENCE_S, RETRY_DELAY_S, Local
 from storaged.replica.rebaser import Rebaser
 from storaged.replica.requests import Requests
-from storaged.store.doubts import Doubts
-from storaged.store.entry import CORRUPT, SUSPECT, Place, StoredObject, base_named
-from storaged.store.format import EMPTY_TABLE, SUMS, Sources, SourcesLostError
+from storaged.store.entry import CORRUPT, Place, StoredObject, base_named
+from storaged.store.format import EMPTY_TABLE, Sources, SourcesLostError
 from storaged.store.patch import Patch, PatchBuilder
 
 log = logging.getLogger(__name__)
@@ -53,8 +51,6 @@ MISSED_EVERY_S = 0.002
 """How often a sync member is polled for a change that is in flight to it."""
 SMALL = 512 << 10
 """Replies up to this size are processed in the loop: a thread would take longer."""
-ASKED_S = 10.0
-"""An object that was not requested within this time no longer counts as waited for."""
 
 
 class FirstInDoubtError(InDoubtError):
@@ -65,7 +61,7 @@ class Resyncer:
     """Resyncs objects that a request waits for.
 
     `asking`: held objects that are being requested from other nodes.
-    `on_rollback` is awaited before an object goes on with an older version than the index named.
+    `on_rollback` is awaited before an object goes on with an older version than index or log named.
     """
 
     def __init__(self, local: Local, requests: Requests, rebaser: Rebaser) -> None:
@@ -211,7 +207,7 @@ class Resyncer:
         return decode_layout((await self._peers.ask(self._peers.link(node), Op.ADOPT, oid))[1])
 
     async def _undo_rollback(self, own: StoredObject) -> bool:
-        """Fetch the version that the index names, if the file is older; return whether it did.
+        """Fetch the version that index or log name, if the file is older; return whether it did.
 
         Raises RetryableError: a node that may have it is not back yet.
         """
@@ -264,6 +260,21 @@ class Resyncer:
             return error
         return None
 
+    async def settle(self, oid: int) -> None:
+        """Accept a held suspect, as corrected by the members that are there. Raises SheepError."""
+        await self.accept_unverified(oid, await self.last_copy.verify(oid, wait_for_away=False))
+
+    async def follow_majority(self, oid: int) -> None:
+        """Make a clean copy equal to the others of its version, if they outvote it.
+
+        Durability: none until the next flush. Raises SheepError, as `LastCopy.verify`.
+        """
+        async with self._requests.holding(oid):
+            if await self.last_copy.outvoted_by(oid) and (
+                better := await self.last_copy.verify(oid, wait_for_away=False)
+            ):
+                await self._local.patch(oid, better, data_first=True)
+
     async def accept_unverified(self, oid: int, better: Patch | None = None) -> None:
         """Accept a held suspect's data on disk as correct, after applying the patch `better`.
 
@@ -301,134 +312,6 @@ class Resyncer:
             if trio.current_time() > give_up:
                 raise RecoveringError(f"no sync member has {describe_oid(oid)} at {version:x} yet")
             await trio.sleep(MISSED_EVERY_S)
-
-
-class LastCopy:
-    """Verifies and repairs a node's last copies against the stale copies of other nodes.
-
-    After a power cut of all members a group continues with the first that is back. Blocks that were
-    being written there differ from their checksums, and so do damaged ones. Only the other copies
-    can tell which is which, although they are no longer `sync` (storaged.store.doubts).
-    """
-
-    def __init__(self, local: Local) -> None:
-        self._local = local
-        self._peers = local.peers
-        self._waiting: dict[int, tuple[float, list[int]]] = {}
-        """Object -> when it was asked for last, and the nodes that it waits for."""
-
-    def waits(self) -> list[str]:
-        """Describe the objects that wait for absent nodes (I12)."""
-        now = trio.current_time()
-        self._waiting = {
-            oid: (at, nodes) for oid, (at, nodes) in self._waiting.items() if now - at < ASKED_S
-        }
-        counts = Counter(node for _, nodes in self._waiting.values() for node in nodes)
-        return [
-            f"objects ({count}) have blocks at node {self._local.gate.node} that do not match "
-            f"their checksums, and node {node} may have them: start it, or remove it if it never"
-            " comes back"
-            for node, count in sorted(counts.items())
-        ]
-
-    async def verify(self, oid: int, *, wait_for_away: bool = True) -> Patch | None:
-        """Return the patch that a held object needs before it is used; None if it needs none.
-
-        Raises:
-            RecoveringError: a node that may have the blocks is not back yet.
-            CorruptError: the object is damaged, and no node has the blocks.
-            DiskError: it cannot be read.
-        """
-        store = self._local.store
-        doubts = await self._local.packs.read(store.doubts, oid)
-        entry = store.get(oid)
-        if doubts is None or entry is None:
-            return None
-        builder = PatchBuilder(doubts.table)
-        newest = await self._ask_all(oid, doubts, builder, wait_for_away)
-        if entry.state == SUSPECT and not doubts.has_header:
-            await self._fill_holes(oid, doubts, builder)
-        patch = builder.patch(doubts.version if doubts.has_header else newest, doubts.lineage)
-        if entry.state != SUSPECT:
-            if bad := sorted(doubts.blocks - patch.differs):
-                raise CorruptError(
-                    f"{describe_oid(oid)}: no node has a good copy of the damaged blocks", bad
-                )
-        elif not _changes(patch, doubts.table):
-            return None
-        log.warning(
-            "%s: blocks that differ from the last flush are taken from other nodes",
-            describe_oid(oid),
-            extra=fields(event="settled", object=describe_oid(oid)),
-        )  # fmt: skip
-        return patch
-
-    async def _ask_all(
-        self, oid: int, doubts: Doubts, builder: PatchBuilder, wait_for_away: bool
-    ) -> int:
-        """Ask the members, and those expected back, until nothing is in doubt any more.
-
-        Returns the newest version that any has. Raises RecoveringError: one is not back yet.
-        """
-        gate = self._local.gate
-        versions = {gate.node: 0}
-        give_up = trio.current_time() + PATIENCE_S
-        while True:
-            group = gate.group_of(oid)
-            for node in [n for n in group.members if n not in versions]:
-                version = await self._ask(node, oid, doubts, builder)
-                if version is not None:
-                    versions[node] = version
-                    if doubts.found and not doubts.is_behind(version):
-                        # Content that two disks agree on is valid: let the next node match it, too.
-                        doubts = doubts._replace(found=(*doubts.found, builder.digests))
-            away = group.away if wait_for_away else ()
-            missing = [node for node in (*group.members, *away) if node not in versions]
-            if not missing or doubts.blocks <= builder.changed:
-                self._waiting.pop(oid, None)
-                return max(versions.values())
-            if trio.current_time() > give_up:
-                self._waiting[oid] = (trio.current_time(), missing)
-                raise RecoveringError(
-                    f"{describe_oid(oid)}: blocks do not match their checksums, and node"
-                    f" {', '.join(map(str, missing))} may have them: it is waited for until it is"
-                    " back, given up or removed"
-                )
-            with trio.move_on_after(RETRY_DELAY_S):
-                await self._local.map_changed.wait()
-
-    async def _fill_holes(self, oid: int, doubts: Doubts, builder: PatchBuilder) -> None:
-        """For a copy that has lost its header, fill the blocks of zeros from other members.
-
-        A power cut may do that to a file that was never flushed; then any copy will do. Otherwise
-        the file system has lost the content, and zeros must not win.
-        """
-        lost = doubts.holes_filled_by(builder.digests)
-        for node in self._local.gate.group_of(oid).members:
-            if node != self._local.gate.node and not lost.blocks <= builder.changed:
-                await self._ask(node, oid, lost, builder)
-
-    async def _ask(self, node: int, oid: int, doubts: Doubts, builder: PatchBuilder) -> int | None:
-        """Add what a node can vouch for; return the version it has, or None without an answer."""
-        try:
-            header, body = await self._peers.ask(
-                self._peers.link(node), Op.VOUCH, oid, doubts.encode(),
-                version=doubts.version, span=doubts.lineage,
-            )  # fmt: skip
-            await trio.to_thread.run_sync(builder.add, body)
-        except RetryableError as error:
-            log.debug("%s: node %d cannot tell yet: %s", describe_oid(oid), node, error)
-            return None
-        except SheepError as error:
-            log.debug("%s: node %d knows nothing of it: %s", describe_oid(oid), node, error)
-            return 0
-        return header.version
-
-
-def _changes(patch: Patch, table: bytes) -> bool:
-    """Return whether a patch changes a copy with these checksums."""
-    ours, theirs = (SUMS[BLOCKS_PER_OBJECT].unpack(sums) for sums in (table, patch.table))
-    return any(ours[i] != theirs[i] for i in patch.differs)
 
 
 class Transfer:

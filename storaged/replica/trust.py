@@ -152,7 +152,7 @@ class Trust:
         except FirstInDoubtError:
             if self._local.gate.group_of(oid).sync != sync:
                 raise
-            await self.resyncer.accept_unverified(oid)
+            await self.resyncer.settle(oid)
 
     # -- joining ----------------------------------------------------------------------------
 

@@ -19,6 +19,8 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import NamedTuple
 
+from sheepfs.core.majority import majority
+
 DAY_S = 86_400.0
 MIN_INTERVAL_S = 1.0
 MAX_DAYS = 3650.0
@@ -262,6 +264,12 @@ def judge(copies: Copies) -> Resync | Alarm | None:
     if not any(copy.is_good for copy in known.values()):
         return Alarm("no member has a good copy")
     newest = max(copy.age for copy in known.values())
+    rivals = {node: copy for node, copy in known.items() if copy.version == newest[0]}
+    if agreed := majority(copy.table for copy in rivals.values()):
+        known = {node: copy for node, copy in rivals.items() if copy.table == agreed}
+        if not any(copy.is_good for copy in known.values()) and len(known) < len(rivals):
+            return Alarm("the copies that agree are damaged, and another differs from them")
+        newest = max(copy.age for copy in known.values())
     sources = [node for node, copy in known.items() if copy.age == newest and copy.is_good]
     if not sources:
         return Alarm("the newest copy is damaged, and the others are older")

@@ -10,24 +10,38 @@ Always holds:
   reads as zeros, and missing is never zeros (I3).
 - A copy that has lost its version cannot tell which others are stale. So if its data shows that
   its table has survived, the blocks that match the table are not in doubt.
+- Data where zeros were flushed counts only if a peer vouches for it: zeros are always at hand.
+- No write changes an inherited block in place, so a crash does not excuse its damage.
 """
 
 from __future__ import annotations
 
+from collections.abc import Container, Sequence
+from contextlib import suppress
 from typing import NamedTuple, Self
 
-from sheepfs.core.errors import CorruptError, ProtocolError
+from sheepfs.core.errors import CorruptError, ObjectNotFoundError, ProtocolError, RecoveringError
 from sheepfs.core.geometry import BLOCKS_PER_OBJECT
+from sheepfs.core.stripes import is_pack
 from sheepfs.core.wire import Buffer
 from storaged.store.directory import DataDirectory
 from storaged.store.disk import closed_on_error
 from storaged.store.entry import SUSPECT, OpenFile, StoredObject
-from storaged.store.format import EMPTY_TABLE, SUMS, TABLE_SIZE, UNKNOWN_SUM, block_sum
+from storaged.store.format import (
+    EMPTY_TABLE,
+    LOST_SUM,
+    SUMS,
+    TABLE_SIZE,
+    UNKNOWN_SUM,
+    block_sum,
+    own_blocks,
+)
 from storaged.store.patch import Difference
 from storaged.store.reader import MISSING
 
 _ALL = SUMS[BLOCKS_PER_OBJECT]
 _UNKNOWN = _ALL.pack(*[UNKNOWN_SUM] * BLOCKS_PER_OBJECT)
+_NO_DATA = MISSING, UNKNOWN_SUM, LOST_SUM
 _NEVER = (1 << 64) - 1
 """Higher than any real version."""
 
@@ -38,10 +52,12 @@ class Doubts(NamedTuple):
     Attributes:
         version: as of the copy's last flush, like `lineage`.
         flushed: checksums of the blocks in doubt as they were flushed; 0 for all others. Where
-            that is not known, `UNKNOWN_SUM`.
+            that is not known, or they were zeros, `UNKNOWN_SUM`.
         found: checksums of all blocks as found on disk, here and on the peers asked so far. Empty
             if only flushed content is acceptable.
-        table: checksums of all blocks as far as the copy knows them; not sent.
+        table: checksums of all blocks as far as the copy knows them; not sent, like the rest.
+        zeros: blocks in doubt that were flushed as zeros.
+        damaged: blocks of a suspect that no write explains, with their flushed checksums.
     """
 
     version: int
@@ -49,6 +65,8 @@ class Doubts(NamedTuple):
     flushed: bytes
     found: tuple[bytes, ...] = ()
     table: bytes = b""
+    zeros: frozenset[int] = frozenset()
+    damaged: tuple[tuple[int, int], ...] = ()
 
     @property
     def blocks(self) -> set[int]:
@@ -76,6 +94,12 @@ class Doubts(NamedTuple):
         wanted = _ALL.pack(*(0 if a else b for a, b in zip(own, theirs, strict=True)))
         return self._replace(flushed=wanted, found=())
 
+    def without_restored(self, sums: bytes, changed: Container[int]) -> Self:
+        """Return the doubts that are left once the `changed` blocks have these checksums."""
+        pairs = enumerate(zip(_ALL.unpack(self.flushed), _ALL.unpack(sums), strict=True))
+        left = (0 if was == now and i in changed else was for i, (was, now) in pairs)
+        return self._replace(flushed=_ALL.pack(*left))
+
     def encode(self) -> bytes:
         """Return the payload of a VOUCH; version and lineage go into its header."""
         return b"".join((self.flushed, *self.found))
@@ -91,6 +115,15 @@ class Doubts(NamedTuple):
         return cls(version, lineage, first, tuple(found))
 
 
+class Ballot(NamedTuple):
+    """A copy's header and table. `blocks`: how many are in its own file."""
+
+    version: int
+    lineage: int
+    table: bytes
+    blocks: int
+
+
 class Doubter:
     """Finds blocks in doubt, and vouches for those of peers. Its methods block."""
 
@@ -101,10 +134,20 @@ class Doubter:
         self._files = directory.files
         self._reader = directory.reader
 
-    def doubts(self, oid: int) -> Doubts | None:
+    def ballot(self, oid: int) -> Ballot | None:
+        """Return what a copy in any state says that it holds; None without a table. Blocks."""
+        entry = self._catalog.get(oid)
+        if entry is None or (file := self._peek(oid)) is None:
+            return None
+        sequence = file.sequence
+        found = Ballot(entry.version, entry.lineage, bytes(file.table), entry.blocks)
+        return found if file.sequence == sequence and not sequence & 1 else None
+
+    def doubts(self, oid: int, agreed: bytes = b"") -> Doubts | None:
         """Find the blocks that differ from the object's last flush; None if none do. Blocks.
 
         Also None if it became a suspect in this run. Without a good table all blocks are in doubt.
+        `agreed`: the table of a majority, which counts instead of its own.
         Raises ObjectNotFoundError, RecoveringError, PacksNeededError, CorruptError, DiskError.
         """
         entry = self._catalog.get(oid)
@@ -119,20 +162,66 @@ class Doubter:
         except OSError as error:
             raise self._reader.failed(oid, error) from error
         found = [packed.get(i, now) for i, now in enumerate(found)]
-        digests = _ALL.pack(*(UNKNOWN_SUM if now == MISSING else now for now in found))
+        digests = _ALL.pack(*(UNKNOWN_SUM if now in _NO_DATA else now for now in found))
         if not has_table:
             # The version may still be known: from the index, or because only the table is damaged.
             version = entry.version or _NEVER
             unknown = _UNKNOWN if entry.version else self._unconfirmed(entry, file, found)
-            return Doubts(version, entry.lineage, unknown, (digests,), digests)
-        table = _ALL.unpack(file.table)
+            lost = tuple((i, UNKNOWN_SUM) for i, now in enumerate(found) if now == LOST_SUM)
+            return Doubts(version, entry.lineage, unknown, (digests,), digests, damaged=lost)
+        table = _ALL.unpack(agreed or file.table)
+        zeros = self._spoilt_zeros(entry, table, found)
         wrong = [was if was != now else 0 for was, now in zip(table, found, strict=True)]
-        if not any(wrong):
+        if not (zeros or any(wrong)):
             return None
-        flushed = _ALL.pack(*wrong)
-        if entry.state == SUSPECT:
-            return Doubts(entry.version, entry.lineage, flushed, (digests,), digests)
-        return Doubts(entry.version, entry.lineage, flushed, table=bytes(file.table))
+        flushed = _ALL.pack(*(UNKNOWN_SUM if i in zeros else was for i, was in enumerate(wrong)))
+        if entry.state != SUSPECT:
+            return Doubts(entry.version, entry.lineage, flushed, (), _ALL.pack(*table), zeros)
+        bad = self._unexplained(entry, file, {i: found[i] for i, was in enumerate(wrong) if was})
+        damaged = tuple((i, table[i]) for i in sorted(bad))
+        return Doubts(entry.version, entry.lineage, flushed, (digests,), digests, zeros, damaged)
+
+    def _spoilt_zeros(
+        self, entry: StoredObject, table: Sequence[int], found: Sequence[int]
+    ) -> frozenset[int]:
+        """Return the blocks that were flushed as zeros, and are something else on disk."""
+        # A copy that was being fetched, or patched by an older version, has a blank table.
+        if not entry.version or (entry.blocks and not any(table)):
+            return frozenset()
+        blocks = {i for i, now in enumerate(found) if now and not table[i]}
+        for heir in self._catalog.dependents(entry.oid) if blocks else ():
+            # Zeros are not inherited, so the heir is a witness of a write.
+            if (file := self._peek(heir)) and file.overlay:
+                blocks -= file.overlay.inherited(entry.oid)
+        return frozenset(blocks)
+
+    def _unexplained(self, entry: StoredObject, file: OpenFile, found: dict[int, int]) -> set[int]:
+        """Return those of a suspect's bad blocks (-> checksum) that no interrupted write leaves."""
+        bad = {i for i, now in found.items() if now in _NO_DATA}
+        table, overlay = _ALL.unpack(file.table), file.overlay
+        if overlay is None:
+            return bad
+        # Between the two syncs of a flush, table and count have blocks that the sources lack.
+        is_ahead = entry.blocks != own_blocks(table, overlay.sources)
+        for oid in overlay.bases:
+            blocks = {i for i in overlay.inherited(oid) & found.keys() if table[i] != UNKNOWN_SUM}
+            base = self._catalog.get(oid)
+            if not blocks or is_pack(oid) or (base and base.state == SUSPECT):
+                continue
+            # A base with a lineage may have lost unflushed writes that this copy was made of.
+            if not (is_ahead or (base and base.lineage)):
+                bad |= blocks
+            elif holder := self._peek(oid):
+                theirs = _ALL.unpack(holder.table)
+                bad |= {i for i in blocks if found[i] != theirs[i]}
+        return bad
+
+    def _peek(self, oid: int) -> OpenFile | None:
+        """Open an object, if it is here and its table is good."""
+        if (entry := self._catalog.get(oid)) is not None:
+            with suppress(CorruptError, ObjectNotFoundError, RecoveringError):
+                return self._files.peek(entry)
+        return None
 
     def _unconfirmed(self, entry: StoredObject, file: OpenFile, found: list[int]) -> bytes:
         """Return `Doubts.flushed` of a copy that has lost its header, but perhaps not its table."""
@@ -184,7 +273,7 @@ class Doubter:
                     good[i] = block
                     if not found:
                         zeros.append(i)
-                elif found:
+                elif found and found != LOST_SUM:
                     others[i] = found
         except OSError as error:
             raise self._reader.failed(oid, error) from error

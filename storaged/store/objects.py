@@ -132,6 +132,7 @@ class ObjectStore:
         self._accept_unverified = patcher.accept_unverified
         doubter = Doubter(directory)
         self.doubts = doubter.doubts
+        self.ballot = doubter.ballot
         self.vouch = doubter.vouch
         self.check = self._reader.check
 

@@ -24,6 +24,8 @@ from storaged.store.entry import CORRUPT, OK, SUSPECT, OpenFile, Overlay, Stored
 from storaged.store.format import (
     META_OFFSET,
     META_SIZE,
+    SUMS,
+    UNKNOWN_SUM,
     Header,
     SourcesLostError,
     decode_header,
@@ -282,6 +284,15 @@ class OpenFiles:
     def unchecked_table(self, fd: int) -> tuple[int, ...]:
         """Return the table in a file whose header cannot vouch for it. Blocks. Raises OSError."""
         return unchecked_table(self._read_meta(fd))
+
+    def table_of(self, entry: StoredObject, fd: int) -> bytearray:
+        """Return an object's table; if it is damaged, one that no block matches (OSError)."""
+        if (file := entry.file) is not None:
+            return file.table
+        try:
+            return decode_meta(entry.oid, self._cluster, self._read_meta(fd))[1]
+        except CorruptError:
+            return bytearray(SUMS[1].pack(UNKNOWN_SUM) * BLOCKS_PER_OBJECT)
 
     def close(self) -> None:
         """Close all files; nothing is written."""

@@ -56,6 +56,7 @@ class Patch(NamedTuple):
         steps: what to do, in this order: (first block, end, their data or None for a hole).
         damaged: some blocks had no good copy at the source, and have none after this.
         overwritten: those of `differs` that are known to hold data before.
+        unrepaired: damaged blocks of a suspect, with the checksums that they keep.
     """
 
     version: int
@@ -65,6 +66,7 @@ class Patch(NamedTuple):
     steps: Sequence[tuple[int, int, memoryview | None]]
     damaged: bool
     overwritten: frozenset[int] = frozenset()
+    unrepaired: tuple[tuple[int, int], ...] = ()
 
     @property
     def blocks(self) -> int:
@@ -129,14 +131,19 @@ class PatchBuilder:
         """Blocks that a source has sent, or said to be zeros."""
         return self._changed
 
-    def add(self, piece: Buffer) -> None:
+    def add(self, piece: Buffer, *, keep_good: bool = False) -> None:
         """Take the payload of a reply to PULL. Hashes: 40 us for each 256 KiB.
+
+        `keep_good`: it is from another source, whose damage does not void what was received.
 
         Raises:
             ProtocolError: it is inconsistent, in itself or with earlier pieces.
             CorruptError: a block that was sent as data is all zeros.
         """
         found = _decode(piece)
+        if keep_good:
+            damaged = {i: value for i, value in found.damaged.items() if i not in self._changed}
+            found = found._replace(damaged=damaged)
         sums = self._sums
         self._changed.update(found.differs)
         for i in found.zero:

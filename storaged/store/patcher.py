@@ -286,11 +286,12 @@ class Patcher:
                     # `digests` returned only zeros, so the patch has all the data.
                     self._disk.truncate(fd, 0)
                     overlay = None
+                # A flush during the patch stores it, and a crash then leaves it to judge the data.
+                table = self._files.table_of(entry, fd)
         except OSError as error:
             raise self._health.refuse(error, f"open of {format_oid(entry.oid)}") from error
         # Changes through the former descriptor are in the page cache of the same file; if its
         # name was lost, the file opened now is a new one.
-        table = bytearray(EMPTY_TABLE) if entry.file is None else entry.file.table
         self._files.drop(entry)
         self._tracker.directory_changed(entry.directory)
         return self._files.adopt(entry, fd, table, overlay)
@@ -324,8 +325,7 @@ class Patcher:
         if entry is None:
             raise self._catalog.refusal(oid)
         # An object that turned out to be a suspect at first use is not marked yet.
-        if oid not in self._marks.marked:
-            self._marks.mark([oid])
+        self._marks.mark([oid])
         try:
             fd = self._disk.open(entry.path)
             with closed_on_error(self._disk, fd):
@@ -338,6 +338,7 @@ class Patcher:
                 self._put(entry, fd, overlay, better)
             entry.version = better.version
             packed = {i: value for i, value in packed.items() if i not in better.differs}
+            packed |= dict(better.unrepaired)
         try:
             with closed_on_error(self._disk, fd):
                 table = self._reader.disk_table(fd, overlay, packed)

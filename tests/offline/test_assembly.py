@@ -30,6 +30,12 @@ def test_no_copy_stands_before_a_better_one(found: list[CandidateCopy]) -> None:
                 assert later.suspect or not one.suspect
 
 
+def test_two_that_agree_stand_before_a_later_lineage_but_not_a_later_version() -> None:
+    two = [CandidateCopy(5, 0, True, True)] * 2
+    assert ranking([CandidateCopy(5, 9, False, True), *two], "xyy") == [1, 2, 0]
+    assert ranking([CandidateCopy(6, 0, True, True), *two], "xyy") == [0, 1, 2]
+
+
 def test_a_clean_copy_stands_before_a_dirty_one_of_the_same_version_only() -> None:
     dirty, clean = CandidateCopy(5, 0, True, True), CandidateCopy(5, 0, False, True)
     assert ranking([dirty, clean]) == [1, 0]

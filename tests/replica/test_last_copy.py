@@ -79,6 +79,26 @@ async def test_a_block_that_is_as_it_was_flushed_wins(
             ]  # fmt: skip
 
 
+async def test_damage_at_a_later_node_does_not_spoil_a_repair(tmp_path: Path) -> None:
+    async with static_cluster(tmp_path, 3) as (cluster, router):
+        await change(cluster, router, OID, FLUSHED * 4, 0, V)
+        overwrite(cluster, 1, ROTTEN)
+        overwrite(cluster, 3, NEW)
+        cluster.publish([1], [2, 3])
+        await repair(cluster, 1)
+        assert read(cluster, 1, OID, 1) == FLUSHED
+
+
+async def test_a_clean_copy_follows_two_of_its_version_that_agree(tmp_path: Path) -> None:
+    async with static_cluster(tmp_path, 3) as (cluster, router):
+        await change(cluster, router, OID, FLUSHED * 4, 0, V)
+        cluster.nodes[1].store.mark([OID])
+        cluster.nodes[1].store.write(OID, 3 * BLOCK, ROTTEN * 2, V)
+        for number in 2, 1:
+            await cluster.nodes[number].replica.resyncer.follow_majority(OID)
+            assert [read(cluster, number, OID, i) for i in (3, 4)] == [FLUSHED, bytes(BLOCK)]
+
+
 async def test_who_is_expected_back_is_waited_for(tmp_path: Path) -> None:
     async with after_a_crash(tmp_path, {1: ROTTEN, 2: NEW}) as cluster:
         await cluster.nodes[1].start()

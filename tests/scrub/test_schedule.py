@@ -53,6 +53,8 @@ POLICY = policy_of(True, 1e6, 1, 14)
 def test_only_a_good_copy_that_no_other_contradicts_is_a_source(copies: dict[int, Copy]) -> None:
     verdict = judge(copies)
     known = [copy for copy in copies.values() if isinstance(copy, CopyState)]
+    rivals = [c.table for c in known if c.version == max(each.version for each in known)]
+    known = [c for c in known if 2 * rivals.count(c.table) >= len(rivals)]
     good = [copy for copy in known if copy.is_good]
     if isinstance(verdict, Resync):
         source = copies[verdict.source]
@@ -81,11 +83,19 @@ def test_what_a_verdict_asks_for_makes_all_copies_equal(copies: dict[int, Copy])
 
 
 def test_good_copies_that_differ_at_one_version_are_an_alarm() -> None:
-    verdict = judge({1: CopyState(7, 0, b"x"), 2: CopyState(7, 0, b"y"), 3: CopyState(7, 0, b"x")})
+    verdict = judge({1: CopyState(7, 0, b"x"), 2: CopyState(7, 0, b"y"), 3: MISSING})
     assert isinstance(verdict, Alarm)
     assert "different bytes" in verdict.why
-    later = judge({1: CopyState(7, 0, b"x"), 2: CopyState(7, 4, b"y"), 3: CopyState(7, 0, b"x")})
+    later = judge({1: CopyState(7, 0, b"x"), 2: CopyState(7, 4, b"y"), 3: MISSING})
     assert later == Resync(2, (1, 3))
+
+
+@pytest.mark.parametrize("lineage", [0, 4])
+def test_one_copy_never_overrules_two_that_agree(lineage: int) -> None:
+    one, two = CopyState(7, lineage, b"y"), CopyState(7, 0, b"x")
+    assert judge({1: one, 2: two, 3: two}) == Resync(2, (1,))
+    damaged = two._replace(is_good=False)
+    assert isinstance(judge({1: one, 2: damaged, 3: damaged}), Alarm)
 
 
 @given(copies_of_members)

@@ -315,17 +315,26 @@ async def test_good_copies_with_other_bytes_at_one_version_are_an_alarm_and_stay
     tmp_path: Path,
 ) -> None:
     async with scrubbed(tmp_path, clean=False) as whole:
-        version = whole.fill(OID, b"b" * BLOCK, nodes=(1, 3))
+        version = whole.fill(OID, b"b" * BLOCK, nodes=(1,))
         write(whole.nodes[2], OID, b"c" * BLOCK, version)
+        write(whole.nodes[3], OID, b"e" * BLOCK, version)
         await whole.run(Kind.LIGHT)
         (problem,) = [p for n in whole.scrubbers for p in whole.status(n)["problems"]]
         assert "different bytes" in problem["detail"]
-        assert whole.contents(OID) == {b"b" * BLOCK, b"c" * BLOCK}
+        assert whole.contents(OID) == {b"b" * BLOCK, b"c" * BLOCK, b"e" * BLOCK}
         await whole.run(Kind.LIGHT)
         assert whole.total("unrepairable") == 1
         whole.fill(OID, b"d" * 8 * BLOCK)
         await whole.run(Kind.LIGHT)
         assert whole.total("unrepairable") == 0
+
+
+async def test_two_copies_that_agree_repair_a_third_of_their_version(tmp_path: Path) -> None:
+    async with scrubbed(tmp_path, clean=False) as whole:
+        version = whole.fill(OID, b"b" * BLOCK, nodes=(2, 3))
+        write(whole.nodes[1], OID, b"c" * BLOCK, version)
+        await whole.run(Kind.LIGHT)
+        assert whole.contents(OID) == {b"b" * BLOCK}
 
 
 async def test_of_copies_with_other_tables_the_one_with_bad_data_is_no_source(

@@ -1,0 +1,154 @@
+"""Stories in which all nodes crash, and the first one back has damage too."""
+
+from __future__ import annotations
+
+from unittest.mock import patch
+
+import pytest
+import trio
+from store.helpers import open_store
+
+from e2e.soak import slow
+from sheepfs.callbacks import OperationError, completion, read_bytes
+from sim.directories import copy_of, put_file
+from sim.test_peering import LATER, NEW, OLD, ZEROS, end, start
+from sim.test_stories import MIB, change, tell, write
+from storaged.space.compaction import Compaction
+from storaged.store import dirtylog, intent_format, replay, superblock
+
+pytestmark = slow
+BLOCK = 4096
+IDLE_S = 7
+
+
+def told(story, copies):
+    """Run a story with a disk of four blocks, and marks that do not go for lack of room."""
+
+    async def prepared(world, cluster):
+        with patch.object(dirtylog, "MAX_MARKS", 4096):
+            await cluster.catalog.vdis.create("v.raw", 8 * MIB, copies)
+            await change(cluster, "v.raw", 0, OLD + ZEROS + OLD + OLD)
+            await story(world, cluster)
+
+    tell(prepared, groups=1, nodes=copies, as_it_is=True)
+
+
+def oldest_file(node):
+    return min(path for path in node.disk.paths("objects") if path.split("/")[-1][0] == "0")
+
+
+async def content_after_start(world, cluster):
+    """Return the first five blocks; None for an error."""
+    await start(world.nodes[:1])
+    await start(world.nodes[1:])
+    await world.wait_whole()
+    found = []
+    async with cluster.opened((await cluster.lookup("v.raw")).id) as volume:
+        for block in range(5):
+            try:
+                found.append(await read_bytes(volume, block * BLOCK, BLOCK))
+            except OperationError:
+                found.append(None)
+    return found
+
+
+@pytest.mark.parametrize(("copies", "is_former_log"), [(2, False), (3, False), (3, True)])
+def test_a_stale_file_with_a_current_log_does_not_win(copies, is_former_log, monkeypatch):
+    if is_former_log:
+        monkeypatch.setattr(replay, "_builds_on", lambda *_: True)
+
+    async def story(world, cluster):
+        first = world.nodes[0]
+        before = copy_of(first.disk)
+        await change(cluster, "v.raw", 0, NEW + NEW + ZEROS)
+        await trio.sleep(IDLE_S)
+        await change(cluster, "v.raw", 3 * BLOCK, LATER)
+        await end(world.nodes)
+        put_file(first.disk, oldest_file(first), before)
+        assert await content_after_start(world, cluster) == [NEW, NEW, ZEROS, LATER, ZEROS]
+
+    told(story, copies)
+
+
+@pytest.mark.parametrize("copies", [1, 2, 3])
+def test_rot_in_zeros_and_holes_of_a_suspect_is_undone(copies):
+    async def story(world, cluster):
+        await end(world.nodes)
+        for block in 1, 4:
+            world.nodes[0].disk.rot(oldest_file(world.nodes[0]), block * BLOCK)
+        assert await content_after_start(world, cluster) == [OLD, ZEROS, OLD, OLD, ZEROS]
+
+    told(story, copies)
+
+
+@pytest.mark.parametrize("copies", [1, 2])
+def test_rot_in_all_copies_of_an_idle_object_stays_an_error(copies):
+    async def story(world, cluster):
+        for _ in range(IDLE_S):
+            await trio.sleep(1)
+            await change(cluster, "v.raw", 4 * MIB, NEW)
+        await end(world.nodes)
+        for offset, node in enumerate(world.nodes):
+            node.disk.rot(oldest_file(node), offset)
+        assert await content_after_start(world, cluster) == [None, ZEROS, OLD, OLD, ZEROS]
+
+    told(story, copies)
+
+
+@pytest.mark.parametrize(("copies", "is_retired"), [(1, False), (1, True), (2, False)])
+def test_rot_in_what_a_suspect_inherits_is_not_accepted(copies, is_retired, monkeypatch):
+    monkeypatch.setattr(Compaction, "_merge", lambda *_: trio.sleep_forever())
+
+    async def story(world, cluster):
+        await cluster.snapshot((await cluster.lookup("v.raw")).id, "s")
+        await change(cluster, "v.raw", 2 * BLOCK, NEW)
+        first = world.nodes[0]
+        if is_retired:
+            await end([first], "stop")
+            store = open_store(first.disk, cluster="")
+            store.delete(int(oldest_file(first).split("/")[-1], 16))
+            store.close()
+            await start([first])
+        await trio.sleep(IDLE_S)
+        await change(cluster, "v.raw", 3 * BLOCK, LATER)
+        await end(world.nodes)
+        assert oldest_file(first).endswith(".base") == is_retired
+        first.disk.rot(oldest_file(first), 0)
+        rotten = OLD if copies > 1 else None
+        assert await content_after_start(world, cluster) == [rotten, ZEROS, NEW, LATER, ZEROS]
+
+    told(story, copies)
+
+
+@pytest.mark.parametrize(("copies", "hit"), [(1, 1), (2, 1), (2, 2)])
+def test_rot_in_a_logged_block_does_not_bring_back_older_data(copies, hit):
+    async def story(world, cluster):
+        before = {node: copy_of(node.disk) for node in world.nodes[:hit]}
+        await change(cluster, "v.raw", 0, NEW)
+        await change(cluster, "v.raw", 2 * BLOCK, OLD)  # The last append may just be torn.
+        await end(world.nodes)
+        for node, disk in before.items():
+            put_file(node.disk, oldest_file(node), disk)
+            logged = replay.Replay(node.disk, 0, superblock.read(node.disk).log).objects
+            node.disk.rot(intent_format.NAME, logged[min(logged)][0].place * BLOCK)
+        rotten = NEW if hit < copies else None
+        assert await content_after_start(world, cluster) == [rotten, ZEROS, OLD, OLD, ZEROS]
+
+    told(story, copies)
+
+
+def test_an_unflushed_write_after_a_pause_is_no_error():
+    async def story(world, cluster):
+        await trio.sleep(IDLE_S)
+        (node,) = world.nodes
+        async with cluster.opened((await cluster.lookup("v.raw")).id) as volume:
+            await volume.attach()
+            await write(volume, 0, NEW + NEW)
+            await trio.sleep(0.1)
+            unflushed = copy_of(node.disk)
+            await completion(volume.flush)
+        await end([node])
+        node.disk = unflushed
+        assert await content_after_start(world, cluster) == [NEW, ZEROS, OLD, OLD, ZEROS]
+
+    told(story, 1)
