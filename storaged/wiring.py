@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import logging
 import socket
+import time
 from collections.abc import Callable, Iterator
 from dataclasses import asdict
 from functools import partial
@@ -15,6 +16,7 @@ import trio
 from sheepfs import __version__
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState
 from sheepfs.core.errors import SheepError, UnreachableError, UsageError
+from sheepfs.core.export_record import EXPORTS, ExportsRecord
 from sheepfs.core.keys import Keys
 from sheepfs.core.records import (
     ClusterConfig,
@@ -120,6 +122,7 @@ class Services:
         replica.pacer.follow(lambda: self.recovery_setting.value)
         self.disk_patience = Setting(store, keys.setting("disk-patience"), DiskPatience())
         self.security = Setting(store, keys.setting("security"), SecurityRecord())
+        self.exports = Setting(store, keys.setting(EXPORTS), ExportsRecord())
         self.disk_watch = DiskWatch(
             objects, local.disk, announcer, lambda: self.disk_patience.value.limit_s
         )
@@ -161,7 +164,7 @@ class Services:
             *(self.hearsay, self.curves, self.notes, self.divergence, self.observing),
             *(self.removal.compaction, self.activation),
             *(self.reclaimer, self.leftovers, self.quarantine, self.scrubber, self.shards),
-            *(self.disk_watch, self.disk_patience, self.security),
+            *(self.disk_watch, self.disk_patience, self.security, self.exports),
             *(self.recovery_setting, self.quarantine_setting),
         ):
             nursery.start_soon(part.run)
@@ -424,6 +427,7 @@ class Services:
             "total": usage.total,
             "free": usage.free,
             "full": Room(usage.total, usage.free).used > FULL,
+            **self.exports.value.status(time.time()),
             **headroom(self._objects.directory),
             "disk_hangs_s": self.disk_watch.hangs_s,
             "unreadable_blocks": self._objects.health.unreadable,

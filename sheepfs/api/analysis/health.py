@@ -10,6 +10,7 @@ from typing import Any
 
 from sheepfs.api.analysis.classes import class_advice, class_reasons
 from sheepfs.api.analysis.cold_health import ColdSettings, cold_health
+from sheepfs.api.analysis.exports import export_reasons
 from sheepfs.api.analysis.recovery import node_recoveries, sentence, whole_recovery
 from sheepfs.api.analysis.restore_health import hold_lines, restore_stops
 from sheepfs.api.analysis.shortages import etcd_alarms, etcd_shortages, node_shortages
@@ -132,7 +133,7 @@ def assess(
         reasons.append(sentence(recovery))
     reasons += zone_reasons(cluster_map) + class_reasons(cluster_map)
     reasons += _certificate_reasons(answers)
-    reasons += _authority_reasons(answers)
+    reasons += _authority_reasons(answers) + export_reasons(answers)
     reasons += _damage_reasons(answers)
     return Health(
         "down" if down else "degraded" if reasons else "ok",
