@@ -397,7 +397,9 @@ async def _take(
     mine = dataclasses.replace(record, generation=generation, clean=False)
     if record.generation < fencing.generation:
         mine = await _with_new_layer(draft, catalog, mine)
-    held = Attachment(mine, 0, record.clean, owner, purpose, catalog)
+    # Restored metadata does not know how the last holder ended.
+    was_clean = record.clean and mine.next == record.next
+    held = Attachment(mine, 0, was_clean, owner, purpose, catalog)
     draft.put(keys.vdi(name), mine)
     held.put_lock(lease.lease, draft)
     return held, fencing

@@ -165,6 +165,8 @@ class Discards:
         """Make holes of what a former holder wrote beyond the end. Raises SheepError."""
         for map_index in self.map.stored_objects:
             await self.map.load_empty(map_index)
+        if self.replicator.router.map.restore:
+            await self._grow_over_data()
         size = self.live.size
         last, within = divmod(size, OBJECT_SIZE)
         if within and await self._holds_data(last, within):
@@ -173,6 +175,19 @@ class Discards:
         while index < MAX_OBJECTS:
             await self._punch_piece(index, 0, OBJECT_SIZE)
             index = self.map.skip_holes(index + 1, MAX_OBJECTS)
+
+    async def _grow_over_data(self) -> None:
+        """Keep what is beyond the end: the size in restored metadata may be outdated (I4)."""
+        last, within = divmod(self.live.size, OBJECT_SIZE)
+        end = last + bool(within and await self._holds_data(last, within))
+        index = self.map.skip_holes(object_count(self.live.size), MAX_OBJECTS)
+        while index < MAX_OBJECTS:
+            if self.map.get(index) is None:
+                await self.map.load(index)
+            end = index + 1 if self.map.get(index) else end
+            index = self.map.skip_holes(index + 1, MAX_OBJECTS)
+        if end * OBJECT_SIZE > self.live.size:
+            self.live.resize(end * OBJECT_SIZE)
 
     async def _holds_data(self, index: int, within: int) -> bool:
         """Whether anything but zeros is in an object from `within` on."""

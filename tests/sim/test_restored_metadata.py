@@ -5,6 +5,7 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
+from e2e.soak import slow
 from sheepfs.api.analysis.restore_health import hold_lines, restore_stops
 from sheepfs.api.health import check_consistency
 from sheepfs.cluster.connecting import join
@@ -16,6 +17,8 @@ from sheepfs.metadata.transfer import export_metadata, import_metadata
 from sim.packed_cluster import DISK, POOL, noise, told, with_packs
 from sim.world import CLUSTER, SimNode, down
 from storaged.membership import saved_map
+
+pytestmark = slow
 
 
 def etcd(world):
@@ -160,4 +163,17 @@ async def test_later_disks_stay_until_they_are_given_up(world, cold):
         await release(etcd(world), world.keys)
         await trio.sleep(1)
         assert (await check_consistency(cold.mount, repair=True)).findings.clean
+        await cold.check_reads()
+
+
+@told()
+async def test_a_disk_that_grew_later_keeps_its_data(world, cold):
+    async with cold.attached():
+        export = await exported(world)
+    cold.content[DISK] = cold.content[DISK].ljust(5 << 20, b"\0")
+    await cold.write(5 << 20, noise(1))
+    await restore(world, cold, export)
+    async with mounted(world, cold):
+        async with cold.attached():
+            await trio.sleep(5)
         await cold.check_reads()
