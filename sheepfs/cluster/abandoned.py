@@ -15,7 +15,7 @@ import logging
 import trio
 
 from sheepfs.cluster.cluster import Cluster
-from sheepfs.core.errors import HeldElsewhereError, SheepError, VdiNotFoundError
+from sheepfs.core.errors import CorruptError, HeldElsewhereError, SheepError, VdiNotFoundError
 from sheepfs.core.names import DELETED
 from sheepfs.volume.volume import Volume
 
@@ -45,6 +45,8 @@ async def resync_abandoned(cluster: Cluster) -> None:
             not_before[vdi] = trio.current_time() + POLL_S / 2
         except SheepError as error:
             log.warning("VDI %d is not resynced yet: %s", vdi, error)
+            if isinstance(error, CorruptError):
+                not_before[vdi] = trio.current_time() + POLL_S / 2
         finally:
             busy.discard(vdi)
 

@@ -257,13 +257,13 @@ class Attached:
         """Work on the whole map in the block, alone; the VDI is not let go meanwhile.
 
         Args:
-            after: waited for first.
+            after: an event of `crash_resync`, waited for first.
 
         Raises:
             LetGoError: the VDI was let go before.
         """
         if after is not None:
-            await after.wait()
+            await self.crash_resync.wait(after)
         async with self._map_lock:
             self.gate.check()
             yield
@@ -414,7 +414,7 @@ class Attached:
 
     async def resize(self, size: int) -> None:
         """Cut or grow; what is cut is gone. Raises LetGoError, SheepError."""
-        await self.crash_resync.end_is_clear.wait()
+        await self.crash_resync.wait(self.crash_resync.end_is_clear)
         if size < self.live.size:
             await self.discards.punch(size, self.live.size - size)
             async with self.whole_map(), self.gate.held():

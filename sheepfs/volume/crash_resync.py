@@ -3,6 +3,7 @@
 Always holds:
 - Until this is complete, the replicas of each object are resynced before its first read (I2).
 - An object that no replica has is equal on all of them: it is lost, and holds up nothing else.
+- It cannot end while a part of the map is lost; then those who wait for it get an error (I12).
 - A holder that detaches before this is complete marks it as unclean, and the next holder begins
   again.
 """
@@ -15,7 +16,7 @@ from collections.abc import Awaitable, Callable
 
 import trio
 
-from sheepfs.core.errors import ObjectNotFoundError, SheepError
+from sheepfs.core.errors import CorruptError, ObjectNotFoundError, SheepError
 from sheepfs.core.geometry import MAP_ENTRIES_PER_BLOCK, data_object
 from sheepfs.core.map_page import EMPTY_PAGE, PAGES_PER_OBJECT, owned
 from sheepfs.replication.replicator import Replicator
@@ -42,6 +43,7 @@ class CrashResync:
         self.ended = trio.Event()
         self._replicator = replicator
         self._scope = trio.CancelScope()
+        self._lost_map = ""
         if replicator.is_resynced:
             self.stop()
 
@@ -72,17 +74,35 @@ class CrashResync:
                         if not told:
                             log.error("%s cannot grow, its end is not clear yet: %s", name, error)
                         told = True
-                        await trio.sleep(AGAIN_S)
+                        await self._rest(name, vdi_map)
                 while not await resync_all(vdi_map, replicator):
                     if replicator.fenced:
                         return
-                    await trio.sleep(AGAIN_S)
+                    await self._rest(name, vdi_map)
                 await sweep()
                 await trio.lowlevel.checkpoint_if_cancelled()
                 replicator.is_resynced = True
         finally:
             self.end_is_clear.set()
             self.ended.set()
+
+    async def _rest(self, name: str, vdi_map: VdiMap) -> None:
+        """Pause after a failure, and find out whether the map is its cause."""
+        await trio.sleep(AGAIN_S)
+        try:
+            await vdi_map.load_all()
+            self._lost_map = ""
+        except SheepError as error:
+            is_lost = isinstance(error, CorruptError | ObjectNotFoundError)
+            self._lost_map = f"the map of {name} is damaged ({error})" if is_lost else ""
+
+    async def wait(self, event: trio.Event) -> None:
+        """Wait for `ended` or `end_is_clear`. Raises CorruptError: a part of the map is lost."""
+        while True:
+            with trio.move_on_after(AGAIN_S):
+                return await event.wait()
+            if self._lost_map:
+                raise CorruptError(f"{self._lost_map}: see sheepctl cluster damage")
 
     def stop(self) -> None:
         """Cancel the resync and wake all waiters."""

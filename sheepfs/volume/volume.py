@@ -230,7 +230,9 @@ class Volume:
 
         Raises: HeldElsewhereError, SheepError.
         """
-        await self._finish_resync(await self._attach(Purpose.RESYNC))
+        attached = await self._attach(Purpose.RESYNC)
+        await attached.crash_resync.wait(attached.crash_resync.ended)
+        await self._finish_resync(attached)
 
     async def begin_resync(self) -> None:
         """Like `resync`, but return as soon as the VDI can be read."""

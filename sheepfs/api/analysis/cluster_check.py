@@ -246,6 +246,8 @@ class ClusterCheck:
                 await resync(self._cluster, vdi)
             except VdiNotFoundError:
                 continue
+            except CorruptError as error:
+                self.left_alone[vdi] = str(error)
             except HeldElsewhereError as error:
                 if not error.purpose:  # Its holder has no lock, so it would not answer either.
                     self.left_alone[vdi] = str(error)
