@@ -251,6 +251,7 @@ class Peering:
         first = [o for o in better if o not in absent or await self._named.is_live_map(o)]
         check_unchanged()
         compared -= await self._take_all(group, {oid: better[oid] for oid in first}, own, hollow)
+        await self._follow_majorities(own, [heard[node] for node in compared])
         check_unchanged()
         self._gate.peering[group] = True
         lost = [o for o in absent if not is_map_object(o) and await self._is_named(o, wait)]
@@ -275,6 +276,20 @@ class Peering:
             await self._notes.save()
         check_unchanged()
         self._end(group, unheard)
+
+    async def _follow_majorities(self, own: Mapping[int, int], others: list[Holdings]) -> None:
+        """Put clean copies to the vote before suspects of the same version are made equal to them.
+
+        A suspect here is put to it when it is settled.
+        """
+        replica = self._replica
+        doubted = {oid for each in others for oid, o in each.offers.items() if not o.is_clean}
+        for oid in sorted(doubted & own.keys()):
+            versions = [each.offers[oid].version for each in others if oid in each.offers]
+            if versions.count(own[oid]) > 1 and oid not in replica.store.suspects:
+                with _unless_full(), suppress(CorruptError, ObjectNotFoundError):
+                    await replica.resyncer.follow_majority(oid)
+                    await replica.durability.flush_objects(oid)
 
     def _leave_baselines(
         self, group: Group, now: Baseline, heard: Mapping[int, Holdings], compared: set[int]

@@ -15,7 +15,7 @@ from dataclasses import replace
 import trio
 
 from sheepfs.core.errors import CorruptError, DiskError, ObjectNotFoundError, SheepError
-from sheepfs.core.geometry import OBJECT_SIZE, describe_oid, layer_of
+from sheepfs.core.geometry import OBJECT_SIZE, describe_oid, layer_of, pool_of
 from storaged.replica.replica import Replica
 from storaged.scrub.findings import DAMAGED, Findings, Problem
 from storaged.store.entry import CORRUPT, SUSPECT
@@ -102,8 +102,9 @@ class SelfCheck:
         return self.is_mine(*self._replica.gate.place_of(oid))
 
     async def _resolve(self, oid: int) -> None:
-        """Resolve a suspect from a peer; an only copy is left until it is used (I8)."""
-        if self._is_here(oid) and len(self._replica.gate.group_of(oid).sync) > 1:
+        """Resolve a suspect before it rots; the last of several copies waits for its use (I8)."""
+        sync = self._replica.gate.group_of(oid).sync
+        if self._is_here(oid) and (len(sync) > 1 or pool_of(oid) == 1):
             await self._replica.trust.resolve(oid)
             await self._replica.durability.flush(layer_of(oid))
 
@@ -122,7 +123,7 @@ class SelfCheck:
                 findings.repaired += 1
                 findings.solved(oid, DAMAGED)
                 return
-            if is_only:
+            if is_only and not found.blocks:  # Zeros are restored without another copy.
                 raise CorruptError("there is no other copy")
             await replica.trust.repair(oid)
             await replica.durability.flush(layer_of(oid))
@@ -131,10 +132,10 @@ class SelfCheck:
                 findings.repaired += 1
                 findings.solved(oid, DAMAGED)
                 log.warning("%s: %s repaired", describe_oid(oid), what)
-        except (CorruptError, ObjectNotFoundError) as error:
+        except (CorruptError, ObjectNotFoundError):
             others = [other for other in group.sync if other != node]
             if is_only or (is_retry and others and all(map(replica.peers.can_reach, others))):
-                detail = str(error) if is_only else "no member has a good copy"
+                detail = "there is no other copy" if is_only else "no member has a good copy"
                 self._report(Problem(oid, DAMAGED, f"{what}: {detail}", found.blocks))
         except SheepError as error:
             if replica.store.health.failed is not None:

@@ -220,6 +220,14 @@ async def test_the_bad_header_of_an_only_copy_is_written_anew_from_memory(tmp_pa
         assert whole.status(1)["problems"] == []
 
 
+async def test_rot_in_a_hole_of_an_only_copy_is_repaired(tmp_path: Path) -> None:
+    async with scrubbed(tmp_path) as whole:
+        whole.cluster.publish([1])
+        spoil(whole.nodes[1], OID, 20 * BLOCK)
+        await whole.run(Kind.DEEP, 1)
+        assert (whole.total("repaired"), whole.status(1)["problems"]) == (1, [])
+
+
 async def test_members_that_are_damaged_in_different_places_mend_each_other(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

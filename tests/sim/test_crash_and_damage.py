@@ -70,6 +70,19 @@ def test_a_stale_file_with_a_current_log_does_not_win(copies, is_former_log, mon
     told(story, copies)
 
 
+def test_a_clean_copy_does_not_overrule_two_suspects_that_agree():
+    async def story(world, cluster):
+        await end(world.nodes)
+        store = open_store(world.nodes[0].disk, cluster="")
+        oid = int(oldest_file(world.nodes[0]).split("/")[-1], 16)
+        store.accept_unverified(oid, 0)
+        store.write(oid, 0, NEW, store.get(oid).version)
+        store.close()
+        assert await content_after_start(world, cluster) == [OLD, ZEROS, OLD, OLD, ZEROS]
+
+    told(story, 3)
+
+
 @pytest.mark.parametrize("copies", [1, 2, 3])
 def test_rot_in_zeros_and_holes_of_a_suspect_is_undone(copies):
     async def story(world, cluster):
