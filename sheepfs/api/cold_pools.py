@@ -14,6 +14,7 @@ from dataclasses import dataclass, replace
 import trio
 
 from sheepfs.api.analysis.cold import ONE_WAY, stripe_protection, weakest, weaknesses
+from sheepfs.api.analysis.shard_gaps import ShardGaps
 from sheepfs.api.classes import ANY, parse_class, wished_map
 from sheepfs.api.cold_survey import ask_running
 from sheepfs.api.features import require_feature
@@ -305,6 +306,7 @@ async def get_status(session: Session, *, with_sizes: bool = True) -> ColdStatus
         return ColdStatus((), packing)
     found = await session.cluster_map()
     statuses = await session.statuses(found)
+    found = ShardGaps.of(statuses).applied_to(found)
     parts = [each.get("packing") or {} for each in statuses.values() if not isinstance(each, str)]
     pools = [
         await _measured(session, found, record) if with_sizes else _described(found, record)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 
 from sheepfs.api.analysis.cold import protection, stripe_protection, weakest
+from sheepfs.api.analysis.shard_gaps import ShardGaps
 from sheepfs.api.client import Client
 from sheepfs.api.cold_survey import Survey, stored_bytes, take_survey
 from sheepfs.api.records import ColdSpace, Protection
@@ -43,9 +44,10 @@ async def measure(client: Client, vdi: VdiRecord) -> tuple[ColdSpace, int]:
     }
     exclusive = sum(blocks for pack, blocks in packed.items() if pack not in shared)
     maps = {map_object(vdi.map, number) for number in set_bits(vdi.maps)}
+    gaps = ShardGaps.of(await client.session.statuses(survey.map) if packed else {})
     space = ColdSpace(
         hot, packed.total() * BLOCK_SIZE, inherited * BLOCK_SIZE, stored, replicated - stored,
-        _survives(survey, mine | maps, set(packed)),
+        _survives(survey, mine | maps, set(packed), gaps),
     )  # fmt: skip
     return space, exclusive * BLOCK_SIZE
 
@@ -62,9 +64,11 @@ async def _named(client: Client, vdi: VdiRecord) -> tuple[set[int], set[int]]:
     return mine, others
 
 
-def _survives(survey: Survey, objects: set[int], packs: set[int]) -> Protection | None:
+def _survives(
+    survey: Survey, objects: set[int], packs: set[int], gaps: ShardGaps
+) -> Protection | None:
     """A packed object counts too: its header and checksums stay replicated."""
-    found = survey.map
+    found = gaps.applied_to(survey.map)
     groups = {found.group(oid).sync for oid in objects}
     stripes = {(pack >> POOL_SHIFT, found.place(survey.deciders[pack])[1]) for pack in packs}
     return weakest(

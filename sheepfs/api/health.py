@@ -113,7 +113,7 @@ async def get_status(session: Session) -> ClusterStatus:
 async def get_recovery(session: Session) -> RecoveryStatus:
     """Ask all nodes what they have left to copy."""
     setting = await RECOVERY.get(session)
-    nodes = node_recoveries(await session.statuses(await session.cluster_map()))
+    nodes = node_recoveries(await session.statuses(await session.cluster_map()), with_shards=True)
     return RecoveryStatus(setting, whole_recovery(nodes), tuple(nodes))
 
 

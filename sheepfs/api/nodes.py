@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
+from math import inf
 from typing import Any
 
 import trio
@@ -20,8 +21,10 @@ from sheepfs.api.analysis.node_groups import (
     holding,
     nowhere_to_go,
     removal_problem,
+    shard_problem,
     without,
 )
+from sheepfs.api.analysis.shard_gaps import ShardGaps
 from sheepfs.api.analysis.shortages import etcd_alarms
 from sheepfs.api.feedback import note, steps
 from sheepfs.api.session import Answers, Session
@@ -29,11 +32,13 @@ from sheepfs.core.clustermap import SSD, ClusterMap, Node, NodeState
 from sheepfs.core.errors import ErrorCode, TerminalError, UnreachableError, UsageError
 from sheepfs.core.records import BY_CAPACITY, MAX_WEIGHT, NodeWish
 from sheepfs.core.stripes import COLD_POOLS
+from sheepfs.core.wire import Op
 from sheepfs.metadata.transactions import Draft
 
 POLL_S = 0.3
 LEADER_ACTS_S = 10.0
 """How long the leader may take to act upon a wish."""
+SHARDS_SETTLE_S = 10.0
 _REPORTED = (
     *("leader", "objects", "used", "free", "total", "joining", "suspects"),
     *("corrupt_blocks", "repaired_blocks", "restored_objects", "pulled_objects", "pulled_bytes"),
@@ -259,7 +264,7 @@ async def look_without(session: Session, nodes: Sequence[int]) -> Stopping:
 
 def without_now(found: ClusterMap, statuses: Answers, nodes: Sequence[int]) -> Stopping:
     """Like `look_without`, from statuses that were already fetched."""
-    return without(found, nodes, silent_nodes(found, statuses))
+    return without(found, nodes, silent_nodes(found, statuses), ShardGaps.of(statuses))
 
 
 def silent_nodes(found: ClusterMap, statuses: Answers) -> set[int]:
@@ -342,8 +347,11 @@ async def empty(session: Session, found: ClusterMap, nodes: Sequence[int]) -> No
         raise TerminalError(problem)
 
 
-async def remove(session: Session, node: int) -> None:
+async def remove(session: Session, node: int, *, accept_loss: bool = False) -> None:
     """Take a node out of the cluster for good.
+
+    Args:
+        accept_loss: even if it may have shards that other nodes should have, and lack.
 
     Raises:
         TerminalError: it has data that others lack.
@@ -359,6 +367,10 @@ async def remove(session: Session, node: int) -> None:
             draft.put(session.keys.wish(node), NodeWish(node, removed=True))
 
     before = await session.cluster_map()
+    if before.cold and node in before.nodes and not accept_loss:
+        problem = removal_problem(before, node) or await _shard_problem(session, node)
+        if problem:
+            raise TerminalError(problem)
     await session.catalog.records.commit(decide)
     if warning := class_without(before, [node]):
         note(warning)
@@ -370,6 +382,40 @@ async def remove(session: Session, node: int) -> None:
     raise UnreachableError(
         f"node {node} is to be removed, but no leader acts upon it: see sheepctl cluster status"
     )
+
+
+async def _shard_problem(session: Session, node: int) -> str:
+    """Like `shard_problem`, after a short wait for counts and hand-overs that are under way."""
+    deadline = trio.current_time() + SHARDS_SETTLE_S
+    while True:
+        found = await session.cluster_map()
+        statuses = await session.statuses(found)
+        gaps = ShardGaps.of(statuses)
+        is_busy = gaps.counting or _hands_over(found, statuses, node)
+        if not is_busy or trio.current_time() > deadline:
+            return shard_problem(found, node, gaps)
+        await trio.sleep(POLL_S)
+
+
+def _hands_over(found: ClusterMap, statuses: Answers, node: int) -> bool:
+    """Return whether a node may still have shards that their slots' nodes have not verified."""
+    status = statuses.get(node, "")
+    if isinstance(status, str):
+        return False
+    is_late = found.nodes[node].state is not NodeState.DOWN and status["epoch"] < found.epoch
+    return is_late or bool(ShardGaps.of({node: status}).strays)
+
+
+async def _wait_handed_over(session: Session, nodes: Sequence[int]) -> None:
+    patience = trio.current_time() + SHARDS_SETTLE_S
+    while (found := await session.cluster_map()).cold:
+        statuses = await session.ask([found.nodes[n] for n in nodes if n in found.nodes], Op.STATUS)
+        if not any(_hands_over(found, statuses, node) for node in nodes):
+            return
+        if trio.current_time() > patience:
+            patience = inf
+            note("waiting until other nodes have verified its shards: see sheepctl cluster status")
+        await trio.sleep(POLL_S)
 
 
 async def wish(session: Session, node: int, **changes: Any) -> None:
@@ -403,6 +449,7 @@ async def _wait_empty(session: Session, nodes: Sequence[int]) -> str:
             total = max(total, left)
             on_progress(total - left, total)
             if not left:
+                await _wait_handed_over(session, nodes)
                 return ""
             if problem := nowhere_to_go(found, nodes):
                 return problem

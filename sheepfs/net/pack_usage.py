@@ -14,6 +14,7 @@ from sheepfs.net.link import Link
 
 PAGE = 250
 """Objects or packs in one reply: each may cost a read of its header."""
+DEEP_PAGE = 16
 TIMEOUT_S = 30.0
 
 _Row = TypeVar("_Row")
@@ -96,6 +97,16 @@ async def pack_sizes(link: Link, shards: Sequence[tuple[int, int, int]]) -> list
     for first in range(0, len(shards), PAGE):
         page = shards[first : first + PAGE]
         found += await _rows(link, lambda row: PackSize(*map(int, row)), what="packs", shards=page)
+    return found
+
+
+async def good_shards(link: Link, shards: Sequence[tuple[int, int, int]], deep: bool) -> set[int]:
+    """Return the packs of those (pg, pack, slot) that a node has; `deep`: without a bad byte."""
+    found: set[int] = set()
+    step, verify = (DEEP_PAGE, "deep") if deep else (PAGE, "header")
+    for first in range(0, len(shards), step):
+        question = {"what": "packs", "shards": shards[first : first + step], "verify": verify}
+        found.update(await _rows(link, lambda row: int(row[0]), **question))
     return found
 
 

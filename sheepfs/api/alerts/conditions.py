@@ -18,7 +18,7 @@ _AMOUNT = r"\d+(?:\.\d+)?(?: ?(?:%|[KMGTP]i?B|B|ms|s|min|h|d|(?:byte|second|minu
 _AMOUNTS = re.compile(rf"(?<![\w.:-])(?<!node ){_AMOUNT}(?: {_AMOUNT})*(?![\w.-])")
 _CONSEQUENCE = re.compile(
     r"have fewer good copies|are resyncing|^recovery is at|^node \d+ is joining"
-    r"|have fewer shards|^removal of unused packs waits"
+    r"|have fewer shards|^removal of unused packs waits|are still counting"
 )
 """Stages that follow any change of nodes. They open an alert, but are no news while one is open."""
 

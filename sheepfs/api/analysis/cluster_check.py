@@ -17,6 +17,7 @@ from typing import Any
 import trio
 
 from sheepfs.api.analysis.quarantine import QuarantinedCopy, list_quarantine, release, restore
+from sheepfs.api.analysis.shard_gaps import ShardGaps
 from sheepfs.cluster.abandoned import abandoned, resync
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.cluster.space_used import stored_entries
@@ -33,8 +34,10 @@ from sheepfs.core.restore import HELD
 from sheepfs.core.runs import set_bits
 from sheepfs.core.wire import Op
 from sheepfs.metadata.roots import Roots
+from sheepfs.net.link import Link
 from sheepfs.replication.inventory import take_inventory
 from sheepfs.replication.object_reader import ObjectReader
+from sheepfs.tasks import gather
 
 log = logging.getLogger(__name__)
 
@@ -64,6 +67,8 @@ class CheckFindings:
     """The cluster went on without a copy of it: the maps that name it, and who keeps the copy."""
     quarantined: dict[int, list[int]] = field(default_factory=dict)
     """No sync member has it, and these nodes have a copy in quarantine."""
+    shards: list[str] = field(default_factory=list)
+    """What cold data lacks."""
 
     @property
     def clean(self) -> bool:
@@ -75,6 +80,7 @@ class CheckFindings:
             or self.misplaced
             or self.unanswered
             or self.diverged
+            or self.shards
         )
 
     def both(self, other: CheckFindings) -> CheckFindings:
@@ -91,7 +97,7 @@ class CheckFindings:
         ):
             there = getattr(other, kind)
             both[kind] = {key: found for key, found in getattr(self, kind).items() if key in there}
-        return replace(self, **both)
+        return replace(self, **both, shards=self.shards if other.shards else [])
 
 
 class ClusterCheck:
@@ -152,7 +158,28 @@ class ClusterCheck:
                 findings.diverged[oid] = [*named.get(oid, ()), *(f"node {n}" for n in keepers)]
             if oid in findings.dangling:
                 findings.quarantined[oid] = sorted({copy.node for copy in copies})
+        if router.map.cold:
+            findings.shards = await self._shards(findings.unanswered)
         return findings
+
+    async def _shards(self, unanswered: dict[int, str]) -> list[str]:
+        """Return what cold data lacks; add to `unanswered` who does not tell."""
+        router, statuses = self._cluster.router, {}
+
+        async def ask(link: Link) -> None:
+            try:
+                statuses[link.node] = await link.call_json(Op.STATUS, timeout_s=CALL_TIMEOUT_S)
+            except RetryableError as error:
+                unanswered[link.node] = str(error)
+
+        await gather(ask, [link for link in router.links.values() if link.node not in unanswered])
+        gaps = ShardGaps.of(statuses)
+        stripes = (
+            each for pool in router.map.cold.values() for each in pool.stripes if each.changed
+        )
+        short = sum(any(slot.holder not in statuses for slot in each.slots) for each in stripes)
+        absent = [f"{short} stripes of cold data have fewer shards than they should"] * bool(short)
+        return [*gaps.outages(), *absent, *gaps.weaknesses()]
 
     async def _quarantine(self, unanswered: dict[int, str]) -> dict[int, list[QuarantinedCopy]]:
         """Return object -> its copies in quarantine; add to `unanswered` who does not tell."""

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
+from sheepfs.api.analysis.shard_gaps import ShardGaps
 from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.device_classes import candidates
 from sheepfs.core.stripe_layouts import shortfall
@@ -52,13 +53,18 @@ def cold_health(cluster_map: ClusterMap, answers: Answers, settings: ColdSetting
     """Return what is wrong with cold data."""
     found = ColdHealth([], [], [])
     parts = [answer.get("packing") or {} for answer in answers.values()]
-    if lost := sum(int(part.get("lost_packs") or 0) for part in parts):
-        found.down.append(f"{lost} packs of cold data are lost: too few of their shards are left")
-        found.advice.append("find the VDIs with lost packs: sheepctl vdi check --deep VDI")
+    gaps = ShardGaps.of(answers)
+    found.down.extend(gaps.outages())
+    if gaps.lost_packs:
+        found.advice.append("see which disks and snapshots are hit: sheepctl cluster damage")
+    if gaps.waiting:
+        found.advice.append(
+            "start the nodes that are down; for one that never comes back:"
+            " sheepctl node remove NODE --accept-loss"
+        )
     for number in sorted(cluster_map.cold):
         _judge_pool(cluster_map, number, settings.names.get(number, str(number)), found)
-    if damaged := sum(int(part.get("unrepaired_shards") or 0) for part in parts):
-        found.reasons.append(f"{damaged} damaged shards were found and not repaired yet")
+    found.reasons.extend(gaps.weaknesses())
     found.reasons.extend(_removal_reasons(cluster_map, parts))
     found.reasons.extend(_policy_reasons(cluster_map, settings))
     found.reasons.extend(_stray_reasons(cluster_map, answers))
@@ -78,6 +84,7 @@ def _judge_pool(cluster_map: ClusterMap, number: int, name: str, found: ColdHeal
         known = absent & cluster_map.nodes.keys()
         why = f"they wait for {_nodes(filter(None, known))}" if known else "their nodes are gone"
         found.down.append(f"{len(unreadable)} {of_all} cannot be read: {why}")
+        found.advice.append(f"if those nodes of {name} never come back: sheepctl cluster recover")
     if degraded:
         rebuilt = sum(
             any(slot.holder not in up and slot.node in up for slot in each.slots)

@@ -7,10 +7,12 @@ from collections.abc import Collection, Iterator
 from typing import NamedTuple
 
 from sheepfs.api.analysis.classes import changed, leaving_problem
+from sheepfs.api.analysis.shard_gaps import ShardGaps
 from sheepfs.core.clustermap import ClusterMap, NodeState, PlacementGroup
 from sheepfs.core.device_classes import candidates
 from sheepfs.core.stripe_layouts import shortfall
 from sheepfs.core.stripe_placement import unreadable
+from sheepfs.core.stripes import Stripe
 
 
 class Holding(NamedTuple):
@@ -81,12 +83,16 @@ class Stopping(NamedTuple):
 
 
 def without(
-    cluster_map: ClusterMap, leaving: Collection[int], silent: Collection[int] = ()
+    cluster_map: ClusterMap,
+    leaving: Collection[int],
+    silent: Collection[int] = (),
+    gaps: ShardGaps | None = None,
 ) -> Stopping:
     """Return what would happen to the groups of these nodes without them.
 
     Args:
         silent: nodes that do not answer, whatever the map says: one may be restarting just now.
+        gaps: without them, each node counts as having the shards that the map gives it.
     """
     stopped: Counter[int] = Counter()
     single = 0
@@ -106,12 +112,41 @@ def without(
             late = {*group.joining, *group.away, *(set(group.sync) & set(silent))}
             may_change |= not late <= set(leaving)
     running = _up(cluster_map) - {*leaving, *silent}
-    for pool, stripe in unreadable(cluster_map, running):
-        if any(slot.holder in leaving for slot in stripe.slots):
-            stopped[pool] += 1
-            late = {s.node for s in stripe.slots if s.node is not None and s.holder not in running}
-            may_change |= not late <= set(leaving)
+    for pool, stripe in _needing(cluster_map, gaps or ShardGaps(), leaving, running):
+        stopped[pool] += 1
+        late = {s.node for s in stripe.slots if s.node is not None and s.holder not in running}
+        may_change |= not late <= set(leaving)
     return Stopping(dict(stopped), single, may_change)
+
+
+def _needing(
+    cluster_map: ClusterMap, gaps: ShardGaps, nodes: Collection[int], running: Collection[int]
+) -> Iterator[tuple[int, Stripe]]:
+    """Yield (pool, stripe as it really is) where `nodes` have shards, and `running` too few."""
+    for number, pool in gaps.applied_to(cluster_map).cold.items():
+        for pg, stripe in enumerate(pool.stripes):
+            holders = (slot.holder for slot in cluster_map.cold[number].stripes[pg].slots)
+            is_short = sum(slot.holder in running for slot in stripe.slots) < pool.code.data
+            if is_short and {*holders, *gaps.strays.get((number, pg), ())}.intersection(nodes):
+                yield number, stripe
+
+
+def shard_problem(cluster_map: ClusterMap, node: int, gaps: ShardGaps) -> str:
+    """Say why removing a node may lose cold data although the map allows it; empty if not."""
+    if strays := gaps.strays_on(node):
+        return (
+            f"node {node} has shards of {strays} stripes that their nodes have not taken over yet:"
+            " add --drain to wait for that, or --accept-loss"
+        )
+    needing = sum(1 for _ in _needing(cluster_map, gaps, [node], _up(cluster_map) - {node}))
+    pools = cluster_map.cold
+    waiting = sum(n in pools and node in pools[n].stripes[pg].nodes for n, pg in gaps.waiting)
+    if count := max(needing, waiting):
+        return (
+            f"other nodes lack shards of {count} stripes, which may not be readable without node"
+            f" {node}: start it again. If it will never come back, add --accept-loss"
+        )
+    return ""
 
 
 def removal_problem(cluster_map: ClusterMap, node: int) -> str:

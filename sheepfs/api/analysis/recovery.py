@@ -32,12 +32,16 @@ class NodeRecovery:
         return self.bytes_left / self.bytes_per_s if self.bytes_per_s and not self.waits else None
 
 
-def node_recoveries(statuses: Mapping[int, Mapping[str, Any] | str]) -> list[NodeRecovery]:
-    """Return the progress of each node that answers, ordered by id."""
+def node_recoveries(
+    statuses: Mapping[int, Mapping[str, Any] | str], *, with_shards: bool = False
+) -> list[NodeRecovery]:
+    """Return the progress of each node that answers, by id. A shard counts as an object."""
     found = []
     for node, status in sorted(statuses.items()):
         progress = {} if isinstance(status, str) else status.get("recovery")
         if isinstance(progress, Mapping):
+            if with_shards and not isinstance(status, str):
+                progress = _both(progress, (status.get("packing") or {}).get("recovery") or {})
             fields = {
                 name: progress.get(name, 0)
                 for name in NodeRecovery.__dataclass_fields__
@@ -46,6 +50,15 @@ def node_recoveries(statuses: Mapping[int, Mapping[str, Any] | str]) -> list[Nod
             if progress:
                 found.append(NodeRecovery(node, waits=str(progress.get("waits") or ""), **fields))
     return found
+
+
+def _both(copies: Mapping[str, Any], shards: Mapping[str, Any]) -> Mapping[str, Any]:
+    if not (shards.get("groups_left") and copies.get("groups_left")):
+        return shards if shards.get("groups_left") else copies
+    return {name: copies[name] + shards[name] for name in copies.keys() & shards.keys()} | {
+        "for_s": max(copies["for_s"], shards["for_s"]),
+        "waits": "; ".join(filter(None, (copies["waits"], shards["waits"]))),
+    }
 
 
 @dataclass(frozen=True, slots=True)

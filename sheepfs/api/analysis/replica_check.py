@@ -18,6 +18,7 @@ from typing import NamedTuple
 import trio
 from xxhash import xxh3_64_hexdigest
 
+from sheepfs.api.analysis.shard_check import check_shards
 from sheepfs.api.session import Session
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import (
@@ -85,11 +86,13 @@ class Report:
     differences: dict[str, dict[int, str]] = field(default_factory=dict)
     unanswered: dict[int, str] = field(default_factory=dict)
     """Nodes that could not be asked, and why."""
+    shards: dict[str, list[str]] = field(default_factory=dict)
+    """Packs that lack good shards, and which."""
 
     @property
     def agree(self) -> bool:
-        """True when every sync member was asked and all answers match."""
-        return not self.differences and not self.unanswered
+        """True when every sync member was asked, all answers match, and no shard lacks."""
+        return not (self.differences or self.unanswered or self.shards)
 
 
 class Checker:
@@ -136,6 +139,8 @@ class Checker:
         self.report.objects = len(named | present)
         workers = DEEP_WORKERS if self._deep else WORKERS
         await for_each(partial(self._compare, named), sorted(named | present), workers)
+        if self._map.cold:
+            self.report.shards = await check_shards(self._session, self._record, named, self._deep)
 
     async def _named_objects(self) -> list[int]:
         """All objects that the VDI's map names: map objects, and data objects of any layer."""

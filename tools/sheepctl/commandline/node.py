@@ -86,6 +86,7 @@ AREA = Area(
         """,
         SEVERAL,
         flag("--drain", "move the data away first, and wait for that"),
+        flag("--accept-loss", "even if it may have the last shards of some cold data"),
     ),
     Command(
         "weight",

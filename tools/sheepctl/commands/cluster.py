@@ -11,7 +11,7 @@ from typing import Any
 import trio
 
 from sheepctl.commands.node import print_nodes
-from sheepctl.output import answer, print_facts, print_json, print_table, print_verdict, say
+from sheepctl.output import answer, print_facts, print_json, print_table, print_verdict
 from sheepctl.watch import watch
 from sheepfs.api.analysis.cluster_check import CheckFindings
 from sheepfs.api.analysis.recovery import sentence
@@ -195,8 +195,6 @@ async def cluster_check(arguments: Namespace) -> int:
     go_first_without_memory()  # It takes a kilobyte for each object.
     async with open_cluster(arguments) as cluster:
         report = await check_consistency(cluster, repair=arguments.repair, keep=keep)
-        if cluster.router.map.cold:
-            say("shards of cold pools are not checked here: see sheepctl cold list")
     findings, restored = report.findings, report.restored
     if arguments.json:
         done = {"restored": [describe_oid(oid) for oid in restored]} if restored else {}
@@ -236,6 +234,8 @@ def _print_findings(findings: CheckFindings) -> None:
         print_table(("WHAT", "OBJECT", "WHERE"), rows)
     for node, problem in findings.unanswered.items():
         print(f"node {node} did not answer: {printable(problem)}")
+    for problem in findings.shards:
+        print(problem)
     verdict = "maps and objects agree" if findings.clean else "NOT PROVEN TO AGREE"
     print(
         f"{findings.objects} objects, {findings.replicas} replicas,"
@@ -268,6 +268,7 @@ def _as_json(findings: CheckFindings) -> dict[str, object]:
         "misplaced": objects(findings.misplaced),
         **({"diverged": objects(findings.diverged)} if findings.diverged else {}),
         **({"quarantined": objects(findings.quarantined)} if findings.quarantined else {}),
+        **({"shards": findings.shards} if findings.shards else {}),
         "unanswered": findings.unanswered,
     }
 

@@ -19,6 +19,7 @@ from sheepctl.setup.enrollment import host_name
 from sheepctl.setup.host_plan import own_address
 from sheepfs.api.analysis.hosts import Host, etcd_without, is_at
 from sheepfs.api.analysis.node_groups import without
+from sheepfs.api.analysis.shard_gaps import ShardGaps
 from sheepfs.api.hosts import hosts_with
 from sheepfs.api.nodes import silent_nodes
 from sheepfs.api.session import Session, open_session
@@ -119,9 +120,10 @@ async def _look(session: Session, lease: int) -> tuple[list[str], bool]:
     going = [host for host in hosts if host.address in announced]
     # Who answers is asked afterwards: an announcement ends when its host has stopped.
     found = await session.cluster_map()
-    gone = silent_nodes(found, await session.statuses(found))
+    statuses = await session.statuses(found)
+    gone = silent_nodes(found, statuses)
     gone.update(node for host in going for node in host.nodes)
-    pools = without(found, me.nodes, gone).stopped
+    pools = without(found, me.nodes, gone, ShardGaps.of(statuses)).stopped
     members = [
         member._replace(answers=False) if any(is_at(member, host) for host in going) else member
         for member in await session.store.members()

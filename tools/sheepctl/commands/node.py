@@ -181,7 +181,7 @@ async def node_remove(arguments: Namespace) -> int:
         if arguments.drain:
             await empty(session, found, nodes)
         for node in nodes:
-            await remove(session, node)
+            await remove(session, node, accept_loss=getattr(arguments, "accept_loss", False))
             if not arguments.json:
                 print(f"node {node} is removed")
     return answer(arguments, [{"node": node, "removed": True} for node in nodes])

@@ -295,13 +295,14 @@ async def vdi_check(arguments: Namespace) -> int:
         vdi = await find_vdi(client, arguments, arguments.name)
         name, report = vdi.name, await vdis.check(client, vdi.id, deep=arguments.deep)
         if not arguments.deep and (await client.session.cluster_map()).cold:
-            say("of packed data only the checksums are compared; --deep reads it")
+            say("of packed data only checksums and shard headers are checked; --deep reads it")
     lines = []
     for thing, answers in report.differences.items():
         lines.append(f"{thing} differs:")
         lines += [f"  node {node}: {found}" for node, found in answers.items()]
     for node, problem in report.unanswered.items():
         lines.append(f"node {node} did not answer: {problem}")
+    lines += [f"pack {pack}: {'; '.join(problems)}" for pack, problems in report.shards.items()]
     if report.joining_groups:
         lines.append(f"{report.joining_groups} groups have members that resync: not compared")
     verdict = "all agree" if report.agree else "NOT PROVEN EQUAL"

@@ -1,0 +1,96 @@
+"""Where the shards that exist differ from those that the cluster map promises. Pure.
+
+Always holds: a slot counts only if its node has counted it, and lacks nothing that it could get.
+Nodes of older versions report no gaps.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from sheepfs.core.clustermap import ClusterMap
+from sheepfs.core.stripes import Slot
+
+Group = tuple[int, int]
+"""A cold pool, and the number of a stripe."""
+
+
+@dataclass(slots=True)
+class ShardGaps:
+    """What the nodes report.
+
+    Attributes:
+        missing: stripe -> node -> shards that it lacks or has damaged; None: not counted yet.
+        strays: stripe -> the nodes that have shards of other nodes' slots, which those may lack.
+        waiting: stripe -> packs that need a node that is down, though the map says not.
+        counting: nodes that have yet to count shards or packs.
+    """
+
+    missing: dict[Group, dict[int, int | None]] = field(default_factory=lambda: defaultdict(dict))
+    strays: dict[Group, set[int]] = field(default_factory=lambda: defaultdict(set))
+    waiting: Counter[Group] = field(default_factory=Counter)
+    counting: set[int] = field(default_factory=set)
+    lost_packs: int = 0
+    damaged: int = 0
+
+    @classmethod
+    def of(cls, statuses: Mapping[int, Mapping[str, Any] | str]) -> ShardGaps:
+        """Collect them from each node's STATUS, or why it gave none."""
+        found = cls()
+        for node, status in statuses.items():
+            part = {} if isinstance(status, str) else status.get("packing") or {}
+            for pool, pg, count in part.get("gaps") or ():
+                found.missing[pool, pg][node] = count
+                if count is None:
+                    found.counting.add(node)
+            for pool, pg in part.get("strays") or ():
+                found.strays[pool, pg].add(node)
+            for pool, pg, count in part.get("waiting_packs") or ():
+                found.waiting[pool, pg] += count
+            if part.get("uncounted_groups"):
+                found.counting.add(node)
+            found.lost_packs += int(part.get("lost_packs") or 0)
+            found.damaged += int(part.get("unrepaired_shards") or 0)
+        return found
+
+    def applied_to(self, cluster_map: ClusterMap) -> ClusterMap:
+        """Return the map as if the slots with gaps were being rebuilt."""
+        stripes = {number: list(pool.stripes) for number, pool in cluster_map.cold.items()}
+        for (number, pg), nodes in self.missing.items():
+            for stripe in stripes.get(number, ())[pg : pg + 1]:
+                slots = tuple(Slot(s.node) if s.holder in nodes else s for s in stripe.slots)
+                stripes[number][pg] = replace(stripe, slots=slots)
+        cold = {n: replace(p, stripes=tuple(stripes[n])) for n, p in cluster_map.cold.items()}
+        return replace(cluster_map, cold=cold)
+
+    def strays_on(self, node: int) -> int:
+        """Return of how many stripes a node has yet to hand shards over."""
+        return sum(node in nodes for nodes in self.strays.values())
+
+    def outages(self) -> list[str]:
+        """Say what cannot be read."""
+        lost, waiting = self.lost_packs, self.waiting.total()
+        lines = {
+            f"{lost} packs of cold data are lost: too few of their shards are left": lost,
+            f"{waiting} packs of cold data cannot be read: they lack shards, and wait for nodes"
+            " that are down": waiting,
+        }
+        return [line for line, count in lines.items() if count]
+
+    def weaknesses(self) -> list[str]:
+        """Say what has, or may have, less redundancy than the map says."""
+        lacks = Counter[int]()
+        for nodes in self.missing.values():
+            lacks.update({node: count for node, count in nodes.items() if count})
+        lines = [
+            f"node {node} lacks {count} shards of cold data: see sheepctl cluster recovery"
+            for node, count in sorted(lacks.items())
+        ]
+        if self.damaged:
+            lines.append(f"{self.damaged} damaged shards were found and not repaired yet")
+        if self.counting:
+            lines.append(f"{len(self.counting)} nodes are still counting the shards of cold data")
+        return lines
