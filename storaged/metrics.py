@@ -49,6 +49,7 @@ _PACKING = {
     "damaged_shards": ("damaged_shards_total", "Shards of this disk that were found damaged."),
     "repaired_shards": ("repaired_shards_total", "Damaged shards that were rebuilt."),
     "unrepaired_shards": ("unrepaired_shards", "Damaged shards that are not rebuilt yet."),
+    "missing_shards": ("missing_shards", "Shards that this disk should have, and has to rebuild."),
     "lost_packs": ("lost_packs", "Packs in use that have too few shards to be read."),
     "groups_due": ("packing_due_groups", "Placement groups that await a packing pass."),
     "shard_bytes": ("shard_bytes", "Bytes that shards take on this disk."),

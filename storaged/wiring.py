@@ -192,7 +192,8 @@ class Services:
         self.tiering = Tiering(
             replica, self.shards.client, catalog, lambda group: self.notes.baselines.get(group, ())
         )
-        self.pack_usage = PackUsage(replica, self.shards.server.store)
+        self.shards.server.on_surprise = self.tiering.recount
+        self.pack_usage = PackUsage(replica, self.shards.server)
         self.stray_pools = StrayPools(replica.store.directory.disk.root)
 
     def _make_server(self, cluster: str) -> Server:
@@ -241,6 +242,7 @@ class Services:
         return {
             **dict.fromkeys(self.replica.handlers, self.replica.handle),
             **self.control.handlers,
+            Op.STATUS: self.shards.watch.before(self.control.handlers[Op.STATUS]),
             **self.shards.server.handlers,
             **self.tiering.handlers,
             Op.READS: self._reads.handle,

@@ -13,7 +13,6 @@ Always holds:
 from __future__ import annotations
 
 import json
-import logging
 from collections import defaultdict
 from collections.abc import Callable, Collection
 from contextlib import suppress
@@ -22,27 +21,23 @@ from typing import NamedTuple
 from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.errors import MALFORMED, ProtocolError, RetryableError, UsageError
 from sheepfs.core.restore import HELD
-from sheepfs.core.stripe_placement import is_writable, nodes_in
 from sheepfs.core.wire import Buffer, Header, Op
 from sheepfs.tasks import gather
 from sheepfs.turns import Turn
-from storaged.cold.pack_format import copies_of_pack, pool_of_pack
+from storaged.cold.pack_format import copies_of_pack
 from storaged.cold.shard_client import ShardClient
+from storaged.cold.shard_count import ShardCount, Shards
 from storaged.cold.shards import ShardName
 from storaged.replica.replica import Replica
 from storaged.server import Client
 from storaged.store.packed import UNKNOWN_PACK
 from storaged.store.put_aside import named_packs
 
-log = logging.getLogger(__name__)
-
 TIMEOUT_S = 30.0
 AT_ONCE = 2_000
 """The most candidates in one question."""
 
 Group = tuple[int, int]
-Shards = dict[int, list[tuple[int, ShardName]]]
-"""Pack -> its shards, each with its node."""
 
 
 class Answer(NamedTuple):
@@ -53,7 +48,7 @@ class Answer(NamedTuple):
 
 
 class Census:
-    """One node's part. `lost`: group -> how many named packs had fewer than k shards.
+    """One node's part. `count` learns from its listings what the named packs lack.
 
     Args:
         uncompared: returns the nodes that a group went on without, when it was peering here.
@@ -64,7 +59,7 @@ class Census:
     ) -> None:
         self._uncompared = uncompared
         self.dropped = 0
-        self.lost: dict[Group, int] = {}
+        self.count = ShardCount(replica.local, client)
         self._replica = replica
         self._gate = replica.gate
         self._catalog = replica.store.directory.catalog
@@ -79,14 +74,17 @@ class Census:
         before = set(self._catalog.packs_of_group(*group))
         shards, silent = await self._list(cluster_map, group)
         named = set(self._catalog.packs_of_group(*group))
+        is_counted = False
         if not silent:
-            self._note_lost(cluster_map, group, (before & named) - {UNKNOWN_PACK}, shards)
+            with suppress(RetryableError):  # Freeing space must not wait for it.
+                await self.count.take(cluster_map, group, (before & named) - {UNKNOWN_PACK}, shards)
+                is_counted = True
         candidates = sorted(shards.keys() - named)
         for first in range(0, len(candidates), AT_ONCE):
             garbage = await self._unnamed(cluster_map, group, candidates[first : first + AT_ONCE])
             await self._drop([shard for pack in sorted(garbage) for shard in shards[pack]])
             self.dropped += len(garbage)
-        return not (candidates or silent)
+        return is_counted and not candidates
 
     async def _unnamed(self, cluster_map: ClusterMap, group: Group, packs: list[int]) -> set[int]:
         members = cluster_map.pools[group[0]][group[1]]
@@ -124,26 +122,6 @@ class Census:
 
         await gather(ask, _up(cluster_map))
         return dict(shards), silent
-
-    def _note_lost(
-        self, cluster_map: ClusterMap, group: Group, named: set[int], shards: Shards
-    ) -> None:
-        nodes = nodes_in(cluster_map)
-        if self._gate.map.epoch != cluster_map.epoch or not all(
-            is_writable(pool.stripes[group[1]], pool.code, nodes)
-            for pool in cluster_map.cold.values()
-        ):
-            return  # Shards may be out of reach, or move and be missed at both nodes.
-        needed = {number: pool.code.data for number, pool in cluster_map.cold.items()}
-        lost = [
-            pack
-            for pack in named
-            if len({name.slot for _, name in shards.get(pack, ())})
-            < needed.get(pool_of_pack(pack), 1)
-        ]
-        if len(lost) > self.lost.get(group, 0):
-            log.error("%d packs have too few shards to be read, such as %016x", len(lost), lost[0])
-        self.lost[group] = len(lost)
 
     async def _drop(self, shards: Collection[tuple[int, ShardName]]) -> None:
         for node in sorted({node for node, _ in shards}):

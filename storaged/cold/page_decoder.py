@@ -17,7 +17,7 @@ from xxhash import xxh3_64_intdigest
 
 from sheepfs.core.checksums import block_digests
 from sheepfs.core.errors import CorruptError
-from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT
+from sheepfs.core.geometry import BLOCK_SIZE
 from storaged.cold.galois import Multiply
 from storaged.cold.pack_format import (
     CHUNK_BLOCKS,
@@ -141,11 +141,6 @@ class PageDecoder:
         for chunk in chunks:
             found |= _good_blocks(pack, chunk, self._read(pack.locate(chunk)))
         return {block: found[block] for block in wanted if block in found}
-
-    def lost_blocks(self) -> list[int]:
-        """Return the blocks of the pack that cannot be decoded."""
-        found = self.blocks(range(BLOCKS_PER_OBJECT))
-        return [block for block, each in enumerate(self.pack.sums) if each and block not in found]
 
     def file(self, slot: int) -> bytes:
         """Return a shard's file; a partial one if pages are lacking. Raises CorruptError."""

@@ -9,10 +9,17 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 
-from sheepfs.core.errors import MALFORMED, NoSpaceError, ProtocolError, RetryableError
+from sheepfs.core.errors import MALFORMED, NoSpaceError, ProtocolError, RetryableError, UsageError
 from sheepfs.core.stripe_placement import is_writable, nodes_in
 from sheepfs.core.stripes import MAX_DATA, MAX_PARITY, Stripe
-from sheepfs.core.wire import FLAG_SLICE, Op
+from sheepfs.core.wire import (
+    FLAG_ONE_PACK,
+    FLAG_QUARANTINED,
+    FLAG_SLICE,
+    FLAG_UNCHECKED,
+    FLAG_VERIFY,
+    Op,
+)
 from sheepfs.tasks import gather
 from storaged.cold.pack_format import pool_of_pack
 from storaged.cold.shard_server import Frees, ShardServer, open_pool
@@ -21,12 +28,14 @@ from storaged.cold.slices import Slice, Span
 from storaged.replica.local import Local
 
 TIMEOUT_S = 10.0
+_LAST_SLOT = 255
 
 
 class ShardClient:
     """All methods raise SheepError. A DiskError is always of this node's disk."""
 
     def __init__(self, local: Local, own: ShardServer) -> None:
+        self.cluster = own.cluster
         self._gate = local.gate
         self._peers = local.peers
         self._own = own
@@ -69,10 +78,19 @@ class ShardClient:
                 Op.SHARD_PUT, data, timeout_s=TIMEOUT_S, epoch=epoch, span=frees, **_fields(name)
             )
 
-    async def read(self, node: int, name: ShardName) -> bytes:
-        """Return a shard's file from another node."""
+    async def salvage(self, node: int, name: ShardName) -> bytes:
+        """Return a shard's unchecked file. CorruptError: an older version finds it damaged."""
+        if node == self._gate.node:
+            return await self._own.salvage(name)
+        return await self._read(node, name, FLAG_UNCHECKED)
+
+    async def verify(self, node: int, name: ShardName) -> None:
+        """Have another node read a shard. Raises CorruptError, ObjectNotFoundError."""
+        await self._read(node, name, FLAG_VERIFY)
+
+    async def _read(self, node: int, name: ShardName, flags: int) -> bytes:
         _, data = await self._peers.link(node).call(
-            Op.SHARD_READ, b"", timeout_s=TIMEOUT_S, **_fields(name)
+            Op.SHARD_READ, b"", timeout_s=TIMEOUT_S, flags=flags, **_fields(name)
         )
         return data
 
@@ -93,24 +111,56 @@ class ShardClient:
         else:
             await self._peers.link(node).call_json(Op.SHARD_DROP, names, timeout_s=TIMEOUT_S)
 
-    async def names(self, node: int, pool: int, pg: int, epoch: int) -> set[ShardName]:
+    async def hint(self, node: int, pool: int, pg: int, **hint: object) -> None:
+        """Have a node look at a stripe again; see `ShardServer.take_hint`."""
+        with suppress(UsageError):  # An older version looks at its next scrub.
+            if node == self._gate.node:
+                self._own.take_hint(pool, pg, hint)
+            else:
+                link = self._peers.link(node)
+                await link.call_json(Op.SHARD_HINT, hint, timeout_s=TIMEOUT_S, pool=pool, pg=pg)
+
+    async def names(
+        self, node: int, pool: int, pg: int, epoch: int, *, with_quarantine: bool = False
+    ) -> set[ShardName]:
         """Return a node's shards of a stripe; it stores no more by older epochs."""
         if node == self._gate.node:
-            return set(await self._own.names(pool, pg, epoch))
-        link, found = self._peers.link(node), set[ShardName]()
-        last = ShardName(pg, 0, 0)
-        while rows := await link.call_json(
-            Op.SHARD_LIST, timeout_s=TIMEOUT_S, epoch=epoch, **_fields(last) | {"pool": pool}
-        ):
-            try:
-                names = [ShardName(pg, int(pack), int(slot)) for pack, slot in rows]
-            except MALFORMED as error:
-                raise ProtocolError(f"node {node} sent no list of shards: {error}") from error
-            if min(names) <= last or not all(_is_of(pool, name) for name in names):
-                raise ProtocolError(f"node {node} lists shards that were not asked for")
+            return set(await self._own.names(pool, pg, epoch, with_quarantine))
+        found, last = set[ShardName](), ShardName(pg, 0, 0)
+        flags = FLAG_QUARANTINED if with_quarantine else 0
+        while names := await self._page(node, pool, last, epoch, flags):
             found.update(names)
             last = max(names)
         return found
+
+    async def has_any(self, node: int, pool: int, pg: int, epoch: int) -> bool:
+        """Return whether a node has any shard of a stripe, if only in quarantine."""
+        if node == self._gate.node:
+            return bool(await self.names(node, pool, pg, epoch, with_quarantine=True))
+        return bool(await self._page(node, pool, ShardName(pg, 0, 0), epoch, FLAG_QUARANTINED))
+
+    async def slots(self, node: int, pg: int, pack: int, epoch: int) -> list[int]:
+        """Return which shards of a pack a node has; they return from its quarantine."""
+        if node == self._gate.node:
+            names = await self._own.of_pack(pg, pack, epoch)
+        else:
+            # An older version ignores the flag, and sends a page that begins with them.
+            before = ShardName(pg, pack - 1, _LAST_SLOT)
+            names = await self._page(node, pool_of_pack(pack), before, epoch, FLAG_ONE_PACK)
+        return [name.slot for name in names if name.pack == pack]
+
+    async def _page(
+        self, node: int, pool: int, last: ShardName, epoch: int, flags: int
+    ) -> list[ShardName]:
+        fields = _fields(last) | {"pool": pool, "epoch": epoch, "flags": flags}
+        rows = await self._peers.link(node).call_json(Op.SHARD_LIST, timeout_s=TIMEOUT_S, **fields)
+        try:
+            names = [ShardName(last.pg, int(pack), int(slot)) for pack, slot in rows or ()]
+        except MALFORMED as error:
+            raise ProtocolError(f"node {node} sent no list of shards: {error}") from error
+        if not all(name > last and _is_of(pool, name) for name in names):
+            raise ProtocolError(f"node {node} lists shards that were not asked for")
+        return names
 
 
 def _is_of(pool: int, name: ShardName) -> bool:

@@ -1,14 +1,14 @@
-"""Keeping this node's slots complete: moves, rebuilds, repairs, and deleting what has moved away.
+"""Keeping this node's slots complete, and knowing what they lack: which shards to get or give up.
 
 Always holds:
 - A slot is reported as filled only after its former node or k holders have listed their shards as
-  of the stripe's epoch, and each of those packs has its shard here or is beyond recovery.
+  of the stripe's epoch, and all that can be decoded of its shards of those packs is here.
 - Out of reach is not lost (C6): a pack is beyond recovery only if every filled slot has answered.
   With fewer than k shards it then blocks no slot, since a packer that was killed leaves the like.
   With k or more, of which too few are good, it waits for former nodes, until they are removed.
 - What a node finds in a slot that it is given counts only once it is verified.
-- A shard is deleted only if its slot is filled, and that slot's node lists it (I4); or if the map
-  says that its pool was deleted.
+- A shard is given up only if its slot is filled (I4), or the map says that its pool was deleted.
+- Counting goes before repairs, which may take hours. Until a slot is counted, STATUS says so.
 - A node with no cold pool, or with unchanged stripes, does nothing (I16).
 """
 
@@ -16,9 +16,11 @@ from __future__ import annotations
 
 import logging
 from collections import defaultdict
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
+from dataclasses import dataclass, field
 from math import inf
+from typing import Any
 
 import trio
 
@@ -31,14 +33,18 @@ from sheepfs.core.errors import (
     SheepError,
 )
 from sheepfs.core.geometry import OBJECT_SIZE
-from sheepfs.core.stripes import Code, Stripe
+from sheepfs.core.stripes import Stripe
 from sheepfs.turns import Turn
-from storaged.cold.isal import fastest_coder
-from storaged.cold.pack_format import decode_shard, pool_of_pack
-from storaged.cold.packing import rebuild
+from storaged.cold.pack_format import pool_of_pack
 from storaged.cold.shard_client import ShardClient
+from storaged.cold.shard_repair import ShardRepair
+from storaged.cold.shard_search import Place, up_nodes
 from storaged.cold.shard_server import ShardServer
+from storaged.cold.shard_watch import ShardWatch
 from storaged.cold.shards import ShardName
+from storaged.cold.stripe_listing import StripeListing, list_stripe
+from storaged.recovery.progress import Progress
+from storaged.replica.damage import SHARD
 from storaged.replica.joining import JoinedGroup
 from storaged.replica.replica import Replica
 from storaged.store.disk import NoDescriptorsError
@@ -47,9 +53,40 @@ log = logging.getLogger(__name__)
 
 RETRY_S = 0.5
 LONGEST_RETRY_S = 30.0
+OFFER_AFTER_S = 30.0
+"""Strays that their slot's node lacks are mostly garbage, so a census gets its chance first."""
 
-Lists = dict[int, set[ShardName]]
-"""Node -> its shards of one stripe."""
+Group = tuple[int, int]
+"""A cold pool, and the number of a stripe."""
+
+
+@dataclass(slots=True)
+class _State:
+    """What this node knows of its part of one stripe."""
+
+    settled: Stripe | None = None
+    """The stripe as it was when there was last nothing left to do for it."""
+    filled: Stripe | None = None
+    """Likewise for its slot alone: strays may have to wait for that being reported."""
+    events: int = 0
+    """Reasons to look again; one that comes during an attempt outlasts it."""
+    missing: int | None = None
+    """Shards that its slot lacks, or has damaged, and could get; None: they are not counted."""
+    unheard: set[int] = field(default_factory=set)
+    """Nodes that were down at that count, and may show that more is missing."""
+    strays_since: float | None = None
+    sources: set[int] = field(default_factory=set)
+    """More nodes to list."""
+    vanished: bool | None = None
+    """Files have gone (True) or come (False), and the census has yet to hear of it."""
+    verified: set[ShardName] = field(default_factory=set)
+    """What the next attempt need not read again."""
+    waits: str = ""
+    lock: trio.Lock = field(default_factory=trio.Lock)
+
+    def unsettle(self) -> None:
+        self.settled = self.filled = None
+        self.events += 1
 
 
 class ShardRecovery:
@@ -58,69 +95,115 @@ class ShardRecovery:
     def __init__(
         self, replica: Replica, tell_filled: Callable[[list[JoinedGroup]], Awaitable[None]]
     ) -> None:
-        self.server = ShardServer(replica)
-        self.server.on_damage = self._found_damage
-        self.client = ShardClient(replica.local, self.server)
+        self.server = server = ShardServer(replica)
+        self.client = ShardClient(replica.local, server)
+        self.watch = ShardWatch(replica, server.store, self._take_surprises)
         self.on_found: Callable[[], None] = lambda: None
         self.on_repaired: Callable[[], None] = lambda: None
         """For each damaged shard. A missing one may just be on its way, and does not count."""
+        self._repair = ShardRepair(replica, server, self.client, self._count_repair)
+        server.on_damage, server.on_drop = self._found_damage, self._repair.forget
+        server.on_absent, server.on_sources = self.watch.look_soon, self._look_again
         self._found = self._repaired = 0
         self._local = replica.local
         self._gate = replica.gate
-        self._pacer = replica.pacer
         self._tell_filled = tell_filled
-        self._settled: dict[tuple[int, int], Stripe] = {}
-        """Each stripe as it was when this node last had nothing left to do for it."""
-        self._waits: dict[tuple[int, int], str] = {}
-        self._damaged: set[ShardName] = set()
-        self.server.on_drop = self._damaged.discard
-        self._verified: dict[tuple[int, int], set[ShardName]] = defaultdict(set)
-        """Of stripes that are not settled: what the next attempt need not read again."""
-        self._settling: dict[tuple[int, int], trio.Lock] = defaultdict(trio.Lock)
+        self._states: dict[Group, _State] = defaultdict(_State)
+        self._known: dict[Group, Stripe] | None = None
+        self._to_count: set[Group] = set()
+        self._progress = Progress()
         self._cleared: set[int] = set()
         """Deleted pools of which nothing is left here."""
         self._wake = trio.Event()
 
+    # -- reasons to look ----------------------------------------------------------------------
+
     def map_changed(self) -> None:
         """Look at the stripes again."""
+        if self._gate.is_known:
+            known, self._known = self._known, self._stripes()
+            up = up_nodes(self._gate.map) if self._known else set()
+            for group, stripe in self._known.items():
+                if known is not None and group not in known and not self._gate.map.restore:
+                    self._states[group].missing = 0  # A new pool has no packs.
+                if known is None or known.get(group) != stripe:
+                    self._to_count.add(group)
+                if (state := self._states[group]).unheard & up:
+                    state.missing, state.unheard = None, set()
+                    self._look_again(group)
         if self._gate.map.cold or self._gate.map.deleted_cold - self._cleared:
             self._wake.set()
 
+    def _look_again(self, group: Group, sources: Collection[int] = ()) -> None:
+        self._states[group].unsettle()
+        self._states[group].sources.update(sources)
+        self._to_count.add(group)
+        self._wake.set()
+
     def _found_damage(self, name: ShardName) -> None:
-        if name not in self._damaged:
+        if name not in self._repair.damaged:
             log.error("%s is damaged", name.path)
-            self._damaged.add(name)
+            self._repair.note(name)
             self._found += 1
             self.on_found()
-            self._settled.pop(_group(name), None)
+            self._states[name.group].unsettle()
             self._wake.set()
 
-    def status(self) -> dict[str, int]:
-        """Return the damage since the start, for STATUS."""
+    def _count_repair(self) -> None:
+        self._repaired += 1
+        self.on_repaired()
+
+    def _take_surprises(self) -> None:
+        for group, vanished in self.server.store.take_surprises():
+            state = self._states[group]
+            state.vanished = state.vanished or vanished
+            if vanished:
+                log.error("shards of pool %d, stripe %d have vanished", *group)
+                state.missing = None
+            self._look_again(group)
+
+    # -- what others are told -----------------------------------------------------------------
+
+    def status(self) -> dict[str, Any]:
+        """Return damage and gaps, for STATUS; see `sheepfs.api.analysis.shard_gaps`."""
+        self._take_surprises()
+        me, repair = self._gate.node, self._repair
+        damaged = {name.group for name in repair.damaged - repair.beyond_repair.keys()}
+        gaps, strays = [], []
+        for group, stripe in self._stripes().items():
+            state = self._states[group]
+            is_holder = any(slot.holder == me for slot in stripe.slots)
+            if is_holder and (state.missing != 0 or group in damaged):
+                gaps.append((*group, 1 if state.missing == 0 else state.missing))
+            may_have = state.missing is None or self.server.store.expected(*group)
+            is_unseen = may_have and me not in stripe.nodes and state.settled != stripe
+            if state.strays_since is not None or is_unseen:
+                strays.append(group)
+        self._progress.waits = "".join(self.waits())
         return {
             "damaged_shards": self._found,
             "repaired_shards": self._repaired,
-            "unrepaired_shards": len(self._damaged),
+            "unrepaired_shards": max(len(repair.damaged), len(self._local.damage.of(SHARD))),
+            "missing_shards": sum(count or 0 for *_, count in gaps),
+            "gaps": gaps,
+            "strays": strays,
+            "recovery": self._progress.status(trio.current_time()),
         }
 
-    def _stripes(self) -> dict[tuple[int, int], Stripe]:
+    def _stripes(self) -> dict[Group, Stripe]:
         pools = sorted(self._gate.map.cold.items())
         return {(n, pg): stripe for n, pool in pools for pg, stripe in enumerate(pool.stripes)}
 
-    def groups(self) -> list[tuple[int, int]]:
+    def groups(self) -> list[Group]:
         """Return (pool, pg) of the stripes in which this node has a filled slot."""
-        return [
-            group
-            for group, stripe in self._stripes().items()
-            if any(slot.is_filled and slot.node == self._gate.node for slot in stripe.slots)
-        ]
+        return [g for g, stripe in self._stripes().items() if self._gate.node in _filled_by(stripe)]
 
     def filled(self) -> list[JoinedGroup]:
         """Return the stripes in which this node's slot is complete, though the map says not."""
         return [
             JoinedGroup(*group, stripe.changed)
             for group, stripe in self._stripes().items()
-            if self._is_filling(stripe) and self._settled.get(group) == stripe
+            if self._is_filling(stripe) and self._states[group].filled == stripe
         ]
 
     def _is_filling(self, stripe: Stripe) -> bool:
@@ -128,8 +211,10 @@ class ShardRecovery:
 
     def waits(self) -> list[str]:
         """Say why stripes are not complete here (I12)."""
-        reasons = sorted(set(self._waits.values()))
-        return [f"{len(self._waits)} stripes wait: {'; '.join(reasons[:3])}"] if reasons else []
+        waits = [state.waits for state in self._states.values() if state.waits]
+        return [f"{len(waits)} stripes wait: {'; '.join(sorted(set(waits))[:3])}"] if waits else []
+
+    # -- the work -----------------------------------------------------------------------------
 
     async def run(self) -> None:
         """Work whenever a stripe changes or a shard is damaged, until cancelled."""
@@ -146,10 +231,14 @@ class ShardRecovery:
 
     async def _round(self) -> bool:
         """Settle the stripes that need it, unfilled slots first; return whether all is done."""
-        due = [(g, s) for g, s in self._stripes().items() if self._settled.get(g) != s]
+        await self._count_due()
+        due = [(g, s) for g, s in self._stripes().items() if self._states[g].settled != s]
+        due.sort(
+            key=lambda each: (not self._is_filling(each[1]), not self._states[each[0]].missing)
+        )
         is_done, reported = True, trio.current_time()
-        for group, _ in sorted(due, key=lambda each: not self._is_filling(each[1])):
-            is_done &= await self.settle(*group)
+        for group, _ in due:
+            is_done &= await self._attempt(group)
             if trio.current_time() > reported + RETRY_S:
                 await self._report()
                 reported = trio.current_time()
@@ -159,193 +248,221 @@ class ShardRecovery:
 
     async def _clear(self, pool: int) -> bool:
         """Forget a deleted pool, of which a node that was away may have shards; False: later."""
-        self._waits = {group: why for group, why in self._waits.items() if group[0] != pool}
-        self._damaged -= {name for name in self._damaged if pool_of_pack(name.pack) == pool}
+        for group in [group for group in self._states if group[0] == pool]:
+            self._progress.expect((*group, 0), 0, 0, trio.current_time())
+            del self._states[group]
         try:
             names = await self._local.disk.read(lambda: list(self.server.store.of_pool(pool)))
             if pool in self._gate.map.deleted_cold:
                 await self.server.drop(names)
                 self._cleared.add(pool)
         except SheepError as error:
-            if isinstance(error, DiskError):
-                self._local.disk.failed(error)
-            log.debug("deleted pool %d: %s", pool, error)
+            self._failed(f"deleted pool {pool}", error)
         return pool in self._cleared
+
+    def _failed(self, what: str, error: SheepError) -> None:
+        if isinstance(error, DiskError):
+            self._local.disk.failed(error)
+        log.debug("%s: %s", what, error)
 
     async def _report(self) -> bool:
         if filled := self.filled():
             await self._tell_filled(filled)
         return bool(filled)
 
-    async def settle(self, pool: int, pg: int) -> bool:
-        """Get what this node's slot lacks, and drop what is another's; return whether done."""
-        async with self._settling[pool, pg]:
-            cluster_map = self._gate.map
-            if pool not in cluster_map.cold:
-                return True
-            code, stripe = cluster_map.cold[pool].code, cluster_map.cold[pool].stripes[pg]
-            damaged = set(self._damaged)
-            self._waits.pop((pool, pg), None)
+    async def _count_due(self) -> None:
+        """Count the stripes that may have changed; those that lack nothing are settled by that."""
+        for group in sorted(self._to_count):
+            state = self._states[group]
+            if group not in self._to_count or state.lock.locked():
+                continue
+            async with state.lock:
+                try:
+                    events = state.events
+                    found, lacking = await self._count(group, state)
+                    has_work = lacking or found.strays or self._is_filling(found.stripe)
+                    if not has_work and state.events == events:
+                        self._check_complete(found, state)
+                        state.settled, state.waits = found.stripe, ""
+                except SheepError as error:
+                    self._failed(f"stripe {group}", error)
+
+    async def _count(self, group: Group, state: _State) -> tuple[StripeListing, list[ShardName]]:
+        """List a stripe, and note its gaps; also return what this node's slot lacks."""
+        self._to_count.discard(group)
+        cluster_map, repair = self._gate.map, self._repair
+        if group[0] not in cluster_map.cold:
+            raise RetryableError(f"cold pool {group[0]} is gone")
+        damaged = {name for name in repair.damaged if name.group == group}
+        found = await list_stripe(self.client, cluster_map, self._gate.node, group, state.sources)
+        self._take_surprises()
+        await self._tell_census(group, state)
+        for name in damaged - found.here:
+            repair.forget(name)
+        lacking, missing, turn = [], 0, Turn()
+        for pack, places in found.places.items() if found.own is not None else ():
+            await turn.give_way()
+            name = ShardName(group[1], pack, found.own or 0)
+            if name not in found.here or name in repair.damaged:
+                lacking.append(name)
+                if name not in repair.beyond_repair:
+                    missing += repair.is_worth_trying(name, found.code, places)
+        if missing or found.own is None or found.answered >= self._awaited(found, state):
+            state.missing = missing
+            state.unheard = set() if found.own is None else found.stripe.nodes - up_nodes(found.map)
+        work = missing if found.slot.node == self._gate.node else 0
+        now = trio.current_time()
+        self._progress.expect((*group, 0), work, work * OBJECT_SIZE // found.code.data, now)
+        state.strays_since = (state.strays_since or now) if found.strays else None
+        return found, lacking
+
+    def _awaited(self, found: StripeListing, state: _State) -> set[int]:
+        return (found.stripe.nodes | state.sources) & up_nodes(found.map)
+
+    def _check_complete(self, found: StripeListing, state: _State) -> None:
+        """Raise RetryableError unless a listing has shown all that this node's slot may lack."""
+        if found.own is not None:
+            found.check_answered(self._awaited(found, state))
+        if state.vanished is not None:
+            raise RetryableError("the census has not heard of the change")
+
+    async def _tell_census(self, group: Group, state: _State) -> None:
+        if (vanished := state.vanished) is not None:
+            state.vanished, cluster_map = None, self._gate.map
+            firsts = {n for groups in cluster_map.pools.values() for n in groups[group[1]].sync[:1]}
             try:
-                await self._settle(pool, pg, code, stripe, cluster_map.epoch)
+                for node in sorted(firsts & up_nodes(cluster_map)):
+                    await self.client.hint(node, *group, vanished=vanished)
+            except RetryableError:
+                state.vanished = state.vanished or vanished
+
+    async def _attempt(self, group: Group) -> bool:
+        """Get what this node's slot lacks, and give up what is another's; return whether done."""
+        state = self._states[group]
+        async with state.lock:
+            if (pool := self._gate.map.cold.get(group[0])) is None:
+                return True
+            events, state.waits, state.settled = state.events, "", None
+            try:
+                found, lacking = await self._count(group, state)
+                await self._settle(found, lacking, state)
             except SheepError as error:
-                if isinstance(error, DiskError):
-                    self._local.disk.failed(error)
-                log.debug("stripe %d of pool %d: %s", pg, pool, error)
-                if self._is_filling(stripe) or any(_group(n) == (pool, pg) for n in damaged):
-                    self._waits[pool, pg] = str(error)
-                self._settled.pop((pool, pg), None)
+                self._failed(f"stripe {group}", error)
+                stripe = pool.stripes[group[1]]
+                if state.missing or (self._is_filling(stripe) and state.filled != stripe):
+                    state.waits = str(error)
                 return False
-            self._verified.pop((pool, pg), None)
-            if self._damaged <= damaged:
-                self._settled[pool, pg] = stripe
+            state.verified.clear()
+            if state.events == events:
+                state.settled, state.sources = found.stripe, set()
             return True
 
-    async def _settle(self, pool: int, pg: int, code: Code, stripe: Stripe, epoch: int) -> None:
-        me = self._gate.node
-        here = set(await self.server.names(pool, pg, epoch))
-        mine = [index for index, slot in enumerate(stripe.slots) if slot.node == me]
-        if not (here or mine):
-            return
-        lists = await self._lists(pool, pg, stripe, epoch)
-        turn = Turn()
-        for name in here:
-            await turn.give_way()
-            for slot in stripe.slots[name.slot : name.slot + 1]:
-                if slot.is_filled and slot.node is not None and name in lists.get(slot.node, ()):
-                    await self._local.disk.write(self.server.store.drop, name)
-                    self._damaged.discard(name)
-                elif slot.node == me and not slot.is_filled:
-                    await self._verify(name)
-        for index in mine:
-            await self._fill(pg, index, code, stripe, lists, here - self._damaged)
-        if any(name.slot not in mine for name in here):
-            self._check_answered(_filled_by(stripe), lists)
+    async def _settle(self, found: StripeListing, lacking: list[ShardName], state: _State) -> None:
+        events, state.filled = state.events, None
+        # First, since it makes room; but a node that does not answer must not delay repairs.
+        with suppress(RetryableError):
+            await self._release(found, state)
+        if found.slot.node == self._gate.node:
+            if not found.slot.is_filled:
+                await self._verify(found, state)
+            await self._fill(found, lacking, state)
+            if state.events == events:
+                state.filled = found.stripe
+        self._check_complete(found, state)
+        if state.strays_since is not None:
+            raise RetryableError("shards of other slots are still needed")
 
-    async def _verify(self, name: ShardName) -> None:
-        if name not in self._verified[_group(name)]:
+    async def _verify(self, found: StripeListing, state: _State) -> None:
+        for name in sorted(name for name in found.here - state.verified if name.slot == found.own):
             with suppress(CorruptError):
                 await self.server.read(name)
-            self._verified[_group(name)].add(name)
+            state.verified.add(name)
 
-    async def _lists(self, pool: int, pg: int, stripe: Stripe, epoch: int) -> Lists:
-        """Return the shards of the stripe's other nodes that answer."""
-        lists: Lists = {}
-
-        async def ask(node: int) -> None:
-            with suppress(SheepError):
-                lists[node] = await self.client.names(node, pool, pg, epoch)
-
-        async with trio.open_nursery() as nursery:
-            for node in sorted(stripe.nodes - {self._gate.node}):
-                known = self._gate.map.nodes.get(node)
-                if known is not None and known.state is not NodeState.DOWN:
-                    nursery.start_soon(ask, node)
-        return lists
-
-    def _check_answered(self, nodes: set[int], lists: Lists) -> None:
-        if silent := (nodes & self._gate.map.nodes.keys()) - {self._gate.node, *lists}:
-            raise RetryableError(f"node {min(silent)} does not answer")
-
-    async def _fill(
-        self, pg: int, index: int, code: Code, stripe: Stripe, lists: Lists, good: set[ShardName]
-    ) -> None:
-        """Complete one slot. Raises SheepError if that cannot be done now."""
-        slot, holders = stripe.slots[index], sum(each.holder in lists for each in stripe.slots)
-        if slot.former not in lists and holders < code.data:
-            raise RetryableError("too few of their nodes answer")
-        sources: dict[int, dict[int, int]] = defaultdict(dict)
-        turn = Turn()
-        for node, names in sorted(lists.items()):
-            for name in names:
-                await turn.give_way()
-                sources[name.pack][name.slot] = node
-        waiting: SheepError | None = None
-        for pack, listed in sources.items():
+    async def _release(self, found: StripeListing, state: _State) -> None:
+        """Give up the strays that their slots' nodes have, and offer them the others."""
+        needy, turn = set(), Turn()
+        for name in found.strays:
             await turn.give_way()
-            name = ShardName(pg, pack, index)
+            await self._count_due()
+            slot = found.stripe.slots[name.slot]
+            holder = slot.node if slot.is_filled else None
+            if not (
+                holder is not None
+                and Place(name.slot, holder) in found.places[name.pack]
+                and await self._repair.release(name, found.code, found.stripe, holder)
+            ):
+                needy.add(slot.node)
+        me = found.map.nodes.get(self._gate.node)
+        is_leaving = me is not None and me.state is NodeState.DRAINING
+        if not needy:
+            state.strays_since = None
+        elif is_leaving or trio.current_time() >= (state.strays_since or 0) + OFFER_AFTER_S:
+            for node in sorted(found.answered & needy):
+                await self.client.hint(node, *found.group, sources=[self._gate.node])
+
+    async def _fill(self, found: StripeListing, lacking: list[ShardName], state: _State) -> None:
+        """Complete this node's slot. Raises SheepError if that cannot be done now."""
+        code, stripe, others = found.code, found.stripe, found.answered - {self._gate.node}
+        holders = sum(slot.holder in others for slot in stripe.slots)
+        if not found.slot.is_filled and found.slot.former not in others and holders < code.data:
+            raise RetryableError("too few of their nodes answer")
+        waiting: SheepError | None = None
+        turn = Turn()
+        for name in lacking:
+            await turn.give_way()
+            await self._count_due()
+            places, size = found.places[name.pack], 0
             try:
-                if name not in good and not await self._restore(name, code, listed):
-                    was_whole = len(listed) >= code.data
-                    self._check_answered(stripe.nodes if was_whole else _filled_by(stripe), lists)
+                if self._repair.is_worth_trying(name, code, places):
+                    was_missing = name not in self._repair.beyond_repair
+                    size = await self._repair.restore(name, code, stripe, places)
+                    state.verified.add(name)
+                    state.missing = state.missing and state.missing - was_missing
+                    now = trio.current_time()
+                    self._progress.done((*found.group, 0), OBJECT_SIZE // code.data, size, now)
+                if not size:
+                    was_whole = len({place.slot for place in places}) >= code.data
+                    found.check_answered(stripe.nodes if was_whole else _filled_by(stripe))
             except RetryableError as error:
                 waiting = error  # Other packs must not wait for this one.
+        if not state.missing:
+            self._progress.expect((*found.group, 0), 0, 0, trio.current_time())
         if waiting:
             raise waiting
 
-    async def _restore(self, name: ShardName, code: Code, sources: dict[int, int]) -> bool:
-        """Copy or rebuild a shard; return False if too few of the listed ones are good.
+    # -- scrubbing ----------------------------------------------------------------------------
 
-        Args:
-            sources: slot -> a node that lists its shard of the pack.
-        """
-        if name.slot not in sources and len(sources) < code.data:
-            return False
-        if self._pacer.setting.paused:
-            raise RetryableError("recovery is paused")
-        await self._pacer.turn(OBJECT_SIZE // code.data if name.slot in sources else OBJECT_SIZE)
-        files: dict[int, bytes] = {}
-        silent: RetryableError | None = None
-        level = logging.INFO  # Shards that are just gone were dropped since they were listed.
-        for slot in sorted(sources, key=lambda slot: (slot != name.slot, slot)):
-            try:
-                files[slot] = await self.client.read(sources[slot], name._replace(slot=slot))
-            except CorruptError:
-                level = logging.ERROR
-            except ObjectNotFoundError:
-                continue
-            except RetryableError as error:
-                silent = error
-            if name.slot in files or len(files) == code.data:
-                break
-        else:
-            if silent:
-                raise silent
-            log.log(level, "%s cannot be rebuilt: too few shards are good", name.path)
-            return False
-        try:
-            data = await trio.to_thread.run_sync(self._shard_from, name, code, files)
-            await self._local.disk.write(self.server.store.put, name, data)
-        except CorruptError as error:
-            log.error("%s cannot be rebuilt: %s", name.path, error)
-            return False
-        if name in self._damaged:
-            self._repaired += 1
-            self.on_repaired()
-        self._damaged.discard(name)
-        self._verified[_group(name)].add(name)
-        return True
-
-    def _shard_from(self, name: ShardName, code: Code, files: dict[int, bytes]) -> bytes:
-        if name.slot in files:
-            return files[name.slot]
-        packs, payloads = set(), {}
-        for slot, data in files.items():
-            header, payloads[slot] = decode_shard(self.server.cluster, name.pack, slot, data)
-            packs.add(header.pack)
-        if len(packs) > 1 or header.pack.code != code:
-            raise CorruptError(f"its shards are not those of one pack of {code}")
-        return rebuild(header.pack, name.slot, payloads, fastest_coder())
+    async def settle(self, pool: int, pg: int) -> bool:
+        """Compare a stripe with its other nodes now, and repair it; return whether that is done."""
+        if not (is_done := await self._attempt((pool, pg))):
+            self._wake.set()
+        return is_done
 
     async def packs(self, pool: int, pg: int, least: int) -> list[int]:
         """Return the packs of a stripe that have a shard here, from an id on. Raises DiskError."""
         names = []
         with suppress(NoDescriptorsError):
             names = await self._local.disk.read(self.server.store.names, pool, pg)
+        self._take_surprises()
         return sorted({name.pack for name in names if name.pack >= least})
 
     async def check(self, pg: int, pack: int) -> int:
-        """Verify this node's shard of a pack; return the bytes read. Raises DiskError."""
-        pool = self._gate.map.cold.get(pool_of_pack(pack))
+        """Verify this node's shard of a pack on the disk; return the bytes read (DiskError)."""
+        pool, size = self._gate.map.cold.get(pool_of_pack(pack)), 0
         for index, slot in enumerate(pool.stripes[pg].slots if pool else ()):
-            if slot.node == self._gate.node:
-                with suppress(CorruptError, ObjectNotFoundError, NoDescriptorsError):
-                    return len(await self.server.read(ShardName(pg, pack, index)))
-        return 0
-
-
-def _group(name: ShardName) -> tuple[int, int]:
-    return pool_of_pack(name.pack), name.pg
+            if self._gate.node in (slot.node, slot.holder):
+                name = ShardName(pg, pack, index)
+                try:
+                    with suppress(ObjectNotFoundError):
+                        size = len(await self.server.read(name))
+                except (CorruptError, NoDescriptorsError):
+                    if self._repair.beyond_repair.get(name):
+                        self._repair.beyond_repair[name] = set()  # It may have new damage.
+                        self._look_again(name.group)
+                    return 0
+                self._repair.forget(name)
+        self._local.damage.solved(pack, SHARD)
+        return size
 
 
 def _filled_by(stripe: Stripe) -> set[int]:

@@ -12,9 +12,11 @@ from __future__ import annotations
 
 import json
 from bisect import bisect_right
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from enum import IntEnum
 from functools import partial
+from typing import Any
 
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import (
@@ -28,12 +30,22 @@ from sheepfs.core.errors import (
 )
 from sheepfs.core.geometry import OBJECT_SIZE
 from sheepfs.core.stripes import ColdPool, Stripe, is_pack
-from sheepfs.core.wire import FLAG_SLICE, Buffer, Header, Op
+from sheepfs.core.wire import (
+    FLAG_ONE_PACK,
+    FLAG_QUARANTINED,
+    FLAG_SLICE,
+    FLAG_UNCHECKED,
+    FLAG_VERIFY,
+    Buffer,
+    Header,
+    Op,
+)
 from storaged.cold.pack_format import CHUNK_SIZE, CHUNKS, decode_header, pool_of_pack
 from storaged.cold.shards import ShardName, ShardStore
-from storaged.cold.slices import IN_LOOP, Slice, Span
+from storaged.cold.slices import IN_LOOP, NO_DATA, Slice, Span
+from storaged.replica.damage import SHARD
 from storaged.replica.replica import Replica
-from storaged.server import Client, Handler
+from storaged.server import Client, Handler, json_object
 from storaged.store.format import cluster_hash
 
 LISTED = 2_000
@@ -58,12 +70,18 @@ class ShardServer:
         self.store = ShardStore(directory.disk, directory.health, directory.space, self.cluster)
         self.on_damage: Callable[[ShardName], None] = lambda name: None
         self.on_drop: Callable[[ShardName], None] = lambda name: None
+        self.on_absent: Callable[[], None] = lambda: None
+        """A reader has missed a shard."""
+        self.on_sources: Callable[[tuple[int, int], list[int]], None] = lambda group, nodes: None
+        self.on_surprise: Callable[[int, bool], None] = lambda pg, vanished: None
+        """These two are for `take_hint`."""
         self._gate = replica.gate
+        self._damage = replica.local.damage
         self._space = directory.space
         self._disk = replica.local.disk
         self._requests = replica.requests
         self.handlers: dict[int, Handler] = dict.fromkeys(
-            (Op.SHARD_PUT, Op.SHARD_READ, Op.SHARD_LIST, Op.SHARD_DROP), self._handle
+            (Op.SHARD_PUT, Op.SHARD_READ, Op.SHARD_LIST, Op.SHARD_DROP, Op.SHARD_HINT), self._handle
         )
 
     async def put(
@@ -94,6 +112,23 @@ class ShardServer:
             self.on_damage(name)
             raise
 
+    async def verify(self, name: ShardName, is_deep: bool) -> None:
+        """Check a shard's header, or all of it. Raises as `slice`."""
+        stripe = self._stripe(*name.group, 0)
+        if not 0 <= name.slot < len(stripe.slots):
+            raise UsageError(f"there is no slot {name.slot} in stripe {name.pg}")
+        await self.slice(name, Span(NO_DATA, 0, 1), stripe.changed)
+        if is_deep or self._damage.get(name.pack, SHARD):
+            await self.read(name)
+
+    async def salvage(self, name: ShardName) -> bytes:
+        """Like `read`, but return what there is of a damaged file."""
+        with suppress(CorruptError):
+            return await self.read(name)
+        with suppress(CorruptError):
+            return await self._disk.read(self.store.unchecked, name)
+        return b""
+
     async def slice(self, name: ShardName, span: Span, changed: int) -> Slice:
         """Return a checked part of a shard; `changed`: of the stripe, as the reader knows it.
 
@@ -109,6 +144,7 @@ class ShardServer:
         except ObjectNotFoundError:
             if self._stripe(pool_of_pack(name.pack), name.pg, changed).changed != changed:
                 raise RetryableError(f"stripe {name.pg} has changed") from None
+            self.on_absent()
             raise
 
     def _cached(self, name: ShardName, span: Span) -> Slice | None:
@@ -121,16 +157,41 @@ class ShardServer:
             await self._disk.write(self.store.quarantine, name)
             self.on_drop(name)
 
-    async def names(self, pool: int, pg: int, epoch: int) -> list[ShardName]:
+    async def names(
+        self, pool: int, pg: int, epoch: int, with_quarantine: bool = False
+    ) -> list[ShardName]:
         """Return this node's shards of a stripe, sorted. Raises RetryableError, DiskError."""
         self._stripe(pool, pg, epoch)
-        return await self._disk.read(self.store.names, pool, pg)
+        return await self._disk.read(self.store.names, pool, pg, with_quarantine)
+
+    async def of_pack(self, pg: int, pack: int, epoch: int) -> list[ShardName]:
+        """Like `names` for one pack, whose shards return from quarantine."""
+        slots = range(len(self._stripe(pool_of_pack(pack), pg, epoch).slots))
+        names = [ShardName(pg, pack, slot) for slot in slots]
+        return await self._disk.read(lambda: list(filter(self._has, names)))
+
+    def _has(self, name: ShardName) -> bool:
+        with suppress(CorruptError):
+            return self.store.restore(name)
+        return True
+
+    def take_hint(self, pool: int, pg: int, hint: Mapping[str, Any]) -> None:
+        """Look for missing shards, also at `sources`; or count packs, as shards have `vanished`."""
+        self._stripe(pool, pg, 0)
+        try:
+            sources = [int(node) for node in hint.get("sources", ())]
+        except MALFORMED as error:
+            raise UsageError(f"sources are a list of nodes: {error}") from error
+        if "vanished" in hint:
+            self.on_surprise(pg, bool(hint["vanished"]))
+        else:
+            self.on_sources((pool, pg), sources)
 
     def _stripe(self, pool: int, pg: int, epoch: int) -> Stripe:
         cluster_map = self._gate.map
         if not self._gate.is_known or epoch > cluster_map.epoch:
             raise RetryableError(f"this node does not serve epoch {epoch} yet")
-        if pool not in cluster_map.cold or pg >= len(cluster_map.cold[pool].stripes):
+        if pool not in cluster_map.cold or not 0 <= pg < len(cluster_map.cold[pool].stripes):
             raise UsageError(f"there is no stripe {pg} in pool {pool}")
         return cluster_map.cold[pool].stripes[pg]
 
@@ -166,14 +227,24 @@ class ShardServer:
                 span = Span(header.span, header.prev, header.version)
                 client.reply(header, (await self.slice(name, span, header.epoch)).encode())
             elif header.op == Op.SHARD_READ:
-                client.reply(header, await self.read(name))
+                data = await (self.salvage if header.flags & FLAG_UNCHECKED else self.read)(name)
+                client.reply(header, b"" if header.flags & FLAG_VERIFY else data)
+            elif header.op == Op.SHARD_HINT:
+                self.take_hint(header.pool, header.pg, json_object(payload))
+                client.reply_json(header, {})
             else:
-                names = await self.names(header.pool, header.pg, header.epoch)
+                names = await self._listed(header)
                 first = bisect_right(names, name)
                 page = names[first : first + LISTED]
                 client.reply_json(header, [[each.pack, each.slot] for each in page])
         finally:
             client.hold(-_size(header))
+
+    async def _listed(self, header: Header) -> list[ShardName]:
+        if header.flags & FLAG_ONE_PACK:
+            return await self.of_pack(header.pg, header.oid + 1, header.epoch)
+        with_quarantine = bool(header.flags & FLAG_QUARANTINED)
+        return await self.names(header.pool, header.pg, header.epoch, with_quarantine)
 
 
 def open_pool(cluster_map: ClusterMap, number: int) -> ColdPool:

@@ -3,16 +3,17 @@
 Always holds:
 - A shard is checked before it is stored, and appears whole and durable or not at all (C1).
 - A readable shard is never replaced by one of another content; a repair has the same bytes.
+- Each listing notices if files have gone or come by other means than `put` and the removals.
 - What is listed is durable, even if the process that stored it was killed halfway.
 - A shard in quarantine is not listed. It returns when it is read, since something names it.
-- Every byte that is returned has been checked (I11). A failed write or sync is final (I5).
+- Only `unchecked` returns bytes that were not checked (I11). A failed write or sync is final (I5).
 """
 
 from __future__ import annotations
 
 import re
 import threading
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -58,9 +59,14 @@ class ShardName(NamedTuple):
     slot: int
 
     @property
+    def group(self) -> tuple[int, int]:
+        """Its cold pool and stripe."""
+        return pool_of_pack(self.pack), self.pg
+
+    @property
     def directory(self) -> str:
         """Of its stripe."""
-        return _directory(pool_of_pack(self.pack), self.pg)
+        return directory_of(pool_of_pack(self.pack), self.pg)
 
     @property
     def path(self) -> str:
@@ -68,7 +74,8 @@ class ShardName(NamedTuple):
         return f"{self.directory}/{self.pack:016x}.{self.slot}"
 
 
-def _directory(pool: int, pg: int) -> str:
+def directory_of(pool: int, pg: int) -> str:
+    """Return where a stripe's shards are, below the data directory."""
     return f"packs/{pool}/{pg:04x}"
 
 
@@ -103,6 +110,9 @@ class ShardStore:
         """Held from a stripe's check until a new name is durable, and while names are listed."""
         self._synced: set[str] = set()
         """Directories that this process has made durable."""
+        self._counts: dict[tuple[int, int], int] = {}
+        """How many files each stripe should have, once it was listed; guarded by `_names`."""
+        self._surprises: deque[tuple[tuple[int, int], bool]] = deque()
         self._open: OrderedDict[ShardName, _OpenShard] = OrderedDict()
         self._open_lock = threading.Lock()
         self._removals = 0
@@ -114,6 +124,8 @@ class ShardStore:
         data: bytes,
         check_stripe: Callable[[], None] = lambda: None,
         floor: int = 0,
+        *,
+        is_whole: bool = True,
     ) -> None:
         """Store a shard's file durably.
 
@@ -121,13 +133,14 @@ class ShardStore:
             check_stripe: raises if the stripe has changed. Then the shard is not stored; otherwise
                 every listing that begins after the check has it.
             floor: see `SpaceGuard.check`.
+            is_whole: False for what is left of a shard beyond repair, which cannot be checked.
 
         Raises:
             CorruptError: the data is not that shard.
             UsageError: another shard has that name.
             NoSpaceError, DiskError: nothing was stored, or the disk is out of use.
         """
-        header, _ = decode_shard(self._cluster, name.pack, name.slot, data)
+        header = decode_shard(self._cluster, name.pack, name.slot, data)[0] if is_whole else None
         self._health.check()
         self._space.check_inode()
         temporary = f"tmp/shard.{next(self._numbers)}"
@@ -136,11 +149,11 @@ class ShardStore:
                 self._write(temporary, data)
             with self._names:
                 with suppress(ObjectNotFoundError, CorruptError):
-                    if self.header(name) != header:
+                    if header and self.header(name).pack != header.pack:
                         raise UsageError(f"{name.path} exists, with another content")
                 self._make_durable(name.directory)
                 check_stripe()
-                self._disk.rename(temporary, name.path)
+                self._move_in(name, partial(self._disk.rename, temporary, name.path))
                 self._forget(name)
                 self._health.sync(self._disk.fsync_dir, name.directory)
         except OSError as error:
@@ -148,6 +161,30 @@ class ShardStore:
         finally:
             with suppress(OSError):
                 self._disk.unlink(temporary)
+
+    def _move_in(self, name: ShardName, rename: Callable[[], None]) -> None:
+        with self._counting(name):
+            try:
+                rename()
+            except FileNotFoundError:  # The directory has vanished; that is no failed disk.
+                self._synced.clear()
+                self._make_durable(name.directory)
+                rename()
+
+    @contextmanager
+    def _counting(self, name: ShardName) -> Iterator[None]:
+        """Enclose what may add or remove a file, while `_names` is held."""
+        before = name.group in self._counts and self._exists(name)
+        yield
+        if name.group in self._counts:
+            self._counts[name.group] += self._exists(name) - before
+
+    def _exists(self, name: ShardName) -> bool:
+        try:
+            self._disk.close(self._disk.open(name.path))
+        except OSError as error:
+            return not isinstance(error, FileNotFoundError)
+        return True
 
     @contextmanager
     def _room_for(self, size: int, floor: int) -> Iterator[None]:
@@ -179,21 +216,42 @@ class ShardStore:
         self._health.sync(self._disk.fsync_dir, directory)
         self._synced.add(directory)
 
-    def names(self, pool: int, pg: int) -> list[ShardName]:
+    def names(self, pool: int, pg: int, with_quarantine: bool = False) -> list[ShardName]:
         """Return the shards of a stripe, without reading them. Raises DiskError, NoSpaceError."""
-        directory = _directory(pool, pg)
-        with self._names:
-            self._health.check()
-            try:
-                files = self._disk.listdir(directory)
-                self._make_durable(directory)
-            except FileNotFoundError:
-                return []
-            except OSError as error:
-                raise self._health.refuse(error, directory) from error
-        matches = filter(None, map(_FILE_NAME.fullmatch, files))
+        # The quarantine first: a shard that is in use only moves from there to here.
+        files = self._list(PREFIX + directory_of(pool, pg)) if with_quarantine else []
+        matches = filter(None, map(_FILE_NAME.fullmatch, {*files, *self.recount(pool, pg)}))
         found = (ShardName(pg, int(each[1], 16), int(each[2])) for each in matches)
-        return sorted(name for name in found if name.directory == directory)
+        return sorted(name for name in found if pool_of_pack(name.pack) == pool)
+
+    def recount(self, pool: int, pg: int) -> list[str]:
+        """Return a stripe's files, and note if their number is a surprise. Raises as `names`."""
+        with self._names:
+            files = self._list(directory_of(pool, pg), self._make_durable)
+            if (expected := self._counts.get((pool, pg), len(files))) != len(files):
+                self._surprises.append(((pool, pg), len(files) < expected))
+            self._counts[pool, pg] = len(files)
+        return files
+
+    def _list(self, directory: str, then: Callable[[str], None] = lambda _: None) -> list[str]:
+        self._health.check()
+        try:
+            files = self._disk.listdir(directory)
+            then(directory)
+        except FileNotFoundError:
+            return []
+        except OSError as error:
+            raise self._health.refuse(error, directory) from error
+        return files
+
+    def expected(self, pool: int, pg: int) -> int:
+        """Return how many files a stripe should have; 0 until it is listed. Does not block."""
+        return self._counts.get((pool, pg), 0)
+
+    def take_surprises(self) -> Iterator[tuple[tuple[int, int], bool]]:
+        """Yield the stripes whose files have gone (True) or come by themselves. Does not block."""
+        while self._surprises:
+            yield self._surprises.popleft()
 
     def of_pool(self, pool: int) -> Iterator[ShardName]:
         """Yield the shards of a pool, whether the map has it or not. Raises as `names`."""
@@ -213,17 +271,12 @@ class ShardStore:
 
     def quarantine(self, name: ShardName) -> None:
         """Like `drop`, for a shard that may be the last copy (I4)."""
-
-        def make(directory: str) -> None:
-            with self._names:
-                self._make_durable(directory)
-
-        self._remove(name, lambda path: self.dropped.take(path, make))
+        self._remove(name, lambda path: self.dropped.take(path, self._make_durable))
 
     def _remove(self, name: ShardName, remove: Callable[[str], None]) -> None:
         self._health.check()
         try:
-            with suppress(FileNotFoundError):
+            with self._names, self._counting(name), suppress(FileNotFoundError):
                 remove(name.path)
         except OSError as error:
             raise self._health.refuse(error, name.path) from error
@@ -284,10 +337,17 @@ class ShardStore:
             return None
 
     def whole(self, name: ShardName) -> bytes:
-        """Return a shard's file, to copy or to scrub it. Raises as `header`."""
-        with self._opened(name) as fd:
-            data = self._read(fd, MAX_HEADER_SIZE + OBJECT_SIZE, 0)
+        """Return a shard's checked file, from the disk. Raises as `header`."""
+        data = self.unchecked(name)
         decode_shard(self._cluster, name.pack, name.slot, data)
+        return data
+
+    def unchecked(self, name: ShardName) -> bytes:
+        """Return a file as the disk has it, not the page cache. Raises as `header`."""
+        with self._opened(name) as fd:
+            self._disk.drop_cache(fd)
+            data = self._read(fd, MAX_HEADER_SIZE + OBJECT_SIZE, 0)
+            self._disk.drop_cache(fd)  # Or a scrub would push out what clients use.
         return data
 
     def restore(self, name: ShardName) -> bool:
@@ -304,7 +364,8 @@ class ShardStore:
                 return self._disk.open(name.path)
             fd = self._disk.open(PREFIX + name.path)
             with closed_on_error(self._disk, fd):
-                if fits(self.dropped.give_back, name.path, fd):
+                if fits(self._move_in, name, partial(self.dropped.give_back, name.path, fd)):
+                    self._surprises.append((name.group, False))
                     self._health.sync(self._disk.fsync_dir, name.directory)
             return fd
 

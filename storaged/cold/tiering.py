@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import logging
 import time
+from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Hashable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass
@@ -33,6 +34,7 @@ from storaged.cold.packer import Packer
 from storaged.cold.policies import Policies
 from storaged.cold.pressure import Pressure
 from storaged.cold.shard_client import ShardClient
+from storaged.replica.damage import LOST_PACK
 from storaged.replica.replica import Replica
 from storaged.server import Handler
 
@@ -112,6 +114,7 @@ class Tiering:
         self._gate = replica.gate
         self._groups: dict[Group, _Tended] = {}
         self._epoch = 0
+        self._runs: frozenset[int] = frozenset()
         self._is_running = False
 
     def map_changed(self) -> None:
@@ -126,18 +129,38 @@ class Tiering:
 
     def status(self) -> dict[str, Any]:
         """Return this node's part of packing, for STATUS."""
-        now, groups = trio.current_time(), self._groups
+        self._follow_map()
+        now, groups, count = trio.current_time(), self._groups, self.census.count
+        catalog = self._replica.store.directory.catalog
+        # The record is bounded, but also has packs that are lost in part.
+        recorded = Counter(each.group for each in self._replica.local.damage.final(LOST_PACK))
         passes = [tended.packing for tended in groups.values()]
         censuses = [tended.census for tended in groups.values()]
         return {
             **asdict(self.packer.totals),
             "dropped": self.census.dropped,
             "degraded_reads": self.reader.degraded,
-            "lost_packs": sum(self.census.lost.get(group, 0) for group in groups),
+            "lost_packs": sum(max(count.lost.get(group, 0), recorded[group]) for group in groups),
+            "waiting_packs": [
+                (pool, group[1], packs)
+                for group in groups
+                for pool, packs in count.waiting.get(group, {}).items()
+            ],
+            "uncounted_groups": sum(
+                bool(catalog.packs_of_group(*group)) for group in groups.keys() - count.counted
+            ),
             "groups_due": sum(chore.due <= now for chore in passes),
             "packing_waits": sorted({chore.waits for chore in passes} - {""})[:3],
             "removal_waits": sorted({chore.waits for chore in censuses} - {""})[:3],
         }
+
+    def recount(self, pg: int, vanished: bool) -> None:
+        """Take a census soon, since shards of a stripe have gone or come."""
+        for group, tended in self._groups.items():
+            if group[1] == pg:
+                tended.census.wake()
+                if vanished:
+                    self.census.count.counted.discard(group)
 
     def _wake_passes(self) -> None:
         for tended in self._groups.values():
@@ -180,9 +203,9 @@ class Tiering:
     async def _censuses(self) -> bool:
         for group, tended in self._mine():
             if tended.census.due <= trio.current_time():
-                lost = self.census.lost.get(group, 0)
+                lost = self.census.count.lost.get(group, 0)
                 await self._take_census(group, tended.census)
-                if self.census.lost.get(group, 0) > lost:
+                if self.census.count.lost.get(group, 0) > lost:
                     # Other members may have those blocks.
                     tended.has_loss = tended.is_written = True
         return False
@@ -209,6 +232,9 @@ class Tiering:
         nodes = cluster_map.nodes.values()
         runs = frozenset(node.incarnation for node in nodes if node.state is not NodeState.DOWN)
         former, self._groups = self._groups, {}
+        # A node that has started may have come back without its shards.
+        self.census.count.counted.intersection_update(former if runs <= self._runs else ())
+        self._runs = runs
         for copies, groups in cluster_map.pools.items():
             for pg, members in enumerate(groups):
                 if members.sync[:1] != (gate.node,):

@@ -1,7 +1,7 @@
 """PACK_USAGE: what this node has in packs and shards, for the figures that people see.
 
 Always holds:
-- Nothing is changed. Only `remains` is exact, and only that is used for a decision.
+- Nothing is changed, though damage that is found gets repaired. Only `remains` decides anything.
 - Files are looked at in threads, a page at a time (I16). A stripe's directory is counted again
   only after it has changed.
 """
@@ -21,11 +21,19 @@ from typing import Any, NamedTuple
 
 import trio
 
-from sheepfs.core.errors import MALFORMED, RetryableError, SheepError, UsageError
+from sheepfs.core.errors import (
+    MALFORMED,
+    CorruptError,
+    ObjectNotFoundError,
+    RetryableError,
+    SheepError,
+    UsageError,
+)
 from sheepfs.core.wire import Buffer, Header
 from sheepfs.net.pack_usage import PAGE, ObjectUse, PackSize, Remains, StripeUse
 from storaged.cold.pack_format import pool_of_pack
-from storaged.cold.shards import ShardName, ShardStore
+from storaged.cold.shard_server import ShardServer
+from storaged.cold.shards import ShardName
 from storaged.replica.replica import Replica
 from storaged.server import Client
 from storaged.store.packed import UNKNOWN_PACK
@@ -49,13 +57,18 @@ class _Tally(NamedTuple):
     size: int = 0
 
 
+def _shard_names(question: dict[str, Any]) -> list[ShardName]:
+    return [ShardName(*map(int, row)) for row in question["shards"][:PAGE]]
+
+
 class PackUsage:
     """Answers PACK_USAGE, and keeps the size of all shards for STATUS."""
 
-    def __init__(self, replica: Replica, shards: ShardStore) -> None:
+    def __init__(self, replica: Replica, server: ShardServer) -> None:
         self._replica = replica
         self._store = replica.store
-        self._shards = shards
+        self._server = server
+        self._shards = server.store
         self._root = replica.store.directory.disk.root
         self._tallies: dict[tuple[int, int], _Tally] = {}
         self._bytes = 0
@@ -101,7 +114,12 @@ class PackUsage:
     def handle(self, client: Client, header: Header, payload: Buffer) -> None:
         """PACK_USAGE: one page of objects, packs, stripes or pools."""
         try:
-            page = self._page_for(json.loads(bytes(payload)))
+            question = json.loads(bytes(payload))
+            if question["what"] == "packs" and "verify" in question:
+                names, is_deep = _shard_names(question), question["verify"] == "deep"
+                self._replica.requests.answer(client, header, self._verify, names, is_deep)
+                return
+            page = self._page_for(question)
         except MALFORMED as error:
             raise UsageError(f"not a question for PACK_USAGE: {error}") from error
         self._replica.requests.answer(client, header, self._reply, page)
@@ -112,8 +130,7 @@ class PackUsage:
                 layers = {int(layer) for layer in question["layers"]}
                 return partial(self._objects, layers, int(question["after"]))
             case "packs":
-                packs = [(int(pg), int(pack), int(slot)) for pg, pack, slot in question["shards"]]
-                return partial(self._packs, [ShardName(*each) for each in packs[:PAGE]])
+                return partial(self._packs, _shard_names(question))
             case "stripes":
                 number, first = int(question["pool"]), max(0, int(question["first"]))
                 pool = self._replica.gate.map.cold.get(number)
@@ -127,6 +144,17 @@ class PackUsage:
 
     async def _reply(self, client: Client, header: Header, page: Callable[[], object]) -> None:
         client.reply(header, await trio.to_thread.run_sync(lambda: json.dumps(page()).encode()))
+
+    async def _verify(
+        self, client: Client, header: Header, names: list[ShardName], is_deep: bool
+    ) -> None:
+        """Reply with only the good ones of some shards; the others get repaired."""
+        good = []
+        for name in names:
+            with suppress(CorruptError, ObjectNotFoundError):
+                await self._server.verify(name, is_deep)
+                good.append(PackSize(name.pack, 0, 0))
+        client.reply_json(header, good)
 
     def _objects(self, layers: Collection[int], after: int) -> list[ObjectUse]:
         found = self._store.inventory(layers, after, PAGE)

@@ -45,6 +45,11 @@ class Progress:
         if group in self._left:
             self._left[group] = [objects, size_bytes]
 
+    def expect(self, group: Group, objects: int, size_bytes: int, now: float) -> None:
+        """Like `begin` and `found` for one group; with no objects, it is finished."""
+        self.begin([*(self._left.keys() - {group}), *([group] if objects else [])], now)
+        self.found(group, objects, size_bytes)
+
     def done(self, group: Group, expected_bytes: int, moved_bytes: int, now: float) -> None:
         """Record that an object is in sync; `expected_bytes` was the estimate for it."""
         left = self._left.get(group)

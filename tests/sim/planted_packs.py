@@ -269,8 +269,16 @@ def two_slots_swapped(put):
 @bug
 def former_node_deletes_early(put):
     """A node deletes its shards as soon as their slot is another's."""
-    old = "slot.is_filled and slot.node is not None and name in lists.get(slot.node, ())"
-    edit(put, ShardRecovery, "_settle", old, "slot.node != me")
+    real = ShardRecovery._count
+
+    async def count(self, group, state):
+        found, lacking = await real(self, group, state)
+        for name in found.here:
+            if found.stripe.slots[name.slot].node != self._gate.node:
+                await self._local.disk.write(self.server.store.drop, name)
+        return found, lacking
+
+    put(ShardRecovery, "_count", count)
 
 
 @bug
