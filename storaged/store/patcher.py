@@ -325,7 +325,10 @@ class Patcher:
         if entry is None:
             raise self._catalog.refusal(oid)
         # An object that turned out to be a suspect at first use is not marked yet.
-        self._marks.mark([oid])
+        with self._marks.lock:
+            is_marked = self._marks.use(oid)
+        if not is_marked:
+            self._marks.mark([oid])
         try:
             fd = self._disk.open(entry.path)
             with closed_on_error(self._disk, fd):

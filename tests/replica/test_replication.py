@@ -250,6 +250,20 @@ async def test_replicas_that_differ_are_levelled_before_the_next_holder_reads(
         nursery.cancel_scope.cancel()
 
 
+async def test_a_later_lineage_does_not_overrule_two_equal_replicas(tmp_path: Path) -> None:
+    async with holding(tmp_path) as (cluster, router, holder), trio.open_nursery() as nursery:
+        await holder.create(OID, b"a" * BLOCK)
+        store = cluster.nodes[2].store
+        store.write(OID, 0, b"b" * BLOCK, holder.replicator.state(OID).version)
+        store.accept_unverified(OID, 7)
+        await fence_everywhere(router, VDI, 2)
+        second = Holder(router, nursery, 2)
+        with trio.fail_after(DEADLINE_S):
+            await second.replicator.open(second.replicator.state(OID))
+        assert {on_disk(cluster, n) for n in (1, 2, 3)} == {b"a" * BLOCK}
+        nursery.cancel_scope.cancel()
+
+
 async def test_a_write_on_an_older_version_is_refused_with_the_one_that_is_there(
     tmp_path: Path,
 ) -> None:
