@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 import trio
 
 from e2e.soak import slow
+from sheepfs.api.analysis.cluster_check import ClusterCheck
 from sheepfs.api.analysis.loss_assessment import waiting_groups
 from sheepfs.callbacks import OperationError, completion, read_bytes
 from sheepfs.core.errors import FencedError
 from sheepfs.net.fencing import is_token_accepted
+from sim.directories import put_file
 from sim.test_peering import (
     LATER,
     NEW,
@@ -45,7 +49,7 @@ async def resume_from_stale(world, cluster, count=1, how="kill"):
 
 @pytest.mark.parametrize(
     ("nodes", "count", "how"),
-    [(2, 1, "kill"), (2, 1, "stop in turn"), (3, 1, "kill"), (3, 2, "kill")],
+    [(2, 1, "kill"), (2, 1, "stop in turn"), (3, 1, "kill"), (3, 2, "kill"), (5, 3, "kill")],
 )
 def test_a_holder_that_read_stale_data_is_fenced_and_the_newer_copy_wins(nodes, count, how):
     async def story(world, cluster):
@@ -60,6 +64,34 @@ def test_a_holder_that_read_stale_data_is_fenced_and_the_newer_copy_wins(nodes, 
         await assert_well(world, cluster, [NEW] * 3)
 
     tell(story, groups=2, nodes=nodes, as_it_is=True)
+
+
+def test_the_resync_of_a_disk_whose_holder_died_makes_no_history():
+    async def story(world, cluster):
+        _, good = await resume_from_stale(world, cluster)
+        await cluster.catalog.vdis.update("v.raw", lambda record: replace(record, clean=False))
+        async with await opened(cluster) as volume:
+            await volume.resync()
+        assert await content(cluster) == [OLD, OLD, ZEROS]
+        await start(good)
+        await assert_well(world, cluster, [NEW] * 3)
+
+    tell(story, groups=2, nodes=2, as_it_is=True)
+
+
+def test_a_holder_that_has_written_keeps_what_it_read_before():
+    async def story(world, cluster):
+        _, good = await resume_from_stale(world, cluster)
+        async with await opened(cluster) as volume:
+            await volume.attach()
+            assert await read_bytes(volume, 4 * MIB, 4096) == OLD
+            await write(volume, 0, LATER)
+            await completion(volume.flush)
+            await start(good, 10)
+            assert await content(cluster) == [LATER, OLD, ZEROS]
+        assert "diverged" in await health(cluster)
+
+    tell(story, groups=4, nodes=2, as_it_is=True)
 
 
 @pytest.mark.parametrize("first", ["runs on", "restarts", "dies"])
@@ -160,3 +192,20 @@ def test_a_node_that_missed_only_a_flush_takes_nothing_over():
         assert waiting_groups(world.map())
 
     tell(story, groups=1, as_it_is=True)
+
+
+def test_a_voted_out_node_keeps_what_is_newer_than_the_files_of_a_crashed_one():
+    async def story(world, cluster):
+        before = await prepare(world, cluster)
+        good, stale = world.nodes
+        await end([good], "stop")
+        await change(cluster, "v.raw", 4 * MIB, LATER)
+        await trio.sleep(70)  # Until the first object's mark has expired.
+        await end([stale])
+        put_file(stale.disk, min(stale.disk.paths("objects")), before[stale])
+        await start([stale, good], 15)
+        assert "diverged" in await health(cluster)
+        await ClusterCheck(cluster).restore()
+        await assert_well(world, cluster, [NEW, LATER, NEW])
+
+    tell(story, groups=1, nodes=2, as_it_is=True)

@@ -38,7 +38,7 @@ def configure(world, name, record):
 async def prepare(world, cluster):
     """Write two objects, then overwrite them and add a third; return the disks of in between."""
     configure(world, "recovery", RecoveryRecord(peer_wait_s=WAIT_S))
-    await cluster.catalog.vdis.create("v.raw", 16 * MIB, min(3, len(world.nodes)))
+    await cluster.catalog.vdis.create("v.raw", 16 * MIB, len(world.nodes))
     for place in range(2):
         await change(cluster, "v.raw", place * 4 * MIB, OLD)
     before = {node: copy_of(node.disk) for node in world.nodes}
