@@ -52,6 +52,7 @@ from storaged.cold.pack_format import pool_of_pack
 from storaged.cold.packer import Packer, Users
 from storaged.cold.policies import Policies
 from storaged.cold.shard_server import Frees
+from storaged.replica.damage import LOST_PACK
 from storaged.replica.replica import Replica
 from storaged.store.entry import ObjectInfo, sibling
 from storaged.store.packed import PackLostError
@@ -241,7 +242,7 @@ class GroupPass:
                 await self._adoption.adopt(oid, wanted, check)
 
     async def _tend_pack(self, *infos: ObjectInfo, pack: int) -> None:
-        """Replace a pack that is in the wrong pool or little used."""
+        """Replace a pack that is in the wrong pool, little used, or has lost shards for good."""
         policy = await self._policies.of_layer(layer_of(infos[0].oid))
         policy = policy or ColdPolicy(pool_of_pack(pack))
         is_placed = policy.pool == pool_of_pack(pack)
@@ -256,11 +257,16 @@ class GroupPass:
         used = len(set[int]().union(*users.values()))
         if not used:
             return
-        if not (size := await self._adoption.reader.size(self._group[1], pack)):
+        record = self._replica.local.damage
+        is_worn = pack in record.to_repack and not record.get(pack, LOST_PACK)
+        may_stay = is_placed and not is_worn
+        if not (
+            size := used if is_worn else await self._adoption.reader.size(self._group[1], pack)
+        ):
             await self._replace_lost(pack, list(users))
-        elif is_placed and used > LEAST_USED * size:
+        elif may_stay and used > LEAST_USED * size:
             self._outcome.sound.append(state)
-        elif is_placed and not self._is_urgent and not await self._is_due(policy, *users):
+        elif may_stay and not self._is_urgent and not await self._is_due(policy, *users):
             self._outcome.has_waste = True
         else:
             is_small = used < LEAST_BLOCKS and len(users) == 1

@@ -78,7 +78,8 @@ class ShardCount:
         if len(lost) > self.lost.get(group, 0):
             log.error("%d packs have too few shards to be read, such as %016x", len(lost), lost[0])
         for pack in lost:
-            if not self._local.damage.get(pack, LOST_PACK):
+            known = self._local.damage.get(pack, LOST_PACK)
+            if not (known and known.is_final):
                 self._local.damage.add(Problem(pack, LOST_PACK, "too few shards", group=group))
         self.lost[group], self.waiting[group] = len(lost), waiting
         self.counted.add(group)

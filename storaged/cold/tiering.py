@@ -109,6 +109,7 @@ class Tiering:
             Op.CENSUS: self.census.handle,
         }
         replica.local.packs.fetch = self.reader.fetch
+        replica.local.damage.on_pack = self._pack_damaged
         self._replica = replica
         self._pressure = Pressure(replica)
         self._gate = replica.gate
@@ -132,15 +133,19 @@ class Tiering:
         self._follow_map()
         now, groups, count = trio.current_time(), self._groups, self.census.count
         catalog = self._replica.store.directory.catalog
-        # The record is bounded, but also has packs that are lost in part.
-        recorded = Counter(each.group for each in self._replica.local.damage.final(LOST_PACK))
+        record = self._replica.local.damage
+        lost = Counter(each.group for each in record.final(LOST_PACK))
+        # Only the census counts what the record has no room for.
+        lost |= Counter(
+            {g: count.lost.get(g, 0) for what, g in record.overflow if what == LOST_PACK}
+        )
         passes = [tended.packing for tended in groups.values()]
         censuses = [tended.census for tended in groups.values()]
         return {
             **asdict(self.packer.totals),
             "dropped": self.census.dropped,
             "degraded_reads": self.reader.degraded,
-            "lost_packs": sum(max(count.lost.get(group, 0), recorded[group]) for group in groups),
+            "lost_packs": sum(lost[group] for group in groups),
             "waiting_packs": [
                 (pool, group[1], packs)
                 for group in groups
@@ -203,12 +208,14 @@ class Tiering:
     async def _censuses(self) -> bool:
         for group, tended in self._mine():
             if tended.census.due <= trio.current_time():
-                lost = self.census.count.lost.get(group, 0)
                 await self._take_census(group, tended.census)
-                if self.census.count.lost.get(group, 0) > lost:
-                    # Other members may have those blocks.
-                    tended.has_loss = tended.is_written = True
         return False
+
+    def _pack_damaged(self, group: Group) -> None:
+        """Have a pass take its blocks from other members, or move what is left to a new pack."""
+        if tended := self._groups.get(group):
+            tended.has_loss = True
+            tended.packing.wake()
 
     def _mine(self) -> Iterator[tuple[Group, _Tended]]:
         """Note what has happened, and yield each group while this node is its first member."""

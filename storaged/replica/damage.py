@@ -144,6 +144,8 @@ class DamageRecord:
         if (what, group) not in self.overflow:
             self.overflow.add((what, group))
             self._note_change()
+            if what == LOST_PACK:
+                self.on_pack(group)
 
     def want_repacked(self, pack: int, group: Group) -> None:
         """Have what is in use of a pack moved to a new one."""

@@ -112,6 +112,8 @@ class ClusterCheck:
         self._cluster = cluster
         self._reader = ObjectReader(cluster.router, 0)
         self.left_alone: dict[int, str] = {}
+        self._unreadable: set[int] = set()
+        """Families with a damaged map: their reclaim does not end while that exists."""
 
     async def run(self) -> CheckFindings:
         """Scan, and scan again to confirm any problems.
@@ -256,6 +258,7 @@ class ClusterCheck:
                 except (ObjectNotFoundError, CorruptError) as error:
                     # The map object itself will be reported as dangling.
                     log.info("map of %s: %s", root.what, error)
+                    self._unreadable.add(roots.family)
         return dict(named)
 
     async def repair(self, findings: CheckFindings) -> None:
@@ -295,7 +298,7 @@ class ClusterCheck:
             await catalog.reclaim.add(family)
         async with catalog.reclaim.watch(PAUSE_S) as hints:
             async for _ in hints:
-                if not await catalog.reclaim.all():
+                if self._unreadable.issuperset(dict(await catalog.reclaim.all())):
                     return
 
     async def _sweep(self, layers: set[int]) -> None:
