@@ -1,6 +1,7 @@
 """A node's shard files, under kills, power cuts, rot and full disks."""
 
 import errno
+import shutil
 from itertools import count
 from random import Random
 
@@ -172,3 +173,16 @@ def test_a_full_disk_refuses_a_shard_and_goes_on(cause):
     store.drop(NAME)
     put(store, other, FILES[1])
     assert listed(store) == [other]
+
+
+def test_only_files_that_go_by_themselves_are_a_surprise_and_can_be_stored_again(tmp_path):
+    store = start(FileDisk(tmp_path))
+    for change in (put, put, ShardStore.drop, ShardStore.drop, put, ShardStore.quarantine, put):
+        change(store, NAME)
+        listed(store)
+    assert not list(store.take_surprises())
+    shutil.rmtree(tmp_path / "packs")
+    assert listed(store) == []
+    assert list(store.take_surprises()) == [(NAME.group, True)]
+    put(store)
+    assert store.whole(NAME) == FILE
