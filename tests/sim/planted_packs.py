@@ -24,6 +24,7 @@ from storaged.cold.pack_reader import PackReader
 from storaged.cold.packer import Packer
 from storaged.cold.shard_client import ShardClient
 from storaged.cold.shard_recovery import ShardRecovery
+from storaged.cold.shard_search import ShardSearch
 from storaged.cold.shards import ShardStore
 from storaged.leader import cold_decision
 from storaged.recovery.recovery import Recovery
@@ -254,7 +255,8 @@ def shard_awaited_in_a_disk_thread(put):
 
 @bug
 def two_slots_swapped(put):
-    """When a slot gets another node, two others change places."""
+    """When a slot gets another node, two others change places. Second guard: reads search."""
+    edit(put, ShardSearch, "locate", "await self._keepers(found, stripe)", "set()")
     stamp = stripe_placement._stamped
 
     def stamped(stripe, row, epoch):
