@@ -31,6 +31,7 @@ from storaged.recovery.recovery import Recovery
 from storaged.replica.comparing import Comparing
 from storaged.replica.rebaser import Rebaser
 from storaged.store import rebasing
+from storaged.store.doubts import Doubter
 from storaged.store.packed import Fetched
 from storaged.store.rebasing import Rebasing
 from storaged.store.writer import Writer
@@ -220,7 +221,7 @@ def partial_write_filled_with_zeros(put):
 
 @bug
 def suspect_accepted_without_shards(put):
-    """A pack whose checksums are out of reach counts as lost."""
+    """A pack whose checksums are out of reach counts as lost, and a suspect forgets its own."""
     fetch = PackReader._fetch
 
     async def fetch_or_guess(self, pg, pack, blocks):
@@ -232,6 +233,7 @@ def suspect_accepted_without_shards(put):
             return Fetched(pack, {}, [0] * BLOCKS_PER_OBJECT)
 
     put(PackReader, "_fetch", fetch_or_guess)
+    put(Doubter, "_unexplained", lambda *_: set())
 
 
 @bug
