@@ -11,6 +11,7 @@ from typing import Any
 from sheepfs.api.analysis.classes import class_advice, class_reasons
 from sheepfs.api.analysis.cold_health import ColdSettings, cold_health
 from sheepfs.api.analysis.exports import export_reasons
+from sheepfs.api.analysis.node_groups import groups_of, waits
 from sheepfs.api.analysis.recovery import node_recoveries, sentence, whole_recovery
 from sheepfs.api.analysis.restore_health import hold_lines, restore_stops
 from sheepfs.api.analysis.shortages import etcd_alarms, etcd_shortages, node_shortages
@@ -181,6 +182,10 @@ def _all_advice(
             )
         else:
             lines.append(_advice(node, status))
+    if answers and any(waits(cluster_map, group) for _, _, group in groups_of(cluster_map)):
+        lines.append(
+            "if the nodes that groups wait for are gone for good: sheepctl cluster recover"
+        )
     if any(
         a.get("unrepaired_blocks") or (a.get("scrub") or {}).get("unrepairable") for a in answers
     ):
@@ -343,6 +348,8 @@ def _advice(node: Node, status: Mapping[str, Any] | str) -> str:
     if held_until(node) or not (node.state is NodeState.DOWN or isinstance(status, str)):
         return ""
     if not isinstance(status, str):
+        if int(status.get("node", node.id)) > node.id:
+            return f"a new node has the address of node {node.id}: sheepctl node remove {node.id}"
         hangs = status.get("disk_hangs_s")
         return f"look at the disk of node {node.id}: it does not answer" if hangs else ""
     if NO_ANSWER in status:
