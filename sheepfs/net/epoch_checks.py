@@ -14,6 +14,7 @@ Always holds:
 from __future__ import annotations
 
 import logging
+import math
 from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -25,7 +26,6 @@ import trio
 
 from sheepfs.core.errors import FencedError, SheepError, Status
 from sheepfs.core.wire import FLAG_READER, Header, Op
-from sheepfs.monitoring.logs import Complaint
 from sheepfs.net.link import Link, next_request
 
 if TYPE_CHECKING:
@@ -38,6 +38,7 @@ CALL_TIMEOUT_S = 2.0
 RETRY_S = 0.05
 ETCD_RETRY_S = 0.5
 COMPLAIN_AFTER_S = 5.0
+COMPLAIN_EVERY_S = 60.0
 
 Group = tuple[int, int]
 """Pool and placement group."""
@@ -55,7 +56,7 @@ class EpochChecks:
         self._groups: dict[Group, int] = {}
         self._asking: dict[Group, trio.Lock] = defaultdict(trio.Lock)
         self._asking_etcd = trio.Lock()
-        self._complaint = Complaint()
+        self._complained_at = -math.inf
 
     def map_was_read(self, mark: int) -> None:
         """Note that the router has the map which etcd gave after `mark` was taken."""
@@ -79,7 +80,9 @@ class EpochChecks:
         if await ask_group(self._router, group):
             self._groups[group] = began
             return True
-        if trio.current_time() - waits_since > COMPLAIN_AFTER_S and self._complaint.due():
+        now = trio.current_time()
+        if now - waits_since > COMPLAIN_AFTER_S and now - self._complained_at > COMPLAIN_EVERY_S:
+            self._complained_at = now
             log.warning("a read waits: neither etcd nor all members of group %d answer", group[1])
         return False
 
