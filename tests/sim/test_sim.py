@@ -17,6 +17,7 @@ FINDERS = {
     "keep_the_leader_key": "6",
     "let_the_source_write_again": "0",
     "never_give_up_a_hung_disk": "4",
+    "read_without_a_lease": "13",
     "serve_before_caught_up": "0",
     "trust_the_first_node_back": "h0",
     "take_whatever_has_no_lock": "2",
