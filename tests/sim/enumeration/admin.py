@@ -25,7 +25,7 @@ from sim.world import CLUSTER, World
 PATIENCE_S = 60.0
 _SUGGESTED = re.compile(
     r"sheepctl ((?:cluster (?:check|damage|recovery?)|node (?:drain|remove)|scrub \w+|vdi check"
-    r"|metadata release)\b(?: (?:--keep \w+|--[a-z-]+|\d+\b|VDI))*)"
+    r"|metadata re(?:lease|sume))\b(?: (?:--keep \w+|--[a-z-]+|\d+\b|VDI))*)"
 )
 """Only commands that act on the cluster alone: others would act on the real host."""
 
@@ -49,7 +49,8 @@ class Admin:
             for module in (session, connecting):
                 patch.setattr(module, "Etcd", lambda _: nullcontext(self.etcd()))
             patch.setattr(TCP, "connect", self.host.connect)
-            patch.setattr("sheepctl.commands.cluster_recover.go_first_without_memory", lambda: None)
+            for name in ("cluster_damage", "cluster_recover"):
+                patch.setattr(f"sheepctl.commands.{name}.go_first_without_memory", lambda: None)
             yield
 
     def session(self):

@@ -145,14 +145,12 @@ class Guest:
                     nursery.start_soon(self._read_disk, disk, (files or {}).get(disk), got)
         self.failed = {place for place in got if isinstance(got[place], OSError)}
         self.mount.say(f"{when}: {len(got)} of {len(places)} reads end, {len(self.failed)} fail")
-        faults = defaultdict(lambda: defaultdict(str))
+        faults = defaultdict(list)
         for place in places:
             if fault := self._judge(place, got.get(place), allowed):
-                faults[fault][f"{place.disk.removesuffix('.raw')}:{place.kind}"] += str(place.block)
-        assert not faults, f"{when}, reads give " + "; ".join(
-            f"{fault} at {' '.join(f'{what}[{blocks}]' for what, blocks in where.items())}"
-            for fault, where in sorted(faults.items())
-        ).replace("[01234567]", "")
+                faults[fault].append(place)
+        found = "; ".join(f"{fault} at {_describe(faults[fault])}" for fault in sorted(faults))
+        assert not faults, f"{when}, reads give {found}"
 
     def _judge(self, place: Place, got: bytes | OSError | None, allowed: Allowed) -> str:
         if got is None:
@@ -183,6 +181,18 @@ class Guest:
             if not held:
                 with suppress(OSError):
                     await file.close()
+
+
+def _describe(places: list[Place]) -> str:
+    """Name whole disks, whole kinds of data, or blocks: `cold.raw vm.raw:hole vm.raw:busy[17]`."""
+    parts = []
+    for disk, kinds in KINDS.items():
+        blocks = {k: "".join(str(p.block) for p in places if p[:2] == (disk, k)) for k in kinds}
+        if all(len(some) == BLOCKS for some in blocks.values()):
+            parts.append(disk)
+        else:
+            parts += [f"{disk}:{k}" + f"[{b}]" * (len(b) < BLOCKS) for k, b in blocks.items() if b]
+    return " ".join(parts)
 
 
 async def _read(file: File, places: list[Place], got) -> None:

@@ -36,6 +36,8 @@ OUT_AFTER_S = 12.0
 CHECKPOINT_S = 0.5
 SHARDS = 3
 """Of the code 2+1."""
+_CONFIRMED_S = 30.0
+"""How long nodes may take to confirm damage that a read has met."""
 _HEALING_S = (4, 8, 16, 32)
 """How long the operator waits for ok before each round of commands."""
 
@@ -359,9 +361,10 @@ class Story:
 
     async def _check_reads(self, when: str, allowed: Allowed) -> None:
         await self.guest.check(when, allowed)
-        if self.guest.failed:
-            await trio.sleep(1)
-            assert await self.admin.complaints(), f"{when}, reads fail and health is ok"
+        end = trio.current_time() + _CONFIRMED_S
+        while self.guest.failed and not await self.admin.complaints():
+            assert trio.current_time() < end, f"{when}, reads fail and health is ok"
+            await trio.sleep(2)
 
     async def _heal(self) -> None:
         """Do what health suggests until it is ok; delete the disks that it shows to have losses."""
