@@ -50,13 +50,13 @@ from storaged.membership.own_address import (
     listen_address,
     own_host,
 )
-from storaged.membership.saved_map import saved_map
 from storaged.membership.twins import TwinError, refuse_twin
 from storaged.membership.unmounted import note_place, refuse_unmounted
 from storaged.store.directory import DataDirectory
 from storaged.store.disk import Disk
 from storaged.store.objects import ObjectStore
 from storaged.store.reserve import SpaceGuard
+from storaged.store.saved_map import saved_map
 from storaged.wiring import Services
 
 log = logging.getLogger(__name__)

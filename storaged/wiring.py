@@ -48,7 +48,6 @@ from storaged.leader.rooms import Rooms
 from storaged.membership.epoch_memory import EpochMemory, refuse_restored, seen_by
 from storaged.membership.hearsay import Hearsay
 from storaged.membership.membership import Announcer, MapFollower
-from storaged.membership.saved_map import save_map
 from storaged.metrics import node_metrics
 from storaged.observing import Observing
 from storaged.peering.activation import Activation
@@ -76,6 +75,7 @@ from storaged.space.quarantine import Quarantine
 from storaged.space.reclaim import Reclaimer
 from storaged.space.removal import Removal
 from storaged.store.objects import ObjectStore
+from storaged.store.saved_map import save_map
 from storaged.stray_pools import StrayPools
 
 log = logging.getLogger(__name__)

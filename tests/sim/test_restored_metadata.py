@@ -16,7 +16,7 @@ from sheepfs.metadata.restore_hold import release, stop_waiting
 from sheepfs.metadata.transfer import export_metadata, import_metadata
 from sim.packed_cluster import DISK, POOL, noise, told, with_packs
 from sim.world import CLUSTER, SimNode, down
-from storaged.membership import saved_map
+from storaged.store import saved_map
 
 pytestmark = slow
 
