@@ -19,6 +19,7 @@ from sheepfs.metadata import claims, outcomes
 from sheepfs.net import epoch_checks, fencing, router
 from sheepfs.replication import object_writes
 from sheepfs.volume import stored_reads, write_back
+from sim.planted_damage import IN_ENUMERATION
 from sim.planted_packs import IN_PACKS
 from storaged.leader import decision as leader
 from storaged.leader import liveness
@@ -345,6 +346,7 @@ IN_AGEING = {
 """What costs space or requests, and no byte of data."""
 
 ALL = {**IN_AGEING, **IN_POWER_CUTS, **PLANTED, **IN_FAMILIES, **IN_STORIES, **IN_PACKS}
+ALL |= IN_ENUMERATION
 
 
 @contextmanager

@@ -127,6 +127,8 @@ class Guest:
     async def write_last(self) -> None:
         """Make a small commit, which only the nodes' logs have durably, and begin another."""
         await self.write("logged", [TARGET])
+        for kind in ("hole", "inherited"):
+            await self.write(kind, [3])
         await self.flush()
         await self.write("busy", [BLOCKS - 1])
         # It may be lost or not, whatever is flushed later.

@@ -28,8 +28,8 @@ from sim.machine import SimEtcdServer
 from sim.packed_cluster import within
 from sim.world import POLL_S, PORT, SimNode, World
 from storaged.cold import group_pass
-from storaged.replica import checkpoints
-from storaged.scrub import agreement
+from storaged.replica import checkpoints, mark_expiry
+from storaged.scrub import agreement, selfcheck
 
 PEER_WAIT_S = 4.0
 OUT_AFTER_S = 12.0
@@ -50,6 +50,9 @@ def run(case: Case, bug: str = "") -> scenario.Outcome:
         world.knobs = {
             (group_pass, "LEAST_BLOCKS"): BLOCKS // 2,
             (checkpoints, "LONGEST_S"): CHECKPOINT_S,
+            (mark_expiry, "QUIET_S"): 0.4,
+            (mark_expiry, "EVERY_S"): 0.25,
+            (selfcheck, "AGAIN_S"): 1.0,
             (agreement, "SECOND_LOOK_S"): 0.5,
         }
 
@@ -141,7 +144,7 @@ class Story:
         self.earlier = copy_of(self.victim.disk)
         self.export = await export_metadata(self.admin.etcd(), world.keys, time.time())
         await guest.write_new()
-        await trio.sleep(2 * CHECKPOINT_S)
+        await trio.sleep(3 * CHECKPOINT_S)
         self.shards = self._shards()
         assert len(self.shards) == SHARDS * (copies > 1), f"the shards are {list(self.shards)}"
         if self.case.action == "stop-peer":

@@ -1,0 +1,90 @@
+"""Bugs that give up a good copy, planted for the damage enumeration; see `test_enumeration.py`.
+
+Where a second guard makes a bug harmless, both are taken out.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from sheepfs.core import metadata_export
+from sheepfs.replication.tentative_reads import TentativeReads
+from sim.planted_packs import Put, edit
+from storaged.cold.page_decoder import PageDecoder
+from storaged.cold.shard_client import ShardClient
+from storaged.cold.shard_recovery import ShardRecovery
+from storaged.cold.shards import ShardStore
+from storaged.leader import decision
+from storaged.membership import membership
+from storaged.replica.damage import DamageRecord
+from storaged.replica.mark_expiry import MarkExpiry
+from storaged.store import replay
+from storaged.store.doubts import Doubter
+
+IN_ENUMERATION: dict[str, Callable[[Put], None]] = {}
+
+
+def bug(plant):
+    IN_ENUMERATION[plant.__name__] = plant
+    return plant
+
+
+async def _nothing(*_, **__):
+    pass
+
+
+@bug
+def replay_onto_any_version(put):
+    """A replay gives a stale file the version of the log."""
+    put(replay, "_builds_on", lambda *_: True)
+
+
+@bug
+def accept_rot_in_zeros(put):
+    """After a crash, rot in a block of zeros passes for an interrupted write."""
+    put(Doubter, "_spoilt_zeros", lambda *_: frozenset())
+
+
+@bug
+def keep_idle_objects_marked(put):
+    """A crash excuses rot in objects that nothing was writing."""
+    put(MarkExpiry, "_trim", lambda *_: [])
+
+
+@bug
+def let_a_read_make_history(put):
+    """A stale node that has served a read overrules those that return later."""
+    put(TentativeReads, "applies", lambda *_: False)
+
+
+@bug
+def wait_for_the_first_node_back(put):
+    """Complete nodes wait for one that came back before them, served nothing and died."""
+    put(decision, "successors", lambda *_: {})
+
+
+@bug
+def collect_after_an_import(put):
+    """After an import, later nodes are refused, and shards that only they name are unlinked."""
+    put(ShardStore, "quarantine", ShardStore.drop)
+    edit(put, metadata_export, "_restored_map", "restore=restore", "restore=None")
+    edit(put, membership, "_register_again", "if last is None or", "if True or")
+
+
+@bug
+def repair_only_from_whole_shards(put):
+    """One bad page makes a shard worthless, and a drain deletes it unverified."""
+    edit(put, PageDecoder, "add", "found = block_digests(memoryview(payload))", "return 1")
+    put(ShardClient, "verify", _nothing)
+
+
+@bug
+def count_shards_by_the_map(put):
+    """A node does not say which shards it lacks."""
+    edit(put, ShardRecovery, "status", '"gaps": gaps', '"gaps": []')
+
+
+@bug
+def record_no_damage(put):
+    """What cannot be repaired is forgotten."""
+    put(DamageRecord, "add", lambda *_: False)
