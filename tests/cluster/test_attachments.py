@@ -12,11 +12,12 @@ import trio
 from trio.testing import MockClock
 
 from fakes.memory_etcd import FakeEtcd
-from sheepfs.cluster.attachments import LEASE_TTL_S, Attachments
+from sheepfs.cluster.attachments import LEASE_TTL_S, PATIENCE_S, Attachments
 from sheepfs.cluster.connecting import fetch_map
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import UnreachableError
 from sheepfs.core.keys import Keys
+from sheepfs.core.records import Purpose
 from sheepfs.journal import HELD, Journal, create_file
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.history import WentBackError
@@ -37,7 +38,7 @@ class Open:
 
 @asynccontextmanager
 async def holding(
-    etcd: FakeEtcd, volumes: list[Open], journal: int = -1
+    etcd: FakeEtcd, volumes: list[Open], journal: int = -1, owner: str = "host:1:/mnt"
 ) -> AsyncIterator[Attachments]:
     """Be a process of a mount; `journal` is the file that the next one of it goes on with."""
     config = await ensure_config(etcd, KEYS, 8)
@@ -45,7 +46,7 @@ async def holding(
     router.take_map(ClusterMap(1, config.cluster, pools={3: ()}))
     async with trio.open_nursery() as nursery:
         yield Attachments(
-            Catalog(etcd, KEYS), router, "host:1:/mnt", nursery,
+            Catalog(etcd, KEYS), router, owner, nursery,
             lambda: cast(list[Volume], volumes), lambda: None, Journal(journal),
         )  # fmt: skip
         nursery.cancel_scope.cancel()
@@ -230,3 +231,16 @@ async def test_a_layer_is_frozen_once_though_the_answer_is_lost(
             _, record, _ = await catalog.vdis.find(vdi)
             assert (record.layer, record.next) == (upcoming, 0)
         assert [family for family, _ in await catalog.reclaim.all()] == [record.family]
+
+
+async def test_a_mount_waits_a_moment_for_a_command_that_holds_a_vdi(fake_etcd, autojump_clock):
+    async with (
+        holding(fake_etcd, []) as mount,
+        holding(fake_etcd, [], owner="host:2:sheepctl") as command,
+        trio.open_nursery() as nursery,
+    ):
+        vdi = await Catalog(fake_etcd, KEYS).vdis.create("vm", 1 << 20)
+        attachment = await command.attach(vdi.id, Purpose.WORK)
+        nursery.start_soon(mount.attach, vdi.id)
+        await trio.sleep(PATIENCE_S / 2)
+        await command.detach(attachment, attachment.record, clean=True, dropped=False)

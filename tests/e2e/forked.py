@@ -62,6 +62,7 @@ def sheepctl(
         started(process)
         if not wait([process.sentinel], timeout_s):
             process.kill()
+            wait([process.sentinel], 60)  # It may be creating its files.
             raise subprocess.TimeoutExpired(["sheepctl", *line], timeout_s)
         with _polling:
             process.join()

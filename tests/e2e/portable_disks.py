@@ -23,7 +23,9 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-from e2e.oracle import FALLOC_FL_KEEP_SIZE, FALLOC_FL_PUNCH_HOLE, Oracle, fallocate
+from torture.direct_file import PUNCH_HOLE, fallocate
+from torture.random_file import RandomFile
+
 from sheepctl.quickstart.local_cluster import LocalCluster
 from sheepctl.quickstart.processes import StartError, wait_for
 
@@ -156,11 +158,12 @@ class PortableCluster:
         return not any(vdi["held_by"] for vdi in self._sheepctl("vdi", "list"))
 
     def _exercise(self, name: str, *, direct: bool) -> None:
-        (self._mount / name).touch()
-        oracle = Oracle(self._mount / name, self._random.getrandbits(32), direct)
-        oracle.run(OPERATIONS)
-        oracle.close()
-        self._files[name] = digests(oracle.expected)
+        (self._mount / name).write_bytes(b"")
+        file = RandomFile(self._mount / name, Random(self._random.getrandbits(32)), direct=direct)
+        file.run(OPERATIONS)
+        file.verify()
+        file.close()
+        self._files[name] = digests(file.model.content)
         report(f"{name}: {OPERATIONS} random writes, reads, truncations and discards agree")
 
     def _write_far_apart(self, name: str) -> None:
@@ -193,7 +196,7 @@ class PortableCluster:
                     os.pwrite(file.fileno(), data, at)
                 else:
                     content[at : at + length] = bytes(length)
-                    fallocate(file.fileno(), FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE, at, length)
+                    fallocate(file.fileno(), PUNCH_HOLE, at, length)
             os.fsync(file.fileno())
         return content
 

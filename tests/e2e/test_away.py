@@ -1,4 +1,4 @@
-"""A node of five that stays away, and one that comes back: others make up for it, little moves."""
+"""A node that stays away, and one that comes back: others make up for it, little moves."""
 
 from __future__ import annotations
 
@@ -10,14 +10,16 @@ from typing import Any
 
 import pytest
 
-from e2e.load import longest_wait_s, verifying
+from e2e.load import longest_wait_s, verify_saved_state, verifying
 from e2e.mounted_cluster import Mounted, QuickCluster, missing_for_mount
 from e2e.soak import in_soak, slow
-from e2e.test_kill_under_load import LONGEST_STALL_S
 from sheepctl.quickstart.processes import wait_for
 
 pytestmark = slow
 
+LONGEST_STALL_S = 2.0
+RECOVERY_S = 180.0
+"""Recovery yields to fio, so each return takes a while."""
 OBJECT = 4 << 20
 BLOCK = 4096
 OBJECTS = 24
@@ -39,6 +41,13 @@ def five(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Mounted]:
         mounted.cluster.destroy()
 
 
+@pytest.fixture
+def three(mounted: Mounted) -> Iterator[Mounted]:
+    """Stopped afterwards, so that it disturbs no later measurement."""
+    yield mounted
+    mounted.stop()
+
+
 def row_of(mounted: Mounted, number: int) -> dict[str, Any]:
     """Return what the status says of a node."""
     port = f":{mounted.cluster.ports[f'node{number}']}"
@@ -49,6 +58,30 @@ def row_of(mounted: Mounted, number: int) -> dict[str, Any]:
 def lacking(mounted: Mounted) -> int:
     """Count the groups that have fewer copies than they should."""
     return sum(pool["groups"] - pool["whole"] for pool in mounted.status()["pools"])
+
+
+@in_soak
+@pytest.mark.parametrize("block", ["4k", "64k"])
+def test_fio_sees_no_error_while_a_daemon_is_killed_and_restarted(
+    three, block, soak, tmp_path, record_stall
+) -> None:
+    three.cluster.sheepctl("node", "patience", "--longest", "0")
+    name = f"load{block}"
+    path = three.create(name, "256M")
+    stop = tmp_path / "stop"
+    until_stopped = (f"--trigger-file={stop}", f"--aux-path={tmp_path}")
+    with verifying(path, block, 3600, *until_stopped) as fio:
+        for turn in range(10 if soak else 1):
+            number = turn % three.cluster.node_count + 1
+            three.cluster.nodes[number].kill()
+            wait_for(lambda: three.status()["verdict"] != "ok", 30, f"node {number} to be missed")
+            three.cluster.start_node(number)
+            three.wait_healthy(RECOVERY_S)
+        assert fio.poll() is None, "fio was done before the last kill"
+        stop.touch()
+        record_stall("I/O while a daemon is killed", longest_wait_s(fio, 120), LONGEST_STALL_S)
+    verify_saved_state(path, block, tmp_path)
+    three.assert_replicas_agree(name)
 
 
 def test_a_node_that_was_away_gets_what_changed_and_nothing_else(five: Mounted, soak: bool) -> None:

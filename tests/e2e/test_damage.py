@@ -57,6 +57,15 @@ def repaired(mounted: Mounted) -> int:
     return int(mounted.status()["repaired_blocks"])
 
 
+def test_object_files_of_all_nodes_are_equal_byte_for_byte_after_a_flush(mounted: Mounted) -> None:
+    before = set(mounted.object_files())
+    path = mounted.create("equal", "64M")
+    run("dd", "if=/dev/urandom", f"of={path}", "bs=1M", "count=24", "conv=fsync,notrunc")
+    mounted.assert_replicas_agree("equal")
+    for oid, files in mounted.object_files().items():
+        assert oid in before or len({object_bytes(file) for file in files}) == 1
+
+
 def test_a_flipped_byte_in_one_replica_is_never_read_and_is_repaired(
     mounted: Mounted, victim: tuple[Path, Path]
 ) -> None:

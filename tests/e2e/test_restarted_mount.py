@@ -11,8 +11,8 @@ from itertools import pairwise
 from pathlib import Path
 
 import pytest
+from torture import random_file
 
-from e2e import oracle
 from e2e.committing import Machine
 from e2e.guest import build_guest, missing_for_guest
 from e2e.mounted_cluster import Mounted, QuickCluster
@@ -100,7 +100,7 @@ def test_what_was_written_and_not_flushed_is_there_after_a_kill(
     mounted: Mounted, soak: bool
 ) -> None:
     path = mounted.create("random", "1M")
-    argv = [sys.executable, oracle.__file__, str(path), "1"]
+    argv = random_file.command_line(path, 1)
     # A process of its own: one with open files cannot start another while the mount is away.
     with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as user:
         assert user.stdout is not None

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import signal
 import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from torture import random_file
 
-from e2e import oracle
 from e2e.mounted_cluster import Mounted, QuickCluster, missing_for_mount, running
 from e2e.soak import slow
 from e2e.stamped_writer import Writer, check
@@ -41,7 +40,7 @@ def test_no_program_hangs_or_loses_a_write(
 ) -> None:
     cluster, mount = mounted.cluster, mounted.cluster.mounts[mounted.path]
     path, said = mounted.create("vm", "32M"), tmp_path / "oracle"
-    argv = [sys.executable, oracle.__file__, str(mounted.create("random", "1M")), "1"]
+    argv = random_file.command_line(mounted.create("random", "1M"), 1)
     writer = Writer(path, tmp_path / "writer", 1, 0)
     with said.open("wb") as log:
         user = subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=log)

@@ -18,7 +18,9 @@ from e2e.soak import SOAK, in_soak, slow
 ROOT = Path(__file__).parents[2]
 QUICK = ["kill_mount", "take_over", "power_cut_after_flush"]
 POWER = ["power_cut_node", "power_cut_nodes", "power_cut_site"]
-OTHERS = [name for name in FAULTS if name not in QUICK + POWER]
+LEASES = ["kill_command", "outlast_lease"]
+"""Each waits for a lease to end. In the gate, the simulation has these cases."""
+OTHERS = [name for name in FAULTS if name not in QUICK + POWER + LEASES]
 
 
 @contextmanager
@@ -52,6 +54,7 @@ def wait_for_line(process, word):
         pytest.param("xfs", QUICK, id="quick", marks=slow),
         pytest.param("ext4", POWER, id="power", marks=slow),
         pytest.param("xfs", POWER, id="power-xfs", marks=in_soak),
+        pytest.param("ext4", LEASES, id="leases", marks=in_soak),
         pytest.param("ext4", OTHERS, id="others", marks=slow),
     ],
 )
@@ -67,6 +70,7 @@ def test_no_fault_causes_a_wrong_byte(tmp_path, filesystem, faults):
     report = json.loads(output)
     assert report["faults"].keys() == set(faults)
     assert report["operations"].keys() >= {"reads", "writes", "discards", "flushes"}
+    assert report["operations"].keys() >= {"file requests", "clones", "rollbacks"}
     assert not list(tmp_path.iterdir())
 
 

@@ -66,7 +66,11 @@ def test_a_fenced_file_neither_reads_nor_truncates_and_a_new_one_works(mounted, 
     path = mounted.create("fenced", "8M")
     old = opened(path)
     commit(old, b"a")
-    mounted.cluster.sheepctl("vdi", "unlock", "fenced", "--force")
+    refused = mounted.cluster.sheepctl("vdi", "unlock", "fenced", check=False)
+    assert refused.returncode == 2
+    assert "add --force" in refused.stderr
+    taken = mounted.cluster.sheepctl("vdi", "unlock", "fenced", "--force", "--json").stdout
+    assert json.loads(taken)["taken_from"].endswith(str(mounted.path))
     with (other / path.name).open("r+b") as taker:
         fcntl.lockf(taker, fcntl.LOCK_EX)  # Unlike a close, an unlock waits for the detach.
         commit(taker.fileno(), b"b", 4 << 20)

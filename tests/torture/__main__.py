@@ -75,7 +75,9 @@ def _parser() -> argparse.ArgumentParser:
     ):
         add(option, metavar="NAME,...", type=partial(_names, known), default=default, help=text)
     add("--directory", default=tempfile.gettempdir(), help="for its files (default: %(default)s)")
-    add("--light", action="store_true", help="fewer requests and groups, for a busy machine")
+    add(
+        "--light", action="store_true", help="fewer requests, groups and checks, for a busy machine"
+    )
     add("--packing", action="store_true", help="keep packing, repacking and unpacking the disks")
     add("--ageing", action="store_true", help="age a cluster and watch its space, without VMs")
     add("--keep", action="store_true", help="keep history, logs and disks even if it passes")
@@ -110,6 +112,8 @@ def _run_on(filesystem: str, options: argparse.Namespace, root: Path, recorder: 
                 break
             trial.inject(FAULTS[name])
         trial.finish()
+        if not options.light:
+            trial.delete_all()
 
     kind = AgeingTestbed if options.ageing else Testbed
     with remote_testbed(root / filesystem, 1 + len(options.moves), kind) as remotes:

@@ -22,10 +22,10 @@ from ageing.oracle import until
 from ageing.workload import Workload
 
 from e2e.mounted_cluster import QuickCluster
-from e2e.oracle import FALLOC_FL_KEEP_SIZE, FALLOC_FL_PUNCH_HOLE, fallocate
 from sheepfs.api.backups.retention import Keep
 from sheepfs.api.connection import connect_async
 from sheepfs.tasks import plain_errors
+from torture.direct_file import PUNCH_HOLE, fallocate
 from torture.disk_model import Violation
 from torture.recorder import Recorder
 from torture.testbed import MOUNTS, NODES, Remote, Testbed
@@ -71,8 +71,7 @@ class _File:
             assert await trio.to_thread.run_sync(os.pwrite, self._fd, buffer, offset) == len(data)
 
     async def punch(self, offset, size):
-        mode = FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE
-        await trio.to_thread.run_sync(fallocate, self._fd, mode, offset, size)
+        await trio.to_thread.run_sync(fallocate, self._fd, PUNCH_HOLE, offset, size)
 
     async def fsync(self):
         await trio.to_thread.run_sync(os.fdatasync, self._fd)

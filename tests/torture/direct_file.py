@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import errno
 import fcntl
 import mmap
@@ -11,7 +12,6 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from e2e.oracle import FALLOC_FL_KEEP_SIZE, FALLOC_FL_PUNCH_HOLE, fallocate
 from torture.disk_model import SECTOR, Image, Violation, decode, encode
 
 # Sizes and positions are in sectors.
@@ -33,8 +33,19 @@ COLD_REGIONS = [
 ]
 """Only with `--packing`: each is alone in its object, seldom changed, and enough for a pack."""
 
+PUNCH_HOLE, ZERO_RANGE = 0x03, 0x11
+"""Modes of `fallocate`, both with FALLOC_FL_KEEP_SIZE."""
+
+_libc = ctypes.CDLL(None, use_errno=True)
 _FLOCK = struct.Struct("hhqqi4x")
 _QEMU_WRITES, _QEMU_SHARES_NO_WRITES = 101, 201
+
+
+def fallocate(fd: int, mode: int, offset: int, length: int) -> None:
+    """Call fallocate(2), which Python does not offer with a mode (OSError)."""
+    if _libc.fallocate(fd, mode, ctypes.c_long(offset), ctypes.c_long(length)) != 0:
+        code = ctypes.get_errno()
+        raise OSError(code, os.strerror(code))
 
 
 class DirectFile:
@@ -76,8 +87,7 @@ class DirectFile:
 
     def discard(self, sectors: range) -> None:
         """Punch a hole."""
-        mode = FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE
-        fallocate(self._fd, mode, sectors.start * SECTOR, len(sectors) * SECTOR)
+        fallocate(self._fd, PUNCH_HOLE, sectors.start * SECTOR, len(sectors) * SECTOR)
 
     def flush(self) -> None:
         """Make all acknowledged changes durable."""

@@ -173,6 +173,12 @@ class MovingVm:
             with _must_fail(f"a read of the fenced {file.path}", *codes):
                 file.read(self._rng.choice(REGIONS))
 
+    def read_elsewhere(self) -> None:
+        """Check that the other mount shows what is flushed, whatever it has cached."""
+        with self.quiet(), closing(self._open(1 - self.host)) as file:
+            self.io.flush()
+            self.io.model.check_read(self._retry(file.read_regions))
+
     def start_twice(self) -> None:
         """Check that the other mount refuses a second writer."""
         file = self._open(1 - self.host)

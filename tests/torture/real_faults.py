@@ -1,6 +1,6 @@
 """The faults. Each ends with all processes running; its docstring is its line in `--help`.
 
-No VM may see an error or lose an acknowledged write, unless the fault calls `allow_crashes`.
+No VM may see an error or lose an acknowledged write, unless the fault is marked with *.
 Times are chosen on both sides of the leases: 5 s for a node, 10 s for a mount.
 """
 
@@ -13,6 +13,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from signal import SIGCONT, SIGSTOP
 
+from fakes.waiting import DEADLINE_S
+from sheepctl.quickstart.processes import wait_for
 from torture.direct_file import BLOCK
 from torture.testbed import ETCD, MOUNTS, NODES, Testbed
 from torture.trial import Trial
@@ -49,6 +51,11 @@ def _cut(trial: Trial, *names: str, how: str = "isolate") -> Iterator[None]:
 
 def _busy_mount(trial: Trial) -> str:
     return MOUNTS[trial.rng.choice(trial.vms).host]
+
+
+def _is_held(trial: Trial, disk: str) -> bool:
+    info = json.loads(trial.remote(Testbed.sheepctl, "vdi", "info", disk, "--json"))
+    return info["held_by"] is not None
 
 
 @_fault
@@ -149,6 +156,12 @@ def kill_etcd(trial: Trial) -> None:
 
 
 @_fault
+def kill_command(trial: Trial) -> None:
+    """sheepctl is killed in a snapshot, clone or rollback"""
+    trial.family.kill_command()
+
+
+@_fault
 def isolate_host(trial: Trial) -> None:
     """a node, a mount or etcd is cut off from all others"""
     with _cut(trial, trial.rng.choice([*NODES, *MOUNTS, ETCD])):
@@ -170,9 +183,8 @@ def second_writer(trial: Trial) -> None:
     """the other mount tries to write to disks that are in use"""
     for vm in trial.vms:
         with vm.pinned:
-            info = json.loads(trial.remote(Testbed.sheepctl, "vdi", "info", vm.name, "--json"))
             # A writer may take a disk by hand-over, or if the last fault has ended its lease.
-            if vm.name != "handover" and info["held_by"]:
+            if vm.name != "handover" and _is_held(trial, vm.name):
                 vm.start_twice()
 
 
@@ -182,7 +194,7 @@ def take_over(trial: Trial) -> None:
     vm = trial.rng.choice(trial.vms)
     with vm.pinned:
         former = vm.io
-        trial.allow_crashes([vm])
+        former.may_fail = True
         with ExitStack() as stack:
             if trouble := trial.rng.choice([None, _paused, _cut]):
                 stack.enter_context(trouble(trial, MOUNTS[vm.host]))
@@ -190,6 +202,24 @@ def take_over(trial: Trial) -> None:
             vm.boot(1 - vm.host, read_first=trial.rng.random() < 0.5)
         former.stop()
         vm.expect_fenced(former.file)
+        vm.read_elsewhere()
+
+
+@_fault
+def outlast_lease(trial: Trial) -> None:
+    """* a mount hangs beyond its lease, and the other takes a disk without force"""
+    vm = trial.rng.choice(trial.vms)
+    with vm.pinned:
+        former = vm.io
+        former.may_fail = True
+        with _paused(trial, MOUNTS[vm.host]):
+            wait_for(lambda: not _is_held(trial, vm.name), DEADLINE_S, "the lease to end")
+            vm.boot(1 - vm.host)
+            vm.io.wide_flush(0)
+            trial.wait(0, 0, 50)
+        former.stop()
+        vm.expect_fenced(former.file)
+        vm.read_elsewhere()
 
 
 @_fault
@@ -200,7 +230,7 @@ def power_cut_mount(trial: Trial) -> None:
         for vm in trial.vms:
             stack.enter_context(vm.pinned)
         mount = _busy_mount(trial)
-        trial.allow_crashes([vm for vm in trial.vms if MOUNTS[vm.host] == mount])
+        trial.allow_crashes([mount])
         with _down(trial, Testbed.cut_power, mount):
             trial.wait(0, 3)
 
@@ -208,7 +238,7 @@ def power_cut_mount(trial: Trial) -> None:
 @_fault
 def power_cut_nodes(trial: Trial) -> None:
     """* all nodes lose power under running VMs, and return in any order"""
-    trial.allow_crashes(trial.vms)
+    trial.allow_crashes()
     trial.do(Testbed.cut_power, *NODES)
     for node in trial.rng.sample(NODES, len(NODES)):
         trial.wait(0, 0, 6)
@@ -218,7 +248,7 @@ def power_cut_nodes(trial: Trial) -> None:
 @_fault
 def power_cut_site(trial: Trial) -> None:
     """* all nodes and mounts lose power, and etcd is killed"""
-    trial.allow_crashes(trial.vms)
+    trial.allow_crashes()
     with _down(trial, Testbed.cut_power, ETCD, *NODES, *MOUNTS):
         trial.wait(0, 2)
 
@@ -228,6 +258,7 @@ def power_cut_after_flush(trial: Trial) -> None:
     """* all nodes lose power right after a flush of 24 objects"""
     with ExitStack() as stack:
         # Any later flush would empty the devices' caches, and hide what this one left there.
+        trial.family.rest()
         for vm in trial.vms:
             stack.enter_context(vm.pinned)
             stack.enter_context(vm.quiet())
@@ -260,7 +291,7 @@ def stale_node_first(trial: Trial) -> None:
         trial.do(Testbed.copy_directory, stale)
     trial.wait_healthy()
     trial.flush_all()
-    trial.allow_crashes(trial.vms)
+    trial.allow_crashes()
     trial.do(trial.rng.choice([Testbed.kill, Testbed.cut_power]), *NODES)
     trial.do(Testbed.restore_directory, stale)
     trial.do(Testbed.start, stale)

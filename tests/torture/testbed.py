@@ -7,6 +7,7 @@ it calls the methods of `Testbed` through a `Remote`.
 
 from __future__ import annotations
 
+import ctypes
 import json
 import multiprocessing
 import os
@@ -14,8 +15,12 @@ import shutil
 import signal
 import subprocess
 import threading
+import time
+from base64 import b64encode
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager, suppress
+from http.client import HTTPConnection
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, TypeVar
@@ -24,8 +29,11 @@ from e2e import pack_files
 from e2e.mounted_cluster import FEW_GROUPS, Mounted, run
 from e2e.partition import HostsCluster
 from e2e.power import LosableDisk
+from fakes.waiting import DEADLINE_S
 from sheepctl.quickstart.local_cluster import is_mounted
 from sheepctl.quickstart.processes import ManagedProcess, StartError
+from sheepfs.core.errors import HeldElsewhereError
+from sheepfs.core.keys import Keys
 from torture.disk_model import Violation
 
 NODES = ("node1", "node2", "node3")
@@ -58,6 +66,7 @@ class Testbed:
         self._cluster.run = directory / "logs"
         self._mounted = Mounted(self._cluster, directory / MOUNTS[0])
         self._disks: dict[str, LosableDisk] = {}
+        self._took_s: dict[Sequence[str], float] = {}
 
     def build(self, filesystem: str, light: bool) -> None:
         """Make the nodes' disks, and start everything."""
@@ -90,6 +99,45 @@ class Testbed:
         except subprocess.TimeoutExpired as error:
             raise Violation(f"sheepctl {' '.join(arguments)} hangs") from error
         return f"exit code {done.returncode}: {done.stderr.strip()}" if done.returncode else ""
+
+    def sheepctl_when_free(self, *arguments: str) -> str:
+        """Return the JSON of a command that must succeed once its closed disk is released."""
+        deadline = time.monotonic() + DEADLINE_S
+        while True:
+            began = time.monotonic()
+            try:
+                output = self.sheepctl(*arguments, "--json")
+            except Violation as error:
+                if f'"code": "{HeldElsewhereError.code}"' not in str(error) or began > deadline:
+                    raise
+            else:
+                self._took_s[arguments[:2]] = time.monotonic() - began
+                return output
+
+    def kill_sheepctl(self, share: float, *arguments: str) -> bool:
+        """Kill a command after a share of the time that it last took; False if it ended first."""
+        with suppress(subprocess.TimeoutExpired):
+            self._cluster._run_sheepctl(arguments, share * self._took_s.get(arguments[:2], 0.3))
+            return False
+        return True
+
+    def has_requests(self) -> bool:
+        """Return whether etcd has a request to the holder of a disk."""
+        prefix = Keys(self._cluster.cluster).requests.encode()
+        keys = {"key": prefix, "range_end": prefix + b"\xff"}
+        query = json.dumps({name: b64encode(key).decode() for name, key in keys.items()})
+
+        def ask() -> bool:
+            with self._cluster.admin_network.open() as namespace:
+                assert not ctypes.CDLL(None).setns(namespace.fileno(), 0)
+            with closing(HTTPConnection(self._cluster.address(ETCD), timeout=DEADLINE_S)) as etcd:
+                etcd.request("POST", "/v3/kv/range", query)
+                reply = etcd.getresponse()
+                assert reply.status == 200, reply.read()
+                return "kvs" in json.load(reply)
+
+        with ThreadPoolExecutor(1) as thread:  # Only that thread enters the hosts' network.
+            return thread.submit(ask).result()
 
     def is_healthy(self) -> bool:
         """Return whether all groups have all their copies. Every process must be running."""

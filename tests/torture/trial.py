@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import time
 from collections.abc import Callable, Sequence
@@ -12,6 +13,7 @@ from typing import Any
 from torture.checked_io import THINK_S
 from torture.direct_file import COLD_REGIONS, SCRATCH
 from torture.disk_model import SECTOR, Violation
+from torture.family import Family
 from torture.moving_vm import MovingVm
 from torture.packing import Packing
 from torture.recorder import Recorder
@@ -25,6 +27,8 @@ BUSY_S = 12.0
 
 class Trial:
     """What a fault acts on. Only the thread that injects faults uses it."""
+
+    family: Family
 
     def __init__(self, directory: Path, remote: Remote, recorder: Recorder, rng: Random) -> None:
         self.rng = rng
@@ -52,6 +56,8 @@ class Trial:
             self.vms.append(
                 MovingVm(name, self._mounts, remote, self._recorder, rng, think_s, cold)
             )
+        rng = Random(self.rng.random())
+        self.family = Family(self._mounts, self.remote, self._recorder, rng, light)
 
     def do(self, method: Callable[..., object], *arguments: Any) -> None:
         """Call a method of the testbed, and note that in the history."""
@@ -84,27 +90,34 @@ class Trial:
             with vm.pinned, vm.io.judging_errors():
                 vm.io.wide_flush(0)
 
-    def allow_crashes(self, vms: Sequence[MovingVm]) -> None:
-        """Excuse I/O errors of these VMs until the present fault is over."""
-        for vm in vms:
-            vm.io.may_fail = True
+    def allow_crashes(self, mounts: Sequence[str] = MOUNTS) -> None:
+        """Excuse I/O errors on these mounts until the present fault is over."""
+        for vm in self.vms:
+            vm.io.may_fail |= MOUNTS[vm.host] in mounts
+        self.family.may_fail |= self.family.mount.name in mounts
 
     def inject(self, fault: Callable[[Trial], None]) -> None:
         """Run a fault, wait for the cluster to heal, and verify all disks."""
         recorder = self._recorder
+        began = time.monotonic()
+        self.family.change()
+        self.family.start()
+        spent_s = time.monotonic() - began
         if self._packing:
             self._packing.before_fault()
-        self.wait(1, 4)
+        self.wait(1, max(1, 4 - spent_s))
         if self._packing:
             self._packing.count()
         recorder.step(f"{fault.__name__:24}{recorder.counts.total():9,} operations so far")
         recorder.faults[fault.__name__] += 1
         recorder.calm_since = float("inf")
         fault(self)
+        self.family.stop()
         self.wait_healthy()
         for vm in self.vms:
             with vm.pinned:
                 vm.verify()
+        self.family.verify()
         recorder.calm_since = time.monotonic()
 
     def finish(self) -> None:
@@ -112,8 +125,31 @@ class Trial:
         self._recorder.step("checking all disks, snapshots and replicas")
         for vm in self.vms:
             vm.shut_down()
+        names = [*(vm.name for vm in self.vms), *self.family.shut_down()]
         self.wait_healthy()
-        for vm in self.vms:
-            self.do(Testbed.sheepctl, "vdi", "check", vm.name, "--deep")
+        for name in names:
+            self.do(Testbed.sheepctl, "vdi", "check", name, "--deep")
         if self._packing:
             self._packing.finish()
+
+    def delete_all(self) -> None:
+        """Check that maps and objects agree, and that no object outlives the disks."""
+        self._recorder.step("deleting all disks")
+        self._wait_consistent(empty=False)
+        for vdi in json.loads(self.remote(Testbed.sheepctl, "vdi", "list", "--json")):
+            self.do(Testbed.sheepctl_when_free, "vdi", "delete", vdi["name"], "--with-snapshots")
+        self.do(Testbed.sheepctl, "trash", "purge", "--all")
+        self._recorder.step("waiting for their space")
+        self._wait_consistent(empty=True)
+
+    def _wait_consistent(self, *, empty: bool) -> None:
+        deadline = time.monotonic() + HEAL_S
+        while not self._recorder.ended.wait(0.5):
+            try:
+                found = json.loads(self.remote(Testbed.sheepctl, "cluster", "check", "--json"))
+                if empty and (found["objects"] or found["replicas"]):
+                    raise Violation(f"objects outlive their disks: {found}")
+                return
+            except Violation:
+                if time.monotonic() > deadline:
+                    raise

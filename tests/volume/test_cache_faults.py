@@ -132,7 +132,8 @@ async def test_a_disk_released_while_a_node_is_full_stays_readable(tmp_path, mon
         assert await mount.read(0, BLOCK) == b"a" * BLOCK
 
 
-async def test_a_seek_finds_a_write_that_waits_for_room(tmp_path):
+async def test_a_seek_finds_a_write_that_waits_for_room(tmp_path, monkeypatch):
+    monkeypatch.setattr(postponed, "PATIENCE_S", 3600)
     async with refused_once(tmp_path) as (_, mount):
         with trio.fail_after(DEADLINE_S):
             assert await mount.volume.seek_data(3 * BLOCK) == HOLE
