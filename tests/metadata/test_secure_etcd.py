@@ -97,7 +97,7 @@ async def test_each_role_does_what_it_needs_until_it_is_revoked(
     keys = Keys("default")
 
     def connect(who: Path) -> Etcd:
-        return Etcd(f"https://{process.endpoint}", deadline_s=2, identity=who)
+        return Etcd(f"https://{process.endpoint}", deadline_s=DEADLINE_S, identity=who)
 
     try:
         async with connect(tmp_path / "node") as node:

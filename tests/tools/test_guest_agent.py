@@ -93,13 +93,6 @@ def path(tmp_path: Path) -> Path:
     return tmp_path / "qga"
 
 
-@pytest.fixture(autouse=True)
-def _short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in ("SYNC_S", "FREEZE_S", "THAW_S"):
-        monkeypatch.setattr(guest_agent, name, 0.3)
-    monkeypatch.setattr(guest_agent, "_RETRY_S", 0.02)
-
-
 async def freeze(path: Path) -> None:
     async with frozen(str(path)):
         raise AssertionError("the block must not run")
@@ -140,7 +133,7 @@ async def test_an_error_in_the_block_thaws_and_comes_out(path: Path) -> None:
         assert agent.commands == ["freeze", "thaw"]
 
 
-async def test_a_cancelled_block_thaws(path: Path) -> None:
+async def test_a_cancelled_block_thaws(path: Path, autojump_clock) -> None:
     async with running(path) as agent:
         with trio.move_on_after(0.05) as scope:
             async with frozen(str(path)):
@@ -149,7 +142,7 @@ async def test_a_cancelled_block_thaws(path: Path) -> None:
         assert agent.commands == ["freeze", "thaw"]
 
 
-async def test_a_cancelled_freeze_thaws(path: Path) -> None:
+async def test_a_cancelled_freeze_thaws(path: Path, autojump_clock) -> None:
     async with running(path) as agent:
         agent.misfortunes["freeze"] = silence
         with trio.move_on_after(0.05) as scope:
@@ -164,7 +157,7 @@ async def test_a_cancelled_freeze_thaws(path: Path) -> None:
     [(silence, "not frozen within"), (death, "closed the connection"), (refusal, "open /boot")],
 )
 async def test_a_freeze_whose_answer_is_lost_or_bad_is_taken_back(
-    path: Path, misfortune: Answer, what: str
+    path: Path, misfortune: Answer, what: str, autojump_clock
 ) -> None:
     async with running(path) as agent:
         agent.misfortunes["freeze"] = misfortune
@@ -175,7 +168,9 @@ async def test_a_freeze_whose_answer_is_lost_or_bad_is_taken_back(
 
 
 @pytest.mark.parametrize("misfortune", [death, refusal])
-async def test_a_thaw_that_fails_is_tried_again(path: Path, misfortune: Answer) -> None:
+async def test_a_thaw_that_fails_is_tried_again(
+    path: Path, misfortune: Answer, autojump_clock
+) -> None:
     async with running(path) as agent:
         agent.misfortunes["thaw"] = misfortune
         async with frozen(str(path)):
@@ -183,7 +178,7 @@ async def test_a_thaw_that_fails_is_tried_again(path: Path, misfortune: Answer) 
         assert agent.commands == ["freeze", "thaw", "thaw"]
 
 
-async def test_a_guest_that_cannot_be_thawed_is_said_loudly(path: Path) -> None:
+async def test_a_guest_that_cannot_be_thawed_is_said_loudly(path: Path, autojump_clock) -> None:
     async def run(agent: FakeAgent) -> None:
         async with frozen(str(path)):
             agent.silent = True
@@ -218,7 +213,9 @@ async def test_nobody_listening_is_one_sentence(path: Path) -> None:
         await freeze(path)
 
 
-async def test_an_agent_that_does_not_run_is_told_and_nothing_is_frozen(path: Path) -> None:
+async def test_an_agent_that_does_not_run_is_told_and_nothing_is_frozen(
+    path: Path, autojump_clock
+) -> None:
     async with running(path) as agent:
         agent.silent = True
         with pytest.raises(GuestAgentError, match="is qemu-guest-agent running"):

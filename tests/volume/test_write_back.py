@@ -13,7 +13,7 @@ import trio.testing
 
 from fakes.static_cluster import StaticCluster, static_cluster
 from fakes.static_mount import StaticMount, StaticRecord
-from fakes.waiting import wait_until
+from fakes.waiting import DEADLINE_S, wait_until
 from sheepfs.core.geometry import OBJECT_SIZE
 from sheepfs.core.wire import Op
 from sheepfs.volume.write_back import MOST_AHEAD
@@ -161,10 +161,12 @@ async def test_a_write_waits_for_its_answer_when_a_node_is_full(tmp_path: Path) 
 async def test_a_flush_never_has_much_to_wait_for(tmp_path: Path) -> None:
     async with written_once(tmp_path) as (cluster, mount):
         done = 0
-        with held_up(cluster), trio.move_on_after(1):
+        with held_up(cluster), trio.move_on_after(DEADLINE_S) as patience:
             while True:
                 await mount.write_back(0, b"b" * BLOCK)
                 done += 1
+                if done == MOST_AHEAD:
+                    patience.deadline = trio.current_time() + 1
         assert done == MOST_AHEAD
 
 
