@@ -90,5 +90,11 @@ def sample() -> list[Case]:
 
 def matching(pattern: str, cases: Callable[[], list[Case]]) -> list[Case]:
     """Return the case of a name, even if it is not among `cases`; or those that match a glob."""
-    among = cases() if set(pattern) & set("*?[") else every_case()
-    return [case for case in among if fnmatchcase(str(case), pattern)]
+    if named := _by_name().get(pattern):
+        return [named]
+    return [case for case in cases() if fnmatchcase(str(case), pattern)]
+
+
+@cache
+def _by_name() -> dict[str, Case]:
+    return {str(case): case for case in every_case()}
