@@ -87,6 +87,8 @@ class StoredReads:
         self._checks_begun = self._checks_ended = 0
         self._failed_checks = 0
         """Each makes the next check of the token ask another group."""
+        self._retries = 0
+        """Reads that are being repeated. A new token would make each of them begin once more."""
         self._is_cut_off = False
         """Etcd does not answer: nobody waits for it."""
 
@@ -124,14 +126,19 @@ class StoredReads:
             tried: reads a fresh map without a token, so its errors are final.
         """
 
+        def ended(code: int, buffers: Sequence[Buffer]) -> None:
+            self._retries -= 1
+            done(code, buffers)
+
         async def again() -> None:
             await self._drop_cache()
-            retrying = self._retrying(offset, length, done, self.reader.objects)
+            retrying = self._retrying(offset, length, ended, self.reader.objects)
             self._read_to_end(offset, length, retrying)
 
         def read(code: int, buffers: Sequence[Buffer]) -> None:
             if code and self.reader.objects is not tried:
-                in_task(self._nursery, self._volume.name, again, failed(done))
+                self._retries += 1
+                in_task(self._nursery, self._volume.name, again, failed(ended))
             else:
                 done(code, buffers)
 
@@ -273,6 +280,7 @@ class StoredReads:
             compares = not await self._see_to_replicas()
         generation, token = self._token
         is_free = volume.record.clean and volume.record.generation == generation
+        is_free = is_free and not self._retries
         is_unchanged = is_free and is_in_order is not None
         self._use(token if is_free else 0, compares=compares, is_unchanged=is_unchanged)
         if is_unchanged:

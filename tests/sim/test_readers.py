@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 from contextlib import asynccontextmanager
 from functools import partial
@@ -14,7 +15,9 @@ from sheepfs.api.transfer.access import Access
 from sheepfs.core.clustermap import NodeState
 from sheepfs.net import epoch_checks, fencing
 from sheepfs.net.router import Router
-from sim.test_open_files import BLOCK, DISK, close, commit, on_two_hosts, written
+from sheepfs.tasks import gather
+from sheepfs.volume.reading import MapReader
+from sim.test_open_files import BLOCK, DISK, close, commit, fails, on_two_hosts, written
 from sim.test_stories import MIB, assert_found, cut_off
 from storaged.server import Server
 
@@ -196,3 +199,24 @@ def test_a_planted_bug_is_found_by_the_pulled_cable(disk) -> None:
 def test_a_planted_bug_is_found_by_the_quick_attach(unnoticed) -> None:
     story = partial(test_an_attach_waits_out_the_lease_of_a_reader_that_its_fence_misses, None)
     assert_found("attach_within_a_readers_lease", story)
+
+
+def test_reads_that_fail_together_are_each_repeated_once(monkeypatch) -> None:
+    async def story(a, b, tool) -> None:
+        await close(await written(a))
+        reader, tries = await b.open(DISK, os.O_RDONLY), []
+
+        def fail(self, offset, length, done) -> None:
+            tries.append(offset)
+            a.world.network.at(trio.current_time() + 0.01, lambda: done(errno.EIO, ()))
+
+        async def read(number) -> None:
+            await trio.sleep(number * 0.004)
+            with fails(errno.EIO), trio.fail_after(1):
+                await reader.read(0, BLOCK)
+
+        monkeypatch.setattr(MapReader, "read", fail)
+        await gather(read, range(8))
+        assert len(tries) == 16
+
+    on_two_hosts(story)
