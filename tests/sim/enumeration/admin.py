@@ -24,7 +24,7 @@ from sim.world import CLUSTER, World
 
 PATIENCE_S = 60.0
 _SUGGESTED = re.compile(
-    r"sheepctl ((?:cluster (?:check|damage|recovery?)|node (?:drain|remove)|scrub \w+|vdi check"
+    r"sheepctl ((?:cluster (?:check|damage|recovery?)|node remove|scrub \w+|vdi check"
     r"|metadata re(?:lease|sume))\b(?: (?:--keep \w+|--[a-z-]+|\d+\b|VDI))*)"
 )
 """Only commands that act on the cluster alone: others would act on the real host."""

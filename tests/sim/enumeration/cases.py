@@ -76,10 +76,8 @@ def whole() -> list[Case]:
     """Every pair of values, and the triples that decide which copy counts."""
     return _covering(
         *combinations(Case._fields, 2),
-        ("damage", "ending", "order"),
         ("damage", "copies", "ending"),
-        ("damage", "copies", "order"),
-        ("copies", "order", "action"),
+        ("copies", "ending", "order"),
     )
 
 

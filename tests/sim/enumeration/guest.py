@@ -53,7 +53,7 @@ class Guest:
     Attributes:
         written: all that each block has held, the flushed bytes last.
         torn: what it may hold instead, sector by sector.
-        failed: what gave an error in the last check.
+        got: what the last check has read; `failed`: where that was an error.
     """
 
     def __init__(self, mount: SimMount) -> None:
@@ -62,6 +62,7 @@ class Guest:
         self.written: dict[Place, list[bytes]] = defaultdict(lambda: [ZEROS])
         self._unflushed: dict[Place, bytes] = {}
         self.torn: dict[Place, bytes] = {}
+        self.got: dict[Place, bytes | OSError] = {}
         self.failed: set[Place] = set()
         self.files: dict[str, File] = {}
         self._rng = Random(0)
@@ -140,7 +141,7 @@ class Guest:
         """Read everything, or what is in some open files. Raises AssertionError."""
         disks = list(files or self.disks)
         places = [place for disk in disks for place in self.places(disk)]
-        got: dict[Place, bytes | OSError] = {}
+        got = self.got = {}
         with trio.move_on_after(3 if allowed.wait else PATIENCE_S):
             async with trio.open_nursery() as nursery:
                 for disk in disks:

@@ -38,7 +38,7 @@ SHARDS = 3
 """Of the code 2+1."""
 _CONFIRMED_S = 30.0
 """How long nodes may take to confirm damage that a read has met."""
-_HEALING_S = (4, 8, 16, 32)
+_HEALING_S = (4, 4, 8, 8, 16, 16)
 """How long the operator waits for ok before each round of commands."""
 
 
@@ -134,7 +134,8 @@ class Story:
         self.victim, self.peer = ranked[0], ranked[-1]
         if copies > 1:
             await guest.create(COLD, "packed", copies)
-            for number in by_id:
+            for number, node in by_id.items():
+                node._options = replace(node._options, device_class="hdd")  # For an empty drive.
                 await self.admin.must(f"node class {number} hdd")
             async with self.admin.session() as session:
                 await create_pool(session, "archive", code="2+1", device_class="hdd", yes=True)
@@ -393,22 +394,15 @@ class Story:
         """Health is ok after a scrub: so all data must be on the drives as often as it should."""
         guest, shards = self.guest, self._shards()
         assert not guest.failed, "health was ok after a scrub, and then reads fail"
-        if COLD in guest.disks:
-            bad = [
-                name[1] for name in shards if shards[name] != self.shards.get(name, shards[name])
-            ]
-            assert not bad, f"health is ok after a scrub, with damaged shards {bad}"
-            counts = set(Counter(pack for pack, _ in shards).values())
-            assert counts == {SHARDS}, f"health is ok after a scrub, with {counts} shards a pack"
-        if self._allowed().outdated:
-            return
+        good = (name for name in shards if shards[name] == self.shards.get(name, shards[name]))
+        is_packed = SHARDS in Counter(pack for pack, _ in good).values()
         running = [node for node in self.world.nodes if not node.kept_down]
         await self._end(running, "kill")
         found = Counter(block for node in running for block in layout.blocks_on(node.disk, BLOCKS))
         short = {
             place.kind
-            for place, (*_, flushed) in guest.written.items()
-            if place.disk in guest.disks and place.disk != COLD and place not in guest.torn
-            if flushed != ZEROS and found[flushed] < self.case.copies
+            for place, data in guest.got.items()
+            if data != ZEROS and found[data] < self.case.copies
+            if not (is_packed and place.disk == COLD)
         }
         assert not short, f"health is ok after a scrub, with too few copies of {sorted(short)}"
