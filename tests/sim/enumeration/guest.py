@@ -39,12 +39,17 @@ class Place(NamedTuple):
         return KINDS[self.disk].index(self.kind) * OBJECT_SIZE + self.block * BLOCK
 
 
+LOGGED = (Place(VM, "hole", 3), Place(VM, "inherited", 3), Place(VM, "logged", TARGET))
+"""The last commits, in their order."""
+
+
 class Allowed(NamedTuple):
-    """What a read may give besides the flushed bytes: an error, no answer, or earlier bytes."""
+    """What a read may give besides flushed bytes: an error, no answer, earlier or any bytes."""
 
     error: Callable[[Place], bool]
     wait: bool = False
-    outdated: bool = False
+    outdated: Callable[[Place], bool] = lambda place: False
+    wrong: Callable[[Place], bool] = lambda place: False
 
 
 class Guest:
@@ -126,11 +131,10 @@ class Guest:
             await self.flush(COLD)
 
     async def write_last(self) -> None:
-        """Make a small commit, which only the nodes' logs have durably, and begin another."""
-        await self.write("logged", [TARGET])
-        for kind in ("hole", "inherited"):
-            await self.write(kind, [3])
-        await self.flush()
+        """Make small commits, which only the nodes' logs have durably, and begin another."""
+        for place in LOGGED:
+            await self.write(place.kind, [place.block])
+            await self.flush()
         await self.write("busy", [BLOCKS - 1])
         # It may be lost or not, whatever is flushed later.
         self.torn, self._unflushed = self._unflushed, {}
@@ -160,13 +164,15 @@ class Guest:
             return "" if allowed.wait else "no answer"
         if isinstance(got, OSError):
             return "" if allowed.error(place) else got.strerror
+        if allowed.wrong(place):
+            return ""
         *earlier, flushed = self.written[place]
-        either = flushed, self.torn.get(place, flushed)
+        either = [flushed, self.torn.get(place, flushed), *earlier * allowed.outdated(place)]
         sectors = [slice(at, at + SECTOR) for at in range(0, BLOCK, SECTOR)]
         if got in either or all(any(got[s] == one[s] for one in either) for s in sectors):
             return ""
         if got in earlier:
-            return "" if allowed.outdated else "ZEROS" if got == ZEROS else "OUTDATED BYTES"
+            return "ZEROS" if got == ZEROS else "OUTDATED BYTES"
         return "WRONG BYTES"
 
     async def _read_disk(self, disk: str, held: File | None, got) -> None:

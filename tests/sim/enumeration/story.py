@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import time
 from collections import Counter
 from contextlib import suppress
@@ -18,11 +19,11 @@ from sheepfs.metadata.transfer import export_metadata, import_metadata
 from sheepfs.tasks import gather, plain_errors
 from sim import scenario
 from sim.directories import copy_of
-from sim.enumeration import layout
+from sim.enumeration import layout, oracle
 from sim.enumeration.admin import Admin
 from sim.enumeration.cases import Case
-from sim.enumeration.guest import BLOCKS, COLD, SNAPSHOT, VM, ZEROS, Allowed, Guest, Place
-from sim.enumeration.layout import DAMAGES, TARGET, Reach
+from sim.enumeration.guest import BLOCKS, COLD, SNAPSHOT, VM, ZEROS, Allowed, Guest
+from sim.enumeration.layout import DAMAGES
 from sim.kernel import SimMount
 from sim.machine import SimEtcdServer
 from sim.packed_cluster import within
@@ -85,6 +86,7 @@ class Story:
         self.admin = Admin(world)
         self.guest = Guest(SimMount(world, "mount"))
         self.dead: list[SimNode] = []
+        self.leaving: SimNode | None = None
 
     async def tell(self) -> None:
         case = self.case
@@ -92,11 +94,11 @@ class Story:
         await self._end_and_damage()
         await getattr(self, f"_order_{case.order.replace('-', '_')}")()
         await self.guest.close()
+        for _ in self.dead:
+            await self._add_node()
         self._say(f"the operator's action: {case.action}")
         await getattr(self, f"_action_{case.action.replace('-', '_')}")()
         await self._check_reads("after the action", self._allowed(is_final=False))
-        for _ in self.dead:
-            await self._add_node()
         await self._heal()
         await self.admin.scrub()
         await self._heal()
@@ -214,17 +216,13 @@ class Story:
         await self._start([self.victim], 2 * PEER_WAIT_S)
         with suppress(OSError), trio.move_on_after(3):
             await self.guest.hold(VM)
-        allowed = Allowed(lambda place: True, wait=True, outdated=self.damage.is_rollback)
-        await self._check_reads("with the damaged node alone", allowed)
+        await self._check_reads("with the damaged node alone", oracle.with_victim_alone(self.case))
         await self._start(self._others(self.victim), PEER_WAIT_S)
 
     async def _order_late(self) -> None:
         await self._start(self._others(self.victim), PEER_WAIT_S)
         await self.guest.close()
-        allowed = Allowed(lambda place: place.disk == COLD and bool(self.damage.second))
-        await self._check_reads(
-            "without the damaged node", allowed._replace(wait=bool(self.damage.second))
-        )
+        await self._check_reads("without the damaged node", oracle.without_victim(self.case))
         await self._overwrite()
         await self._start([self.victim])
 
@@ -293,11 +291,17 @@ class Story:
         await self.admin.run("cluster recover --accept-loss", 20)
 
     async def _action_drain(self, node: SimNode | None = None) -> None:
-        node = node or self.victim
+        self.leaving = node or self.victim
         await self._add_node()
-        code, _ = await self.admin.run(f"node remove {self._id(node)} --drain", 20)
-        if code == 0:
-            await self._end([node], "kill")
+        await self._remove()
+
+    async def _remove(self) -> None:
+        """Remove the node that is to leave. If that is refused, it is tried again later."""
+        if self.leaving and (number := self._id(self.leaving)):
+            code, _ = await self.admin.run(f"node remove {number} --drain", 10)
+            if code == 0:
+                await self._end([self.leaving], "kill")
+                self.leaving = None
 
     async def _action_drain_peer(self) -> None:
         await self._action_drain(self.peer)
@@ -309,12 +313,7 @@ class Story:
         code, _ = await self.admin.run(f"node ok-to-stop {self._id(self.peer)}")
         if code == 0 and self.peer.is_up:
             await self._end([self.peer], "stop")
-            # Nobody can know of damage that nothing has read.
-            is_hidden = not self.damage.is_evident and self.case.damage != "none"
-            allowed = self._allowed()
-            if is_hidden:
-                allowed = allowed._replace(error=lambda place: True, wait=True)
-            await self._check_reads("after ok-to-stop", allowed)
+            await self._check_reads("after ok-to-stop", oracle.after_ok_to_stop(self.case))
             await self._start([self.peer])
         await self.admin.must("cluster recovery --resume")
 
@@ -341,27 +340,7 @@ class Story:
     # -- the oracle ---------------------------------------------------------------------------
 
     def _allowed(self, *, is_final: bool = True) -> Allowed:
-        """Work out, from the case alone, of which data too few good copies are left."""
-        damage, left = self.damage, set(self.members) - set(self.dead)
-        reach = Reach.NOTHING if left - {self.victim} else damage.reach if left else Reach.ALL
-        damaged = {self.victim, self.peer} if damage.second else {self.victim}
-        lacks_shards = bool(damage.hits_shards and self.dead and damaged - set(self.dead))
-
-        def is_lost(place: Place) -> bool:
-            return (
-                reach is Reach.ALL
-                or (reach is Reach.TARGET and place.block == TARGET)
-                or (place.disk == COLD and lacks_shards)
-            )
-
-        # Only the operator knows that a node is gone for good.
-        is_gone = bool(self.dead) or self.case.damage == "empty-drive"
-        is_needed = reach is not Reach.NOTHING or lacks_shards or "import" in self.case.action
-        return Allowed(
-            is_lost,
-            wait=is_gone and is_needed and not is_final,
-            outdated=damage.is_rollback and left == {self.victim},
-        )
+        return oracle.with_all_back(self.case, is_final=is_final)
 
     async def _check_reads(self, when: str, allowed: Allowed) -> None:
         await self.guest.check(when, allowed)
@@ -384,6 +363,8 @@ class Story:
                 area = "snapshot" if disk == SNAPSHOT else "vdi"
                 if (await self.admin.run(f"{area} delete {disk} --now"))[0] == 0:
                     guest.disks.remove(disk)
+            is_worn = re.search(f"disk of node {self._id(self.victim)} .*: replace it", complaints)
+            await (self._action_drain() if is_worn and not self.leaving else self._remove())
         raise AssertionError(f"no way back to ok: {complaints}")
 
     def _shards(self) -> dict[tuple[int, int], bytes | None]:
