@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import trio
 from prometheus_client.parser import text_string_to_metric_families
 
 from e2e.mounted_cluster import Mounted, object_bytes
@@ -23,6 +24,10 @@ from e2e.soak import slow
 from fakes.waiting import DEADLINE_S
 from sheepctl.quickstart.processes import wait_for
 from sheepfs import __version__
+from sheepfs.core.export_record import EXPORTS, ExportsRecord
+from sheepfs.core.keys import Keys
+from sheepfs.core.kv import Put, Transaction
+from sheepfs.metadata.etcd import Etcd
 
 pytestmark = slow
 
@@ -119,6 +124,28 @@ def test_top_shows_what_programs_do_through_mounts_and_what_nodes_do(mounted: Mo
         text = mounted.cluster.sheepctl("top", "--once").stdout
     assert "busy.raw" in text
     assert "WRITE MB/s" in text
+
+
+def test_a_stale_metadata_export_shows_until_it_is_mended(mounted: Mounted, tmp_path: Path) -> None:
+    cluster = mounted.cluster
+
+    async def make_stale() -> None:
+        put = Put(Keys(cluster.cluster).setting(EXPORTS), ExportsRecord(1, 1, "host1").encode())
+        identity = cluster.identity if cluster.secure else None
+        async with Etcd(cluster.etcd_address, identity=identity) as store:
+            await store.commit(Transaction([], [put]))
+
+    def warnings() -> set[bool]:
+        in_health = "sheepctl metadata backup" in str(mounted.status()["reasons"])
+        return {in_health, bool(metrics(mounted, "node1")["sheepfs_node_export_overdue"])}
+
+    assert warnings() == {False}
+    for remedy in (str(tmp_path), "--off"):
+        trio.run(make_stale)
+        wait_for(lambda: warnings() == {True}, DEADLINE_S, "the warning")
+        cluster.sheepctl("metadata", "backup", remedy)
+        wait_for(lambda: warnings() == {False}, DEADLINE_S, "the warning to end")
+    assert len(list(tmp_path.glob("*/*.json"))) == 1
 
 
 def test_locate_names_the_file_that_has_the_byte(mounted: Mounted) -> None:
