@@ -1,0 +1,236 @@
+"""The procedures of docs/rescue.md and docs/metadata.md, on real clusters with packed data."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from random import Random
+
+import pytest
+
+from e2e import pack_files
+from e2e.mounted_cluster import run
+from e2e.packed_site import MIB, WAIT_S, digest, packed_site
+from e2e.soak import in_soak
+from fakes.etcd_process import EtcdProcess
+from sheepctl.quickstart.processes import wait_for
+
+pytestmark = in_soak
+
+DATA = Random(1).randbytes(8 * MIB)
+LATER = Random(2).randbytes(MIB)
+CHANGED = LATER + DATA[MIB:]
+
+
+@pytest.fixture
+def site(tmp_path):
+    with packed_site(tmp_path, "2+1") as site:
+        site.packed_disk("vm", DATA)
+        yield site
+
+
+@pytest.fixture
+def etcdctl(site):
+    if shutil.which("etcdctl") is None:
+        pytest.skip("etcdctl is not installed")
+    endpoints = f"--endpoints=http://{site.cluster.address('etcd')}"
+    return lambda *words, **how: run("etcdctl", endpoints, *words, **how)
+
+
+def told(site):
+    status = site.status()
+    return " ".join([*status["reasons"], *status["advice"]])
+
+
+def wait_ok(site):
+    try:
+        wait_for(lambda: site.status()["verdict"] == "ok", WAIT_S, "the cluster to be ok")
+    finally:
+        print(told(site))
+
+
+def kill(site, number):
+    site.cluster.nodes[number].kill()
+    wait_for(lambda: site.state_of(number) == "down", WAIT_S, f"node {number} to be missed")
+
+
+def lose_etcd(site):
+    site.stop()
+    shutil.rmtree(site.cluster.directory / "etcd")
+
+
+def rescued(site, name, *options, without=0):
+    image = site.cluster.directory / "rescued"
+    site.ask(f"rescue {name} --force --out", image, *options, "--data", *site.directories[without:])
+    return digest(image.read_bytes())
+
+
+def rescued_without_names(site, *options):
+    listed = site.ask("rescue --list --json", *options, "--data", *site.directories)
+    return {rescued(site, row["map"]) for row in json.loads(listed.stdout)}
+
+
+def change_much(site):
+    site.ask("vdi snapshot vm --tag later")
+    site.write("vm", {0: LATER})
+    site.ask("cold create second --code 2+1 --yes")
+    site.ask("vdi cold vm second --now")
+    site.packed_disk("later", DATA[::-1])
+
+
+def settle_after_restore(site):
+    """Use the cluster, rescue what has no name, and only then give that up."""
+    site.start()
+    assert "sheepctl metadata release" in told(site)
+    assert digest(site.read("vm")) == digest(CHANGED)
+    assert "restored-130" in site.ask("cold list --names").stdout
+    site.write("vm", {MIB // 2: LATER, 4 * MIB: LATER})
+    content = CHANGED[: MIB // 2] + LATER + DATA[3 * MIB // 2 : 4 * MIB] + LATER + DATA[5 * MIB :]
+    assert "is held" in site.ask("cluster check --repair", check=False).stdout
+    site.stop()
+    assert rescued_without_names(site) == set(map(digest, (content, DATA, DATA[::-1])))
+    site.start()
+    assert site.ask("metadata release", check=False).returncode == 2
+    assert site.json("metadata release --yes")["released"]
+    site.ask("cluster check --repair")
+    site.wait_tidy()
+    assert pack_files.files_in(site.directories, "quarantine.packs")
+    assert digest(site.read("vm")) == digest(content)
+    site.assert_replicas_agree("vm")
+    wait_ok(site)
+
+
+def test_back_up_inspect_rebuild_and_restore_from_an_outdated_export(site, tmp_path):
+    site.ask("metadata export --force", export := tmp_path / "etcd.json")
+    change_much(site)
+    lose_etcd(site)
+    first = site.directories[0]
+    assert "shards" in site.ask("inspect --verify", first).stdout
+    oids = [path.name for path in pack_files.files_in([first], "objects") if not path.suffix]
+    assert oids[0] in site.ask("inspect --list", first).stdout
+    site.ask("inspect --object", oids[0], first)
+    dump = site.ask("inspect --dump", oids[0], "--out", tmp_path / "dump", first, check=False)
+    assert (dump.returncode, (tmp_path / "dump").exists()) == (1, True)
+    assert rescued(site, "vm", "--metadata", export, without=1) == digest(CHANGED)
+    site.cluster.start_etcd()
+    refused = site.ask("metadata import", export, "--data", *site.directories, check=False)
+    assert "older than the data" in refused.stderr
+    site.ask("metadata import", export)
+    settle_after_restore(site)
+
+
+def test_accept_an_older_etcd(site, etcdctl, tmp_path):
+    etcdctl("snapshot", "save", saved := tmp_path / "etcd.db")
+    change_much(site)
+    lose_etcd(site)
+    options = [word for word in site.cluster.etcd.argv if word.startswith(("--initial", "--data"))]
+    etcdctl("snapshot", "restore", saved, "--name=local", *options)
+    site.cluster.start_etcd()
+    accept = "metadata accept --yes --data", *site.directories
+    wait_for(lambda: not site.ask(*accept, check=False).returncode, WAIT_S, "old leases to end")
+    settle_after_restore(site)
+
+
+def test_restore_with_a_stale_node_and_without_a_current_one(site, tmp_path):
+    site.ask("metadata export", export := tmp_path / "etcd.json")
+    kill(site, 1)
+    site.write("vm", {0: LATER})
+    site.cluster.unmount(site.path)
+    for process in site.cluster.etcd, *site.cluster.nodes.values():
+        process.kill()
+    lose_etcd(site)
+    site.cluster.start_etcd()
+    site.ask("metadata import", export)
+    for number in 1, 2:
+        site.cluster.start_node(number)
+    wait_for(lambda: "node 3 may have a newer" in told(site), WAIT_S, "the nodes to answer")
+    site.ask("cluster recovery --peer-wait 1s")
+    site.ask("metadata resume --yes")
+    site.cluster.mount(site.path)
+    assert digest(site.read("vm")) == digest(CHANGED)
+    assert "node remove 3" in site.ask("metadata release --yes", check=False).stderr
+    site.start()
+    site.ask("metadata release --yes")
+    wait_ok(site)
+
+
+def test_repair_diverged_histories(site, tmp_path):
+    cluster = site.cluster
+    site.ask("cluster recovery --peer-wait 1s")
+    site.ask("cold pause")
+    site.stop()
+    for directory in site.directories[:2]:
+        run("cp", "-a", directory, tmp_path)
+    site.start()
+    site.write("vm", {0: LATER, 4 * MIB: LATER})
+    kill(site, 3)
+    for number in 1, 2:
+        cluster.nodes[number].kill()
+    for number, directory in enumerate(site.directories[:2], 1):
+        shutil.rmtree(directory)
+        (tmp_path / directory.name).rename(directory)
+        cluster.start_node(number)
+    site.write("vm", {MIB: LATER})
+    site.start()
+    wait_for(lambda: "histories diverged" in told(site), WAIT_S, "the report")
+    assert site.ask("cluster check --repair", check=False).returncode == 1
+    site.ask("cluster check --repair --keep quarantined")
+    assert digest(site.read("vm")) == digest(CHANGED[: 4 * MIB] + LATER + DATA[5 * MIB :])
+    site.assert_replicas_agree("vm")
+    wait_ok(site)
+
+
+def test_continue_without_lost_nodes(site):
+    site.create("hot", "1M")
+    site.write("hot", {0: LATER})
+    site.ask("cluster recovery --peer-wait 1s")
+    kill(site, 1)
+    site.write("hot", {0: DATA[:MIB]})
+    for number in 2, 3:
+        site.cluster.nodes[number].kill()
+    site.cluster.start_node(1)
+    wait_for(lambda: site.state_of(2) == site.state_of(3) == "down", WAIT_S, "the loss to show")
+    assert "vm" in site.ask("cluster recover", check=False).stdout
+    site.ask("cluster recover --accept-loss --yes")
+    for number in 2, 3:
+        site.ask(f"node remove {number}")
+        shutil.rmtree(site.cluster.node_directory(number))
+        site.cluster.start_node(number)
+    site.wait_healthy()
+    assert digest(site.read("hot")) == digest(LATER)
+    with pytest.raises(OSError, match="Input/output"):
+        site.read("vm")
+    site.ask("vdi delete vm --now")
+    wait_ok(site)
+
+
+def test_compact_a_full_etcd_and_merge_a_separate_one(site, etcdctl, tmp_path):
+    cluster = site.cluster
+    cluster.etcd.stop()
+    cluster.etcd.argv = [*cluster.etcd.argv, "--quota-backend-bytes=2000000"]
+    cluster.start_etcd()
+    fill = "put", "filler", "x" * 100_000
+    wait_for(lambda: "exceeded" in etcdctl(*fill, check=False), WAIT_S, "etcd to be full")
+    assert "metadata compact" in told(site)
+    site.ask("metadata compact")
+    wait_ok(site)
+    site.packed_disk("second", LATER)
+
+    other = EtcdProcess(tmp_path / "host2", "host2")
+    both = f"vdi list --etcd {cluster.etcd_address},{other.endpoint}"
+    try:
+        other.start()
+        assert "leads to host2" in site.ask(both, check=False).stderr
+        assert "vm.raw" in etcdctl("get", "--prefix", "/sheepfs/", "--keys-only")
+        member, _, _, peer, *_ = etcdctl("member", "list").split(", ")
+        etcdctl("member", "update", member, f"--peer-urls={peer}")
+        etcdctl("member", "add", "host2", f"--peer-urls={other.peer}")
+        other.forget()
+        members = f"--initial-cluster=local={peer},host2={other.peer}"
+        other.options = [members, "--initial-cluster-state=existing"]
+        other.start()
+        assert "vm" in site.ask(both).stdout
+        site.write("vm", {0: LATER})
+        assert digest(site.read("vm")) == digest(CHANGED)
+    finally:
+        other.stop()
