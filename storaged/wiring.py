@@ -52,6 +52,7 @@ from storaged.metrics import node_metrics
 from storaged.observing import Observing
 from storaged.peering.activation import Activation
 from storaged.peering.divergence import Divergence
+from storaged.peering.flush_witness import FlushWitness
 from storaged.peering.issued_fences import issued_fences
 from storaged.peering.named_objects import NamedObjects
 from storaged.peering.peer_queries import PeerQueries
@@ -129,7 +130,7 @@ class Services:
         catalog = Catalog(store, keys)
         families = FamilyReading(catalog, MapReading(replica))
         self._make_cold(catalog)
-        self._make_peering(partial(NamedObjects, catalog, families))
+        self._make_peering(catalog, partial(NamedObjects, catalog, families))
         self.recovery = Recovery(replica, self._tell_joined, self.divergence.examine)
         self.rooms = Rooms(node, objects.room, self.router, lambda: self.leader.is_leader)
         self.leader = self._make_leader(config)
@@ -169,7 +170,7 @@ class Services:
         ):
             nursery.start_soon(part.run)
 
-    def _make_peering(self, named: Callable[[], NamedObjects]) -> None:
+    def _make_peering(self, catalog: Catalog, named: Callable[[], NamedObjects]) -> None:
         replica = self.replica
         self.notes = notes = Notes(replica.local)
         self.queries = queries = PeerQueries(replica, notes)
@@ -183,6 +184,8 @@ class Services:
             self.tiering.reader.size,
         )
         self.activation = Activation(replica.gate, self._tell_joined)
+        witness = FlushWitness(replica, catalog, lambda: self.recovery_setting.value.peer_wait_s)
+        replica.resyncer.last_copy.was_flushed = witness.was_flushed
         self.divergence = Divergence(replica, notes, queries, named)
         self.restoring = Restoring(replica, notes, self.divergence)
 

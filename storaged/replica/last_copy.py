@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 
@@ -24,7 +25,7 @@ from sheepfs.monitoring.logs import fields
 from storaged.replica.local import PATIENCE_S, RETRY_DELAY_S, Local
 from storaged.store.doubts import Doubts
 from storaged.store.entry import SUSPECT
-from storaged.store.format import SUMS, TABLE_SIZE
+from storaged.store.format import SUMS, TABLE_SIZE, UNKNOWN_SUM
 from storaged.store.patch import Difference, Patch, PatchBuilder
 
 log = logging.getLogger(__name__)
@@ -44,6 +45,8 @@ class LastCopy:
     def __init__(self, local: Local) -> None:
         self._local = local
         self._peers = local.peers
+        self.was_flushed: Callable[[int], Awaitable[bool]] | None = None
+        """Tells whether an object that has no header on any node once had one."""
         self._waiting: dict[int, tuple[float, list[int]]] = {}
         """Object -> when it was asked for last, and the nodes that it waits for."""
 
@@ -78,6 +81,8 @@ class LastCopy:
         newest = await self._ask_all(oid, doubts, builder, wait_for_away)
         if entry.state == SUSPECT and not doubts.has_header:
             await self._fill_holes(oid, doubts, builder)
+            if not newest:
+                doubts = await self._with_lost_holes(oid, doubts)
         if zeros := sorted(doubts.zeros - builder.changed):
             builder.add(Difference(0, 0, zeros, zeros, {}, ()).encode())
         patch = builder.patch(doubts.version if doubts.has_header else newest, doubts.lineage)
@@ -168,6 +173,14 @@ class LastCopy:
         for node in self._local.gate.group_of(oid).members:
             if node != self._local.gate.node and not lost.blocks <= builder.changed:
                 await self._ask(node, oid, lost, builder)
+
+    async def _with_lost_holes(self, oid: int, doubts: Doubts) -> Doubts:
+        """Count zeros that no table confirms as damage, unless the copy was never flushed (I3)."""
+        found = SUMS[BLOCKS_PER_OBJECT].unpack(doubts.table)
+        holes = tuple((i, UNKNOWN_SUM) for i in sorted(doubts.blocks) if not found[i])
+        if holes and self.was_flushed is not None and await self.was_flushed(oid):
+            return doubts._replace(damaged=doubts.damaged + holes)
+        return doubts
 
     async def _ask(self, node: int, oid: int, doubts: Doubts, builder: PatchBuilder) -> int | None:
         """Add what a node can vouch for; return the version it has, or None without an answer."""
