@@ -16,6 +16,7 @@ from storaged.cold.shard_recovery import ShardRecovery
 from storaged.cold.shards import ShardStore
 from storaged.leader import decision
 from storaged.membership import membership
+from storaged.peering.flush_witness import FlushWitness
 from storaged.replica.damage import DamageRecord
 from storaged.replica.mark_expiry import MarkExpiry
 from storaged.store import replay
@@ -49,6 +50,12 @@ def accept_rot_in_zeros(put):
 def keep_idle_objects_marked(put):
     """A crash excuses rot in objects that nothing was writing."""
     put(MarkExpiry, "_trim", lambda *_: [])
+
+
+@bug
+def take_a_truncated_file_for_holes(put):
+    """After a crash, a file that has lost its content passes for one that was never flushed."""
+    put(FlushWitness, "was_flushed", _nothing)
 
 
 @bug

@@ -113,5 +113,6 @@ class Admin:
         while left := [line for line in _SUGGESTED.findall(text) if line not in done]:
             done.add(left[0])
             for line in dict.fromkeys(left[0].replace("VDI", disk) for disk in disks or ["VDI"]):
-                text += "\n" + (await self.run(line, 20))[1]
+                _, output = await self.run(line, 20)
+                text += "\n" + output.replace("add --accept-loss", f"sheepctl {line} --accept-loss")
         return text

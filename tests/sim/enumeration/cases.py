@@ -20,6 +20,21 @@ ACTIONS = (
     "none", "scrub", "repair", "drain", "drain-peer", "stop-peer", "accept-loss", "import",
     "move-import",
 )  # fmt: skip
+_COSTLY = {"alone", "late", "dies", "peer-dies", "cut-off", "stop-peer", "import", "move-import"}
+FINDERS = {
+    "replay_onto_any_version": "2.head.stale-objects.kill.first.none",
+    "accept_rot_in_zeros": "3.head.flip-data.kill.first.none",
+    "keep_idle_objects_marked": "1.head.flip-data.kill.together.none",
+    "let_a_read_make_history": "3.head.stale-directory.kill.alone.none",
+    "wait_for_the_first_node_back": "3.head.none.kill.dies.none",
+    "read_without_a_lease": "3.head.none.live.cut-off.none",
+    "collect_after_an_import": "3.head.none.live.stays.move-import",
+    "repair_only_from_whole_shards": "3.head.flip-two-shards.live.stays.drain",
+    "count_shards_by_the_map": "3.tail.missing-shards.stop.together.stop-peer",
+    "record_no_damage": "1.head.missing-objects.stop.together.none",
+    "take_a_truncated_file_for_holes": "1.head.truncated-objects.kill.together.none",
+}
+"""A planted bug -> a case that finds it. These are always run."""
 
 
 class Case(NamedTuple):
@@ -58,11 +73,14 @@ def every_case() -> list[Case]:
     return [case for case in cases if case.is_possible]
 
 
-def _covering(*groups: tuple[str, ...]) -> list[Case]:
+def _covering(*groups: tuple[str, ...], cheap_first: bool = False) -> list[Case]:
     """Choose few cases in which each group of fields takes all its combinations of values."""
     left = Random(0).sample(every_case(), len(every_case()))
+    if cheap_first:
+        left.sort(key=lambda case: len(_COSTLY.intersection(case)))
     keys = {c: {(g, *(getattr(c, field) for field in g)) for g in groups} for c in left}
-    covered, chosen = set(), set()
+    chosen = {_by_name()[name] for name in FINDERS.values()}
+    covered = {key for case in chosen for key in keys[case]}
     for least in range(len(groups), 0, -1):
         for case in left:
             if len(keys[case] - covered) >= least:
@@ -82,8 +100,8 @@ def whole() -> list[Case]:
 
 
 def sample() -> list[Case]:
-    """Every value, and every outage."""
-    return _covering(*combinations(Case._fields, 1), ("ending", "order"), ("copies", "action"))
+    """Every value."""
+    return _covering(*combinations(Case._fields, 1), cheap_first=True)
 
 
 def matching(pattern: str, cases: Callable[[], list[Case]]) -> list[Case]:

@@ -150,11 +150,15 @@ class Story:
         await trio.sleep(3 * CHECKPOINT_S)
         self.shards = self._shards()
         assert len(self.shards) == SHARDS * (copies > 1), f"the shards are {list(self.shards)}"
-        if self.case.action == "stop-peer":
-            # Stands in for the hours that a large drive takes.
-            await self.admin.must("cluster recovery --pause")
+        if self.case.order != "late":  # There the others must recover first.
+            await self._slow_down_recovery()
         await guest.write_last()
         await trio.sleep(0.05)
+
+    async def _slow_down_recovery(self) -> None:
+        """A pause stands in for the hours that a large drive takes."""
+        if self.case.action == "stop-peer":
+            await self.admin.must("cluster recovery --pause")
 
     async def _end_and_damage(self) -> None:
         case = self.case
@@ -224,6 +228,7 @@ class Story:
         await self.guest.close()
         await self._check_reads("without the damaged node", oracle.without_victim(self.case))
         await self._overwrite()
+        await self._slow_down_recovery()
         await self._start([self.victim])
 
     async def _order_dies(self, first: SimNode | None = None) -> None:
