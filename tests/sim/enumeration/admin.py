@@ -25,7 +25,7 @@ from sim.world import CLUSTER, World
 PATIENCE_S = 60.0
 _SUGGESTED = re.compile(
     r"sheepctl ((?:cluster (?:check|damage|recovery?)|node remove|scrub \w+|vdi check"
-    r"|metadata re(?:lease|sume))\b(?: (?:--keep \w+|--[a-z-]+|\d+\b|VDI))*)"
+    r"|metadata re(?:lease|sume))\b(?: (?:--keep \w+|--[a-z-]+|\d+\b|VDI|NODE))*)"
 )
 """Only commands that act on the cluster alone: others would act on the real host."""
 
@@ -110,6 +110,8 @@ class Admin:
     async def follow(self, text: str, disks: list[str]) -> str:
         """Run the commands that a text suggests, and those that they suggest; return all output."""
         done = set()
+        if down := re.search(r"node (\d+) at \S+ is down", text):
+            text = text.replace("NODE", down[1])
         while left := [line for line in _SUGGESTED.findall(text) if line not in done]:
             done.add(left[0])
             for line in dict.fromkeys(left[0].replace("VDI", disk) for disk in disks or ["VDI"]):

@@ -55,7 +55,7 @@ def _outcomes(chosen: Sequence[cases.Case], bug: str, jobs: int) -> Iterator[Out
 def _reason(problem: str) -> str:
     """Return the line of a traceback that names its last exception."""
     lines = [line.lstrip(" |") for line in problem.splitlines()]
-    named = [line for line in lines if line.partition(":")[0].endswith("Error")]
+    named = [line for line in lines if line.partition(":")[0].endswith(("Error", "Exit", "Slow"))]
     return (named or lines)[-1].removeprefix("AssertionError: ")
 
 
