@@ -260,13 +260,7 @@ class Daemon:
             objects.directory.run = await nursery.start(announcer.run)
             parts.replica.gate.set_incarnation(objects.directory.run)
             parts.start(nursery)
-            nursery.start_soon(_watch_room, objects)
-            if self._machine.disk is None:
-                nursery.start_soon(_keep_ballast, objects.directory.space)
-            if not advertise and is_everywhere(options.listen):
-                nursery.start_soon(follow_address, announcer, options.etcd)
-            if options.weight is None:
-                nursery.start_soon(_follow_capacity, objects, announcer)
+            self._watch_machine(nursery, objects, announcer)
             nursery.start_soon(watch_slow, lambda: [(f"node {node}", parts.server.traffic)])
             if metrics is not None:
                 log.info("metrics are served at port %d", metrics.port)
@@ -278,6 +272,18 @@ class Daemon:
             if self._disk_error is None:
                 await self._leave(parts, announcer)
             nursery.cancel_scope.cancel()
+
+    def _watch_machine(
+        self, nursery: trio.Nursery, objects: ObjectStore, announcer: Announcer
+    ) -> None:
+        options = self._options
+        nursery.start_soon(_watch_room, objects)
+        if self._machine.disk is None:
+            nursery.start_soon(_keep_ballast, objects.directory.space)
+        if not options.advertise and is_everywhere(options.listen):
+            nursery.start_soon(follow_address, announcer, options.etcd)
+        if options.weight is None:
+            nursery.start_soon(_follow_capacity, objects, announcer)
 
     def _device_class(self) -> str:
         if self._options.device_class:

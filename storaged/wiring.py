@@ -119,11 +119,8 @@ class Services:
         self._reads = BatchedReads(replica, lambda: self.server.traffic.read, nursery)
         self.epochs = EpochMemory(objects.directory, on_disk_error)
         self.router.on_map.append(lambda old, new: self.follower.take(new))
-        self.recovery_setting = Setting(store, keys.setting("recovery"), RecoveryRecord())
+        self._make_settings(store, keys)
         replica.pacer.follow(lambda: self.recovery_setting.value)
-        self.disk_patience = Setting(store, keys.setting("disk-patience"), DiskPatience())
-        self.security = Setting(store, keys.setting("security"), SecurityRecord())
-        self.exports = Setting(store, keys.setting(EXPORTS), ExportsRecord())
         self.disk_watch = DiskWatch(
             objects, local.disk, announcer, lambda: self.disk_patience.value.limit_s
         )
@@ -145,7 +142,6 @@ class Services:
         self.reclaimer = Reclaimer(
             catalog, replica, self.removal, self.leader, self.router, families, self._check_etcd
         )
-        self.quarantine_setting = Setting(store, keys.setting("quarantine"), QuarantineRecord())
         self.quarantine = Quarantine(
             *(replica, catalog, families, self.leftovers, self.quarantine_setting),
             *(self._check_expiry, self.shards.server.store.dropped),
@@ -169,6 +165,13 @@ class Services:
             *(self.recovery_setting, self.quarantine_setting),
         ):
             nursery.start_soon(part.run)
+
+    def _make_settings(self, store: Store, keys: Keys) -> None:
+        self.recovery_setting = Setting(store, keys.setting("recovery"), RecoveryRecord())
+        self.disk_patience = Setting(store, keys.setting("disk-patience"), DiskPatience())
+        self.security = Setting(store, keys.setting("security"), SecurityRecord())
+        self.exports = Setting(store, keys.setting(EXPORTS), ExportsRecord())
+        self.quarantine_setting = Setting(store, keys.setting("quarantine"), QuarantineRecord())
 
     def _make_peering(self, catalog: Catalog, named: Callable[[], NamedObjects]) -> None:
         replica = self.replica

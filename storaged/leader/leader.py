@@ -26,7 +26,7 @@ from sheepfs.core.errors import ProtocolError, SheepError, UnreachableError
 from sheepfs.core.keys import Keys
 from sheepfs.core.kv import Delete, Put, Transaction, Unchanged
 from sheepfs.core.outliers import Observation
-from sheepfs.core.records import ClusterConfig, LeaderRecord
+from sheepfs.core.records import AliveRecord, ClusterConfig, LeaderRecord
 from sheepfs.core.room import Room
 from sheepfs.metadata.restore_hold import awaited
 from sheepfs.metadata.roots import EmptyPools
@@ -257,26 +257,33 @@ class Leader:
             self._complain("cannot lead: %s", error)
         return True
 
-    async def _decide(self, seen: EtcdState) -> None:
-        self._publish(seen.map)
+    async def _nodes_to_judge(self, seen: EtcdState) -> dict[int, AliveRecord] | None:
+        """Return the nodes that count as alive, or None if this leader must decide nothing now."""
         is_late = trio.current_time() >= self._leads_since + self._peer_wait_s()
         if awaited(seen.map, seen.alive, is_late=is_late):
-            return
+            return None
         alive = dict(seen.alive)
         if trio.current_time() < self._grace_until:
             alive = {**as_in_map(seen.map), **alive}
         me = self._announcer.record
         if alive.get(me.id, me).incarnation != me.incarnation:
-            return  # Nobody pings its former run, which would count as the last survivor.
+            return None  # Nobody pings its former run, which would count as the last survivor.
         self._liveness.watch(alive.values())
         if self._liveness.is_cut_off(seen.map, alive):
             await self._give_up(CUT_OFF)
-            return
+            return None
         if self._election.should_yield(seen.map):
             await self._give_up("is sick: stepping down")
-            return
+            return None
         if not await self._liveness.can_judge(seen.map, alive):
             self._at_rest = None
+            return None
+        return alive
+
+    async def _decide(self, seen: EtcdState) -> None:
+        self._publish(seen.map)
+        alive = await self._nodes_to_judge(seen)
+        if alive is None:
             return
         taken = list(self._joined)
         empty, self._empty = self._empty, None

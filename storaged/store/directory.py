@@ -141,12 +141,7 @@ class DataDirectory:
                 if create:
                     durable.make_directories(path, 0o700)
                 disk = FileDisk(path)
-            try:
-                lock_fd = _lock(disk, path, create)
-            except BlockingIOError as error:
-                raise UsageError(
-                    f"{path} is in use by another daemon, or being inspected offline"
-                ) from error
+            lock_fd = _lock(disk, path, create)
             try:
                 block = superblock.read(disk)
                 made = block is None
@@ -393,7 +388,12 @@ def _lock(disk: Disk, path: Path, create: bool) -> int:
         if not create:
             raise WrongClusterError(f"{path} is not a sheepfs data directory")
         superblock.check_vacant(disk)
-    return disk.lock(superblock.LOCK)
+    try:
+        return disk.lock(superblock.LOCK)
+    except BlockingIOError as error:
+        raise UsageError(
+            f"{path} is in use by another daemon, or being inspected offline"
+        ) from error
 
 
 def _check_identity(block: Superblock, cluster: str, node_uuid: str) -> None:
