@@ -18,9 +18,7 @@ from e2e.soak import SOAK, in_soak, slow
 ROOT = Path(__file__).parents[2]
 QUICK = ["kill_mount", "take_over", "power_cut_after_flush"]
 POWER = ["power_cut_node", "power_cut_nodes", "power_cut_site"]
-LEASES = ["kill_command", "outlast_lease"]
-"""Each waits for a lease to end. In the gate, the simulation has these cases."""
-OTHERS = [name for name in FAULTS if name not in QUICK + POWER + LEASES]
+OTHERS = [name for name in FAULTS if name not in QUICK + POWER]
 
 
 @contextmanager
@@ -54,7 +52,6 @@ def wait_for_line(process, word):
         pytest.param("xfs", QUICK, id="quick", marks=slow),
         pytest.param("ext4", POWER, id="power", marks=slow),
         pytest.param("xfs", POWER, id="power-xfs", marks=in_soak),
-        pytest.param("ext4", LEASES, id="leases", marks=in_soak),
         pytest.param("ext4", OTHERS, id="others", marks=slow),
     ],
 )
