@@ -383,7 +383,7 @@ class Story:
         good = (name for name in shards if shards[name] == self.shards.get(name, shards[name]))
         is_packed = SHARDS in Counter(pack for pack, _ in good).values()
         running = [node for node in self.world.nodes if not node.kept_down]
-        await self._end(running, "kill")
+        await self._end(running, "stop")  # Repairs are not flushed at once.
         found = Counter(block for node in running for block in layout.blocks_on(node.disk, BLOCKS))
         short = {
             place.kind
