@@ -7,10 +7,11 @@ from random import Random
 import pytest
 
 from cold.samples import CLUSTER, ID, noise, packed
+from cold.test_packs import STORED, stored
 from sheepfs.core.errors import CorruptError
 from sheepfs.core.geometry import BLOCK_SIZE
 from storaged.cold import galois
-from storaged.cold.pack_format import NO_SUM, decode_header, decode_shard
+from storaged.cold.pack_format import NO_SUM, Codec, decode_header, decode_shard
 from storaged.cold.page_decoder import decoder_of
 
 BLOCKS = {n: noise(n, 2500 if n < 24 else BLOCK_SIZE).ljust(BLOCK_SIZE) for n in range(48)}
@@ -86,3 +87,10 @@ def test_replacing_shards_by_their_repairs_loses_no_block(code):
         for slot in rng.sample(range(len(files)), len(files)):
             files[slot] = decoder(enumerate(files)).file(slot)
         assert before.items() <= decoder(enumerate(files)).blocks(BLOCKS).items() <= BLOCKS.items()
+
+
+def test_golden_bytes_of_a_partial_shard():
+    good, partial = stored(Codec.NONE), (STORED / "partial.0").read_bytes()
+    assert decoder([(1, spoiled(good[1], 1)), (2, good[2])]).file(0) == partial
+    assert decoder([(0, partial)]).lacking[0] == {1}
+    assert decoder([(0, partial), (0, spoiled(good[0], 2))]).file(0) == good[0]
