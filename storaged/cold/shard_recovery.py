@@ -37,7 +37,7 @@ from sheepfs.core.stripes import Stripe
 from sheepfs.turns import Turn
 from storaged.cold.pack_format import pool_of_pack
 from storaged.cold.shard_client import ShardClient
-from storaged.cold.shard_repair import ShardRepair
+from storaged.cold.shard_repair import ShardRepair, WithheldError
 from storaged.cold.shard_search import Place, up_nodes
 from storaged.cold.shard_server import ShardServer
 from storaged.cold.shard_watch import ShardWatch
@@ -75,6 +75,8 @@ class _State:
     unheard: set[int] = field(default_factory=set)
     """Nodes that were down at that count, and may show that more is missing."""
     strays_since: float | None = None
+    offered: float = -inf
+    """When it last offered its strays. Offers wake nodes, which may have some to offer in turn."""
     sources: set[int] = field(default_factory=set)
     """More nodes to list."""
     vanished: bool | None = None
@@ -82,6 +84,8 @@ class _State:
     verified: set[ShardName] = field(default_factory=set)
     """What the next attempt need not read again."""
     waits: str = ""
+    is_withheld: bool = False
+    """What it waits for is another node's upgrade."""
     lock: trio.Lock = field(default_factory=trio.Lock)
 
     def unsettle(self) -> None:
@@ -187,6 +191,7 @@ class ShardRecovery:
             "missing_shards": sum(count or 0 for *_, count in gaps),
             "gaps": gaps,
             "strays": strays,
+            "withheld": [g for g, each in self._states.items() if each.waits and each.is_withheld],
             "recovery": self._progress.status(trio.current_time()),
         }
 
@@ -350,7 +355,7 @@ class ShardRecovery:
                 self._failed(f"stripe {group}", error)
                 stripe = pool.stripes[group[1]]
                 if state.missing or (self._is_filling(stripe) and state.filled != stripe):
-                    state.waits = str(error)
+                    state.waits, state.is_withheld = str(error), isinstance(error, WithheldError)
                 return False
             state.verified.clear()
             if state.events == events:
@@ -394,9 +399,11 @@ class ShardRecovery:
                 needy.add(slot.node)
         me = found.map.nodes.get(self._gate.node)
         is_leaving = me is not None and me.state is NodeState.DRAINING
+        since = max(state.offered, -inf if is_leaving else state.strays_since or 0)
         if not needy:
             state.strays_since = None
-        elif is_leaving or trio.current_time() >= (state.strays_since or 0) + OFFER_AFTER_S:
+        elif trio.current_time() >= since + OFFER_AFTER_S:
+            state.offered = trio.current_time()
             for node in sorted(found.answered & needy):
                 await self.client.hint(node, *found.group, sources=[self._gate.node])
 

@@ -31,6 +31,10 @@ from storaged.replica.replica import Replica
 log = logging.getLogger(__name__)
 
 
+class WithheldError(RetryableError):
+    """A repair needs the good pages of a damaged shard, which an older version does not give."""
+
+
 class ShardRepair:
     """Of one node. All async methods raise SheepError if they cannot be done now.
 
@@ -126,7 +130,7 @@ class ShardRepair:
         if found.silent:
             raise RetryableError(f"node {min(found.silent)} does not answer")
         if found.withheld:
-            raise RetryableError(f"node {min(found.withheld)} has a damaged shard: upgrade it")
+            raise WithheldError(f"node {min(found.withheld)} has a damaged shard: upgrade it")
         here = Place(name.slot, self._gate.node)
         if decoder:
             data = await trio.to_thread.run_sync(decoder.file, name.slot)

@@ -21,8 +21,9 @@ from sim.test_unused_pools import reasons, session_of
 from sim.world import down
 from storaged.cold.shard_client import ShardClient
 from storaged.cold.shard_quarantine import PREFIX
-from storaged.cold.shard_recovery import ShardRecovery
+from storaged.cold.shard_recovery import OFFER_AFTER_S, ShardRecovery
 from storaged.cold.shard_repair import ShardRepair
+from storaged.cold.shard_search import up_nodes
 from storaged.cold.shard_server import ShardServer
 from storaged.cold.shards import ShardName
 from storaged.scrub.schedule import Kind
@@ -281,3 +282,53 @@ async def test_a_move_waits_for_an_older_daemon_that_withholds_good_pages(world,
         await trio.sleep(5)
         assert not cold.slots[0].is_filled
     await shards.until_whole()
+
+
+@pytest.mark.parametrize("is_moving", [False, True])
+def test_an_upgrade_does_not_wait_for_a_repair_that_waits_for_it(is_moving):
+    async def story(world, cold):
+        shards, session = await packed_and_paused(cold), await session_of(cold)
+        shards.rot(0, 1)
+        shards.rot(1, 2)
+        await checked(cold, deep=True)
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(ShardServer, "salvage", ShardServer.read)
+            cold.set_recovery()
+            if is_moving:
+                await nodes.drain(session, [cold.slots[0].node])
+            await until_health(cold, lambda said: "upgrade it" in said)
+            for slot in cold.slots[1:]:
+                with within(60, "waiting to stop a node"):
+                    while (after := await nodes.look_without(session, [slot.node])).may_change:
+                        await trio.sleep(1)
+                assert after.stopped
+        await shards.until_whole()
+
+    with_packs(story, nodes=4)
+
+
+@told()
+async def test_nodes_that_cannot_swap_shards_do_not_keep_each_other_busy(world, cold):
+    shards = await packed_and_paused(cold)
+    for slot in (0, 2):
+        shards.move(slot, cold.in_slot(2 - slot))
+    for node in world.nodes:
+        cold.at(node).scrubber.start([Kind.LIGHT])
+    await until_health(cold, lambda said: "lacks 1 shards" in said)
+    await trio.sleep(OFFER_AFTER_S - 5)
+    with pytest.MonkeyPatch.context() as patch:
+        listings = count_calls(patch, ShardRecovery, "_count")
+        for _ in range(60):
+            await trio.sleep(1)
+            assert len(listings) < 50
+    await shards.until_whole()
+
+
+@told(nodes=4)
+async def test_a_check_excuses_a_voted_out_node_only_if_the_other_shards_are_good(world, cold):
+    shards, away = await packed_and_paused(cold), cold.slots[0].node
+    async with cold.without(cold.in_slot(0)):
+        await cold.until("it is down", lambda: away not in up_nodes(world.map()))
+        assert not await checked(cold)
+        shards.remove(1)
+        assert f"shard 0 on node {away} is out of reach" in await checked(cold)

@@ -112,8 +112,9 @@ def without(
             late = {*group.joining, *group.away, *(set(group.sync) & set(silent))}
             may_change |= not late <= set(leaving)
     running = _up(cluster_map) - {*leaving, *silent}
-    for pool, stripe in _needing(cluster_map, gaps or ShardGaps(), leaving, running):
-        stopped[pool] += 1
+    gaps = gaps or ShardGaps()
+    stopped.update(pool for pool, _ in _needing(cluster_map, gaps, leaving, running))
+    for _, stripe in _needing(cluster_map, gaps.transient(), leaving, running):
         late = {s.node for s in stripe.slots if s.node is not None and s.holder not in running}
         may_change |= not late <= set(leaving)
     return Stopping(dict(stopped), single, may_change)

@@ -1,16 +1,20 @@
 """Does each pack of a VDI have all its shards? Asks the nodes that should have them.
 
-Always holds: packs are replaced and shards move during a check, so only what two consecutive scans
-find is reported.
+Always holds:
+- Packs are replaced and shards move during a check, so only what two consecutive scans find is
+  reported.
+- As with replicas, a node that is voted out is no finding, if the pack is readable and all its
+  other shards are good.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Collection
 
 from sheepfs.api.cold_survey import ask_running, take_survey
 from sheepfs.api.session import Session
+from sheepfs.core.clustermap import NodeState
 from sheepfs.core.records import VdiRecord
 from sheepfs.core.stripes import POOL_SHIFT
 from sheepfs.net.pack_usage import good_shards
@@ -53,4 +57,9 @@ async def _scan(
         for _, pack, index in shards:
             if pack not in good.get(node, ()):
                 problems[pack].append(f"shard {index} on node {node} {why}")
+    down = (node.id for node in survey.map.nodes.values() if node.state is NodeState.DOWN)
+    away = Counter(pack for node in down for _, pack, _ in expected.get(node, ()))
+    for pack, count in away.items():
+        if len(problems[pack]) == count <= survey.map.cold[pack >> POOL_SHIFT].code.parity:
+            del problems[pack]
     return problems

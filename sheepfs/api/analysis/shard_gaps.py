@@ -27,6 +27,7 @@ class ShardGaps:
         strays: stripe -> the nodes that have shards of other nodes' slots, which those may lack.
         waiting: stripe -> packs that need a node that is down, though the map says not.
         counting: nodes that have yet to count shards or packs.
+        withheld: stripes whose repair waits until a node is upgraded.
     """
 
     missing: dict[Group, dict[int, int | None]] = field(default_factory=lambda: defaultdict(dict))
@@ -35,6 +36,7 @@ class ShardGaps:
     counting: set[int] = field(default_factory=set)
     lost_packs: int = 0
     damaged: int = 0
+    withheld: set[Group] = field(default_factory=set)
 
     @classmethod
     def of(cls, statuses: Mapping[int, Mapping[str, Any] | str]) -> ShardGaps:
@@ -50,6 +52,7 @@ class ShardGaps:
                 found.strays[pool, pg].add(node)
             for pool, pg, count in part.get("waiting_packs") or ():
                 found.waiting[pool, pg] += count
+            found.withheld.update((pool, pg) for pool, pg in part.get("withheld") or ())
             if part.get("uncounted_groups"):
                 found.counting.add(node)
             found.lost_packs += int(part.get("lost_packs") or 0)
@@ -65,6 +68,11 @@ class ShardGaps:
                 stripes[number][pg] = replace(stripe, slots=slots)
         cold = {n: replace(p, stripes=tuple(stripes[n])) for n, p in cluster_map.cold.items()}
         return replace(cluster_map, cold=cold)
+
+    def transient(self) -> ShardGaps:
+        """Return the gaps that can close before any node is restarted for an upgrade."""
+        missing = {group: n for group, n in self.missing.items() if group not in self.withheld}
+        return replace(self, missing=missing)
 
     def strays_on(self, node: int) -> int:
         """Return of how many stripes a node has yet to hand shards over."""
