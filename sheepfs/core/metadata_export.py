@@ -235,6 +235,7 @@ def _restored_map(export: Export) -> ClusterMap:
     epoch, token = found.epoch + EPOCH_GAP, export.fencing().token(export.revision)
     known = HighestSeen(found.epoch, token, export.counter("layer"))
     was_in_use = not all(record.clean for _, record in _records(export, "vdis/", VdiRecord))
+    was_in_use |= any(key.startswith("trash/") for key in export.keys)
     if earlier := found.restore:
         # Its doubts stay: the counters have skipped what it did not know.
         known = (

@@ -19,7 +19,7 @@ class Restore(NamedTuple):
             decision of a leader ends that, even if its version only copies this field.
         known: how far the restored metadata goes; its epoch is that of the newest map so far.
         seen: how far the data directories go that have started since.
-        was_in_use: a disk was attached, and so may have changed without a new token.
+        was_in_use: a disk was attached or in the trash: it may have changed without a new token.
     """
 
     epoch: int
@@ -42,5 +42,5 @@ class Restore(NamedTuple):
         if self.seen.layer > self.known.layer:
             found.append("disks or snapshots were made later, and have no name")
         if self.was_in_use or self.seen.token > self.known.token:
-            found.append("disks were in use later, and may have grown or left the trash")
+            found.append("disks may have been written, have grown or have left the trash since")
         return found

@@ -80,6 +80,8 @@ class Attachment:
     _is_released: bool = field(default=False, repr=False)
     flush_error: SheepError | None = field(default=None, repr=False, kw_only=True)
     """Why the last flush before the detach failed."""
+    is_restored: bool = field(default=False, kw_only=True)
+    """This is the first attach since a restore of metadata, so the record may be outdated."""
 
     @property
     def vdi(self) -> int:
@@ -397,9 +399,10 @@ async def _take(
     mine = dataclasses.replace(record, generation=generation, clean=False)
     if record.generation < fencing.generation:
         mine = await _with_new_layer(draft, catalog, mine)
+    is_restored = mine.next != record.next
     # Restored metadata does not know how the last holder ended.
-    was_clean = record.clean and mine.next == record.next
-    held = Attachment(mine, 0, was_clean, owner, purpose, catalog)
+    was_clean = record.clean and not is_restored
+    held = Attachment(mine, 0, was_clean, owner, purpose, catalog, is_restored=is_restored)
     draft.put(keys.vdi(name), mine)
     held.put_lock(lease.lease, draft)
     return held, fencing

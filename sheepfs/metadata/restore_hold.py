@@ -94,6 +94,16 @@ async def release(store: Store, keys: Keys, accepted: Collection[str] | None = N
     return True
 
 
+async def release_if_settled(store: Store, keys: Keys, cluster_map: ClusterMap) -> None:
+    """End a hold that has no reason. Raises SheepError."""
+    if reasons_to_hold(cluster_map):
+        return
+    # The map calls an absent node up until the leader votes it out. One with a key has checked in.
+    alive, _ = await store.list(keys.alive)
+    if {kv.key for kv in alive}.issuperset(map(keys.alive_node, cluster_map.nodes)):
+        await release(store, keys, accepted=())
+
+
 async def stop_waiting(store: Store, keys: Keys) -> None:
     """Let the leader go on with the newest map so far; the hold stays. Raises SheepError."""
     while found := await store.get(keys.map):

@@ -14,7 +14,7 @@ import errno
 import logging
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 
 import trio
@@ -115,7 +115,7 @@ class Attached:
         )
         self.discards = Discards(
             name, replicator, self.objects, self.map, self.live, self.gate, self.copies,
-            self.flusher, lambda: self.open_layer,
+            self.flusher, lambda: self.open_layer, attachment.is_restored,
         )  # fmt: skip
         self.crash_resync = CrashResync(replicator)
         self._attacher = attacher
@@ -146,6 +146,10 @@ class Attached:
         if self.attachment.record.next:
             # Replayed writes may go to the former open layer, which is about to be frozen.
             await completion(lambda done: self.write_back.when_complete(partial(done, 0)))
+        if self.discards.is_restored:
+            # Now, since a detach stops the resync, and the next holder would cut the data off.
+            with suppress(SheepError):  # `clear_end` tries again.
+                await self.discards.grow_over_data()
         if not self.replicator.is_resynced:
             self._nursery.start_soon(
                 self.crash_resync.run, self.name, self.map, self.discards.clear_end, self.sweep

@@ -49,6 +49,8 @@ class Discards:
     copies: CopyOnWrite
     flusher: Flusher
     open_layer: Callable[[], int]
+    is_restored: bool = False
+    """The size is from restored metadata, and has not been compared with the map yet."""
 
     async def punch(self, offset: int, length: int) -> None:
         """Give back the space of a range; it reads as zeros.
@@ -163,10 +165,9 @@ class Discards:
 
     async def clear_end(self) -> None:
         """Make holes of what a former holder wrote beyond the end. Raises SheepError."""
-        for map_index in self.map.stored_objects:
-            await self.map.load_empty(map_index)
-        if self.replicator.router.map.restore:
-            await self._grow_over_data()
+        await self._find_holes()
+        if self.is_restored or self.replicator.router.map.restore:
+            await self.grow_over_data()
         size = self.live.size
         last, within = divmod(size, OBJECT_SIZE)
         if within and await self._holds_data(last, within):
@@ -176,8 +177,13 @@ class Discards:
             await self._punch_piece(index, 0, OBJECT_SIZE)
             index = self.map.skip_holes(index + 1, MAX_OBJECTS)
 
-    async def _grow_over_data(self) -> None:
+    async def _find_holes(self) -> None:
+        for map_index in self.map.stored_objects:
+            await self.map.load_empty(map_index)
+
+    async def grow_over_data(self) -> None:
         """Keep what is beyond the end: the size in restored metadata may be outdated (I4)."""
+        await self._find_holes()
         last, within = divmod(self.live.size, OBJECT_SIZE)
         end = last + bool(within and await self._holds_data(last, within))
         index = self.map.skip_holes(object_count(self.live.size), MAX_OBJECTS)
@@ -188,6 +194,7 @@ class Discards:
             index = self.map.skip_holes(index + 1, MAX_OBJECTS)
         if end * OBJECT_SIZE > self.live.size:
             self.live.resize(end * OBJECT_SIZE)
+        self.is_restored = False
 
     async def _holds_data(self, index: int, within: int) -> bool:
         """Whether anything but zeros is in an object from `within` on."""

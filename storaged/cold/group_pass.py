@@ -266,6 +266,8 @@ class GroupPass:
             await self._replace_lost(pack, list(users))
         elif may_stay and used > LEAST_USED * size:
             self._outcome.sound.append(state)
+        elif may_stay and self._replica.gate.map.restore:
+            pass  # The old pack would stay too. The end of the hold brings another pass.
         elif may_stay and not self._is_urgent and not await self._is_due(policy, *users):
             self._outcome.has_waste = True
         else:

@@ -24,7 +24,7 @@ from sheepfs.core.errors import MALFORMED, ProtocolError, SheepError, Unreachabl
 from sheepfs.core.geometry import copies_of
 from sheepfs.core.wire import FLAG_KEEP_MAPS, RANGE, Op
 from sheepfs.metadata.catalog import Catalog
-from sheepfs.metadata.restore_hold import reasons_to_hold, release
+from sheepfs.metadata.restore_hold import release_if_settled
 from sheepfs.monitoring.logs import Complaint
 from sheepfs.net.link import Link
 from sheepfs.net.router import Router
@@ -94,8 +94,8 @@ class Reclaimer:
     async def _look(self) -> None:
         cluster_map = self._replica.gate.map
         if cluster_map.restore or not cluster_map.epoch:
-            if cluster_map.restore and not reasons_to_hold(cluster_map):
-                await release(self._catalog.store, self._catalog.keys, accepted=())
+            if cluster_map.restore:
+                await release_if_settled(self._catalog.store, self._catalog.keys, cluster_map)
             return
         await self._trash.look()
         await self._notice_abandoned()

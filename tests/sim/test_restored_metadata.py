@@ -15,6 +15,7 @@ from sheepfs.core.records import NodeWish, QuarantineRecord
 from sheepfs.metadata.restore_hold import release, stop_waiting
 from sheepfs.metadata.transfer import export_metadata, import_metadata
 from sim.packed_cluster import DISK, POOL, noise, told, with_packs
+from sim.test_packing_when_full import BLOCKS, RESERVE, discard, fill, until_freed
 from sim.world import CLUSTER, SimNode, down
 from storaged.store import saved_map
 
@@ -102,6 +103,11 @@ async def test_directories_of_an_older_version_keep_all_that_the_map_misses(worl
     assert len(world.map().nodes) == 6
     assert cold.stored() == packs == cold.named()
     assert "cluster map changed later" in str(hold_lines(world.map()))
+    await release(etcd(world), world.keys)
+    await trio.sleep(80)
+    async with mounted(world, cold):
+        await check_consistency(cold.mount, repair=True)
+        await cold.check_reads()
 
 
 @pytest.mark.parametrize("is_resumed", [False, True])
@@ -177,3 +183,63 @@ async def test_a_disk_that_grew_later_keeps_its_data(world, cold):
         async with cold.attached():
             await trio.sleep(5)
         await cold.check_reads()
+
+
+@told()
+async def test_a_grown_disk_keeps_its_data_if_first_attached_after_the_release(world, cold):
+    export = await exported(world)
+    cold.content[DISK] = cold.content[DISK].ljust(5 << 20, b"\0")
+    await cold.write(5 << 20, noise(1))
+    await restore(world, cold, export)
+    async with mounted(world, cold):
+        await release(etcd(world), world.keys)
+        await trio.sleep(2)
+        for seconds in 0, 5:
+            async with cold.attached():
+                await trio.sleep(seconds)
+        await cold.check_reads()
+
+
+@told()
+async def test_a_node_that_only_the_restored_map_calls_up_is_not_accounted_for(world, cold):
+    export = await exported(world)
+    with down(*world.nodes[1:]):
+        await restore(world, cold, export)
+        await trio.sleep(10)
+        with pytest.MonkeyPatch.context() as patch:
+            # The leader is slow to vote them out.
+            patch.setattr("storaged.leader.leader.awaited", lambda *_, **__: [2])
+            await stop_waiting(etcd(world), world.keys)
+            await trio.sleep(20)
+        assert world.map().restore
+    await cold.until("the hold ends", lambda: world.map().restore is None)
+
+
+@told()
+async def test_a_disk_that_left_the_trash_later_is_not_purged(world, cold):
+    record = await cold.mount.catalog.vdis.delete(DISK, 15)
+    export = await exported(world)
+    await cold.mount.catalog.trash.restore(record.id)
+    await restore(world, cold, export)
+    async with mounted(world, cold):
+        await trio.sleep(40)
+        await cold.mount.catalog.trash.restore(record.id)
+        await cold.check_reads()
+
+
+@told()
+async def test_a_full_drive_is_not_repacked_while_the_old_packs_must_stay(world, cold):
+    await cold.write(0, noise(0, BLOCKS))
+    await cold.pack()
+    await cold.pause_packing()
+    export, before = await exported(world), cold.cold_blocks()
+    await discard(cold, BLOCKS // 2)
+    await restore(world, cold, export)
+    async with mounted(world, cold):
+        await world.wait_whole()
+        fill(world.nodes, RESERVE // 4)
+        cold.set_packing()
+        await trio.sleep(20)
+        assert cold.cold_blocks() == before
+        await release(etcd(world), world.keys)
+        await until_freed(cold, before)

@@ -107,6 +107,7 @@ AREA = Area(
         After an import or accept, nodes delete nothing: data that looks unused
         may belong to what the metadata lacks. First start or remove every node,
         rescue the disks that have no name, and look through the trash.
+        Afterwards, `sheepctl rescue` may no longer be able to rebuild them.
         """,
         flag("--yes", "do not ask"),
     ),

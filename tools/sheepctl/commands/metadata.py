@@ -45,6 +45,10 @@ stays until sheepctl metadata release. Older VDIs keep their data, but have the 
 If a part of 2 TiB was first written to later, it reads as zeros. Ids, tokens and epochs continue
 beyond all that may have been used."""
 _HELD = "No space is freed until all nodes are accounted for: sheepctl cluster status tells more."
+_RELEASING = """\
+A release deletes data that sheepctl rescue can still rebuild: of disks and snapshots that were made
+after the restored metadata, and of disks that were first written or rolled back after it. The trash
+expires again. To see what has no name: sheepctl rescue --list --metadata FILE --data DIR..."""
 _STILL_FULL = """\
 If a member stays full, name it in --etcd, or raise ETCD_QUOTA_BACKEND_BYTES in its settings."""
 
@@ -210,7 +214,9 @@ async def metadata_release(arguments: Namespace) -> int:
         if not hold.obstacle:
             for reason in () if arguments.json else hold.reasons:
                 print(f"held because {reason}")
-            _confirm(arguments, "Do all nodes run, and may they free what the metadata lacks?")
+            if not arguments.json:
+                print(_RELEASING)
+            _confirm(arguments, "Delete what the metadata does not name, for good?")
         await release(client, hold)
     return answer(arguments, facts, "Released: the nodes free unused data again")
 
