@@ -42,6 +42,8 @@ SAVE_EVERY_S = 600.0
 AGAIN_EVERY_S = 3600.0
 """How often objects that had to stay are checked again: that reads maps."""
 NOTE = "quarantine.json"
+FORMAT = 1
+"""Of the note, and of the places and times of shards. Older versions write none, and ignore it."""
 SHARDS = "shards"
 """Among the ages: how long there have been shards. It is the clock for their own ages."""
 ROOM_EVERY_S = 3.0
@@ -146,7 +148,7 @@ class Quarantine:
         ages = self._ages.encoded()
         if ages != self._saved and (now >= self._saved_at + SAVE_EVERY_S or not ages):
             await trio.to_thread.run_sync(
-                store.directory.write_note, NOTE, json.dumps(ages).encode()
+                store.directory.write_note, NOTE, json.dumps({"format": FORMAT, **ages}).encode()
             )
             self._saved, self._saved_at = ages, now
         return found
@@ -211,9 +213,11 @@ class Quarantine:
 
 
 def _parsed(note: bytes) -> dict[str, str]:
-    """Parse the ages saved by an earlier run; a damaged note only resets them."""
+    """Parse the ages saved by an earlier run; a damaged or newer note only resets them."""
     try:
         ages = json.loads(note or b"{}")
     except MALFORMED:
         return {}
-    return {str(k): str(v) for k, v in ages.items()} if isinstance(ages, dict) else {}
+    if not isinstance(ages, dict) or ages.pop("format", FORMAT) != FORMAT:
+        return {}
+    return {str(k): str(v) for k, v in ages.items()}

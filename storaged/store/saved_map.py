@@ -1,6 +1,7 @@
 """A node's last cluster map, kept in its data directory for a restore of older metadata.
 
-The file is the encoded map, and a line with its checksum. A damaged one counts as none.
+The file is the encoded map, which has its format number, and a line with its checksum. One that is
+damaged or of another format counts as none.
 """
 
 from __future__ import annotations
@@ -33,5 +34,5 @@ def saved_map(directory: DataDirectory) -> ClusterMap | None:
         with suppress(ProtocolError):
             return ClusterMap.decode(body)
     if body:
-        log.warning("the file %s is damaged, and ignored", NOTE)
+        log.warning("the file %s is damaged or of a newer format, and ignored", NOTE)
     return None
