@@ -77,7 +77,8 @@ class PackedSite(Mounted):
 
     def stripes(self):
         async def read():
-            async with Etcd(self.cluster.etcd_address) as store:
+            identity = self.cluster.identity if self.cluster.secure else None
+            async with Etcd(self.cluster.etcd_address, identity=identity) as store:
                 return ClusterMap.decode((await store.get(Keys("default").map)).value)
 
         return [stripe for pool in trio.run(read).cold.values() for stripe in pool.stripes]
@@ -92,11 +93,13 @@ class PackedSite(Mounted):
 
 
 @contextmanager
-def packed_site(directory: Path, code: str, spares: int = 0, pgs: int = 4) -> Iterator[PackedSite]:
+def packed_site(
+    directory: Path, code: str, spares: int = 0, pgs: int = 4, *, secure: bool = False
+) -> Iterator[PackedSite]:
     if reason := missing_for_mount():
         pytest.skip(reason)
     nodes = Code.parse(code).shards + spares
-    cluster = QuickCluster(directory / "data", node_count=nodes, has_zones=True)
+    cluster = QuickCluster(directory / "data", node_count=nodes, secure=secure, has_zones=True)
     cluster.node_options, cluster.run = [f"--pgs={pgs}"], directory / "logs"
     site = PackedSite(cluster, directory / "mnt")
     site.code = Code.parse(code)

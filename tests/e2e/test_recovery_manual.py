@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
+import socket
 from random import Random
 
 import pytest
@@ -23,8 +24,8 @@ CHANGED = LATER + DATA[MIB:]
 
 
 @pytest.fixture
-def site(tmp_path):
-    with packed_site(tmp_path, "2+1") as site:
+def site(tmp_path, request):
+    with packed_site(tmp_path, "2+1", **getattr(request, "param", {})) as site:
         site.packed_disk("vm", DATA)
         yield site
 
@@ -35,6 +36,14 @@ def etcdctl(site):
         pytest.skip("etcdctl is not installed")
     endpoints = f"--endpoints=http://{site.cluster.address('etcd')}"
     return lambda *words, **how: run("etcdctl", endpoints, *words, **how)
+
+
+@pytest.fixture
+def receiver():
+    """The URL of a port that is ours, and refuses connections."""
+    with socket.socket() as reserved:
+        reserved.bind(("127.0.0.1", 0))
+        yield f"http://127.0.0.1:{reserved.getsockname()[1]}/hook"
 
 
 def told(site):
@@ -119,6 +128,51 @@ def test_back_up_inspect_rebuild_and_restore_from_an_outdated_export(site, tmp_p
     settle_after_restore(site)
 
 
+@pytest.mark.parametrize("site", [{"secure": True}], indirect=True, ids=["secure"])
+def test_restore_certificates_and_secrets(site, receiver, tmp_path):
+    cluster = site.cluster
+    (tmp_path / "target").mkdir()
+
+    def add_secrets():
+        site.ask("backup target add offsite", tmp_path / "target", "--key-file", tmp_path / "key")
+        site.ask("alert add", receiver)
+
+    add_secrets()
+    site.ask("backup run offsite vm")
+    site.create("trashed", "1M")
+    site.ask("vdi delete trashed")
+    export = site.json(f"metadata backup {tmp_path / 'exports'}")["file"]
+    site.ask("identity save", authority := tmp_path / "authority")
+    lose_etcd(site)
+    cluster.start_etcd()
+    site.ask("metadata import", export, "--data", *site.directories)
+    site.start()
+    site.ask("cluster check")
+    asked = site.ask("metadata release", check=False)
+    assert (asked.returncode, "rescue can still rebuild" in asked.stdout) == (2, True)
+    site.ask("metadata release --yes")
+
+    assert "authority" in site.ask("identity renew --force", check=False).stderr
+    site.ask("identity adopt", authority)
+    site.ask("cluster security --limit-etcd")
+    site.ask("identity renew --force")
+    as_mount = "--identity", cluster.mount_identity
+    assert "vm" in site.ask("vdi list", *as_mount).stdout
+    assert site.ask("identity save", tmp_path / "refused", *as_mount, check=False).returncode
+
+    assert "offsite" not in site.ask("backup target list").stdout
+    assert not site.json("alert list")["receivers"]
+    add_secrets()
+    assert site.json("alert list")["receivers"]
+    site.ask("backup restore offsite vm --name before")
+    site.write("vm", {0: LATER})
+    site.ask("backup run offsite vm")
+    site.ask("backup restore offsite vm --name after")
+    assert digest(site.read("before")) == digest(DATA)
+    assert digest(site.read("after")) == digest(site.read("vm")) == digest(CHANGED)
+    wait_ok(site)
+
+
 def test_accept_an_older_etcd(site, etcdctl, tmp_path):
     etcdctl("snapshot", "save", saved := tmp_path / "etcd.db")
     change_much(site)
@@ -154,7 +208,8 @@ def test_restore_with_a_stale_node_and_without_a_current_one(site, tmp_path):
     wait_ok(site)
 
 
-def test_repair_diverged_histories(site, tmp_path):
+@pytest.mark.parametrize("side", ["quarantined", "current"])
+def test_repair_diverged_histories(site, tmp_path, side):
     cluster = site.cluster
     site.ask("cluster recovery --peer-wait 1s")
     site.ask("cold pause")
@@ -173,9 +228,13 @@ def test_repair_diverged_histories(site, tmp_path):
     site.write("vm", {MIB: LATER})
     site.start()
     wait_for(lambda: "histories diverged" in told(site), WAIT_S, "the report")
-    assert site.ask("cluster check --repair", check=False).returncode == 1
-    site.ask("cluster check --repair --keep quarantined")
-    assert digest(site.read("vm")) == digest(CHANGED[: 4 * MIB] + LATER + DATA[5 * MIB :])
+    if side == "quarantined":
+        assert site.ask("cluster check --repair", check=False).returncode == 1
+        content = CHANGED[: 4 * MIB] + LATER + DATA[5 * MIB :]
+    else:
+        content = DATA[:MIB] + LATER + DATA[2 * MIB :]
+    site.ask("cluster check --repair --keep", side)
+    assert digest(site.read("vm")) == digest(content)
     site.assert_replicas_agree("vm")
     wait_ok(site)
 
