@@ -5,6 +5,7 @@ After a crash, a file that has lost its content looks just like one that was nev
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 
 import trio
@@ -16,6 +17,9 @@ from storaged.peering.peering import MAPS_PATIENCE_S
 from storaged.replica.replica import Replica
 from storaged.scrub.mapreading import MapReading
 
+OUTAGE_GAP_S = 900.0
+"""A failure so long after the last one is of another outage, which is waited for anew."""
+
 
 class FlushWitness:
     """Asks the maps. `wait_s` returns the peer wait, during which a map's group may not serve."""
@@ -24,7 +28,7 @@ class FlushWitness:
         self._maps = MapReading(replica)
         self._catalog = catalog
         self._wait_s = wait_s
-        self._give_up: float | None = None
+        self._give_up = self._failed_at = -math.inf
 
     async def was_flushed(self, oid: int) -> bool:
         """Return whether a map is known to name an object. Raises RetryableError: ask again."""
@@ -38,7 +42,9 @@ class FlushWitness:
         except RetryableError:
             # One group that stays down must not keep the others from recovering.
             now = trio.current_time()
-            self._give_up = self._give_up or now + self._wait_s() + MAPS_PATIENCE_S
+            if now > self._failed_at + OUTAGE_GAP_S:
+                self._give_up = now + self._wait_s() + MAPS_PATIENCE_S
+            self._failed_at = now
             if now < self._give_up:
                 raise
             return False
