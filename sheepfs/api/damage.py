@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from sheepfs.api.analysis import damage_search
-from sheepfs.api.analysis.damage_search import LOST_MAP, MISSING, UNAVAILABLE, UNEQUAL, Causes
+from sheepfs.api.analysis.damage_search import LOST_MAP, MISSING, READABLE, UNAVAILABLE, Causes
 from sheepfs.api.analysis.node_groups import groups_of
 from sheepfs.api.feedback import progress
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.cluster.space_used import stored_entries
-from sheepfs.core.errors import CorruptError, ObjectNotFoundError
+from sheepfs.core.errors import CorruptError, ObjectNotFoundError, UsageError
 from sheepfs.core.geometry import (
     BLOCK_SIZE,
     BLOCKS_PER_OBJECT,
@@ -26,7 +27,7 @@ from sheepfs.core.names import snapshot_file
 from sheepfs.core.records import SnapshotRecord, VdiRecord
 from sheepfs.core.runs import bit_ranges, set_bits
 from sheepfs.metadata.catalog import Catalog
-from sheepfs.net.damage_queries import ALL_BLOCKS
+from sheepfs.net.damage_queries import ALL_BLOCKS, forget_outdated
 from sheepfs.net.router import Router
 from sheepfs.replication.object_reader import ObjectReader
 from sheepfs.tasks import for_each
@@ -92,6 +93,18 @@ async def list_damage(cluster: Cluster, *, deep: bool = False) -> DamageReport:
     return DamageReport(tuple(found), suspects.unanswered)
 
 
+async def accept_outdated(cluster: Cluster) -> None:
+    """Have the nodes that can be reached stop reporting outdated objects. Raises SheepError."""
+
+    async def tell(node: int) -> None:
+        if (link := cluster.router.link(node)) is not None:
+            with suppress(UsageError):  # An older version reports none.
+                await forget_outdated(link)
+
+    await cluster.router.wait_links(damage_search.LINKS_S)
+    await for_each(tell, list(cluster.router.map.nodes), damage_search.AT_ONCE)
+
+
 async def _files(catalog: Catalog) -> list[_File]:
     files = [_File(name, "disk", record) for name, record, _ in await catalog.vdis.all_alive()]
     files += [_File(each.file, "snapshot", each.record) for each in await catalog.snapshots.all()]
@@ -136,7 +149,7 @@ class _Walk:
                 # It may have been discarded since the map was read.
                 named &= await self._named(record.map, number)
             for part in self._parts(oid, _PAGE_COVERS):
-                is_lost = part.cause not in (UNAVAILABLE, UNEQUAL)
+                is_lost = part.cause not in (UNAVAILABLE, *READABLE)
                 found.append(replace(part, cause=LOST_MAP) if is_lost else part)
             found += [part for each in named for part in self._parts(each, BLOCK_SIZE)]
         return _joined(found, record.size)
@@ -145,7 +158,7 @@ class _Walk:
         """Return the suspects that the readable pages of a map object name."""
         oid = map_object(layer, number)
         for _ in range(damage_search.TRIES):
-            lost = sum(at for cause, at in self._causes.get(oid, {}).items() if cause != UNEQUAL)
+            lost = sum(at for why, at in self._causes.get(oid, {}).items() if why not in READABLE)
             entries = stored_entries(_PageSkipper(self._router, lost), layer, 1 << number)
             try:
                 oids = [data_object(owner, index) async for index, owner in entries]

@@ -55,6 +55,11 @@ async def tell(link: Link, entries: Sequence[Entry]) -> None:
     await link.call_json(Op.DAMAGE, {"suspect": entries}, timeout_s=TIMEOUT_S)
 
 
+async def forget_outdated(link: Link) -> None:
+    """Have a node end its reports of outdated objects."""
+    await link.call_json(Op.DAMAGE, {"accept": "outdated"}, timeout_s=TIMEOUT_S)
+
+
 async def bad_blocks(link: Link, address: Mapping[str, int]) -> BadBlocks:
     """Have a `sync` member read all of an object. Raises ObjectNotFoundError: it has none."""
     answer = await link.call_json(Op.DAMAGE, {"examine": True}, timeout_s=TIMEOUT_S, **address)

@@ -195,7 +195,7 @@ class Comparing:
         found = await self._local.disk.read(self._store.ballot, header.oid)
         # The header of a new object has the version of its first write, but not yet its blocks.
         if found is None or not found.blocks:
-            client.reply(header)
+            client.reply(header, version=found.version if found else 0)
         else:
             client.reply(header, found.table, version=found.version, span=found.lineage)
 

@@ -29,11 +29,13 @@ UNEQUAL = "unequal"
 """Copies of one group differ, and nothing tells which one is right."""
 MISSING = "missing"
 """A map names an object that no member has."""
+OUTDATED = "outdated"
+"""An object is served although it may lack flushed writes. No later look can tell."""
 LOST_PACK = "lost-pack"
 """Objects here need blocks of a pack that cannot be decoded."""
 SHARD = "shard"
 """This node's shard of a pack is bad."""
-OF_OBJECTS = DAMAGED, UNEQUAL, MISSING
+OF_OBJECTS = DAMAGED, UNEQUAL, MISSING, OUTDATED
 KINDS = (*OF_OBJECTS, LOST_PACK, SHARD)
 
 Group = tuple[int, int]
@@ -157,6 +159,18 @@ class DamageRecord:
         """Have something examined, unless it has an entry."""
         if oid not in self._entries[what]:
             self.add(Problem(oid, what, group=group, is_final=False))
+
+    def outdated(self, oid: int) -> None:
+        """Report an outdated object."""
+        detail = "it may lack flushed writes; to keep it: sheepctl cluster damage --accept-outdated"
+        self.add(Problem(oid, OUTDATED, detail))
+
+    def accept_outdated(self) -> None:
+        """End the reports of outdated objects."""
+        for problem in self.final(OUTDATED):
+            self.solved(problem.oid, OUTDATED)
+        self.overflow -= {mark for mark in self.overflow if mark[0] == OUTDATED}
+        self._note_change()
 
     def solved(self, oid: int, what: str) -> None:
         """End an entry, if there is one."""

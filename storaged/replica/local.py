@@ -21,7 +21,7 @@ from sheepfs.core.wire import Buffer, Header
 from sheepfs.net.link import Link
 from sheepfs.net.object_lists import PIECE
 from sheepfs.net.router import Router
-from storaged.replica.damage import DAMAGED, DamageRecord, Problem
+from storaged.replica.damage import DAMAGED, MAX_PROBLEMS, OUTDATED, DamageRecord, Problem
 from storaged.replica.diskwork import DiskWork
 from storaged.replica.gate import Gate
 from storaged.replica.joining import Joins
@@ -125,6 +125,10 @@ class Local:
         self.peers = Peers(router, self.gate)
         self.joins = Joins(self.gate)
         self.damage = DamageRecord(self.gate.place_of)
+        # The log is gone by now, so only the record carries what it showed over another restart.
+        stale = filter(store.directory.is_stale, store.directory.files.indexed)
+        for oid in [*stale, *store.directory.lost_flushes][:MAX_PROBLEMS]:
+            self.damage.suspect(oid, OUTDATED)
         self.packs = PackAccess(store, self.disk, self.gate, self.damage)
         self.counters = Counters()
         self.awaited: set[int] = set()
@@ -219,6 +223,10 @@ class Local:
         except BaseException:
             store.leave_patch(job)
             raise
+        is_replaced = patch.version != job.entry.version
         store.end_patch(job)
+        store.directory.lost_flushes.discard(oid)
+        if is_replaced:
+            self.damage.solved(oid, OUTDATED)
         if patch.damaged:
             self.damage.suspect(oid, DAMAGED)

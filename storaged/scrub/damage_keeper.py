@@ -4,7 +4,7 @@ Always holds:
 - An entry is examined soon after its data or its group changes, and else every `RETRY_S`. So it
   ends by itself when the data is repaired, overwritten or deleted, even while scrubbing is paused.
 - All `sync` members hear of a final entry, and a node that leaves a group hands its entries over.
-  They take that as a suspicion, and look for themselves.
+  They take that as a suspicion, and look for themselves; that an object is outdated, they believe.
 - With an empty record, nothing runs (I16).
 """
 
@@ -29,7 +29,16 @@ from sheepfs.turns import Turn
 from storaged.cold.pack_format import copies_of_pack
 from storaged.cold.shard_recovery import ShardRecovery
 from storaged.replica import damage
-from storaged.replica.damage import DAMAGED, LOST_PACK, MISSING, SHARD, UNEQUAL, Group, Problem
+from storaged.replica.damage import (
+    DAMAGED,
+    LOST_PACK,
+    MISSING,
+    OUTDATED,
+    SHARD,
+    UNEQUAL,
+    Group,
+    Problem,
+)
 from storaged.replica.replica import Replica
 from storaged.scrub import examining, selfcheck
 from storaged.scrub.agreement import Agreement
@@ -166,7 +175,9 @@ class DamageKeeper:
     async def _tend(self, problem: Problem, watch: _Watch, shared: _Round) -> None:
         entry = what, oid, pool, pg = self._entry(problem)
         sync = self._gate.sync_members(pool, pg)
-        if await self._hand_over(entry):
+        if what == OUTDATED and not problem.is_final:
+            await self._settle(oid)
+        elif await self._hand_over(entry):
             self._record.solved(oid, what)
         elif what == SHARD and self._shards:
             await self._pace(await self._shards.check(pg, oid))
@@ -177,6 +188,9 @@ class DamageKeeper:
             await self._pace(await self._own.check(oid))
         elif what == UNEQUAL:
             await self._agreement.compare(pool, pg, only=[oid])
+        elif what == OUTDATED:
+            if not (self._replica.store.has(oid) or self._replica.store.dependents(oid)):
+                self._record.solved(oid, what)
         elif what == MISSING:
             await self._examine_missing(oid, shared)
         elif what == LOST_PACK:
@@ -185,6 +199,15 @@ class DamageKeeper:
         if now and now.is_final and what != UNEQUAL and watch.told != sync:
             await self._tell(sync, entry)
             watch.told = sync
+
+    async def _settle(self, oid: int) -> None:
+        """Have a suspect that may be outdated resolved, which makes its entry final or void."""
+        store = self._replica.store
+        if oid in store.suspects and self._own.is_mine(*self._gate.place_of(oid)):
+            await self._pace(await self._own.check(oid))
+        known = self._record.get(oid, OUTDATED)
+        if known and not known.is_final and oid not in store.suspects:
+            self._record.solved(oid, OUTDATED)
 
     async def _examine_missing(self, oid: int, shared: _Round) -> None:
         if self._replica.store.has(oid):
@@ -225,7 +248,7 @@ class DamageKeeper:
             record.overflow.discard(mark)
             return
         may_check = what == SHARD or self._own.is_mine(*group)
-        if not may_check or len(record.of(what)) > damage.MAX_PROBLEMS // 2:
+        if what == OUTDATED or not may_check or len(record.of(what)) > damage.MAX_PROBLEMS // 2:
             return
         refused = record.refused
         if what == SHARD and self._shards:
@@ -279,11 +302,14 @@ class DamageKeeper:
         elif is_pack(oid):
             self._record.suspect(oid, LOST_PACK, (pool, pg))
             self._watch(oid, LOST_PACK).is_worn |= what == SHARD
+        elif what == OUTDATED:
+            self._record.outdated(oid)
+            self._watch(oid, what).told = self._gate.sync_members(pool, pg)
         elif what in damage.OF_OBJECTS:
             self._record.suspect(oid, what)
 
     def handle(self, client: Client, header: Header, payload: Buffer) -> None:
-        """DAMAGE: examine an object, take a peer's entries, or reply with the record."""
+        """DAMAGE: examine an object, take or end entries, or reply with the record."""
         question = json_object(payload) if payload else {}
         if "examine" in question:
             self._replica.requests.answer(client, header, self._reply_blocks)
@@ -295,12 +321,15 @@ class DamageKeeper:
             for entry in entries:
                 self._hear(entry)
             client.reply_json(header, [])
+        elif question.get("accept") == OUTDATED:
+            self._record.accept_outdated()
+            client.reply_json(header, [])
         else:
             client.reply_json(header, self._entries())
 
     def _entries(self) -> list[Entry]:
-        # Only a comparison can confirm that copies differ; the asker can check all else.
-        entries = [self._entry(p) for p in self._record if p.is_final or p.what != UNEQUAL]
+        unchecked = UNEQUAL, OUTDATED  # The asker can confirm all else by reading.
+        entries = [self._entry(p) for p in self._record if p.is_final or p.what not in unchecked]
         for what, (pool, pg) in sorted(self._record.overflow):
             pools = self._gate.map.pools if pool in COLD_POOLS else [pool]
             entries += [Entry(what, WHOLE_GROUP, copies, pg) for copies in pools]

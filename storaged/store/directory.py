@@ -64,6 +64,7 @@ class DataDirectory:
         disk, health, catalog, files, reader, tracker, marks, log, space, removed: its parts,
             which know of one object at a time.
         quarantined: how many objects were in quarantine when it was opened.
+        lost_flushes: unresolved suspects that may lack flushes, since the intent log was damaged.
     """
 
     path: Path
@@ -105,6 +106,7 @@ class DataDirectory:
         self._trimming = threading.Lock()
         self._lock_fd = -1
         self.quarantined = 0
+        self.lost_flushes: set[int] = set()
 
     @classmethod
     def open(
@@ -216,6 +218,8 @@ class DataDirectory:
             entry = self.catalog.get(oid)
             if entry is not None:
                 self.catalog.judge(entry, SUSPECT)
+                if replay.is_damaged and not self.was_clean:
+                    self.lost_flushes.add(oid)
         self.marks.reset(self._suspects())
         self._remove_log()
         if found is IndexKind.NOTHING or headers_read > _MANY_HEADERS:
@@ -318,6 +322,11 @@ class DataDirectory:
             replace_file(self.disk, name, data)
         except OSError as error:
             raise self.health.refuse(error, name) from error
+
+    def is_stale(self, oid: int) -> bool:
+        """Return whether index or intent log named a later version than an object's file has."""
+        entry = self.catalog.get(oid)
+        return entry is not None and entry.version < self.files.indexed.get(oid, 0)
 
     def grow_log(self) -> bool:
         """Make or enlarge the intent log: see `IntentLog.grow`. Blocks."""

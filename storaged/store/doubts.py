@@ -188,6 +188,8 @@ class Doubter:
         # A copy that was being fetched, or patched by an older version, has a blank table.
         if not entry.version or (entry.blocks and not any(table)):
             return frozenset()
+        if self._directory.is_stale(entry.oid):
+            return frozenset()  # Perhaps only the table is, and the data was flushed.
         blocks = {i for i, now in enumerate(found) if now and not table[i]}
         for heir in self._catalog.dependents(entry.oid) if blocks else ():
             # Zeros are not inherited, so the heir is a witness of a write.

@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 import trio
+import trio.testing
 from store.helpers import open_store
 
 from e2e.soak import slow
+from sheepfs.api.damage import accept_outdated, list_damage
 from sheepfs.callbacks import OperationError, completion, read_bytes
-from sim.directories import copy_of, put_file
-from sim.test_peering import LATER, NEW, OLD, ZEROS, end, start
+from sheepfs.core.errors import RetryableError
+from sim.directories import copy_of, put_file, remove_file
+from sim.test_peering import LATER, NEW, OLD, ZEROS, end, health, start
 from sim.test_stories import MIB, change, tell, write
+from storaged.peering.flush_witness import FlushWitness
 from storaged.space.compaction import Compaction
 from storaged.store import dirtylog, intent_format, replay, superblock
 
@@ -68,6 +72,56 @@ def test_a_stale_file_with_a_current_log_does_not_win(copies, is_former_log, mon
         assert await content_after_start(world, cluster) == [NEW, NEW, ZEROS, LATER, ZEROS]
 
     told(story, copies)
+
+
+async def listed(cluster):
+    await trio.sleep(IDLE_S)
+    causes = {at.cause for file in (await list_damage(cluster)).files for at in file.ranges}
+    assert bool(causes) == bool(await health(cluster))
+    return causes
+
+
+@pytest.mark.parametrize(("copies", "hit"), [(1, 1), (2, 1), (2, 2)])
+@pytest.mark.parametrize("loss", ["file", "table", "stopped file", "log"])
+def test_lost_flushes_that_no_node_has_are_reported_until_accepted(loss, copies, hit):
+    async def story(world, cluster):
+        before = {node: copy_of(node.disk) for node in world.nodes[:hit]}
+        await change(cluster, "v.raw", BLOCK, NEW)
+        await trio.sleep(IDLE_S)
+        await change(cluster, "v.raw", 3 * BLOCK, LATER)
+        await end(world.nodes, "stop" if loss == "stopped file" else "kill")
+        for node, disk in before.items():
+            if loss == "log":
+                remove_file(node.disk, intent_format.NAME)
+            else:
+                put_file(node.disk, oldest_file(node), disk)
+            if loss == "table":
+                node.disk.replace_block(oldest_file(node), 1, NEW)
+        is_lost = hit == copies and loss.endswith("file")
+        assert (await content_after_start(world, cluster))[1] == (ZEROS if is_lost else NEW)
+        if hit == copies:
+            assert await listed(cluster) == {"outdated"}
+            await end(world.nodes)
+            await content_after_start(world, cluster)
+            assert await listed(cluster) == {"outdated"}
+            await accept_outdated(cluster)
+        assert not await listed(cluster)
+
+    told(story, copies)
+
+
+def test_the_maps_are_waited_for_in_each_outage():
+    async def main():
+        catalog = Mock(**{"layers.family_of.side_effect": RetryableError("no answer")})
+        witness = FlushWitness(Mock(), catalog, lambda: 60.0)
+        for _ in range(2):
+            with pytest.raises(RetryableError):
+                await witness.was_flushed(1)
+            await trio.sleep(100)
+            assert not await witness.was_flushed(1)
+            await trio.sleep(3600)
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
 def test_a_clean_copy_does_not_overrule_two_suspects_that_agree():

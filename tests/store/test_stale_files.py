@@ -56,6 +56,7 @@ def test_a_crash_alone_leaves_nothing_that_counts_as_stale_or_damaged():
         life, disk = ended
         store = start(disk)
         assert not store.directory.files.indexed
+        assert not store.directory.lost_flushes
         for oid in filter(store.suspects.__contains__, life.allowed):
             if doubts := store.doubts(oid):
                 assert not doubts.damaged

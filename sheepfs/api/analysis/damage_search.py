@@ -31,7 +31,9 @@ MISSING = "missing"
 LOST_PACK = "lost-pack"
 LOST_MAP = "lost-map"
 UNEQUAL = "unequal"
+OUTDATED = "outdated"
 UNAVAILABLE = "unavailable"
+READABLE = UNEQUAL, OUTDATED
 
 Causes = dict[str, int]
 """Cause -> bit mask of an object's blocks."""
@@ -49,6 +51,7 @@ class Suspects:
 
     objects: set[int] = field(default_factory=set)
     unequal: set[int] = field(default_factory=set)
+    outdated: set[int] = field(default_factory=set)
     waiting: set[GroupId] = field(default_factory=set)
     unavailable: set[int] = field(default_factory=set)
     present: set[int] = field(default_factory=set)
@@ -67,10 +70,14 @@ async def find_suspects(router: Router, also: Iterable[GroupId] = ()) -> Suspect
     stripes = {(stripe.pool, stripe.pg) for stripe in waiting_stripes(router.map)}
     found.objects |= ids
     found.unequal = {entry.id for entry in entries if entry.what == UNEQUAL}
+    found.outdated = {entry.id for entry in entries if entry.what == OUTDATED}
 
     async def look(group: GroupId) -> None:
+        is_outdated = Entry(OUTDATED, WHOLE_GROUP, *group) in entries
         for row in await list_group(router, *group):
             found.present.add(row.oid)
+            if is_outdated:
+                found.outdated.add(row.oid)
             if any((pack >> POOL_SHIFT, group[1]) in stripes for pack in row.packs):
                 found.unavailable.add(row.oid)
             elif row.suspect or group in whole or not ids.isdisjoint(row.packs):
@@ -110,6 +117,8 @@ async def examine(router: Router, suspects: Suspects, oid: int) -> Causes:
         if UNAVAILABLE not in causes:
             break
         await trio.sleep(RETRY_S)
+    if oid in suspects.outdated and (rest := ALL_BLOCKS & ~sum(causes.values())):
+        causes[OUTDATED] = rest
     return causes or ({UNEQUAL: ALL_BLOCKS} if oid in suspects.unequal else {})
 
 

@@ -211,6 +211,7 @@ AREA = Area(
         does not answer.
         """,
         flag("--deep", "read all data, to find damage that nobody has noticed"),
+        flag("--accept-outdated", "keep what may lack flushed writes, and stop reporting it"),
         module="cluster_damage",
     ),
     Command(

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from dataclasses import asdict
 
 from sheepctl.output import answer, print_table
-from sheepfs.api.analysis.damage_search import UNAVAILABLE
-from sheepfs.api.damage import DamagedFile, DamageReport, list_damage
+from sheepfs.api.analysis.damage_search import OUTDATED, UNAVAILABLE
+from sheepfs.api.damage import DamagedFile, DamageReport, accept_outdated, list_damage
 from sheepfs.api.session import open_cluster
 from sheepfs.api.units import format_size
 from sheepfs.service import go_first_without_memory
@@ -26,6 +26,8 @@ _REMEDIES = {
 async def cluster_damage(arguments: Namespace) -> int:
     go_first_without_memory()  # It keeps the id of each object.
     async with open_cluster(arguments) as cluster:
+        if arguments.accept_outdated:
+            await accept_outdated(cluster)
         report = await list_damage(cluster, deep=arguments.deep)
     if report.files and not arguments.json:
         rows = [row for file in report.files for row in _rows(file)]
@@ -53,3 +55,8 @@ def _lines(report: DamageReport, deep: bool) -> Iterator[str]:
         yield "What is unavailable waits for nodes: start them, or see sheepctl cluster recover"
     for kind in sorted({kind for kind, cause in causes if cause != UNAVAILABLE}):
         yield _REMEDIES[kind]
+    if any(cause == OUTDATED for _, cause in causes):
+        yield (
+            "What is outdated can be read, but may lack flushed writes. Once it is checked or"
+            " restored: sheepctl cluster damage --accept-outdated"
+        )
