@@ -353,6 +353,7 @@ class Services:
         self._announcer.follow(cluster_map)
         self.replica.local.set_map(cluster_map)
         self.peering.map_changed()
+        self.activation.map_changed()
         self.shards.map_changed()
         self.tiering.map_changed()
         if not cluster_map.awaits_saved_maps:
@@ -378,7 +379,9 @@ class Services:
             self.leader.joined(node, incarnation, groups)
             return
         body = encode_joined(node, incarnation, groups)
-        for link in list(self.router.links.values()):
+        known = self.leader.known_leader
+        leader = known.node if known else 0
+        for link in sorted(self.router.links.values(), key=lambda link: link.node != leader):
             try:
                 await link.call(Op.JOINED, body, timeout_s=1)
                 return

@@ -151,7 +151,8 @@ class ObjectReader:
             flags, token, is_good = FLAG_READER, self.token, not self.compares
         else:
             flags, token = 0, holder.token
-            is_good = not (holder.must_open(oid) or holder.tentative.applies(oid))
+            is_tentative = cluster_map.unwritten and holder.tentative.applies(oid)
+            is_good = not (is_tentative or holder.must_open(oid))
         if link is None or link.lost or not is_good:
             self._retry(oid, offset, length, done, later)
             return

@@ -285,4 +285,9 @@ class Sender:
 
     def why_stalled(self) -> str:
         """Return why the oldest write is stalled; at least one must be in flight."""
-        return why_silent(self._router, next(iter(self.under_way)).state.group)
+        group, cluster_map = next(iter(self.under_way)).state.group, self._router.map
+        if self.is_paused and cluster_map.writable(*group):
+            return "writes wait until all groups that were read since the outage answer again"
+        if group in cluster_map.unwritten and self._route(group):
+            return f"group {group[1]} is still peering, or needs etcd to record its first write"
+        return why_silent(self._router, group)

@@ -121,7 +121,8 @@ class TentativeReads:
     async def _compare(self, read: _Read, oid: int) -> None:
         digest, own = read.objects[oid]
         found = await self._ask(oid)
-        if found is not None and found[0] != digest and found[1] < own:
+        # A clone's base has the versions of another VDI, which may be far above this holder's.
+        if found and found[0] != digest and not own <= found[1] <= self._holder.last_version:
             self._holder.fence(
                 f"it has read an outdated copy of {describe_oid(oid)}, and a node has returned"
                 " with a newer one: restart its VM"

@@ -4,7 +4,8 @@ Always holds:
 - A group has a mark (sheepfs.core.unwritten) only if no write was acknowledged since it got it.
 - A group that has enough members for writes gets one only when all of them have restarted. It ends
   when a member asks for that, before the first write. So a single failure costs no extra epoch.
-- There are no marks while a daemon runs that would ignore them.
+- There are no standbys while a daemon runs that would ignore marks. A mark then stays only to tell
+  a successor that it is one, until such a daemon is a `sync` member.
 """
 
 from __future__ import annotations
@@ -67,11 +68,8 @@ def next_marks(
         chosen: group -> the node that replaces all its `sync` members.
         activated: pool, number and `changed` of groups that a member wants to take writes for.
     """
-    if not runs.respect_marks(following.nodes):
-        return {}
-    marks = {}
+    marks, is_any_down = {}, not runs.live >= following.nodes.keys()
     for pool, groups in following.used_pools.items():
-        whole = min(pool, len(following.nodes))
         for pg, (old, new) in enumerate(zip(current.pools.get(pool, ()), groups, strict=False)):
             mark = current.mark(pool, pg)
             if mark is NO_MARK and old is new:
@@ -86,12 +84,24 @@ def next_marks(
             mark = _with_leavers(mark, old, new, runs, following.nodes)
             if mark.is_resumed:
                 # A successor must learn that it is one, even if no other node is left.
-                is_needed = len(new.sync) < max(whole, 2 if mark.taken_over else 1)
+                is_successor = bool(mark.taken_over) and len(new.sync) == 1
+                may_grow = bool(mark.nodes or new.joining or new.away) or is_any_down
+                is_needed = is_successor or (may_grow and len(new.sync) < pool)
             else:
                 is_needed = bool(mark.nodes) and not following.writable(pool, pg)
             if is_needed:
                 marks[pool, pg] = mark
-    return marks
+    return marks if runs.respect_marks(following.nodes) else _takeovers(marks, following)
+
+
+def _takeovers(marks: Marks, following: ClusterMap) -> Marks:
+    """Keep what a successor needs in order to peer and to learn the fences that it missed (I6)."""
+    return {
+        (pool, pg): mark._replace(standby=(), unflushed=())
+        for (pool, pg), mark in marks.items()
+        if mark.taken_over
+        and all(following.nodes[n].supports(STANDBY) for n in following.pools[pool][pg].sync)
+    }
 
 
 def _after_restarts(mark: Unwritten, runs: Runs) -> Unwritten:

@@ -1,7 +1,8 @@
 """Before a resumed group takes its first write, the map must say that absent nodes may miss it.
 
 The gate refuses the write meanwhile. One request covers all groups of the pool that this node is
-ready to write in, or each would cost an epoch.
+ready to write in, or each would cost an epoch. A cluster's only node waits for no write: its groups
+are whole once they have peered.
 """
 
 from __future__ import annotations
@@ -35,6 +36,12 @@ class Activation:
         self._refused.add(group)
         self._news.set()
 
+    def map_changed(self) -> None:
+        """Follow the gate's new map."""
+        if len(self._gate.map.nodes) == 1:
+            for group in self._gate.map.unwritten:
+                self._note(group)
+
     async def run(self) -> None:
         """Ask until cancelled. If a request is lost, the holder's next attempt repeats it."""
         gate = self._gate
@@ -51,4 +58,5 @@ class Activation:
             if self.wanted:
                 await self._tell(self.wanted)
                 self.wanted = []
-                await trio.sleep(AGAIN_S)
+            await trio.sleep(AGAIN_S)
+            self.map_changed()

@@ -25,7 +25,7 @@ from functools import partial
 
 import trio
 
-from sheepfs.core.clustermap import ClusterMap, PlacementGroup
+from sheepfs.core.clustermap import ClusterMap, NodeState, PlacementGroup
 from sheepfs.core.errors import (
     CorruptError,
     DiskError,
@@ -67,6 +67,7 @@ class _Wait:
         absent: those that it waits for.
         maps_since: when it first asked what the maps name.
         is_repeat: this node has served the group since the outage.
+        taken_over: the epoch in which a standby took the group over; 0: none did.
     """
 
     began: float
@@ -75,6 +76,7 @@ class _Wait:
     absent: set[int] = field(default_factory=set)
     maps_since: float | None = None
     is_repeat: bool = False
+    taken_over: int = 0
 
 
 class Peering:
@@ -128,8 +130,8 @@ class Peering:
                 if gate.node not in members.sync:
                     self._waits.pop(group, None)
                     gate.peering.pop(group, None)
-                elif before is None or self._has_taken_over(group, before):
-                    self._begin(group, _Wait(self._began, trio.current_time()))
+                elif (epoch := self._taken_over(group, before)) or before is None:
+                    self._begin(group, _Wait(self._began, trio.current_time(), taken_over=epoch))
                 elif pool not in before.pools:
                     self._record(group)
                 elif group not in gate.peering:
@@ -140,8 +142,15 @@ class Peering:
             if len(left) < len(baselines):
                 self._notes.set_baselines(group, left)
 
-    def _has_taken_over(self, group: Group, before: ClusterMap) -> bool:
-        return self._gate.map.mark(*group).taken_over > before.epoch
+    def _taken_over(self, group: Group, before: ClusterMap | None) -> int:
+        """Return the epoch of a takeover that is news to this run; 0 if there is none."""
+        gate, members = self._gate, self._members(group)
+        epoch = gate.map.mark(*group).taken_over
+        if before is None:
+            return epoch
+        if gate.node in before.mark(*group).nodes and members.sync == (gate.node,):
+            epoch = members.lost  # An older leader may have dropped the mark since.
+        return epoch if epoch > before.epoch else 0
 
     def _follow(self, group: Group, before: ClusterMap) -> None:
         """Decide whether a group that this node serves peers again, may do so later, or never."""
@@ -202,7 +211,7 @@ class Peering:
             # Those that were given up are not waited for, but may have more than this directory.
             former = self._notes.served.get(group, Served()).sync
             wait.nodes |= {node for node in former if node in gate.map.nodes} - {gate.node}
-        if wait.nodes or mark.taken_over:
+        if wait.nodes or wait.taken_over:
             self._waits[group] = wait
             self._gate.peering[group] = False
             self._replica.requests.nursery.start_soon(self._peer, group, wait)
@@ -230,7 +239,7 @@ class Peering:
             if self._waits.get(group) is not wait or self._members(group) != members:
                 raise RecoveringError("the group changed meanwhile")
 
-        await self._learn_issued(group)
+        await self._learn_issued(wait.taken_over)
         heard = await self._hear(group, wait)
         unheard = wait.nodes - heard.keys()
         # Members must end up equal, so one that serves has decided for all.
@@ -308,13 +317,14 @@ class Peering:
         self._notes.set_baselines(group, baselines)
         self._notes.lower_baselines(group, own)
 
-    async def _learn_issued(self, group: Group) -> None:
+    async def _learn_issued(self, taken_over: int) -> None:
         """Fence whom only the members before a takeover may have fenced (I6)."""
-        while (cluster_map := self._gate.map).mark(*group).taken_over > self._issued_as_of:
+        if taken_over > self._issued_as_of:
             async with self._asking_etcd:
-                if cluster_map.epoch > self._issued_as_of:
+                if taken_over > self._issued_as_of:
+                    epoch = self._gate.map.epoch
                     self._replica.fences.learn(await self._issued())
-                    self._issued_as_of = cluster_map.epoch
+                    self._issued_as_of = epoch
 
     def _better(
         self,
@@ -354,7 +364,10 @@ class Peering:
         members, peers, fences = self._members(group), self._replica.peers, self._replica.fences
         wait.nodes |= {*members.members, *members.away} - {self._gate.node}
         since = trio.current_time() - self._wait_s()
-        expected = set(members.members if wait.resumed > since else ()) & wait.nodes
+        # A change of placement may have taken the node with the newest copy out of the group.
+        known = self._gate.map.nodes
+        up = (n for n in wait.nodes if n in known and known[n].state is not NodeState.DOWN)
+        expected = {*members.members, *up} & wait.nodes if wait.resumed > since else set()
         expected.update(members.away if wait.began > since else ())
         wait.absent = {node for node in expected if not peers.can_reach(node)}
         heard: dict[int, Holdings] = {}

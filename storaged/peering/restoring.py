@@ -14,6 +14,8 @@ from contextlib import suppress
 from heapq import nsmallest
 from typing import Any
 
+import trio
+
 from sheepfs.core.errors import (
     MALFORMED,
     CorruptError,
@@ -40,6 +42,8 @@ from storaged.store.startup import quarantined
 log = logging.getLogger(__name__)
 
 LISTED_AT_ONCE = 10_000
+ACTIVATION_S = 3.0
+RETRY_S = 0.05
 
 
 class Restoring:
@@ -114,6 +118,7 @@ class Restoring:
         if any(quarantined(name) != (oid, header.version) for _, name in copies):
             raise UsageError("these files are not copies of that object and version")
         patch, node, name = await self._best(header, copies)
+        await self._end_standbys((header.pool, header.pg))
 
         async def sources() -> Sources:
             return decode_layout(await self._ask(node, "layout", name))
@@ -132,6 +137,15 @@ class Restoring:
             extra=fields(event="restored", object=describe_oid(oid)),
         )  # fmt: skip
         client.reply(header)
+
+    async def _end_standbys(self, group: tuple[int, int]) -> None:
+        """Have the map record a write, or a node that misses this one could take over (I8)."""
+        gate, deadline = self._replica.gate, trio.current_time() + ACTIVATION_S
+        while absent := gate.map.mark(*group).nodes:
+            if not gate.map.writable(*group) or trio.current_time() > deadline:
+                raise RecoveringError(f"group {group[1]} takes no writes without node {absent[0]}")
+            gate.on_refused_write(group)
+            await trio.sleep(RETRY_S)
 
     async def _best(self, header: Header, copies: list[tuple[int, str]]) -> tuple[Patch, int, str]:
         """Read the copy with the most good blocks; every member chooses the same one."""

@@ -63,6 +63,25 @@ def test_an_older_daemon_or_leader_ends_all_marks():
     assert not ClusterMap.decode(copied).unwritten
 
 
+def test_an_older_daemon_does_not_hide_a_takeover_from_the_successor():
+    taken = step(resumed(), running(2, run=2), late={1})
+    records = running(2, run=2) | alive(3, run=2)
+    after = step(taken, records)
+    assert (after.mark(3, 0).taken_over, after.mark(3, 0).nodes) == (taken.epoch, ())
+    assert not step(after, records, joined=reports(after, records)).unwritten
+
+
+@pytest.mark.parametrize("weight", [1.0, 0.0])
+def test_a_group_with_all_members_that_it_can_have_keeps_no_mark(weight):
+    current = EMPTY
+    for run in (1, 2):
+        records = running(1, 2, 3, run=run)
+        records[3] = replace(records[3], weight=weight)
+        current = step(current, records)
+    assert current.unwritten
+    assert not step(current, records, joined=reports(current, records)).unwritten
+
+
 class Model:
     """One group, and which nodes have all its writes: acknowledged ones, and flushed ones."""
 

@@ -12,7 +12,11 @@ from sheepfs.api.analysis.cluster_check import ClusterCheck
 from sheepfs.api.analysis.loss_assessment import waiting_groups
 from sheepfs.callbacks import OperationError, completion, read_bytes
 from sheepfs.core.errors import FencedError
+from sheepfs.core.kv import Put, Transaction
+from sheepfs.core.records import NodeWish
+from sheepfs.core.wire import Op
 from sheepfs.net.fencing import is_token_accepted
+from sheepfs.net.link import Link
 from sim.directories import put_file
 from sim.test_peering import (
     LATER,
@@ -28,6 +32,7 @@ from sim.test_peering import (
     start,
 )
 from sim.test_stories import MIB, change, tell, write
+from storaged.leader import decision
 
 pytestmark = slow
 
@@ -207,5 +212,107 @@ def test_a_voted_out_node_keeps_what_is_newer_than_the_files_of_a_crashed_one():
         assert "diverged" in await health(cluster)
         await ClusterCheck(cluster).restore()
         await assert_well(world, cluster, [NEW, LATER, NEW])
+
+    tell(story, groups=1, nodes=2, as_it_is=True)
+
+
+def test_a_successor_that_never_sees_its_mark_still_learns_the_fences(monkeypatch):
+    def as_after_an_older_leader(*arguments, next_marks=decision.next_marks):
+        return {g: mark for g, mark in next_marks(*arguments).items() if not mark.taken_over}
+
+    monkeypatch.setattr(decision, "next_marks", as_after_an_older_leader)
+    test_a_takeover_keeps_the_holder_and_the_fence_that_only_the_first_node_had(2)
+
+
+def test_a_clone_that_read_a_stale_base_is_fenced():
+    async def story(world, cluster):
+        before = await prepare(world, cluster)
+        stale, good = world.nodes
+        base = set(stale.disk.paths("objects")) & set(before[stale].paths("objects"))
+        snapshot = await cluster.snapshot((await cluster.lookup("v.raw")).id, "s")
+        clone = await cluster.clone(snapshot.id, "c.raw")
+        await trio.sleep(70)  # Until no log has the base's writes.
+        await end(world.nodes)
+        put_file(stale.disk, min(base), before[stale])
+        await start([stale], WAIT_S + 10)
+        async with cluster.opened(clone.id) as volume:
+            await volume.attach()
+            assert await read_bytes(volume, 0, 4096) == OLD
+            await start([good])
+            await world.wait_whole()
+            with pytest.raises(OperationError):
+                await write(volume, 4096, LATER)
+
+    tell(story, groups=1, nodes=2, as_it_is=True)
+
+
+@pytest.mark.parametrize("first", ["returns", "is removed"])
+def test_a_clone_needs_no_etcd_once_its_groups_are_whole_after_a_takeover(first):
+    async def story(world, cluster):
+        await prepare(world, cluster)
+        clone = await cluster.clone((await cluster.lookup("v.raw")).id, "c.raw")
+        one, other = world.nodes
+        await end(world.nodes)
+        await start([one], 7)
+        (number,) = world.map().pools[2][0].sync
+        await end([one])
+        await start([other], WAIT_S + 10)
+        assert world.map().mark(2, 0).taken_over
+        if first == "is removed":
+            wish = Put(world.keys.wish(number), NodeWish(number, removed=True).encode())
+            world.etcd.commit(Transaction([], [wish]))
+        await start([one] if first == "returns" else [], 10)
+        assert not world.map().unwritten
+        async with cluster.opened(clone.id) as volume:
+            await volume.attach()
+            world.etcd.is_down = True
+            await trio.sleep(2)
+            assert await read_bytes(volume, 0, 4096) == NEW
+            await write(volume, 0, LATER)
+            await volume.attached.replicator.settle()
+            world.etcd.elect()
+
+    tell(story, groups=2, nodes=2, as_it_is=True)
+
+
+def test_a_first_write_says_why_it_waits_and_costs_one_epoch(monkeypatch):
+    told, call = set(), Link.call
+
+    def noted(self, op, payload=b"", *more, **fields):
+        if op == Op.JOINED and payload:
+            told.add(self.node)
+        return call(self, op, payload, *more, **fields)
+
+    async def story(world, cluster):
+        await prepare(world, cluster)
+        await end(world.nodes)
+        await start(world.nodes[1:], WAIT_S + 10)
+        async with await opened(cluster) as volume:
+            await volume.attach()
+            monkeypatch.setattr(Link, "call", noted)
+            epoch, world.etcd.is_down = world.map().epoch, True
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(write, volume, 0, LATER)
+                await trio.sleep(8)
+                assert "etcd" in volume.stalled
+                assert len(told) == 1, "only the leader is asked"
+                world.etcd.elect()
+            await completion(volume.flush)
+        assert (world.map().epoch, world.map().unwritten) == (epoch + 1, {})
+
+    tell(story, groups=4, nodes=5, as_it_is=True)
+
+
+def test_a_restore_from_quarantine_ends_the_claim_of_standbys():
+    async def story(world, cluster):
+        _, good = await resume_from_stale(world, cluster)
+        await change(cluster, "v.raw", 0, LATER)
+        await start(good, 10)
+        await end(world.nodes)
+        await start(good, WAIT_S + 10)
+        assert world.map().mark(2, 0).standby
+        await ClusterCheck(cluster).restore()
+        assert (await content(cluster))[1] == NEW
+        assert not world.map().unwritten
 
     tell(story, groups=1, nodes=2, as_it_is=True)
