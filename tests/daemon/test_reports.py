@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import threading
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any, cast
 
@@ -61,19 +60,21 @@ async def test_what_waits_for_the_disk_is_timed_from_its_receipt(tmp_path: Path)
         mount = StaticMount(cluster, StaticRecord())
         volume = await mount.start()
         await volume.attach()
-        gate = threading.Event()
+        await mount.write(0, b"x" * 4096)  # It syncs the object's mark.
+        gate, waiting = threading.Event(), set()
         for node in cluster.nodes.values():
             disk = node.store.directory.disk
 
-            def slow(fd: int, /, real: Callable[[int], None] = disk.fdatasync) -> None:
+            def slow(fd, /, real=disk.fdatasync, node=node):
+                waiting.add(id(node))
                 gate.wait(BLOCKED_S)
                 real(fd)
 
             disk.fdatasync = slow  # type: ignore[method-assign]
         async with trio.open_nursery() as nursery:
-            await mount.write(0, b"x" * 4096)
-            began = trio.current_time()
             nursery.start_soon(mount.flush)
+            await wait_until(lambda: len(waiting) == len(cluster.nodes))
+            began = trio.current_time()
             await wait_until(lambda: trio.current_time() > began + 0.1)
             gate.set()
         for node in cluster.nodes.values():
