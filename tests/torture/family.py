@@ -266,7 +266,8 @@ class Family:
     def verify(self) -> None:
         """Check all disks after a fault."""
         self.rest()
-        if self.may_fail:
+        has_crashed = self.may_fail
+        if has_crashed:
             for disk in self._disks:
                 disk.abandon()
             self._wait_released(self._disks)
@@ -275,6 +276,8 @@ class Family:
             self._crashed.pop().recover()
         for disk in self._disks:
             disk.verify()
+            if has_crashed:
+                disk.write()  # Only a writer takes a disk from a host that may be alive (I6).
 
     def shut_down(self) -> list[str]:
         """Check the snapshots and close the disks; return the disks' names."""
