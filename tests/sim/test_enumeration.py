@@ -32,7 +32,8 @@ def assert_clean(*arguments):
 
 @slow
 def test_a_sample_of_the_enumeration_is_clean():
-    assert_clean("--sample", "--jobs", "1")
+    move_while_peering = "3.head.stale-directory.power.peer-dies.move-import"
+    assert_clean("*", move_while_peering, "--sample", "--jobs", "1")
 
 
 @only_at_full_length
