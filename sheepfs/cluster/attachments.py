@@ -274,7 +274,8 @@ class Attachments:
         def last(found: VdiRecord) -> VdiRecord:
             if record is None:
                 return found
-            return dataclasses.replace(_updated(record, found), layer=record.layer, next=0)
+            updated = _updated(record, found)
+            return dataclasses.replace(updated, layer=record.layer, next=record.next)
 
         async def let_go() -> None:
             try:

@@ -81,7 +81,7 @@ class Attachment:
     flush_error: SheepError | None = field(default=None, repr=False, kw_only=True)
     """Why the last flush before the detach failed."""
     is_restored: bool = field(default=False, kw_only=True)
-    """This is the first attach since a restore of metadata, so the record may be outdated."""
+    """No holder has checked the record since a restore of metadata, so it may be outdated."""
 
     @property
     def vdi(self) -> int:
@@ -399,7 +399,9 @@ async def _take(
     mine = dataclasses.replace(record, generation=generation, clean=False)
     if record.generation < fencing.generation:
         mine = await _with_new_layer(draft, catalog, mine)
-    is_restored = mine.next != record.next
+    # The open layers lie on both sides of the restore until a holder has saved the real size.
+    spans_gap = bool(mine.next) and serial_of(mine.next) - serial_of(mine.layer) > ID_GAPS["layer"]
+    is_restored = bool(fencing.generation) and spans_gap
     # Restored metadata does not know how the last holder ended.
     was_clean = record.clean and not is_restored
     held = Attachment(mine, 0, was_clean, owner, purpose, catalog, is_restored=is_restored)

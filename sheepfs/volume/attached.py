@@ -147,7 +147,7 @@ class Attached:
             # Replayed writes may go to the former open layer, which is about to be frozen.
             await completion(lambda done: self.write_back.when_complete(partial(done, 0)))
         if self.discards.is_restored:
-            # Now, since a detach stops the resync, and the next holder would cut the data off.
+            # Now, so that the program sees the real size.
             with suppress(SheepError):  # `clear_end` tries again.
                 await self.discards.grow_over_data()
         if not self.replicator.is_resynced:
@@ -479,7 +479,10 @@ class Attached:
         with what the process before this one had made.
         """
         await self._has_taken_over.wait()
-        while self.attachment.record.next == self.open_layer:
+        if self.discards.is_restored:
+            # The second layer tells the next holder that the size is still to be checked.
+            await self.crash_resync.end_is_clear.wait()
+        while self.attachment.record.next == self.open_layer and not self.discards.is_restored:
             try:
                 await completion(self.flusher.flush)
                 async with self.whole_map():

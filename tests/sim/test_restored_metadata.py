@@ -10,6 +10,7 @@ from sheepfs.api.analysis.restore_health import hold_lines, restore_stops
 from sheepfs.api.health import check_consistency
 from sheepfs.cluster.connecting import join
 from sheepfs.core.cold_records import ColdPoolRecord
+from sheepfs.core.errors import UnreachableError
 from sheepfs.core.kv import Delete, Transaction
 from sheepfs.core.records import NodeWish, QuarantineRecord
 from sheepfs.metadata.restore_hold import release, stop_waiting
@@ -197,6 +198,27 @@ async def test_a_grown_disk_keeps_its_data_if_first_attached_after_the_release(w
         for seconds in 0, 5:
             async with cold.attached():
                 await trio.sleep(seconds)
+        await cold.check_reads()
+
+
+@told()
+async def test_a_grown_disk_keeps_its_data_if_its_first_holder_cannot_read_the_map(world, cold):
+    async def unreadable(self):
+        raise UnreachableError("no node answers")
+
+    export = await exported(world)
+    cold.content[DISK] = cold.content[DISK].ljust(5 << 20, b"\0")
+    await cold.write(5 << 20, noise(1))
+    await restore(world, cold, export)
+    async with mounted(world, cold):
+        await release(etcd(world), world.keys)
+        await trio.sleep(2)
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr("sheepfs.volume.discards.Discards._find_holes", unreadable)
+            async with cold.attached():
+                await trio.sleep(5)
+        async with cold.attached():
+            await trio.sleep(5)
         await cold.check_reads()
 
 
