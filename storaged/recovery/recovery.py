@@ -21,6 +21,7 @@ from contextlib import suppress
 import trio
 import trio.lowlevel
 
+from sheepfs.core.clustermap import NodeState
 from sheepfs.core.errors import (
     MALFORMED,
     CorruptError,
@@ -32,14 +33,17 @@ from sheepfs.core.errors import (
     SheepError,
     ShortageError,
     UnreachableError,
+    UsageError,
 )
 from sheepfs.core.geometry import OBJECT_SIZE, describe_oid
 from sheepfs.core.wire import FLAG_YIELD, Header
 from sheepfs.monitoring.logs import fields
+from sheepfs.net.damage_queries import WHOLE_GROUP, entries_of
 from sheepfs.net.link import Link
 from sheepfs.net.object_lists import Listed, learn_fences, list_piece
 from sheepfs.turns import Turn
 from storaged.recovery.progress import Progress
+from storaged.replica.damage import OUTDATED
 from storaged.replica.joining import Join, JoinedGroup, Plan, plan, waves
 from storaged.replica.local import RETRY_DELAY_S, Examine
 from storaged.replica.pacing import cost
@@ -239,12 +243,26 @@ class Recovery:
 
     async def _join(self, join: Join) -> None:
         await self._resync_group(join)
+        await self._learn_outdated(join)
         if self._stays_out(join):
             # As a `sync` member it would have to refuse what clients write next.
             self.progress.waits = NO_ROOM
         elif self._joins.is_current(join) and not join.missed:
             join.is_complete = True
             self._is_some_done.set()
+
+    async def _learn_outdated(self, join: Join) -> None:
+        """Fetch which objects are outdated: a drained node is removed before it hands that over."""
+        gate, record = self._replica.gate, self._local.damage
+        pool, pg, _ = join.group
+        if all(gate.map.nodes[n].state != NodeState.DRAINING for n in gate.sync_members(pool, pg)):
+            return
+        with suppress(UsageError):  # An older version reports none.
+            for entry in await entries_of(self._replica.peers.source(pool, pg)):
+                if entry == (OUTDATED, WHOLE_GROUP, pool, pg):
+                    record.overflowed(OUTDATED, (pool, pg))
+                elif (entry.what, entry.pool, entry.pg) == (OUTDATED, pool, pg):
+                    record.outdated(entry.id)
 
     def _stays_out(self, join: Join) -> bool:
         """Return whether the map calls this node full, and a group takes writes without it."""

@@ -33,7 +33,8 @@ def assert_clean(*arguments):
 @slow
 def test_a_sample_of_the_enumeration_is_clean():
     move_while_peering = "3.head.stale-directory.power.peer-dies.move-import"
-    assert_clean("*", move_while_peering, "--sample", "--jobs", "1")
+    drain_outdated = "1.head.missing-log.power.together.drain"
+    assert_clean("*", move_while_peering, drain_outdated, "--sample", "--jobs", "1")
 
 
 @only_at_full_length

@@ -44,12 +44,16 @@ LOGGED = (Place(VM, "hole", 3), Place(VM, "inherited", 3), Place(VM, "logged", T
 
 
 class Allowed(NamedTuple):
-    """What a read may give besides flushed bytes: an error, no answer, earlier or any bytes."""
+    """What a read may give besides flushed bytes: an error, no answer, earlier or any bytes.
+
+    `must_report`: where earlier bytes are allowed only if the operator is told of them.
+    """
 
     error: Callable[[Place], bool]
     wait: bool = False
     outdated: Callable[[Place], bool] = lambda place: False
     wrong: Callable[[Place], bool] = lambda place: False
+    must_report: Callable[[Place], bool] = lambda place: False
 
 
 class Guest:
@@ -156,8 +160,13 @@ class Guest:
         for place in places:
             if fault := self._judge(place, got.get(place), allowed):
                 faults[fault].append(place)
-        found = "; ".join(f"{fault} at {_describe(faults[fault])}" for fault in sorted(faults))
+        found = "; ".join(f"{fault} at {describe(faults[fault])}" for fault in sorted(faults))
         assert not faults, f"{when}, reads give {found}"
+
+    def outdated(self) -> list[Place]:
+        """Return where the last check has read other bytes than the flushed ones."""
+        strict = Allowed(lambda place: True)
+        return [place for place, got in self.got.items() if self._judge(place, got, strict)]
 
     def _judge(self, place: Place, got: bytes | OSError | None, allowed: Allowed) -> str:
         if got is None:
@@ -192,7 +201,7 @@ class Guest:
                     await file.close()
 
 
-def _describe(places: list[Place]) -> str:
+def describe(places: list[Place]) -> str:
     """Name whole disks, whole kinds of data, or blocks: `cold.raw vm.raw:hole vm.raw:busy[17]`."""
     parts = []
     for disk, kinds in KINDS.items():

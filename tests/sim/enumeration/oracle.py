@@ -5,6 +5,8 @@ Each exemption is listed in docs/internals/damage-enumeration.md.
 
 from __future__ import annotations
 
+from functools import partial
+
 from sim.enumeration.cases import Case
 from sim.enumeration.guest import COLD, LOGGED, VM, Allowed, Place
 from sim.enumeration.layout import DAMAGES, TARGET, Reach
@@ -14,15 +16,23 @@ def _anywhere(place: Place) -> bool:
     return True
 
 
+def _is_provably_stale(case: Case, place: Place) -> bool:
+    """Return whether the index or the intent log names a later version than a stale file has."""
+    if case.damage == "stale-directory":
+        return False  # Both went back with it.
+    is_logged = any(place[:2] == commit[:2] for commit in LOGGED)
+    return case.ending == "stop" or (case.damage == "stale-objects" and is_logged)
+
+
 def _without_witness(case: Case, allowed: Allowed) -> Allowed:
     """Add the exemptions that apply while the damaged node has the only copy."""
     damage = DAMAGES[case.damage]
     if damage.is_rollback:
-        return allowed._replace(outdated=_anywhere)
+        return allowed._replace(outdated=_anywhere, must_report=partial(_is_provably_stale, case))
     if case.damage == "flip-log-data" and case.ending == "power":
         return allowed._replace(outdated=lambda place: place == LOGGED[-1])
     if case.damage == "missing-log":
-        return allowed._replace(outdated=lambda place: place in LOGGED)
+        return allowed._replace(outdated=lambda place: place in LOGGED, must_report=_anywhere)
     if case.damage == "flip-data" and case.ending in ("kill", "power"):
         return allowed._replace(wrong=lambda place: place == (VM, "busy", TARGET))
     return allowed

@@ -22,7 +22,7 @@ from sim.directories import copy_of
 from sim.enumeration import layout, oracle
 from sim.enumeration.admin import Admin
 from sim.enumeration.cases import Case
-from sim.enumeration.guest import BLOCKS, COLD, SNAPSHOT, VM, ZEROS, Allowed, Guest
+from sim.enumeration.guest import BLOCKS, COLD, SNAPSHOT, VM, ZEROS, Allowed, Guest, describe
 from sim.enumeration.layout import DAMAGES
 from sim.kernel import SimMount
 from sim.machine import SimEtcdServer
@@ -353,6 +353,17 @@ class Story:
         while self.guest.failed and not await self.admin.complaints():
             assert trio.current_time() < end, f"{when}, reads fail and health is ok"
             await trio.sleep(2)
+        await self._check_reported(when, allowed)
+
+    async def _check_reported(self, when: str, allowed: Allowed) -> None:
+        """Each block that gave earlier bytes must be listed as outdated, or have been accepted."""
+        left = list(filter(allowed.must_report, self.guest.outdated()))
+        end = trio.current_time() + _CONFIRMED_S
+        while left:
+            assert trio.current_time() < end, f"{when}, UNREPORTED old bytes at {describe(left)}"
+            for disk, span in self.admin.accepted + await self.admin.outdated():
+                left = [place for place in left if place.disk != disk or place.offset not in span]
+            await trio.sleep(2 if left else 0)
 
     async def _heal(self) -> None:
         """Do what health suggests until it is ok; delete the disks that it shows to have losses."""
