@@ -187,8 +187,8 @@ class Services:
             self.tiering.reader.size,
         )
         self.activation = Activation(replica.gate, self._tell_joined)
-        witness = FlushWitness(replica, catalog, lambda: self.recovery_setting.value.peer_wait_s)
-        replica.resyncer.last_copy.was_flushed = witness.was_flushed
+        self._witness = FlushWitness(replica, catalog)
+        replica.resyncer.last_copy.was_flushed = self._witness.was_flushed
         self.divergence = Divergence(replica, notes, queries, named)
         self.restoring = Restoring(replica, notes, self.divergence)
 
@@ -449,7 +449,7 @@ class Services:
             "suspects": len(self._objects.suspects),
             "stalled": [
                 *(*self.peering.waits(), *self.replica.resyncer.last_copy.waits()),
-                *(*self.shards.waits(), *self.tiering.reader.waits()),
+                *(*self.shards.waits(), *self.tiering.reader.waits(), *self._witness.waits()),
             ],
             "diverged": len(self.notes.diverged),
             "joining": progress["groups_left"],

@@ -6,45 +6,64 @@ After a crash, a file that has lost its content looks just like one that was nev
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
 
 import trio
 
-from sheepfs.core.errors import CorruptError, ObjectNotFoundError, ProtocolError, RetryableError
-from sheepfs.core.geometry import layer_of
+from sheepfs.core.errors import (
+    CorruptError,
+    ObjectNotFoundError,
+    ProtocolError,
+    RecoveringError,
+    RetryableError,
+)
+from sheepfs.core.geometry import describe_oid, layer_of
 from sheepfs.metadata.catalog import Catalog
-from storaged.peering.peering import MAPS_PATIENCE_S
+from storaged.replica.last_copy import ASKED_S
 from storaged.replica.replica import Replica
 from storaged.scrub.mapreading import MapReading
 
-OUTAGE_GAP_S = 900.0
-"""A failure so long after the last one is of another outage, which is waited for anew."""
+PAUSE_S = 0.5
+"""Before a failure is told: callers retry at once, and each try reads the object and etcd."""
 
 
 class FlushWitness:
-    """Asks the maps. `wait_s` returns the peer wait, during which a map's group may not serve."""
+    """Asks the maps. For a map object etcd alone answers, so no map waits for itself."""
 
-    def __init__(self, replica: Replica, catalog: Catalog, wait_s: Callable[[], float]) -> None:
+    def __init__(self, replica: Replica, catalog: Catalog) -> None:
         self._maps = MapReading(replica)
         self._catalog = catalog
-        self._wait_s = wait_s
-        self._give_up = self._failed_at = -math.inf
+        self._reason = ""
+        self._waiting = 0
+        self._failed_at = -math.inf
+
+    def waits(self) -> list[str]:
+        """Describe the object that last had to wait for the maps (I12)."""
+        is_recent = trio.current_time() < self._failed_at + ASKED_S
+        return [self._reason] if self._waiting and is_recent else []
 
     async def was_flushed(self, oid: int) -> bool:
-        """Return whether a map is known to name an object. Raises RetryableError: ask again."""
+        """Return whether a map may name an object. Raises RecoveringError: ask again."""
+        try:
+            is_named = await self._is_named(oid)
+        except RetryableError as error:
+            self._waiting, self._failed_at = oid, trio.current_time()
+            self._reason = (
+                f"{describe_oid(oid)} may have lost its content, and waits until its disk's maps"
+                f" can be read: {error}"
+            )
+            await trio.sleep(PAUSE_S)
+            raise RecoveringError(self._reason) from error
+        if oid == self._waiting:
+            self._waiting = 0
+        return is_named
+
+    async def _is_named(self, oid: int) -> bool:
         try:
             if (family := await self._catalog.layers.family_of(layer_of(oid))) is None:
                 return False
             families = {family: await self._catalog.roots.of(family)}
             return await self._maps.owner(families, oid) is not None
-        except (CorruptError, ObjectNotFoundError, ProtocolError):
-            return False
-        except RetryableError:
-            # One group that stays down must not keep the others from recovering.
-            now = trio.current_time()
-            if now > self._failed_at + OUTAGE_GAP_S:
-                self._give_up = now + self._wait_s() + MAPS_PATIENCE_S
-            self._failed_at = now
-            if now < self._give_up:
-                raise
+        except (CorruptError, ProtocolError):
+            return True  # Waiting may never end, and an error is better than wrong zeros.
+        except ObjectNotFoundError:
             return False

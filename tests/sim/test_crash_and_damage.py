@@ -2,21 +2,21 @@
 
 from __future__ import annotations
 
-from unittest.mock import Mock, patch
+from unittest.mock import patch
 
 import pytest
 import trio
-import trio.testing
 from store.helpers import open_store
 
 from e2e.soak import slow
 from sheepfs.api.damage import accept_outdated, list_damage
 from sheepfs.callbacks import OperationError, completion, read_bytes
-from sheepfs.core.errors import RetryableError
+from sheepfs.core.errors import CorruptError, UnreachableError
+from sheepfs.core.records import RecoveryRecord
 from sim.directories import copy_of, put_file, remove_file
-from sim.test_peering import LATER, NEW, OLD, ZEROS, end, health, start
+from sim.test_peering import LATER, NEW, OLD, ZEROS, configure, end, health, start
 from sim.test_stories import MIB, change, tell, write
-from storaged.peering.flush_witness import FlushWitness
+from storaged.scrub.mapreading import MapReading
 from storaged.space.compaction import Compaction
 from storaged.store import dirtylog, intent_format, replay, superblock
 
@@ -110,18 +110,30 @@ def test_lost_flushes_that_no_node_has_are_reported_until_accepted(loss, copies,
     told(story, copies)
 
 
-def test_the_maps_are_waited_for_in_each_outage():
-    async def main():
-        catalog = Mock(**{"layers.family_of.side_effect": RetryableError("no answer")})
-        witness = FlushWitness(Mock(), catalog, lambda: 60.0)
-        for _ in range(2):
-            with pytest.raises(RetryableError):
-                await witness.was_flushed(1)
-            await trio.sleep(100)
-            assert not await witness.was_flushed(1)
-            await trio.sleep(3600)
+@pytest.mark.parametrize("error", [UnreachableError, CorruptError])
+def test_a_truncated_last_copy_is_not_zeros_while_the_maps_cannot_be_read(error):
+    async def story(world, cluster):
+        (node,) = world.nodes
+        configure(world, "recovery", RecoveryRecord(peer_wait_s=1))
+        await trio.sleep(IDLE_S)
+        async with cluster.opened((await cluster.lookup("v.raw")).id) as volume:
+            await volume.attach()
+            await write(volume, 4 * BLOCK, NEW * 64)
+            await completion(volume.flush)
+        await end([node])
+        put_file(node.disk, oldest_file(node), None)
 
-    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+        async def read():
+            assert (await content_after_start(world, cluster))[0] is None
+
+        async with trio.open_nursery() as nursery:
+            with patch.object(MapReading, "names", side_effect=error("no map")) as names:
+                nursery.start_soon(read)
+                await trio.sleep(25)
+                assert names.called
+                assert ("maps can be read" in await health(cluster)) == (error is UnreachableError)
+
+    told(story, 1)
 
 
 def test_a_clean_copy_does_not_overrule_two_suspects_that_agree():
