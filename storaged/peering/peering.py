@@ -64,6 +64,7 @@ class _Wait:
         began: when this run first saw the group; nodes that are away are waited for from then on.
         resumed: when it last began to peer; likewise for nodes that are up.
         nodes: all others that the group has named since.
+        placed: those that were members, away or standbys during this peering.
         absent: those that it waits for.
         maps_since: when it first asked what the maps name.
         is_repeat: this node has served the group since the outage.
@@ -73,6 +74,7 @@ class _Wait:
     began: float
     resumed: float
     nodes: set[int] = field(default_factory=set)
+    placed: set[int] = field(default_factory=set)
     absent: set[int] = field(default_factory=set)
     maps_since: float | None = None
     is_repeat: bool = False
@@ -206,7 +208,8 @@ class Peering:
     def _begin(self, group: Group, wait: _Wait) -> None:
         members, gate = self._members(group), self._gate
         mark = gate.map.mark(*group)
-        wait.nodes |= {*members.members, *members.away, *mark.nodes} - {gate.node}
+        wait.placed = {*members.members, *members.away, *mark.nodes} - {gate.node}
+        wait.nodes |= wait.placed
         if members.sync == (gate.node,):
             # Those that were given up are not waited for, but may have more than this directory.
             former = self._notes.served.get(group, Served()).sync
@@ -362,13 +365,14 @@ class Peering:
     async def _hear(self, group: Group, wait: _Wait) -> dict[int, Holdings]:
         """Ask the group's other nodes. Raises RecoveringError: one is still waited for."""
         members, peers, fences = self._members(group), self._replica.peers, self._replica.fences
-        wait.nodes |= {*members.members, *members.away} - {self._gate.node}
+        wait.placed |= {*members.members, *members.away} - {self._gate.node}
+        wait.nodes |= wait.placed
         since = trio.current_time() - self._wait_s()
         # A change of placement may have taken the node with the newest copy out of the group.
         known = self._gate.map.nodes
         up = (n for n in wait.nodes if n in known and known[n].state is not NodeState.DOWN)
         expected = {*members.members, *up} & wait.nodes if wait.resumed > since else set()
-        expected.update(members.away if wait.began > since else ())
+        expected.update(wait.placed & known.keys() if wait.began > since else ())
         wait.absent = {node for node in expected if not peers.can_reach(node)}
         heard: dict[int, Holdings] = {}
         for node in sorted(wait.nodes):

@@ -13,11 +13,11 @@ from sheepfs.api.analysis.loss_assessment import waiting_groups
 from sheepfs.callbacks import OperationError, completion, read_bytes
 from sheepfs.core.errors import FencedError
 from sheepfs.core.kv import Put, Transaction
-from sheepfs.core.records import NodeWish
+from sheepfs.core.records import NodeWish, RecoveryRecord
 from sheepfs.core.wire import Op
 from sheepfs.net.fencing import is_token_accepted
 from sheepfs.net.link import Link
-from sim.directories import put_file
+from sim.directories import copy_of, put_file
 from sim.test_peering import (
     LATER,
     NEW,
@@ -25,6 +25,7 @@ from sim.test_peering import (
     WAIT_S,
     ZEROS,
     assert_well,
+    configure,
     content,
     end,
     health,
@@ -316,3 +317,27 @@ def test_a_restore_from_quarantine_ends_the_claim_of_standbys():
         assert not world.map().unwritten
 
     tell(story, groups=1, nodes=2, as_it_is=True)
+
+
+@pytest.mark.parametrize("drained_after_s", [0, 8])
+def test_a_down_node_is_waited_for_although_it_loses_its_place(drained_after_s):
+    async def story(world, cluster):
+        configure(world, "recovery", RecoveryRecord(peer_wait_s=30))
+        await cluster.catalog.vdis.create("v.raw", 16 * MIB, 2)
+        await change(cluster, "v.raw", 0, OLD)
+        stale, good = (node for node in world.nodes if node.disk.paths("objects"))
+        before = copy_of(stale.disk)
+        await change(cluster, "v.raw", 0, NEW)
+        numbers = world.map().pools[2][0].sync
+        await end(world.nodes)
+        stale.disk = before
+        await start([node for node in world.nodes if node is not good], drained_after_s)
+        wishes = [Put(world.keys.wish(n), NodeWish(n, draining=True).encode()) for n in numbers]
+        world.etcd.commit(Transaction([], wishes))
+        await trio.sleep(8)
+        assert not world.map().pools[2][0].away
+        assert "may have newer data" in await health(cluster)
+        await start([good], 5)
+        assert await content(cluster) == [NEW, ZEROS, ZEROS]
+
+    tell(story, groups=1, nodes=4, as_it_is=True)
