@@ -5,6 +5,8 @@ Always holds:
   baseline that the group left for it. Those that the group lacked go to quarantine, as *diverged*.
 - They are reported, and no node's quarantine expires, until the group has them, no map names them,
   or an operator gives them up (I4).
+- Higher versions of a node that was behind may never have been flushed. They go to quarantine with
+  a warning, and expire.
 - A node that joins takes over the baselines for other nodes: it may be their source.
 """
 
@@ -15,7 +17,13 @@ from collections.abc import Callable, Collection
 
 import trio
 
-from sheepfs.core.errors import DiskError, ObjectNotFoundError, RecoveringError, SheepError
+from sheepfs.core.errors import (
+    DiskError,
+    ObjectNotFoundError,
+    RecoveringError,
+    SheepError,
+    UnreachableError,
+)
 from sheepfs.core.geometry import describe_oid
 from sheepfs.core.wire import Op
 from sheepfs.monitoring.logs import fields
@@ -95,26 +103,47 @@ class Divergence:
         """Quarantine the copies that the group lacked when it went on."""
         replica = self._replica
         await self._queries.forget_missing(group)
-        kept = {}
+        kept, overruled = {}, []
         for copy in await replica.local.list_group(*group):
             had = baseline.versions.get(copy.oid)
             # A copy without a header (0) waits for this one to vouch for its blocks.
             if copy.version and (had is None or (0 < had < copy.version and not was_behind)):
                 kept[copy.oid, copy.version] = Kept(had is not None, copy.suspect)
-        if not kept:
+            elif had and had < copy.version and await self._is_overruled(copy.oid, copy.version):
+                overruled.append((copy.oid, copy.version))
+        if not (kept or overruled):
             return
-        self._notes.diverged |= kept
-        self._notes.diverged_changed()
-        self._news.set()
-        await self._notes.save()
+        if overruled:
+            log.warning(
+                "%d objects of group %d are newer here than at the nodes that served it last,"
+                " by unflushed writes or because their files are stale: they go to quarantine",
+                len(overruled), group[1],
+            )  # fmt: skip
+        if kept:
+            self._notes.diverged |= kept
+            self._notes.diverged_changed()
+            self._news.set()
+            await self._notes.save()
         turn = Turn()
-        for oid, version in sorted(kept, reverse=True):
+        for oid, version in sorted([*kept, *overruled], reverse=True):
             await replica.requests.until_free(oid)
             if replica.local.version(oid) == version and not replica.local.is_in_sync(oid):
                 replica.store.quarantine(oid)
                 log.info("%s: the group went on without this copy; kept", describe_oid(oid))
             await turn.give_way()
         await replica.durability.flush()
+
+    async def _is_overruled(self, oid: int, version: int) -> bool:
+        """Return whether the group keeps another version. Raises UnreachableError.
+
+        Asking makes it resolve a suspect while the copy here can still vouch for it or replace it.
+        """
+        try:
+            return await self._version(self._gate.group_of(oid).sync[0], oid) != version
+        except UnreachableError:
+            raise
+        except SheepError:
+            return True
 
     async def run(self) -> None:
         """Review the diverged copies, less and less often, for as long as there are any."""

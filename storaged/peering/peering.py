@@ -276,9 +276,10 @@ class Peering:
         # A node that lost objects is no witness that higher versions were never acknowledged.
         records = [served] if own.keys() <= readable else []
         records += [holdings.served for holdings in heard.values() if _has_all(holdings, own)]
-        if members.lost > served.epoch and any(
-            _has_newer(heard[n], {c.oid: own.get(c.oid, 0) for c in copies if not c.suspect})
-            for n in heard.keys() - compared
+        clean = {c.oid: own.get(c.oid, 0) for c in copies if not c.suspect}
+        if members.lost > served.epoch and (
+            any(_has_newer(heard[n], clean) for n in heard.keys() - compared)
+            or (unheard and len(clean) == len(copies))
         ):
             records = []  # After a crash, no index shows whether those files were rolled back.
         check_unchanged()
@@ -308,8 +309,9 @@ class Peering:
     ) -> None:
         """Note what the group goes on with, for each node that may have more."""
         own = now.versions
-        # Nodes that are behind have nothing to add, unless it is the only copy that is left.
+        # Nodes that are behind have nothing to add, except the only or the newest copy.
         behind = {n for n in heard if is_behind(n, heard[n].served, now.witnesses)}
+        behind = {n for n in behind if not _has_newer(heard[n], own)}
         settled = compared | {n for n in behind if heard[n].offers.keys() <= own.keys()}
         baselines = dict.fromkeys(self._waits[group].nodes - settled, now)
         baselines |= {

@@ -200,7 +200,30 @@ def test_a_node_that_missed_only_a_flush_takes_nothing_over():
     tell(story, groups=1, as_it_is=True)
 
 
-def test_a_voted_out_node_keeps_what_is_newer_than_the_files_of_a_crashed_one():
+@pytest.mark.parametrize("late_s", [0, WAIT_S + 10])
+def test_a_voted_out_node_quarantines_what_is_newer_than_a_stale_suspect(late_s, caplog):
+    async def story(world, cluster):
+        before = await prepare(world, cluster)
+        good, stale = world.nodes
+        path = min(stale.disk.paths("objects"))
+        await end([good], "stop")
+        await trio.sleep(7)
+        async with await opened(cluster) as volume:
+            await volume.attach()
+            await write(volume, 4096, LATER * 256)  # Too large for the intent log.
+            await completion(volume.flush)
+        await end([stale])
+        put_file(stale.disk, path, before[stale])
+        await start([stale], late_s)
+        await start([good], 15)
+        assert any(path.split("/")[-1] in kept for kept in good.disk.paths("quarantine"))
+        assert "are newer here" in caplog.text
+
+    tell(story, groups=1, nodes=2, as_it_is=True)
+
+
+@pytest.mark.parametrize("late_s", [0, WAIT_S + 10])
+def test_a_voted_out_node_keeps_what_is_newer_than_the_files_of_a_crashed_one(late_s):
     async def story(world, cluster):
         before = await prepare(world, cluster)
         good, stale = world.nodes
@@ -209,7 +232,8 @@ def test_a_voted_out_node_keeps_what_is_newer_than_the_files_of_a_crashed_one():
         await trio.sleep(70)  # Until the first object's mark has expired.
         await end([stale])
         put_file(stale.disk, min(stale.disk.paths("objects")), before[stale])
-        await start([stale, good], 15)
+        await start([stale], late_s)
+        await start([good], 15)
         assert "diverged" in await health(cluster)
         await ClusterCheck(cluster).restore()
         await assert_well(world, cluster, [NEW, LATER, NEW])
