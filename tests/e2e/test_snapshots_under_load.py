@@ -19,6 +19,7 @@ import trio
 
 from e2e.mounted_cluster import Mounted, run, seconds
 from e2e.soak import in_soak, slow
+from fakes.waiting import DEADLINE_S
 from sheepctl.quickstart.processes import wait_for
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.cluster.connecting import connect
@@ -51,6 +52,8 @@ class StampedWriter:
 
     def __enter__(self) -> StampedWriter:
         self._thread.start()
+        # Until then the disk is free, and a snapshot would hold it against the writer.
+        wait_for(lambda: self.completed or self.problem, DEADLINE_S, "the first write")
         return self
 
     def __exit__(self, *_: object) -> None:
