@@ -7,7 +7,7 @@ Always holds:
 - A mark goes soon after its object is clean and idle. A suspect's stays until it is resolved.
 - Marking again costs a sync. A quiet layer pays for at most `BUSY_OBJECTS` in `QUIET_S`, a busy one
   for one per object in `BUSY_S`.
-- An idle node ends without marks, and then writes nothing (I16).
+- An idle node ends without marked objects, and then writes nothing (I16).
 """
 
 from __future__ import annotations

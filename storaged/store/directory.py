@@ -339,7 +339,7 @@ class DataDirectory:
             return self._must_stay_marked() | (set() if only is None else self.marks.marked - only)
 
         with self._trimming:
-            self.marks.trim(staying, self._index.add_changed)
+            self.marks.trim(staying, self._index.add_changed, is_partial=only is not None)
             self._index.renew()
 
     def _must_stay_marked(self) -> set[int]:

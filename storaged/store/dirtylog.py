@@ -119,7 +119,11 @@ class DirtyLog:
         return is_large or size > max(2 * self._floor, MAX_MARKS)
 
     def trim(
-        self, unclean: Callable[[], set[int]], remember: Callable[[Collection[int]], None]
+        self,
+        unclean: Callable[[], set[int]],
+        remember: Callable[[Collection[int]], None],
+        *,
+        is_partial: bool = False,
     ) -> None:
         """Forget the marks of objects that are clean. Blocks.
 
@@ -127,6 +131,7 @@ class DirtyLog:
             unclean: returns the objects whose marks must stay; called under `lock`.
             remember: records durably which objects will not be marked any more; if it raises
                 ShortageError, all stay marked.
+            is_partial: marks stay that could go, so they must not raise the log's bound.
 
         Raises DiskError: the disk failed; the store is out of use.
         """
@@ -151,7 +156,7 @@ class DirtyLog:
                 refused = self._health.refuse(error, "dirty log")
                 if not isinstance(refused, ShortageError):
                     raise refused from error
-            self._floor = self._log.count
+            self._floor = min(self._floor, self._log.count) if is_partial else self._log.count
 
     def close(self) -> None:
         """Close the file."""
