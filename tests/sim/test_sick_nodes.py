@@ -14,6 +14,7 @@ from sheepfs.callbacks import completion, read_bytes
 from sheepfs.cluster.connecting import join
 from sheepfs.core.clustermap import NodeState
 from sheepfs.core.kv import Put, Transaction
+from sheepfs.core.outliers import SILENT_S
 from sheepfs.core.records import Patience, RecoveryRecord
 from sheepfs.core.wire import Op
 from sim.machine import HOST
@@ -194,7 +195,7 @@ def test_a_connection_in_backoff_is_replaced_and_takes_no_node_out(nodes):
         for node in nodes:
             await back_off(world, vm, node)
         assert world.map().epoch == epoch
-        assert 2 < max(vm.times) < 3.5
+        assert SILENT_S < max(vm.times) < 3.5
 
     with_vm(story)
 
