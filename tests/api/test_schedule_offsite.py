@@ -46,7 +46,7 @@ class Engine:
     async def prune(self, repository, keep, **which):
         raise DeniedError("append only")
 
-    async def update(self, client, repository, point):
+    async def update(self, client, repository, point, *, deep):
         self.calls.append("begin")
         await self.may_end.wait()
         self.calls.append("end")
