@@ -13,7 +13,7 @@ from sim.running import simulate
 
 FINDERS = {
     "fence_for_every_pool": "4",
-    "free_the_disks_of_a_dead_process": "11",
+    "free_the_disks_of_a_dead_process": "27",
     "keep_the_leader_key": "6",
     "let_the_source_write_again": "0",
     "never_give_up_a_hung_disk": "4",
