@@ -33,6 +33,7 @@ SUBCOMMANDS = (
     "backup",
     "cold",
     "stalls",
+    "layouts",
 )
 EPILOG = (
     "`tools/bench recovery` measures recovery, on a cluster of its own, `tools/bench growth` what"
@@ -41,7 +42,8 @@ EPILOG = (
     " FUSE and the disk allow, `tools/bench images` the memory of an import, `tools/bench"
     " workloads` large, snapshotted and cold disks, `tools/bench proxmox` how fast Proxmox VE"
     " lists disks, `tools/bench backup` backups beside restic, `tools/bench cold` cold pools"
-    " against their targets, `tools/bench stalls` waits under real faults: see their --help."
+    " against their targets, `tools/bench stalls` waits under real faults, `tools/bench layouts`"
+    " models of store layouts: see their --help."
 )
 
 

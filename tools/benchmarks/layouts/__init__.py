@@ -1,0 +1,1 @@
+"""Models of store layouts and their workloads: see docs/internals/layouts.md."""
