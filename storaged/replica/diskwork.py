@@ -101,6 +101,14 @@ class DiskWork:
         """See `begin_read`."""
         self._reading.end()
 
+    def begin_write(self) -> None:
+        """Watch a write that needs no thread, until `end_write`."""
+        self._writing.begin()
+
+    def end_write(self) -> None:
+        """See `begin_write`."""
+        self._writing.end()
+
     def _start_reads(self) -> None:
         while self._reads and self._readers < READERS and not self.is_finishing:
             work, done = self._reads.popleft()
@@ -141,6 +149,11 @@ class DiskWork:
     def is_busy(self) -> bool:
         """Whether any work waits for the disk."""
         return bool(self._reading.under_way or self._writing.under_way)
+
+    @property
+    def is_writing(self) -> bool:
+        """Whether a write or sync waits for the disk."""
+        return bool(self._writing.under_way)
 
     def look(self, activity: Activity | None) -> int:
         """Return the number of consecutive polls at which pending work had made no progress.

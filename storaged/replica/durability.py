@@ -20,6 +20,7 @@ from storaged.replica.checkpoints import Checkpoints
 from storaged.replica.diskwork import Done
 from storaged.replica.gate import Refusal, check_token
 from storaged.replica.local import Local
+from storaged.replica.log_appender import LogAppender
 from storaged.replica.mark_expiry import MarkExpiry
 from storaged.replica.marking import AHEAD as AHEAD
 from storaged.replica.marking import Marking
@@ -57,6 +58,7 @@ class Durability:
         self._logged: list[Request] = []
         """Requests that wait for the log's next append."""
         self._is_appending = False
+        self._appender = LogAppender(self._log, local.disk)
         self._checkpoints = Checkpoints(local, self.flush)
         self._marking = Marking(local, requests, self._checkpoints)
         self._expiry = MarkExpiry(local, self.flush_objects)
@@ -71,6 +73,7 @@ class Durability:
     async def run(self) -> None:
         """Mark and flush for all requests; runs as long as the daemon."""
         async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._appender.run)
             nursery.start_soon(self._marking.run)
             nursery.start_soon(self._expiry.run)
             nursery.start_soon(self._write_filled)
@@ -159,7 +162,7 @@ class Durability:
                 self._answer(requests, self._store.health.failed)
             else:
                 self._is_appending = True
-                self._disk.start_write(self._log.commit, partial(self._appended, requests))
+                self._appender.start(partial(self._appended, requests))
 
     def _appended(self, requests: list[Request], error: SheepError | None) -> None:
         self._is_appending = False

@@ -5,6 +5,7 @@ synced; replay.py puts them back after a crash.
 
 Always holds:
 - Entries reach the disk in the order in which they were queued, one append at a time.
+- No thread waits for the event loop: `commit` itself finishes an append that the loop has started.
 - An entry counts until it is revoked. That is allowed only once its object's file is synced with
   header and table, or is durably deleted.
 - A block is reused only after a durable append has declared its frame void.
@@ -15,14 +16,17 @@ Always holds:
 
 from __future__ import annotations
 
+import errno
 import os
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from typing import NamedTuple
 
 from sheepfs.core.geometry import BLOCK_SIZE
-from storaged.store.disk import Disk, DiskHealth, must_succeed, write_all
+from storaged.store.direct_writer import MOST_BYTES, DirectWriter
+from storaged.store.disk import Disk, DiskHealth, FileDisk, must_succeed, write_all
 from storaged.store.entry import StoredObject
 from storaged.store.format import block_sum
 from storaged.store.intent_format import (
@@ -43,6 +47,7 @@ MAX_BLOCKS = 16_384
 _STEP_BLOCKS = 1024
 """Flushes wait for the sync of one step of growth."""
 _HEADERS = 2
+_DIRECT_BLOCKS = MOST_BYTES // BLOCK_SIZE
 
 
 class Delta(NamedTuple):
@@ -65,6 +70,14 @@ class _Queued(NamedTuple):
     lineage: int = 0
 
 
+class _Append(NamedTuple):
+    """Blocks with their places, and the number behind their last entry."""
+
+    places: list[int]
+    blocks: list[bytes]
+    end: int
+
+
 class IntentLog:
     """The log of one open store. Thread-safe; only methods that say so block.
 
@@ -76,6 +89,10 @@ class IntentLog:
         self._health = health
         self._lock = threading.Lock()
         self._appending = threading.Lock()
+        self._append: _Append | None = None
+        """Taken from the queue, and not durable yet."""
+        self._direct: DirectWriter | None = None
+        self._is_in_flight = False
         self._fd = -1
         self._nonce = 0
         self._size = 0
@@ -160,28 +177,90 @@ class IntentLog:
         wanted = self.count
         with self._appending:
             self._health.check()
-            if self.durable >= wanted:
-                return
-            with self._lock:
-                queue, self._queue = self._queue, []
-                end = self.count
-                if self._last_revocation > self.durable:
-                    self._floor = min((records[0] for records in self._live.values()), default=end)
-                frames = -(-len(queue) // ENTRIES_PER_FRAME)
-                need = _HEADERS * frames + sum([item.data is not None for item in queue])
-                places = [self._free.popleft() for _ in range(need)]
-                self._promised -= self._queue_cost
-                self._queue_cost = 0
-            try:
-                self._health.insist(self._write, places, self._encode(queue, places, end))
-            except OSError as error:
-                raise self._health.fail(error, NAME) from error
-            self._health.sync(self._disk.fdatasync, self._fd)
-            with self._lock:
-                self.durable = end
-                # The last frame stays: it has the floor.
-                while len(self._frames) > 1 and self._frames[0][0] <= self._floor:
-                    self._free += self._frames.popleft()[1]
+            while self.durable < wanted:
+                if self._is_in_flight:
+                    self._await_direct()
+                    continue
+                append = self._append or self._take()
+                try:
+                    self._health.insist(self._write, append.places, append.blocks)
+                except OSError as error:
+                    raise self._health.fail(error, NAME) from error
+                self._health.sync(self._disk.fdatasync, self._fd)
+                self._appended(append)
+
+    def enable_direct(self) -> DirectWriter:
+        """Allow `start_commit`, from the next `grow` on. Raises OSError if it cannot work here."""
+        disk = self._disk
+        # Elsewhere a direct write may allocate, or silently become a blocking one.
+        if not isinstance(disk, FileDisk) or not disk.has_reliable_syncfs or disk.copies_on_write:
+            raise OSError(errno.EOPNOTSUPP, "the file system is neither ext4 nor XFS")
+        self._direct = self._direct or DirectWriter()
+        return self._direct
+
+    def start_commit(self) -> bool:
+        """Start a direct write of all that is queued; return False if it takes a `commit`."""
+        if self._direct is None or not self._appending.acquire(blocking=False):
+            return False
+        try:
+            is_small = 0 < len(self._queue) <= _DIRECT_BLOCKS - _HEADERS
+            if not is_small or self._append or self._health.failed:
+                return False
+            places, blocks, _ = self._take()
+            first, count = places[0], len(places)
+            if count <= _DIRECT_BLOCKS and places == [*range(first, first + count)]:
+                self._is_in_flight = self._direct.start(b"".join(blocks), first * BLOCK_SIZE)
+            return self._is_in_flight
+        finally:
+            self._appending.release()
+
+    def end_commit(self) -> bool:
+        """Finish a commit whose direct write has ended; return False if it takes a `commit`.
+
+        Raises DiskError: the store is out of use for good (I5).
+        """
+        if not self._appending.acquire(blocking=False):
+            return False
+        try:
+            if self._is_in_flight:
+                self._await_direct()
+            self._health.check()
+            return self._append is None
+        finally:
+            self._appending.release()
+
+    def _await_direct(self) -> None:
+        assert self._direct is not None
+        assert self._append is not None
+        self._is_in_flight = False
+        try:
+            if self._direct.wait():
+                self._appended(self._append)
+        except OSError as error:
+            raise self._health.fail(error, "flush") from error
+
+    def _take(self) -> _Append:
+        """Turn the queue into the next append."""
+        with self._lock:
+            queue, self._queue = self._queue, []
+            end = self.count
+            if self._last_revocation > self.durable:
+                self._floor = min((records[0] for records in self._live.values()), default=end)
+            frames = -(-len(queue) // ENTRIES_PER_FRAME)
+            need = _HEADERS * frames + sum([item.data is not None for item in queue])
+            places = [self._free.popleft() for _ in range(need)]
+            self._promised -= self._queue_cost
+            self._queue_cost = 0
+        self._append = _Append(places, self._encode(queue, places, end), end)
+        return self._append
+
+    def _appended(self, append: _Append) -> None:
+        self._append = None
+        with self._lock:
+            self.durable = append.end
+            # The last frame stays: it has the floor.
+            while len(self._frames) > 1 and self._frames[0][0] <= self._floor:
+                self._free += self._frames.popleft()[1]
 
     def _encode(self, queue: Sequence[_Queued], places: list[int], end: int) -> list[bytes]:
         """Return the blocks of an append, one for each of `places`, and record its frames."""
@@ -232,6 +311,9 @@ class IntentLog:
             first = self._extend(size, announce)
         except OSError as error:
             raise self._health.refuse(error, NAME) from error
+        if self._direct is not None:
+            with suppress(OSError):  # Threads do the appends then.
+                self._direct.attach(self._fd)
         with self._lock:
             self._free += range(first, size)
             self._size = size
@@ -259,8 +341,10 @@ class IntentLog:
         return LABELS + _HEADERS
 
     def close(self) -> None:
-        """Close the file."""
+        """Close the file. Blocks."""
         with self._appending:
+            if self._direct is not None:
+                self._direct.close()
             if self._fd >= 0:
                 self._disk.close(self._fd)
                 self._fd = -1

@@ -5,10 +5,12 @@ import os
 
 import pytest
 from store.helpers import copy, flush, get, open_store, put, trust
+from store.test_direct_appends import queue, wait_ended
 from store.test_intent_log import HEIR, LAYER, A, B, blocks, logged
 
 from e2e.power import LosableDisk, missing
 from sheepctl.setup import steps
+from sheepfs.core.errors import DiskError
 from sheepfs.identity import files
 from storaged.store.disk import FileDisk
 
@@ -109,3 +111,33 @@ def test_commits_that_only_the_intent_log_has_survive_power_cuts(losable):
     del store
     gc.collect()
     assert found == [blocks("ab0a"), blocks("dcae")]
+
+
+def test_a_direct_append_gets_past_the_cache_and_fails_without_power(losable):
+    store = open_store(FileDisk(losable.path))
+    writer = store.log.enable_direct()
+    assert store.grow_log()
+    put(store, A, 0, blocks("aaaa"), create=True)
+    flush(store)
+    for block, letters in (1, "bc"), (2, "d"):
+        queue(store, block, letters)
+        assert store.log.start_commit()
+        wait_ended(writer)
+        assert store.log.end_commit()
+    queue(store, 4, "e")
+    losable.cut()
+    assert store.log.start_commit()
+    with pytest.raises(DiskError):
+        store.log.end_commit()
+    store.close(clean=False)
+    del store
+    gc.collect()
+    losable.unmount()
+    losable.mount()
+    store = open_store(FileDisk(losable.path))
+    trust(store, A)
+    found = get(store, A, 0, 4 * 4096)
+    store.close()
+    del store
+    gc.collect()
+    assert found == blocks("abda")
