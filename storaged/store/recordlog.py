@@ -7,6 +7,7 @@ Always holds:
   first record of its append, which proves that all before that one were durable. Only `confirm`
   proves it of the last append.
 - `rewrite` replaces the file as a whole: after a crash it is the old or the new one.
+- An unreadable block fails no write: it is written anew from memory.
 """
 
 from __future__ import annotations
@@ -18,7 +19,17 @@ from contextlib import suppress
 
 from xxhash import xxh3_64_intdigest
 
-from storaged.store.disk import Disk, fits, must_succeed, read_if_good, replace_file, write_all
+from sheepfs.core.geometry import BLOCK_SIZE
+from storaged.store.disk import (
+    Disk,
+    fits,
+    must_succeed,
+    read_around,
+    read_file,
+    read_if_good,
+    replace_file,
+    write_all,
+)
 
 _HEADER = struct.Struct("<8sQQ")
 """magic, nonce, number of records known to be durable; then the xxh3 of these."""
@@ -40,6 +51,8 @@ class RecordLog:
         self._size = self._fields.size + _TAIL.size
         self._fd = -1
         self._nonce = 0
+        self._content = bytearray()
+        """What the file holds, once it is started."""
         self._whole = 0
         """Records before the first bad one, as `load` found them."""
         self.is_started = False
@@ -90,7 +103,7 @@ class RecordLog:
     def append(self, records: Sequence[tuple[int, ...]]) -> None:
         """Add records durably (OSError; after a shortage nothing was added)."""
         data = self._encode(self._nonce, records, self.count)
-        write_all(self._disk, self._opened(), data, _HEADER_SIZE + self.count * self._size)
+        self._write(data, self.size_bytes)
         must_succeed(self._disk.fdatasync, self._fd)
         self.count += len(records)
 
@@ -99,7 +112,22 @@ class RecordLog:
 
         Not synced: the header lies in one sector, and the old count is as true as the new one.
         """
-        write_all(self._disk, self._fd, self._header(self._nonce, self.count), 0)
+        self._write(self._header(self._nonce, self.count), 0)
+
+    def _write(self, data: bytes, offset: int) -> None:
+        disk, fd = self._disk, self._opened()
+        try:
+            write_all(disk, fd, data, offset)
+        except OSError:
+            # To change part of a block that is not cached, the kernel has to read it.
+            start = offset - offset % BLOCK_SIZE
+            if not read_around(disk, fd, BLOCK_SIZE, start)[1]:
+                raise
+            block = self._content[start : start + BLOCK_SIZE]
+            write_all(disk, fd, block.ljust(BLOCK_SIZE, b"\0"), start)
+            disk.truncate(fd, len(self._content))
+            write_all(disk, fd, data, offset)
+        self._content[offset : offset + len(data)] = data
 
     def rewrite(self, records: Iterable[tuple[int, ...]]) -> None:
         """Replace the file durably by one with just these records.
@@ -108,9 +136,10 @@ class RecordLog:
         """
         nonce = int.from_bytes(os.urandom(8), "little")
         kept = list(records)
-        header = self._header(nonce, len(kept))
-        replace_file(self._disk, self._path, header + self._encode(nonce, kept, 0))
+        content = self._header(nonce, len(kept)) + self._encode(nonce, kept, 0)
+        replace_file(self._disk, self._path, content)
         self.close()
+        self._content = bytearray(content)
         self._nonce = nonce
         self.count = len(kept)
         self.is_started = True
@@ -134,8 +163,9 @@ class RecordLog:
         found, is_damaged = self.load()
         if is_damaged:
             return False
-        _, self._nonce, _ = _HEADER.unpack(self._disk.pread(fd, _HEADER.size, 0))
         self.count = self._whole
+        self._content = bytearray(read_file(self._disk, self._path)[: self.size_bytes])
+        _, self._nonce, _ = _HEADER.unpack_from(self._content)
         kept = set(found[: self.count])
         # This overwrites a torn append, and the rest of that is cut off.
         self.append([record for record in records if record not in kept])

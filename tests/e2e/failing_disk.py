@@ -10,13 +10,15 @@ keeps what it has read in the exported file's page cache as well: `forget` empti
 
 from __future__ import annotations
 
+import fcntl
 import json
 import os
 import shutil
 import signal
 import socket
+import struct
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -26,6 +28,17 @@ from e2e.power import missing as missing_for_mkfs
 from fakes.waiting import DEADLINE_S
 from sheepctl.quickstart.local_cluster import is_mounted, unmount_lazily
 from sheepctl.quickstart.processes import StartError, wait_for
+
+FIBMAP = 1
+BLOCK = 4096
+
+
+def sectors_of(path: Path, step: int = 1) -> list[int]:
+    """Return the device's first sector of every `step`-th block of a file, without its holes."""
+    with path.open("rb") as file:
+        blocks = range(0, -(-os.fstat(file.fileno()).st_size // BLOCK), step)
+        found = (struct.unpack("i", fcntl.ioctl(file, FIBMAP, struct.pack("i", n))) for n in blocks)
+        return [place * BLOCK // 512 for (place,) in found if place]
 
 
 def missing(kind: str) -> str:
@@ -76,12 +89,13 @@ class BlockLayer:
             self.end()
             raise
 
-    def fail(self, *kinds: str, once: bool = False) -> None:
+    def fail(self, *kinds: str, once: bool = False, sectors: Sequence[int] = ()) -> None:
         """Give EIO from now on.
 
         Args:
             kinds: "read", "write", "flush"; nothing else fails, not even what failed before.
             once: the first of each kind only.
+            sectors: only requests that touch one of these.
         """
         lower = "disk"
         if kinds:
@@ -89,6 +103,7 @@ class BlockLayer:
             self._rules += 1
             lower = f"rules{self._rules}"
             rules = [{"event": "none", "iotype": kind, "errno": 5, "once": once} for kind in kinds]
+            rules = [rule | {"sector": sector} for rule in rules for sector in sectors] or rules
             faulty = {"driver": "blkdebug", "image": "disk", "inject-error": rules}
             self._tell("blockdev-add", **faulty, **{"node-name": lower, "discard": "unmap"})
         # Without "unmap" a hole that is punched would keep what it held.
@@ -179,9 +194,9 @@ class FailingDisk:
         finally:
             run("fsfreeze", "--unfreeze", self.path)
 
-    def forget(self, within: str = "") -> None:
-        """Have everything that is not dirty, `within` a folder, read from below the next time."""
-        files = (path for path in (self.path / within).rglob("*") if path.is_file())
+    def forget(self) -> None:
+        """Have everything that is not dirty read from below the next time."""
+        files = (path for path in self.path.rglob("*") if path.is_file())
         for path in (*files, self._layer.path):
             # A running daemon renames its temporary files.
             with suppress(FileNotFoundError), path.open("rb") as file:

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from e2e.failing_disk import FailingDisk, missing
+from e2e.failing_disk import BLOCK, FailingDisk, missing, sectors_of
 from e2e.mounted_cluster import Mounted, QuickCluster, missing_for_mount, object_bytes, run
 from e2e.soak import always_or_in_soak, in_soak, slow
 from e2e.stamped_writer import Writer, check
@@ -240,21 +240,32 @@ def test_what_a_disk_cannot_read_is_served_from_others_and_written_anew(
     site: Site, record_stall
 ) -> None:
     data = random.Random(1).randbytes(16 * MIB)
+    root = site.disk.path / "data"
+    before = set(root.glob("objects/*/*/*"))
     path = site.mounted.create("read", "16M")
     daemon = site.cluster.nodes[VICTIM]
     with path.open("r+b") as held:
         held.write(data)
         held.flush()
         os.fsync(held.fileno())
-        # Not the logs: who adds to a block that cannot be read has failed to write.
-        site.disk.forget("data/objects")
-        site.disk.fail("read")
+        site.mounted.wait_healthy()
+        # Not the file system's own blocks: without them it cannot write, once they leave the cache.
+        objects = set(root.glob("objects/*/*/*")) - before
+        sectors = [sector for file in objects for sector in sectors_of(file, PIECE // BLOCK)]
+        for name in "dirty.log", "tmp/changes", "tokens.log":
+            sectors += sectors_of(root / name)
+        site.disk.fail("read", sectors=sectors)
+        site.disk.forget()
         found, stall_s = read_all(path)
         wait_for(
             lambda: "the disk could not read blocks" in daemon.log.read_text(),
             DEADLINE_S,
             "the daemon to say so",
         )
+        # A new holder adds to the unreadable logs.
+        with site.mounted.create("beside", "4M").open("r+b", buffering=0) as other:
+            other.write(data[:PIECE])
+            os.fsync(other.fileno())
         site.disk.fail()
     assert found == data
     record_stall("reading an unreadable block", stall_s, LONGEST_STALL_S)

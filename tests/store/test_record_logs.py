@@ -35,6 +35,37 @@ def _log(disk: FaultyDisk) -> RecordLog:
     return RecordLog(disk, "log", b"TESTTEST", "<Q")
 
 
+class UncachedDisk(FaultyDisk):
+    """Reads a block before it changes part of it, as the kernel does."""
+
+    def pwrite(self, fd, data, offset, /):
+        for edge in offset, offset + len(data):
+            if edge % 4096:
+                self.pread(fd, 1, edge - edge % 4096)
+        return super().pwrite(fd, data, offset)
+
+
+@pytest.mark.parametrize("is_resumed", [False, True])
+@pytest.mark.parametrize(("count", "bad"), [(3, 0), (253, 0), (300, 0), (300, 4096)])
+def test_an_unreadable_block_fails_no_append(count, bad, is_resumed):
+    disk = UncachedDisk()
+    disk.mkdir("tmp")
+    log, records = _log(disk), [(n,) for n in range(count + 3)]
+    log.rewrite(records[:1])
+    log.append(records[1:count])
+    if is_resumed:
+        log = _log(disk)
+        disk.fill(0)
+        log.start(())
+        disk.fill(4096)
+    disk.make_unreadable("log", bad)
+    log.append(records[count:])
+    log.confirm()
+    again = _log(disk)
+    assert again.load() == (records, False)
+    assert not again.was_torn
+
+
 def test_records_are_read_back_in_order(disk: FaultyDisk) -> None:
     log = _log(disk)
     log.rewrite([(7,), (8,)])
