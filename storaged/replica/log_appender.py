@@ -2,7 +2,7 @@
 
 Always holds:
 - The disk watchdog sees every append that waits.
-- The loop starts no write beside a sync, which may have filled the device's queue.
+- The loop starts no write beside a flush or checkpoint, which may have filled the device's queue.
 """
 
 from __future__ import annotations

@@ -29,6 +29,9 @@ _IOCB = struct.Struct("=16xH2xIQQq8xII")
 """Opcode, descriptor, address, length, offset, flags, eventfd."""
 _PWRITE = 1
 _SIGNAL_EVENTFD = 1
+_AT_EMPTY_PATH, _STATX_DIOALIGN = 0x1000, 0x2000
+_STATX = struct.Struct("=156xI96x")
+"""Its `stx_dio_offset_align`. Source: linux/stat.h."""
 
 
 class DirectWriter:
@@ -63,8 +66,8 @@ class DirectWriter:
             self._owned = owned.pop_all()
 
     def attach(self, fd: int) -> None:
-        """Write to the file that is open as `fd`, unless it has one. Blocks. Raises OSError."""
-        if self._fd < 0:
+        """Write to the file that is open as `fd`, if that has direct I/O. Blocks (OSError)."""
+        if self._fd < 0 and has_direct_io(fd):
             # Opened anew: Linux reports a failed sync once to each open file, and both must hear.
             self._fd = os.open(f"/proc/self/fd/{fd}", os.O_WRONLY | os.O_DIRECT | os.O_DSYNC)
             self._owned.callback(os.close, self._fd)
@@ -107,7 +110,6 @@ class DirectWriter:
         result = self._event[2]
         if result == self._length:
             return True
-        # EINVAL: the device has larger sectors.
         if -result in (errno.EINVAL, errno.ENOMEM, errno.EAGAIN):
             return False
         raise _error(-result if result < 0 else errno.EIO)
@@ -116,6 +118,17 @@ class DirectWriter:
         """Free everything. Blocks until no write is in flight."""
         self._fd = -1
         self._owned.close()
+
+
+def has_direct_io(fd: int) -> bool:
+    """Return whether a file takes direct writes of blocks; False before Linux 6.1.
+
+    O_DIRECT alone proves nothing: ext4 with `data=journal` accepts it, and syncs in the caller.
+    """
+    status = ctypes.create_string_buffer(_STATX.size)
+    if statx := getattr(ctypes.CDLL(None), "statx", None):
+        statx(fd, b"", _AT_EMPTY_PATH, _STATX_DIOALIGN, status)
+    return bool(0 < _STATX.unpack(status)[0] <= BLOCK_SIZE)
 
 
 def _error(number: int) -> OSError:

@@ -123,10 +123,10 @@ class RecordLog:
             start = offset - offset % BLOCK_SIZE
             if not read_around(disk, fd, BLOCK_SIZE, start)[1]:
                 raise
-            block = self._content[start : start + BLOCK_SIZE]
-            write_all(disk, fd, block.ljust(BLOCK_SIZE, b"\0"), start)
-            disk.truncate(fd, len(self._content))
-            write_all(disk, fd, data, offset)
+            content = self._content[:offset] + data + self._content[offset + len(data) :]
+            end = offset + len(data) + -(offset + len(data)) % BLOCK_SIZE
+            write_all(disk, fd, content.ljust(end, b"\0")[start:end], start)
+            disk.truncate(fd, len(content))
         self._content[offset : offset + len(data)] = data
 
     def rewrite(self, records: Iterable[tuple[int, ...]]) -> None:

@@ -5,7 +5,7 @@ import os
 
 import pytest
 from store.helpers import copy, flush, get, open_store, put, trust
-from store.test_direct_appends import queue, wait_ended
+from store.test_direct_appends import direct_writer, queue, wait_ended
 from store.test_intent_log import HEIR, LAYER, A, B, blocks, logged
 
 from e2e.power import LosableDisk, missing
@@ -115,8 +115,7 @@ def test_commits_that_only_the_intent_log_has_survive_power_cuts(losable):
 
 def test_a_direct_append_gets_past_the_cache_and_fails_without_power(losable):
     store = open_store(FileDisk(losable.path))
-    writer = store.log.enable_direct()
-    assert store.grow_log()
+    writer = direct_writer(store)
     put(store, A, 0, blocks("aaaa"), create=True)
     flush(store)
     for block, letters in (1, "bc"), (2, "d"):

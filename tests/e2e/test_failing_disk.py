@@ -204,9 +204,10 @@ def test_a_daemon_that_hangs_in_a_write_or_at_its_start_says_so_and_stops_nobody
     site: Site, tmp_path: Path, record_stall
 ) -> None:
     mounted, daemon = site.mounted, site.cluster.nodes[VICTIM]
+    start = len(daemon.log.read_text())
 
     def said(times: int) -> Callable[[], bool]:
-        return lambda: daemon.log.read_text().count("this daemon is blocked") == times
+        return lambda: daemon.log.read_text()[start:].count("this daemon is blocked") == times
 
     path, log = mounted.create("frozen", "32M"), tmp_path / "writer"
     mounted.wait_healthy()
@@ -253,7 +254,10 @@ def test_what_a_disk_cannot_read_is_served_from_others_and_written_anew(
         objects = set(root.glob("objects/*/*/*")) - before
         sectors = [sector for file in objects for sector in sectors_of(file, PIECE // BLOCK)]
         for name in "dirty.log", "tmp/changes", "tokens.log":
-            sectors += sectors_of(root / name)
+            # The link keeps other files off the bad sectors if the daemon replaces this one.
+            link = site.disk.path / Path(name).name
+            link.hardlink_to(root / name)
+            sectors += sectors_of(link)
         site.disk.fail("read", sectors=sectors)
         site.disk.forget()
         found, stall_s = read_all(path)

@@ -14,7 +14,7 @@ from sheepfs.core.errors import DiskError
 from sheepfs.core.geometry import BLOCK_SIZE
 from storaged.replica.diskwork import DiskWork
 from storaged.replica.log_appender import LogAppender
-from storaged.store.direct_writer import DirectWriter
+from storaged.store.direct_writer import DirectWriter, has_direct_io
 from storaged.store.disk import FileDisk
 from storaged.store.format import cluster_hash
 from storaged.store.replay import Replay
@@ -33,6 +33,13 @@ def store(tmp_path):
 
 @pytest.fixture
 def writer(store):
+    return direct_writer(store)
+
+
+def direct_writer(store):
+    with open(f"{store.directory.disk.root}/lock") as file:
+        if not has_direct_io(file.fileno()):
+            pytest.skip("no direct I/O")
     try:
         writer = store.log.enable_direct()
     except OSError as error:
