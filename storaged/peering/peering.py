@@ -69,6 +69,7 @@ class _Wait:
         maps_since: when it first asked what the maps name.
         is_repeat: this node has served the group since the outage.
         taken_over: the epoch in which a standby took the group over; 0: none did.
+        surplus: the objects here that no compared node has.
     """
 
     began: float
@@ -79,6 +80,7 @@ class _Wait:
     maps_since: float | None = None
     is_repeat: bool = False
     taken_over: int = 0
+    surplus: set[int] = field(default_factory=set)
 
 
 class Peering:
@@ -259,6 +261,7 @@ class Peering:
         better = self._better(own, heard, compared, hollow, members.lost > served.epoch)
         vanished = self._queries.vanished
         absent = {oid for oid in better if oid not in own and oid not in vanished}
+        wait.surplus = set(own).difference(*(heard[n].offers for n in compared))
         # Maps first: they say which of the absent objects were lost, here and in other groups.
         first = [o for o in better if o not in absent or await self._named.is_live_map(o)]
         check_unchanged()
@@ -355,6 +358,7 @@ class Peering:
 
     def _end(self, group: Group, unheard: set[int]) -> None:
         del self._gate.peering[group]
+        self._waits[group].surplus.clear()
         may_repeat = len(self._members(group).sync) == 1 or self._gate.map.mark(*group).is_resumed
         if not (unheard and may_repeat):
             del self._waits[group]
@@ -439,9 +443,24 @@ class Peering:
                 with suppress(CorruptError, ObjectNotFoundError):
                     patch = await resyncer.adopt(oid, offer.node, offer.version, flags, unpack)
                     sources = partial(resyncer.sources_at, offer.node, oid)
-                    await self._replica.rebaser.share(oid, patch, sources)
+                    await self._replica.rebaser.share(oid, patch, sources, self._make_way)
                     log.warning("%s: took the newer copy of node %d", describe_oid(oid), offer.node)
                     return
+
+    async def _make_way(self, base: int) -> bool:
+        """Quarantine an outdated copy of a deleted base, so that heirs can share its id (I18)."""
+        group = self._gate.place_of(base)
+        wait = self._waits.get(group)
+        if wait is None or base not in wait.surplus or self._gate.map.restore:
+            return False
+        with suppress(RetryableError):
+            if not await self._is_named(base, wait):
+                async with self._replica.requests.holding(base):
+                    self._replica.store.quarantine(base)
+                await self._replica.durability.flush()
+                log.info("%s: it was changed and deleted since; quarantined", describe_oid(base))
+                return True
+        return False
 
 
 def _unless_full() -> suppress:

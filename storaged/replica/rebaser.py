@@ -26,6 +26,9 @@ log = logging.getLogger(__name__)
 
 Check = Callable[[], None]
 """Raises SheepError if an object must not be changed after all."""
+MakeWay = Callable[[int], Awaitable[bool]]
+"""Takes a base that lacks blocks of an heir; returns whether it has removed that object."""
+FLUSH_TRIES = 8
 
 
 class Rebaser:
@@ -37,7 +40,14 @@ class Rebaser:
         self._store = local.store
         self._rebasing = local.store.rebasing
         self._requests = requests
-        self._flush = durability.flush_objects
+        self._flush_objects = durability.flush_objects
+
+    async def _flush(self, oid: int, *bases: int) -> None:
+        """Flush until a held object is clean: each overlapping flush writes its header again."""
+        for _ in range(FLUSH_TRIES):
+            await self._flush_objects(oid, *bases)
+            if not self._rebasing.is_unclean(oid):
+                return
 
     async def rebase(
         self, oid: int, wanted: Mapping[int, Place], check: Check, filled: Collection[int] = ()
@@ -79,7 +89,11 @@ class Rebaser:
         return filled
 
     async def share(
-        self, oid: int, patch: Patch, sources: Callable[[], Awaitable[Sources]]
+        self,
+        oid: int,
+        patch: Patch,
+        sources: Callable[[], Awaitable[Sources]],
+        make_way: MakeWay | None = None,
     ) -> None:
         """Let a held object that a patch made whole share the blocks that its original does.
 
@@ -95,10 +109,20 @@ class Rebaser:
                 base = base_named(oid, layer)
                 blocks = {i: data for i, data in content.items() if data and numbers[i] == number}
                 if blocks and layer and not is_pack(base) and base != oid:
-                    await self.shed(oid, await self.move_to_base(oid, base, blocks))
+                    rest = await self._share_with(oid, base, blocks)
+                    if rest and make_way is not None and await make_way(base):
+                        await self._share_with(oid, base, rest)
         except SheepError as error:
             self._store.health.check()
             log.info("%s keeps its own copy of shared blocks: %s", describe_oid(oid), error)
+
+    async def _share_with(
+        self, oid: int, base: int, blocks: Mapping[int, Buffer]
+    ) -> dict[int, Buffer]:
+        """Move blocks to a base and free them here; return those that it does not take."""
+        if moved := await self.move_to_base(oid, base, blocks):
+            await self.shed(oid, moved)
+        return {i: data for i, data in blocks.items() if i not in moved}
 
     async def shed(self, oid: int, moved: Collection[int] = ()) -> None:
         """Do `Rebasing.shed` for a held object."""

@@ -145,6 +145,11 @@ class Rebasing:
         (found,) = SUMS[1].unpack_from(file.table, block * 8)
         return place.base < oid and is_own and found == place.checksum
 
+    def is_unclean(self, oid: int) -> bool:
+        """Return whether an object is here, and has to be flushed before `rebase` or `shed`."""
+        entry = self._catalog.get(oid)
+        return entry is not None and self._tracker.is_unclean(entry)
+
     def _clean(self, oid: int) -> tuple[StoredObject, OpenFile]:
         entry = self._catalog.good(oid)
         file = entry.file

@@ -24,6 +24,7 @@ from sim.packed_cluster import BLOCKS, DISK, POOL, noise, told, with_packs
 from sim.world import down
 from storaged.recovery.recovery import Recovery
 from storaged.replica.rebaser import Rebaser
+from storaged.store.rebasing import Rebasing
 from storaged.store.reserve import SpaceGuard
 
 pytestmark = slow
@@ -244,12 +245,22 @@ async def test_what_is_restored_from_quarantine_is_shared_again(world, cold):
     await family.until_stored_once(200)
 
 
-@told()
-async def test_an_old_directory_that_starts_first_shares_what_it_adopts(world, cold):
-    stale, *others = cold.members
-    await trio.sleep(10)
-    old = copy_of(stale.disk)
-    family = await clones_of_a_deleted_template(cold)
+def overlap_next_flush(store):
+    """Begin a flush whose first sync ends between the two syncs of the next one."""
+    other, end_flush = store.begin_flush(), store.end_flush
+
+    def end_both(job):
+        store.end_flush = end_flush
+        second = end_flush(job)
+        other.run()
+        end_flush(other)
+        return second
+
+    store.end_flush = end_both
+
+
+async def start_first_with(world, cold, stale, old):
+    others = [node for node in cold.members if node is not stale]
     with down(*others):
         with down(stale):
             for node in world.nodes:
@@ -259,7 +270,46 @@ async def test_an_old_directory_that_starts_first_shares_what_it_adopts(world, c
     await trio.sleep(10)
     await world.wait_whole()
     assert cold.at(stale).replica.counters.restored_objects
-    await family.until_stored_once()
+
+
+@pytest.mark.parametrize("is_busy", [False, True])
+def test_an_old_directory_that_starts_first_shares_what_it_adopts(is_busy, monkeypatch):
+    rebase = Rebasing.rebase
+
+    async def story(world, cold):
+        def beside_another_flush(self, *arguments):
+            rebase(self, *arguments)
+            if self is (store := cold.at(stale).replica.store).rebasing:
+                overlap_next_flush(store)
+
+        stale = cold.members[0]
+        await trio.sleep(10)
+        old = copy_of(stale.disk)
+        family = await clones_of_a_deleted_template(cold)
+        if is_busy:
+            monkeypatch.setattr(Rebasing, "rebase", beside_another_flush)
+        await start_first_with(world, cold, stale, old)
+        await family.until_stored_once()
+
+    with_packs(story)
+
+
+@pytest.mark.parametrize("count", [BLOCKS // 2, BLOCKS])
+def test_an_old_copy_of_a_deleted_template_makes_way_for_its_later_blocks(count):
+    async def story(world, cold):
+        stale, family = cold.members[0], Family(cold)
+        await trio.sleep(10)
+        old = copy_of(stale.disk)
+        await family.write(0, count=count)
+        await family.clone()
+        await family.delete(DISK)
+        await trio.sleep(2)
+        await start_first_with(world, cold, stale, old)
+        stored = family.stored(stale)
+        assert {stored[block] for block in family.live} == {1}
+        await family.check()
+
+    with_packs(story)
 
 
 @told()
