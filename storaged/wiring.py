@@ -140,7 +140,8 @@ class Services:
             CurvePoints(catalog.records),
         )
         self.reclaimer = Reclaimer(
-            catalog, replica, self.removal, self.leader, self.router, families, self._check_etcd
+            *(catalog, replica, self.removal, self.leader, self.router, families),
+            *(self._check_etcd, self._check_expiry),
         )
         self.quarantine = Quarantine(
             *(replica, catalog, families, self.leftovers, self.quarantine_setting),
@@ -252,7 +253,7 @@ class Services:
             **self.shards.server.handlers,
             **self.tiering.handlers,
             Op.READS: self._reads.handle,
-            **dict.fromkeys((Op.RECLAIM, Op.RECLAIM_PART), self.removal.handle),
+            **dict.fromkeys((Op.RECLAIM, Op.RECLAIM_PART, Op.SWEEP), self.removal.handle),
             Op.USAGE: self.removal.usage,
             Op.PACK_USAGE: self.pack_usage.handle,
             Op.PEER: self.queries.handle,

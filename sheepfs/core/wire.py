@@ -144,6 +144,7 @@ class Op(IntEnum):
     PACK_USAGE = 41
     SHARD_HINT = 42
     DAMAGE = 45
+    SWEEP = 46
 
 
 class Header(NamedTuple):

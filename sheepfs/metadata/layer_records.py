@@ -14,7 +14,7 @@ from collections.abc import AsyncIterator
 
 import trio.lowlevel
 
-from sheepfs.core.errors import UsageError
+from sheepfs.core.errors import ProtocolError, UsageError
 from sheepfs.core.geometry import MAX_SERIAL, copies_of, make_layer, tag_of
 from sheepfs.core.kv import KeyValue
 from sheepfs.core.names import check_copies
@@ -177,6 +177,25 @@ class LayerRecords:
             return True
 
         return await self._records.commit(decide)
+
+    async def remember(self, layer: int, family: int) -> bool:
+        """Give a forgotten layer a record again, and request its reclaim. False: it has one."""
+
+        async def decide(draft: Draft) -> bool:
+            if await draft.read(key := self._keys.layer(layer)) is not None:
+                return False
+            draft.put(key, LayerRecord(0, family))
+            draft.put(self._keys.reclaim_family(family))
+            return True
+
+        return await self._records.commit(decide)
+
+    async def all(self) -> set[int]:
+        """Return the layers that have a record. Raises ProtocolError."""
+        try:
+            return {layer async for layer, _ in self._known()}
+        except ValueError as error:
+            raise ProtocolError(f"the key of a layer cannot be read: {error}") from error
 
     async def family_of(self, layer: int) -> int | None:
         """Return the family of a layer; None once all of the layer was removed from every node."""

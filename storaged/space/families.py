@@ -15,15 +15,17 @@ class FamilyReading:
         self._catalog = catalog
         self._maps = maps
 
-    async def read(self, family: int) -> References:
+    async def read(self, family: int, *, every_replica: bool = False) -> References:
         """Return what the family's maps name, and its layers as they were before.
 
+        With `every_replica`, one stale copy of a map hides nothing.
         Raises SheepError: a map cannot be read, so nobody knows what it names.
         """
         live = Live()
 
         async def read(root: RootMap) -> None:
-            async for number, page in self._maps.pages(root.map, root.maps, root.settled):
+            settled = root.settled and not every_replica
+            async for number, page in self._maps.pages(root.map, root.maps, settled):
                 live.add_page(number, page)
 
         roots = await self._catalog.roots.read_maps(family, read)

@@ -84,7 +84,7 @@ class Live:
 
 
 class Order(NamedTuple):
-    """The instruction to every node for one frozen layer: keep these objects, remove the rest.
+    """The instruction to every node for one layer: keep these objects, remove the rest.
 
     It covers the indexes in [start, end): the whole layer, unless more ranges are in use than fit
     into one request.
@@ -96,6 +96,8 @@ class Order(NamedTuple):
     keep_maps: bool
     start: int = 0
     end: int = MAX_OBJECTS
+    below: int = 0
+    """For an open layer (revived.py): only lower versions go, and to quarantine. 0: frozen."""
 
     @property
     def is_whole(self) -> bool:

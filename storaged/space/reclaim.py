@@ -3,6 +3,7 @@
 Always holds:
 - An object is removed only if its layer was frozen before the first map was read, and no root's map
   named it (`LayerCatalog.read_maps`; docs/internals/snapshots.md says why that needs no lock).
+  Open layers have the rules of revived.py.
 - If a map may be changing, or its replicas may differ, a reference in any replica counts.
 - A map that cannot be read stops the family's reclaim: what it names is not known.
 - Nothing is freed if etcd was restored from older data: it would miss references.
@@ -34,6 +35,7 @@ from storaged.space.emptypools import EmptyPoolFinder
 from storaged.space.families import FamilyReading
 from storaged.space.live import Order, is_forgettable, orders
 from storaged.space.removal import Removal, RemovalCounts
+from storaged.space.revived import AfterOutage, ForgottenLayers, OutageSweep
 from storaged.space.trash_keeper import TrashKeeper
 
 log = logging.getLogger(__name__)
@@ -49,7 +51,8 @@ CALL_TIMEOUT_S = 60.0
 class Reclaimer:
     """Purges the trash when it is due, and has every node remove what is dead.
 
-    `check_etcd` raises SheepError if etcd's state is older than this node's.
+    `check_etcd` raises SheepError if etcd's state is older than this node's; `check_maps` also if
+    histories have diverged.
     """
 
     def __init__(
@@ -61,6 +64,7 @@ class Reclaimer:
         router: Router,
         families: FamilyReading,
         check_etcd: Callable[[], Awaitable[None]],
+        check_maps: Callable[[], Awaitable[None]],
     ) -> None:
         self._check_etcd = check_etcd
         self._catalog = catalog
@@ -71,6 +75,10 @@ class Reclaimer:
         self._router = router
         self._families = families
         self._empty_pools = EmptyPoolFinder(catalog, leader, check_etcd)
+        forgotten = ForgottenLayers(catalog, replica, families, check_etcd)
+        self._forgotten = AfterOutage(replica, forgotten.record)
+        sweep = OutageSweep(catalog, replica, families, check_maps, self._tell_all)
+        self._sweep = AfterOutage(replica, sweep.sweep)
         self._building: dict[int, int] = {}
         """Layers seen while their map was being made -> their family."""
         self._all_at = trio.current_time() + ALL_EVERY_S
@@ -82,6 +90,7 @@ class Reclaimer:
         complaint = Complaint()
         async with self._catalog.reclaim.watch(LOOK_EVERY_S) as hints:
             async for _ in hints:
+                await self._forgotten.look()
                 if self._leader.is_leader:
                     try:
                         await self._look()
@@ -99,6 +108,7 @@ class Reclaimer:
             return
         await self._trash.look()
         await self._notice_abandoned()
+        await self._sweep.look()
         if trio.current_time() >= self._all_at:
             self._all_at = trio.current_time() + ALL_EVERY_S
             for family in await self._catalog.roots.all():
@@ -186,11 +196,14 @@ async def tell(link: Link, order: Order) -> RemovalCounts:
     """Have a node carry out an order. Raises SheepError: perhaps it has not."""
     body = b"".join(RANGE.pack(*live) for live in order.live)
     flags = FLAG_KEEP_MAPS if order.keep_maps else 0
-    if order.is_whole:
+    part = {"offset": order.start, "span": order.end - order.start}
+    if order.below:
+        op, part["prev"] = Op.SWEEP, order.below
+    elif order.is_whole:
         op, part = Op.RECLAIM, {}
     else:
         # A separate operation: an older version would ignore the range and reclaim the whole layer.
-        op, part = Op.RECLAIM_PART, {"offset": order.start, "span": order.end - order.start}
+        op = Op.RECLAIM_PART
     _, answer = await link.call(
         op, body, flags=flags, version=order.layer, timeout_s=CALL_TIMEOUT_S, **part
     )

@@ -41,7 +41,7 @@ class RemovalCounts(NamedTuple):
 
 
 class Removal:
-    """Removes objects of frozen layers."""
+    """Removes the objects that the leader calls dead."""
 
     def __init__(self, replica: Replica) -> None:
         self.compaction = Compaction(replica)
@@ -52,13 +52,18 @@ class Removal:
         """RECLAIM: remove the objects of the layer in `version` that are not in use.
 
         RECLAIM_PART: only those with the `span` indexes from `offset` on.
+        SWEEP: only those of them below the version `prev`, which go to quarantine.
         """
         if len(payload) % RANGE.size:
             raise UsageError("RECLAIM carries ranges of 8 bytes each")
         live = [(start, end) for start, end in RANGE.iter_unpack(payload)]
         order = Order(header.version, live, bool(header.flags & FLAG_KEEP_MAPS))
-        if header.op == Op.RECLAIM_PART:
+        if header.op != Op.RECLAIM:
             order = order._replace(start=header.offset, end=header.offset + header.span)
+        if header.op == Op.SWEEP:
+            if not header.prev:
+                raise UsageError("SWEEP needs a version")
+            order = order._replace(below=header.prev)
         self._replica.requests.answer(client, header, self._handle, order)
 
     async def _handle(self, client: Client, header: Header, order: Order) -> None:
@@ -76,9 +81,10 @@ class Removal:
             turn = Turn()
             for oids in store.of_layer(order.layer):
                 for oid in _dead(oids, order, in_use):
-                    if not (self._replica.requests.is_held(oid) or self._is_uncompared(oid)):
+                    is_busy = self._replica.requests.is_held(oid) or self._is_uncompared(oid)
+                    if not is_busy and self._is_old(oid, order):
                         with suppress(ShortageError):  # Removing the others makes room.
-                            store.delete(oid)
+                            (store.quarantine if order.below else store.delete)(oid)
                             removed += 1
                     await turn.give_way()
                 await turn.give_way()
@@ -88,10 +94,15 @@ class Removal:
             self.compaction.frozen.discard(order.layer)
             left = 0
             for oids in store.of_layer(order.layer):
-                self.compaction.frozen.add(order.layer)
-                left += len(_dead(oids, order, in_use))
+                if not order.below:
+                    self.compaction.frozen.add(order.layer)
+                left += sum(self._is_old(oid, order) for oid in _dead(oids, order, in_use))
                 await turn.give_way()
             return RemovalCounts(removed, left)
+
+    def _is_old(self, oid: int, order: Order) -> bool:
+        """Return whether an object is known to be older than the maps that an order stems from."""
+        return not order.below or 0 < self._replica.local.version(oid) < order.below
 
     def _is_uncompared(self, oid: int) -> bool:
         """Return whether peering may need a copy: the order may stem from outdated maps."""
