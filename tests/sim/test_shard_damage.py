@@ -257,6 +257,25 @@ async def test_a_node_that_has_not_counted_its_shards_is_not_relied_on(world, co
 
 
 @told()
+async def test_a_check_waits_a_while_for_a_node_that_counts_its_shards(world, cold):
+    async def check():
+        assert (await ClusterCheck(cold.mount).run()).clean
+
+    await cold.pack()
+    node = cold.in_slot(2)
+    async with trio.open_nursery() as nursery:
+        with cold.stopping(ShardRecovery, "_count", node):
+            async with cold.without(node, cleanly=True):
+                pass
+            await world.wait_whole()
+            with pytest.MonkeyPatch.context() as patched:
+                patched.setattr("sheepfs.api.analysis.cluster_check.COUNTING_S", 5)
+                assert "still counting" in (await ClusterCheck(cold.mount).run()).shards[0]
+            nursery.start_soon(check)
+            await trio.sleep(10)
+
+
+@told()
 async def test_a_dead_node_is_needed_if_another_lacks_shards(world, cold):
     shards, session = await packed_and_paused(cold), await session_of(cold)
     dead = cold.slots[0].node

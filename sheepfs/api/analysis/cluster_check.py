@@ -42,6 +42,8 @@ from sheepfs.tasks import gather
 log = logging.getLogger(__name__)
 
 PAUSE_S = 1.0
+COUNTING_S = 120.0
+"""How long a check waits for nodes that count their shards, as they do after every start."""
 CALL_TIMEOUT_S = 30.0
 
 
@@ -121,15 +123,16 @@ class ClusterCheck:
         Raises:
             SheepError: etcd does not answer, or a map cannot be read from any node.
         """
-        findings = await self._scan()
+        deadline = trio.current_time() + COUNTING_S
+        findings = await self._scan(deadline)
         for _ in range(3):
             if findings.clean:
                 break
             await trio.sleep(PAUSE_S)
-            findings = (await self._scan()).both(findings)
+            findings = (await self._scan(deadline)).both(findings)
         return findings
 
-    async def _scan(self) -> CheckFindings:
+    async def _scan(self, deadline: float) -> CheckFindings:
         findings = CheckFindings()
         router = self._cluster.router
         found = await take_inventory(router)
@@ -161,11 +164,14 @@ class ClusterCheck:
             if oid in findings.dangling:
                 findings.quarantined[oid] = sorted({copy.node for copy in copies})
         if router.map.cold:
-            findings.shards = await self._shards(findings.unanswered)
+            findings.shards, is_counting = await self._shards(findings.unanswered)
+            while is_counting and not findings.unanswered and trio.current_time() < deadline:
+                await trio.sleep(PAUSE_S)
+                findings.shards, is_counting = await self._shards(findings.unanswered)
         return findings
 
-    async def _shards(self, unanswered: dict[int, str]) -> list[str]:
-        """Return what cold data lacks; add to `unanswered` who does not tell."""
+    async def _shards(self, unanswered: dict[int, str]) -> tuple[list[str], bool]:
+        """Return what cold data lacks, and whether that is only a count; add to `unanswered`."""
         router, statuses = self._cluster.router, {}
 
         async def ask(link: Link) -> None:
@@ -181,7 +187,8 @@ class ClusterCheck:
         )
         short = sum(any(slot.holder not in statuses for slot in each.slots) for each in stripes)
         absent = [f"{short} stripes of cold data have fewer shards than they should"] * bool(short)
-        return [*gaps.outages(), *absent, *gaps.weaknesses()]
+        lacks = [*gaps.outages(), *absent, *gaps.weaknesses()]
+        return lacks, bool(gaps.counting) and len(lacks) == 1
 
     async def _quarantine(self, unanswered: dict[int, str]) -> dict[int, list[QuarantinedCopy]]:
         """Return object -> its copies in quarantine; add to `unanswered` who does not tell."""
