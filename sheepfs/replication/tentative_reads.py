@@ -7,14 +7,16 @@ Always holds:
 - An object's checksums are noted before it is read there, and compared whenever its group changes.
   No write is sent meanwhile. If they differ, the holder is fenced.
 - Once the group takes writes, one ordinary read makes its members keep what they have served.
+- The notes are journaled: the program that has read outlives the process of its mount.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import trio
 from xxhash import xxh3_64_intdigest
@@ -26,7 +28,7 @@ from sheepfs.core.errors import (
     RetryableError,
     SheepError,
 )
-from sheepfs.core.geometry import describe_oid
+from sheepfs.core.geometry import describe_oid, layer_of
 from sheepfs.core.wire import FLAG_READER, Op
 from sheepfs.replication.object_writes import Group
 from sheepfs.tasks import for_each
@@ -62,6 +64,21 @@ class TentativeReads:
         self._router = holder.router
         self._nursery = nursery
         self._groups: dict[Group, _Read] = {}
+        self.on_change: Callable[[dict[str, Any]], None] = lambda change: None
+        """Called with each merge patch of the notes that `resume` takes."""
+
+    def resume(self, notes: Mapping[str, Any], layers: Collection[int]) -> None:
+        """Adopt the previous process's notes, before any write. It wrote only to `layers`."""
+        for noted in notes.values():
+            for key, (digest, own) in noted.get("objects", {}).items():
+                oid = int(key)
+                read = self._groups.setdefault(self._router.map.place(oid), _Read(noted["changed"]))
+                is_own = layer_of(oid) in layers
+                read.objects[oid] = digest, own if is_own else self._holder.last_version + 1
+        self.map_changed()
+
+    def _journal(self, group: Group, change: dict[str, Any] | None) -> None:
+        self.on_change({"{}.{}".format(*group): change})
 
     def applies(self, oid: int) -> bool:
         """Return whether a read of an object needs `note` first, and FLAG_READER."""
@@ -77,7 +94,8 @@ class TentativeReads:
         own = state.writes[0].version if state and state.writes else holder.last_version + 1
         if (found := await self._ask(oid)) is not None:
             read = self._groups.setdefault(group, _Read(self._changed(group)))
-            read.objects.setdefault(oid, (found[0], own))
+            noted = read.objects.setdefault(oid, (found[0], own))
+            self._journal(group, {"changed": read.changed, "objects": {str(oid): list(noted)}})
             self._check_soon(group, read)
 
     def map_changed(self) -> None:
@@ -111,10 +129,14 @@ class TentativeReads:
                 await for_each(partial(self._compare, read), oids, min(PARALLEL, len(oids)))
         except SheepError as error:
             self._holder.fence(str(error))
+        if self._holder.is_over:
+            return  # Nothing is proven, so the next process compares again.
         read.changed, read.is_checking = changed, False
         if is_final and changed == self._changed(group):
             del self._groups[group]
+            self._journal(group, None)
         else:
+            self._journal(group, {"changed": changed})
             self._check_soon(group, read)
         self._pause_writes()
 

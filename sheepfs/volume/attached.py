@@ -108,6 +108,7 @@ class Attached:
             name, replicator, self.map, self.live.save_if_changed, self.live.is_saved
         )
         self.flusher.on_lost = unstored.lose
+        replicator.tentative.on_change = unstored.note_tentative
         self.write_back = WriteBack(replicator, attachment.journal.writes, self.flusher)
         self.gate = WriteGate(replicator)
         self.copies = CopyOnWrite(
@@ -135,9 +136,10 @@ class Attached:
         """
         self._nursery.start_soon(self._run)
         unflushed = self.replicator.unflushed
+        layers = (self.open_layer, self.attachment.record.layer, self.map.layer)
+        self.replicator.tentative.resume(self.unstored.tentative, layers)
         if not self.replicator.is_resynced:
             # What the last holder had acknowledged and not flushed is this one's to flush.
-            layers = (self.open_layer, self.attachment.record.layer, self.map.layer)
             unflushed.add_everything(set(map(copies_of, layers)))
             await self._take_unstored()
         if self.unstored.has_lost:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from dataclasses import replace
 
 import pytest
@@ -18,6 +19,7 @@ from sheepfs.core.wire import Op
 from sheepfs.net.fencing import is_token_accepted
 from sheepfs.net.link import Link
 from sim.directories import copy_of, put_file
+from sim.kernel import SimMount
 from sim.test_peering import (
     LATER,
     NEW,
@@ -70,6 +72,40 @@ def test_a_holder_that_read_stale_data_is_fenced_and_the_newer_copy_wins(nodes, 
         await assert_well(world, cluster, [NEW] * 3)
 
     tell(story, groups=2, nodes=nodes, as_it_is=True)
+
+
+@pytest.mark.parametrize("is_stale", [True, False])
+@pytest.mark.parametrize(("how", "returns"), [("kill", "meanwhile"), ("leave", "later")])
+def test_the_next_process_of_a_mount_knows_what_was_read(how, returns, is_stale):
+    async def story(world, cluster):
+        before = await prepare(world, cluster)
+        first, late = world.nodes
+        await end(world.nodes)
+        first.disk = before[first] if is_stale else first.disk
+        await start([first], WAIT_S + 10)
+        mount = SimMount(world, "vm")
+        await mount.start()
+        file = await mount.open("v.raw")
+        await file.lock()
+        assert await file.read(0, 4096) == (OLD if is_stale else NEW)
+        if how == "kill":
+            mount.kill()
+        else:
+            await mount.leave()
+        if returns == "later":
+            await mount.start()
+            await file.size()
+        await start([late])
+        await world.wait_whole()
+        if returns == "meanwhile":
+            await mount.start()
+        with pytest.raises(OSError, match="EIO") if is_stale else nullcontext():
+            await file.write(0, LATER, dsync=True)
+        assert is_stale or not mount.journal.document["held"][str(file.vdi)]["tentative"]
+        await mount.unmount()
+        assert await content(cluster) == [NEW if is_stale else LATER, NEW, NEW]
+
+    tell(story, groups=2, nodes=2, as_it_is=True)
 
 
 def test_the_resync_of_a_disk_whose_holder_died_makes_no_history():
