@@ -119,6 +119,7 @@ class Peering:
         self._slots = trio.CapacityLimiter(PARALLEL_GROUPS)
         self._gate.on_first_use = self._record
         replica.resyncer.on_rollback = self._note_rollback
+        replica.local.joins.served_epoch = lambda group: notes.served.get(group, Served()).epoch
 
     def map_changed(self) -> None:
         """Follow the gate's new map, before any request is judged by it."""

@@ -43,6 +43,7 @@ from sheepfs.net.link import Link
 from sheepfs.net.object_lists import Listed, learn_fences, list_piece
 from sheepfs.turns import Turn
 from storaged.recovery.progress import Progress
+from storaged.recovery.same_lineage import with_other_tables
 from storaged.replica.damage import OUTDATED
 from storaged.replica.joining import Join, JoinedGroup, Plan, plan, waves
 from storaged.replica.local import RETRY_DELAY_S, Examine
@@ -371,10 +372,11 @@ class Recovery:
         while least is not None:
             start = least
             theirs, least = await list_piece(source, pool, pg, epoch, least=start)
+            missed = await with_other_tables(self._local, join, theirs)
             ours = await self._local.list_group(pool, pg, start, least)
             if not self._joins.is_current(join):
                 raise RecoveringError("the group changed meanwhile")
-            missed = [o for o in join.missed if o >= start and (least is None or o < least)]
+            missed += [o for o in join.missed if o >= start and (least is None or o < least)]
             found = plan(ours, theirs, join.in_sync, missed + self._with_other_packs(theirs))
             # Before the next await: a client's change could make them differ again.
             join.in_sync.update(found.equal)

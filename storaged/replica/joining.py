@@ -5,7 +5,7 @@ A copy is *in sync* when it equals a sync member's.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 
@@ -71,6 +71,8 @@ class Joins:
     """
 
     def __init__(self, gate: Gate) -> None:
+        self.served_epoch: Callable[[tuple[int, int]], int] = lambda group: 0
+        """Returns an epoch in or after which this node was in sync with a group; 0: none."""
         self._gate = gate
         self._joins: dict[tuple[int, int], Join] = {}
 

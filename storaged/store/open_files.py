@@ -108,14 +108,14 @@ class OpenFiles:
             with self._lock:
                 if entry.opened != opened or entry.file is not None:
                     continue  # Another thread was faster; what was read may be old by now.
-                if header.version != entry.version:
+                if (header.version, header.lineage) != (entry.version, entry.lineage):
                     self._catalog.judge(entry, SUSPECT)
                     expected, entry.version = entry.version, header.version
                     self.indexed[entry.oid] = expected
                     entry.lineage = header.lineage
                     raise RecoveringError(
                         f"object {format_oid(entry.oid)} has version {header.version:#x} on disk,"
-                        f" {expected:#x} was expected"
+                        f" {expected:#x} was expected, or another lineage"
                     )
                 # Unsharing and unpacking keep the version: a file that went back has more bases.
                 if file.overlay is not None and (more := _unknown_bases(entry, file.overlay)):
