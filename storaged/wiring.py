@@ -145,7 +145,7 @@ class Services:
         )
         self.quarantine = Quarantine(
             *(replica, catalog, families, self.leftovers, self.quarantine_setting),
-            *(self._check_expiry, self.shards.server.store.dropped),
+            *(self._check_expiry, self.shards.server.store.dropped, self.notes.overruled),
         )
         scrubbing = Setting(store, keys.setting("scrub"), ScrubRecord())
         self.scrubber = Scrubber(replica, catalog, scrubbing, self.shards)

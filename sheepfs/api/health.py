@@ -125,6 +125,7 @@ async def check_consistency(
     Args:
         repair: restore objects from quarantine, and remove those that no map names.
         keep: "current" or "quarantined": the side that a repair keeps of an object written on both.
+            "overruled" is like "quarantined", and restores the overruled copies too.
     """
     # Imported late: the health query needs none of the data path.
     from sheepfs.api.analysis.cluster_check import ClusterCheck

@@ -37,6 +37,8 @@ _PLACE_MASK = _MAP_BIT | _TAG_MASK << _COPIES_BITS + _INDEX_BITS | _INDEX_MASK
 MAX_SERIAL = MAX_LAYER >> _SERIAL_SHIFT
 MAX_OBJECTS = 1 << _INDEX_BITS
 """Maximum number of data objects in a layer."""
+SEQUENCE_BITS = 40
+"""Of a version; above them is the generation of the attach that wrote it."""
 MAX_VDI_SIZE = OBJECT_SIZE << _INDEX_BITS
 """Largest VDI in bytes: 1 PiB."""
 

@@ -25,6 +25,7 @@ import trio
 from sheepfs.callbacks import Completed
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import NoSpaceError, ObjectNotFoundError, SheepError, Status, to_errno
+from sheepfs.core.geometry import SEQUENCE_BITS as SEQUENCE_BITS
 from sheepfs.core.geometry import describe_oid
 from sheepfs.core.wire import BASE, FLAG_COPY, FLAG_CREATE, FLAG_EARLY, Buffer, Header, Op
 from sheepfs.monitoring.logs import fields
@@ -44,7 +45,6 @@ KNOWN_OBJECTS = 16_384
 """Object states that are cached (64 GiB of data), besides those with unflushed writes."""
 _LOOKS = 4
 """Eviction candidates examined for each new object."""
-SEQUENCE_BITS = 40
 STALL_POLL_S = 1.0
 
 _DISAGREE = (Status.STALE_OBJECT, Status.NOT_FOUND, Status.CORRUPT)

@@ -5,8 +5,8 @@ Always holds:
   baseline that the group left for it. Those that the group lacked go to quarantine, as *diverged*.
 - They are reported, and no node's quarantine expires, until the group has them, no map names them,
   or an operator gives them up (I4).
-- Higher versions of a node that was behind may never have been flushed. They go to quarantine with
-  a warning, and expire.
+- Higher versions of a node that was behind are merely *overruled* if unflushed writes explain them.
+  So would a stale file: they are listed, and stay while a map names them, but raise no alarm.
 - A node that joins takes over the baselines for other nodes: it may be their source.
 """
 
@@ -24,7 +24,7 @@ from sheepfs.core.errors import (
     SheepError,
     UnreachableError,
 )
-from sheepfs.core.geometry import describe_oid
+from sheepfs.core.geometry import SEQUENCE_BITS, describe_oid, layer_of
 from sheepfs.core.wire import Op
 from sheepfs.monitoring.logs import fields
 from sheepfs.net.link import Link
@@ -35,11 +35,17 @@ from storaged.peering.peer_queries import PeerQueries
 from storaged.peering.peering_notes import Kept, Notes
 from storaged.replica.local import TIMEOUT_S
 from storaged.replica.replica import Replica
+from storaged.store.entry import ObjectInfo
 
 log = logging.getLogger(__name__)
 
 FIRST_REVIEW_S = 0.5
 LAST_REVIEW_S = 60.0
+MAX_OVERRULED = 256
+"""Further copies count as diverged, so that no more than 1 GiB is kept without an alarm."""
+
+Copies = dict[tuple[int, int], Kept]
+"""By object and version."""
 
 
 class Divergence:
@@ -103,29 +109,27 @@ class Divergence:
         """Quarantine the copies that the group lacked when it went on."""
         replica = self._replica
         await self._queries.forget_missing(group)
-        kept, overruled = {}, []
+        kept, higher = {}, []
         for copy in await replica.local.list_group(*group):
             had = baseline.versions.get(copy.oid)
             # A copy without a header (0) waits for this one to vouch for its blocks.
             if copy.version and (had is None or (0 < had < copy.version and not was_behind)):
                 kept[copy.oid, copy.version] = Kept(had is not None, copy.suspect)
-            elif had and had < copy.version and await self._is_overruled(copy.oid, copy.version):
-                overruled.append((copy.oid, copy.version))
-        if not (kept or overruled):
+            elif had and had < copy.version:
+                higher.append(copy)
+        if not (kept or higher):
             return
-        if overruled:
-            log.warning(
-                "%d objects of group %d are newer here than at the nodes that served it last,"
-                " by unflushed writes or because their files are stale: they go to quarantine",
-                len(overruled), group[1],
-            )  # fmt: skip
+        diverged, overruled = await self._judge(group, baseline, higher)
+        kept |= diverged
+        if overruled and not await self._note_overruled(group, overruled):
+            kept |= overruled
         if kept:
             self._notes.diverged |= kept
             self._notes.diverged_changed()
             self._news.set()
-            await self._notes.save()
+        await self._notes.save()
         turn = Turn()
-        for oid, version in sorted([*kept, *overruled], reverse=True):
+        for oid, version in sorted(kept | overruled, reverse=True):
             await replica.requests.until_free(oid)
             if replica.local.version(oid) == version and not replica.local.is_in_sync(oid):
                 replica.store.quarantine(oid)
@@ -133,17 +137,61 @@ class Divergence:
             await turn.give_way()
         await replica.durability.flush()
 
-    async def _is_overruled(self, oid: int, version: int) -> bool:
-        """Return whether the group keeps another version. Raises UnreachableError.
+    async def _judge(
+        self, group: Group, baseline: Baseline, higher: list[ObjectInfo]
+    ) -> tuple[Copies, Copies]:
+        """Return the diverged and the overruled ones of a node that was behind."""
+        diverged: Copies = {}
+        overruled: Copies = {}
+        newest: dict[int, int] = {}
+        for oid, version in baseline.versions.items() if higher else ():
+            newest[layer_of(oid)] = max(version, newest.get(layer_of(oid), 0))
+        # After a clean stop, the index reveals stale files.
+        served = self._notes.served.get(group, Served())
+        has_crashed = self._gate.map.pools[group[0]][group[1]].lost > served.epoch
+        for copy in higher:
+            differs, was_suspect = await self._compare(copy)
+            # A crash takes only the writes of a disk's last holder, and only from suspects.
+            is_last = copy.version >> SEQUENCE_BITS >= newest[layer_of(copy.oid)] >> SEQUENCE_BITS
+            if differs:
+                kind = diverged if has_crashed and not (was_suspect and is_last) else overruled
+                kind[copy.oid, copy.version] = Kept(True, copy.suspect)
+        return diverged, overruled
+
+    async def _compare(self, copy: ObjectInfo) -> tuple[bool, bool]:
+        """Return whether the group's copy differs, and whether it has been a suspect since.
 
         Asking makes it resolve a suspect while the copy here can still vouch for it or replace it.
+        Raises UnreachableError, DiskError.
         """
+        local = self._replica.local
+        link = local.peers.source(*self._gate.place_of(copy.oid))
         try:
-            return await self._version(self._gate.group_of(oid).sync[0], oid) != version
+            header, table = await local.peers.ask(link, Op.SUMS, copy.oid)
         except UnreachableError:
             raise
         except SheepError:
-            return True
+            return True, True
+        own = await local.disk.read(local.store.ballot, copy.oid)
+        is_equal = header.version == copy.version or (own is not None and own.table == table)
+        return not is_equal, header.span > copy.lineage
+
+    async def _note_overruled(self, group: Group, copies: Copies) -> bool:
+        """Add to the overruled copies; return False if they would be too many."""
+        notes, local = self._notes, self._replica.local
+        if len(notes.overruled | copies) > MAX_OVERRULED:
+            there = {item[1:] for item in await local.disk.read(local.store.put_aside)}
+            self.release(notes.overruled.keys() - there)
+        if len(notes.overruled | copies) > MAX_OVERRULED:
+            return False
+        notes.overruled |= copies
+        notes.overruled_changed()
+        log.warning(
+            "%d objects of group %d are newer here than at the nodes that served it last, by"
+            " unflushed writes or because their files are stale: see sheepctl cluster check",
+            len(copies), group[1],
+        )  # fmt: skip
+        return True
 
     async def run(self) -> None:
         """Review the diverged copies, less and less often, for as long as there are any."""
@@ -190,6 +238,8 @@ class Divergence:
         for item in items:
             if self._notes.diverged.pop(item, None) is not None:
                 self._notes.diverged_changed()
+            if self._notes.overruled.pop(item, None) is not None:
+                self._notes.overruled_changed()
 
     async def _version(self, node: int, oid: int) -> int:
         peers = self._replica.peers

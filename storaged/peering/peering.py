@@ -252,8 +252,7 @@ class Peering:
         serving = {n: each for n, each in heard.items() if each.serves and wait.is_repeat}
         heard = serving or heard
         await self._queries.forget_missing(group)
-        copies = await local.list_group(*group)
-        own = {copy.oid: copy.version for copy in copies}
+        own = {copy.oid: copy.version for copy in await local.list_group(*group)}
         readable = {oid for oid, version in own.items() if version}
         served = self._notes.served.get(group, Served())
         records = [served, *(holdings.served for holdings in heard.values())]
@@ -280,12 +279,6 @@ class Peering:
         # A node that lost objects is no witness that higher versions were never acknowledged.
         records = [served] if own.keys() <= readable else []
         records += [holdings.served for holdings in heard.values() if _has_all(holdings, own)]
-        clean = {c.oid: own.get(c.oid, 0) for c in copies if not c.suspect}
-        if members.lost > served.epoch and (
-            any(_has_newer(heard[n], clean) for n in heard.keys() - compared)
-            or (unheard and len(clean) == len(copies))
-        ):
-            records = []  # After a crash, no index shows whether those files were rolled back.
         check_unchanged()
         self._leave_baselines(group, Baseline(members.changed, records, own), heard, compared)
         with _unless_full():

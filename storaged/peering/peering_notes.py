@@ -26,13 +26,14 @@ FORMAT = 1
 SERVED = "served"
 DIVERGED = ("diverged", "diverged.second")
 """Written twice: without it, quarantine would expire these copies."""
+OVERRULED = ("overruled", "overruled.second")
 PAUSE_S = 0.1
 FULL_PAUSE_S = 5.0
 _BASELINE = re.compile(r"baseline\.(\d+)\.(\d+)")
 
 
 class Kept(NamedTuple):
-    """Why a copy in quarantine counts as diverged.
+    """Why a copy in quarantine counts as diverged or overruled.
 
     Attributes:
         is_newer: the group went on with an older version; else without the object.
@@ -66,6 +67,7 @@ class Notes:
         examined: the epoch of the last baseline that its copies of a group were compared with.
         baselines: group -> node that was not compared -> what the group had then.
         diverged: (object, version) in quarantine that must not expire.
+        overruled: likewise, but they need no operator.
     """
 
     def __init__(self, local: Local) -> None:
@@ -73,13 +75,14 @@ class Notes:
         self.examined: dict[Group, int] = {}
         self.baselines: dict[Group, dict[int, Baseline]] = {}
         self.diverged: dict[tuple[int, int], Kept] = {}
+        self.overruled: dict[tuple[int, int], Kept] = {}
         self._local = local
         self._directory = local.store.directory
         self._unsaved: dict[str, Callable[[], Any]] = {}
         self._news = trio.Event()
         self._saving = trio.Lock()
         for name in self._directory.disk.listdir(""):
-            if name in (SERVED, *DIVERGED) or _BASELINE.fullmatch(name):
+            if name in (SERVED, *DIVERGED, *OVERRULED) or _BASELINE.fullmatch(name):
                 try:
                     self._load(name, decode_note(self._directory.note(name)))
                 except (*MALFORMED, SheepError) as error:
@@ -93,7 +96,8 @@ class Notes:
             self.served = {(pool, pg): Served.parse(row) for pool, pg, row in content[0]}
             self.examined = {(pool, pg): epoch for pool, pg, epoch in content[1]}
         else:
-            self.diverged |= {(oid, version): Kept(*row) for oid, version, row in content}
+            kept = self.diverged if name in DIVERGED else self.overruled
+            kept |= {(oid, version): Kept(*row) for oid, version, row in content}
 
     def served_changed(self) -> None:
         """Save `served` and `examined` soon."""
@@ -103,6 +107,11 @@ class Notes:
         """Save `diverged` soon."""
         for name in DIVERGED:
             self._changed(name, lambda: _rows(self.diverged))
+
+    def overruled_changed(self) -> None:
+        """Save `overruled` soon."""
+        for name in OVERRULED:
+            self._changed(name, lambda: _rows(self.overruled))
 
     def set_baselines(self, group: Group, baselines: dict[int, Baseline]) -> None:
         """Replace the baselines of a group, and save them soon."""

@@ -69,15 +69,17 @@ class Restoring:
                 items = [(int(oid), int(version)) for oid, version in request["release"]]
                 answer(client, header, self._release, items)
             else:
-                answer(client, header, self._list, str(request["after"]))
+                answer(client, header, self._list, str(request["after"]), "overruled" in request)
         except MALFORMED as error:
             raise UsageError(f"not a request about the quarantine: {error}") from error
 
-    async def _list(self, client: Client, header: Header, after: str) -> None:
+    async def _list(self, client: Client, header: Header, after: str, with_overruled: bool) -> None:
         def piece() -> list[Any]:
             found = (item for item in self._local.store.put_aside() if item.name > after)
-            diverged = self._notes.diverged
-            return [(*item, item[1:] in diverged) for item in nsmallest(LISTED_AT_ONCE, found)]
+            notes = self._notes
+            kinds = (notes.diverged, notes.overruled) if with_overruled else (notes.diverged,)
+            first = nsmallest(LISTED_AT_ONCE, found)
+            return [(*item, *(item[1:] in kind for kind in kinds)) for item in first]
 
         client.reply_json(header, await self._local.disk.read(piece))
 
@@ -105,7 +107,8 @@ class Restoring:
         return (await peers.ask(peers.link(node), Op.QUARANTINE, item[0], request))[1]
 
     def _read(self, oid: int, version: int, what: str, name: str) -> bytes:
-        store, kept = self._local.store, self._notes.diverged.get((oid, version))
+        store, notes = self._local.store, self._notes
+        kept = notes.diverged.get((oid, version)) or notes.overruled.get((oid, version))
         if what == "layout":
             return Layout(put_aside.sources_of(store, oid, name)).encode(with_packs=False)
         was_suspect = kept is not None and kept.was_suspect

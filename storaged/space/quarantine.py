@@ -5,6 +5,7 @@ Always holds:
   - no map names it, by maps read after it was quarantined, as for reclaim; a later object with
     the same id is a different one, with versions of its own; or
   - every member of its group, which is whole, has the same or a newer version, undamaged.
+    That is not enough for an overruled copy: the newer version may build on a stale file.
 - All else stays: it may be the only copy (I4).
 - Shards are here because a census has proved that, so they only wait for the retention time.
 - Nothing is removed if etcd was restored from older data: it would miss references.
@@ -15,7 +16,7 @@ from __future__ import annotations
 import json
 import logging
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Container, Iterable
 from math import inf
 
 import trio
@@ -65,7 +66,9 @@ class Quarantine:
         setting: Setting[QuarantineRecord],
         check_etcd: Callable[[], Awaitable[None]],
         shards: ShardQuarantine,
+        overruled: Container[tuple[int, int]] = (),
     ) -> None:
+        self._overruled = overruled
         self._shards = shards
         shards.keep_s = self._keep_s
         replica.store.directory.space.free_spare = shards.make_room
@@ -177,7 +180,7 @@ class Quarantine:
     async def _is_spare(self, item: PutAside) -> bool:
         """Return whether the cluster is known to have other copies of an object."""
         try:
-            return await self._is_everywhere(item)
+            return item[1:] not in self._overruled and await self._is_everywhere(item)
         except SheepError as error:
             log.debug("%s: stays in quarantine for now: %s", describe_oid(item.oid), error)
             return False

@@ -13,7 +13,7 @@ FILES = {
     "baseline.3.7": b'{"format":1,"content":[[3,12,[[8,[1,2,3]]],[[77,5]]]]}\n0e79caf8dfd2b2bd\n',
     "diverged": b'{"format":1,"content":[[77,6,[true,false]]]}\nce1d535638e789cb\n',
 }
-FILES["diverged.second"] = FILES["diverged"]
+FILES["overruled"] = FILES["overruled.second"] = FILES["diverged.second"] = FILES["diverged"]
 
 
 @pytest.fixture
@@ -33,6 +33,7 @@ async def test_format_1_is_read_and_written_as_it_was(local, tmp_path):
         (tmp_path / name).unlink()
     notes.served_changed()
     notes.diverged_changed()
+    notes.overruled_changed()
     notes.set_baselines((3, 7), notes.baselines[3, 7])
     await notes.save()
     assert {name: (tmp_path / name).read_bytes() for name in FILES} == FILES
@@ -44,4 +45,4 @@ def test_a_damaged_file_is_ignored_and_no_diverged_copy_is_forgotten(local, tmp_
     notes = Notes(local)
     assert bool(notes.served) == (name != "served")
     assert bool(notes.baselines) == (name != "baseline.3.7")
-    assert notes.diverged == {(77, 6): Kept(is_newer=True, was_suspect=False)}
+    assert notes.diverged == notes.overruled == {(77, 6): Kept(is_newer=True, was_suspect=False)}

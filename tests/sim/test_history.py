@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 
 import pytest
@@ -12,9 +12,9 @@ from e2e.soak import slow
 from sheepfs.api.analysis.cluster_check import ClusterCheck
 from sheepfs.api.analysis.loss_assessment import waiting_groups
 from sheepfs.callbacks import OperationError, completion, read_bytes
-from sheepfs.core.errors import FencedError
+from sheepfs.core.errors import FencedError, SheepError
 from sheepfs.core.kv import Put, Transaction
-from sheepfs.core.records import NodeWish, RecoveryRecord
+from sheepfs.core.records import NodeWish, QuarantineRecord, RecoveryRecord
 from sheepfs.core.wire import Op
 from sheepfs.net.fencing import is_token_accepted
 from sheepfs.net.link import Link
@@ -36,6 +36,7 @@ from sim.test_peering import (
 )
 from sim.test_stories import MIB, change, tell, write
 from storaged.leader import decision
+from storaged.peering import divergence
 
 pytestmark = slow
 
@@ -237,7 +238,7 @@ def test_a_node_that_missed_only_a_flush_takes_nothing_over():
 
 
 @pytest.mark.parametrize("late_s", [0, WAIT_S + 10])
-def test_a_voted_out_node_quarantines_what_is_newer_than_a_stale_suspect(late_s, caplog):
+def test_a_voted_out_node_quarantines_what_is_newer_than_a_stale_suspect(late_s):
     async def story(world, cluster):
         before = await prepare(world, cluster)
         good, stale = world.nodes
@@ -253,7 +254,82 @@ def test_a_voted_out_node_quarantines_what_is_newer_than_a_stale_suspect(late_s,
         await start([stale], late_s)
         await start([good], 15)
         assert any(path.split("/")[-1] in kept for kept in good.disk.paths("quarantine"))
-        assert "are newer here" in caplog.text
+        assert "diverged" in await health(cluster), "later holders prove that it was flushed"
+
+    tell(story, groups=1, nodes=2, as_it_is=True)
+
+
+async def overrule(world, cluster, late_s=0, written=0):
+    """Vote a node out; then the other one crashes after a write, and its first file is stale."""
+    before = await prepare(world, cluster)
+    good, stale = world.nodes
+    await change(cluster, "v.raw", 0, NEW)
+    await end([good])
+    await trio.sleep(70 if written else 7)
+    await change(cluster, "v.raw", written + 4096, LATER * 256)  # Too large for the intent log.
+    await end([stale])
+    put_file(stale.disk, min(stale.disk.paths("objects")), before[stale])
+    await start([stale], late_s)
+    await start([good], 15)
+
+
+def test_a_late_node_reports_a_stale_idle_object_although_others_were_in_use():
+    async def story(world, cluster):
+        await overrule(world, cluster, WAIT_S + 10, 4 * MIB)
+        assert "diverged" in await health(cluster)
+        await ClusterCheck(cluster).restore()
+        await assert_well(world, cluster, [NEW] * 3)
+
+    tell(story, groups=1, nodes=2, as_it_is=True)
+
+
+@pytest.mark.parametrize(("keep", "first"), [("current", OLD), ("overruled", NEW)], ids="co")
+def test_a_newer_copy_of_an_object_in_use_stays_and_is_listed_without_an_alarm(keep, first):
+    async def story(world, cluster):
+        configure(world, "quarantine", QuarantineRecord(keep_s=1))
+        await overrule(world, cluster)
+        await change(cluster, "v.raw", 4096, LATER)
+        await end(world.nodes[:1])
+        await start(world.nodes[:1], 150)
+        check = ClusterCheck(cluster)
+        assert await check.restore("quarantined") == []
+        await assert_well(world, cluster, [OLD, NEW, NEW])
+        assert len((await check.run()).overruled) == 1
+        await check.restore(keep)
+        await assert_well(world, cluster, [first, NEW, NEW])
+        assert not (await check.run()).overruled
+
+    tell(story, groups=1, nodes=2, as_it_is=True)
+
+
+def test_too_many_overruled_copies_raise_the_alarm(monkeypatch):
+    async def story(world, cluster):
+        await overrule(world, cluster)
+        assert "diverged" in await health(cluster)
+
+    monkeypatch.setattr(divergence, "MAX_OVERRULED", 0)
+    tell(story, groups=1, nodes=2, as_it_is=True)
+
+
+@pytest.mark.parametrize("late_s", [0, WAIT_S + 10])
+def test_unflushed_writes_that_only_a_voted_out_node_has_raise_no_alarm(late_s):
+    async def story(world, cluster):
+        await prepare(world, cluster)
+        out, last = world.nodes
+        with suppress(SheepError):  # The holder learns of the loss.
+            async with await opened(cluster) as volume:
+                await volume.attach()
+                await write(volume, 4096, LATER * 256)
+                await volume.attached.replicator.settle()
+                await end([out], "stop")
+                await write(volume, 0, NEW)
+                await trio.sleep(1)
+                await end([last])
+                last.disk.replace_block(min(last.disk.paths("objects")), 5, ZEROS)  # Not synced.
+                await start([last], late_s)
+                await start([out], 15)
+        await assert_well(world, cluster, [NEW] * 3)
+        assert len((await ClusterCheck(cluster).run()).overruled) == 1
 
     tell(story, groups=1, nodes=2, as_it_is=True)
 

@@ -71,6 +71,8 @@ class CheckFindings:
     """No sync member has it, and these nodes have a copy in quarantine."""
     shards: list[str] = field(default_factory=list)
     """What cold data lacks."""
+    overruled: dict[int, list[str]] = field(default_factory=dict)
+    """Like `diverged`, but unflushed writes explain it, so it is no problem by itself."""
 
     @property
     def clean(self) -> bool:
@@ -100,6 +102,11 @@ class CheckFindings:
             there = getattr(other, kind)
             both[kind] = {key: found for key, found in getattr(self, kind).items() if key in there}
         return replace(self, **both, shards=self.shards if other.shards else [])
+
+
+def _is_at_stake(copy: QuarantinedCopy, keep: str | None) -> bool:
+    """Return whether a repair decides on a copy. An overruled one may be of an outage long ago."""
+    return copy.is_diverged or (copy.is_overruled and keep in ("current", "overruled"))
 
 
 class ClusterCheck:
@@ -161,6 +168,8 @@ class ClusterCheck:
         for oid, copies in (await self._quarantine(findings.unanswered)).items():
             if keepers := sorted({copy.node for copy in copies if copy.is_diverged}):
                 findings.diverged[oid] = [*named.get(oid, ()), *(f"node {n}" for n in keepers)]
+            if oid in named and (keepers := sorted({c.node for c in copies if c.is_overruled})):
+                findings.overruled[oid] = [*named[oid], *(f"node {n}" for n in keepers)]
             if oid in findings.dangling:
                 findings.quarantined[oid] = sorted({copy.node for copy in copies})
         if router.map.cold:
@@ -206,14 +215,15 @@ class ClusterCheck:
 
         Args:
             keep: which side of diverged histories wins, "current" or "quarantined". Without it,
-                objects that were written on both sides are left as they are.
+                objects that were written on both sides are left as they are. "overruled" is like
+                "quarantined", and restores the overruled copies too.
 
         Raises:
             SheepError: etcd or a node does not answer.
         """
         router = self._cluster.router
         quarantine = await self._quarantine({})
-        copies = [copy for some in quarantine.values() for copy in some if copy.is_diverged]
+        copies = [copy for some in quarantine.values() for copy in some if _is_at_stake(copy, keep)]
         restored: list[int] = []
         # A map that is restored may name more.
         while quarantine and (due := await self._to_restore(quarantine, keep)):
@@ -241,14 +251,14 @@ class ClusterCheck:
         for oid in quarantine.keys() & await self._named(families):
             have = {replica.node: replica.version for replica in found.replicas.get(oid, ())}
             versions = {node: have.get(node, 0) for node in router.map.group(oid).sync}
-            diverged = [copy for copy in quarantine[oid] if copy.is_diverged]
+            diverged = [copy for copy in quarantine[oid] if _is_at_stake(copy, keep)]
             if not found.unanswered.keys().isdisjoint(versions):
                 continue
             if have.keys().isdisjoint(versions):
                 due[oid] = quarantine[oid], versions
             elif diverged and keep != "current" and layer_of(oid) not in in_use:
                 is_newest = max(copy.version for copy in diverged) >= max(versions.values())
-                if is_newest or keep == "quarantined":
+                if is_newest or keep in ("quarantined", "overruled"):
                     due[oid] = diverged, versions
         return due
 

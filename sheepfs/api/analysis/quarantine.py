@@ -23,6 +23,8 @@ class QuarantinedCopy(NamedTuple):
     oid: int
     version: int
     is_diverged: bool
+    is_overruled: bool = False
+    """It is newer than what its group went on with, probably by writes that were never flushed."""
 
 
 async def list_quarantine(link: Link) -> list[QuarantinedCopy]:
@@ -30,7 +32,9 @@ async def list_quarantine(link: Link) -> list[QuarantinedCopy]:
     found: list[QuarantinedCopy] = []
     with suppress(UsageError):
         while rows := await link.call_json(
-            Op.QUARANTINE, {"after": found[-1].name if found else ""}, timeout_s=CALL_TIMEOUT_S
+            Op.QUARANTINE,
+            {"after": found[-1].name if found else "", "overruled": True},
+            timeout_s=CALL_TIMEOUT_S,
         ):
             try:
                 found += [QuarantinedCopy(link.node, *row) for row in rows]

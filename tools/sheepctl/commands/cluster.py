@@ -190,8 +190,9 @@ def _print_status(cluster: str, found: ClusterStatus) -> None:
 
 async def cluster_check(arguments: Namespace) -> int:
     keep = getattr(arguments, "keep", None)
-    if keep is not None and not (arguments.repair and keep in ("current", "quarantined")):
-        raise UsageError("--keep goes with --repair, and is 'current' or 'quarantined'")
+    sides = ("current", "quarantined", "overruled")
+    if keep is not None and not (arguments.repair and keep in sides):
+        raise UsageError("--keep goes with --repair, and is current, quarantined or overruled")
     go_first_without_memory()  # It takes a kilobyte for each object.
     async with open_cluster(arguments) as cluster:
         report = await check_consistency(cluster, repair=arguments.repair, keep=keep)
@@ -226,12 +227,18 @@ def _print_findings(findings: CheckFindings) -> None:
         *_rows("named, and no node has it", findings.dangling),
         *_rows("in quarantine on nodes", findings.quarantined),
         *_rows("diverged, kept in quarantine", findings.diverged),
+        *_rows("overruled, kept in quarantine", findings.overruled),
         *_rows("missing on nodes", findings.missing),
         *_rows("named by no map, on nodes", findings.orphans),
         *_rows("on nodes that are not members", findings.misplaced),
     ]
     if rows:
         print_table(("WHAT", "OBJECT", "WHERE"), rows)
+    if findings.overruled:
+        print(
+            "Overruled copies probably hold writes that were never flushed. --repair --keep current"
+            " lets them expire; if a drive has lost data, --repair --keep overruled restores them"
+        )
     for node, problem in findings.unanswered.items():
         print(f"node {node} did not answer: {printable(problem)}")
     for problem in findings.shards:
@@ -268,6 +275,7 @@ def _as_json(findings: CheckFindings) -> dict[str, object]:
         "misplaced": objects(findings.misplaced),
         **({"diverged": objects(findings.diverged)} if findings.diverged else {}),
         **({"quarantined": objects(findings.quarantined)} if findings.quarantined else {}),
+        **({"overruled": objects(findings.overruled)} if findings.overruled else {}),
         **({"shards": findings.shards} if findings.shards else {}),
         "unanswered": findings.unanswered,
     }
