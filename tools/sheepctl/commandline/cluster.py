@@ -94,10 +94,11 @@ AREA = Area(
 
         It also names diverged objects: a node came back with data that the cluster
         had gone on without. --repair restores them from quarantine, unless they
-        were written since. For those, --keep chooses a side.
+        were written since. For those, --keep chooses a side. Overruled copies
+        probably hold unflushed writes: only --keep overruled restores them.
         """,
         flag("--repair", "remove what no map names; copy what a replica lacks"),
-        Argument("--keep", metavar="SIDE", help="of diverged objects: current or quarantined"),
+        Argument("--keep", metavar="SIDE", help="current, quarantined or overruled"),
     ),
     Command(
         "recovery",
