@@ -21,11 +21,10 @@ import trio
 
 from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.errors import RecoveringError, SheepError
-from sheepfs.core.geometry import layer_of, tag_of
+from sheepfs.core.geometry import SEQUENCE_BITS, layer_of, tag_of
 from sheepfs.core.records import FencingRecord
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.roots import Roots
-from sheepfs.replication.replicator import SEQUENCE_BITS
 from sheepfs.turns import Turn
 from storaged.replica.replica import Replica
 from storaged.space.families import FamilyReading
