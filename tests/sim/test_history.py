@@ -315,6 +315,7 @@ def test_too_many_overruled_copies_raise_the_alarm(monkeypatch):
 def test_unflushed_writes_that_only_a_voted_out_node_has_raise_no_alarm(late_s):
     async def story(world, cluster):
         await prepare(world, cluster)
+        await trio.sleep(70)  # Until no checkpoint is due, which would flush the writes.
         out, last = world.nodes
         with suppress(SheepError):  # The holder learns of the loss.
             async with await opened(cluster) as volume:
