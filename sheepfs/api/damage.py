@@ -8,7 +8,14 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from sheepfs.api.analysis import damage_search
-from sheepfs.api.analysis.damage_search import LOST_MAP, MISSING, READABLE, UNAVAILABLE, Causes
+from sheepfs.api.analysis.damage_search import (
+    LOST_MAP,
+    MISSING,
+    OUTDATED,
+    READABLE,
+    UNAVAILABLE,
+    Causes,
+)
 from sheepfs.api.analysis.node_groups import groups_of
 from sheepfs.api.feedback import progress
 from sheepfs.cluster.cluster import Cluster
@@ -94,7 +101,7 @@ async def list_damage(cluster: Cluster, *, deep: bool = False) -> DamageReport:
 
 
 async def accept_outdated(cluster: Cluster) -> None:
-    """Have the nodes that can be reached stop reporting outdated objects. Raises SheepError."""
+    """Have the nodes that can be reached serve their outdated objects. Raises SheepError."""
 
     async def tell(node: int) -> None:
         if (link := cluster.router.link(node)) is not None:
@@ -149,7 +156,7 @@ class _Walk:
                 # It may have been discarded since the map was read.
                 named &= await self._named(record.map, number)
             for part in self._parts(oid, _PAGE_COVERS):
-                is_lost = part.cause not in (UNAVAILABLE, *READABLE)
+                is_lost = part.cause not in (UNAVAILABLE, OUTDATED, *READABLE)
                 found.append(replace(part, cause=LOST_MAP) if is_lost else part)
             found += [part for each in named for part in self._parts(each, BLOCK_SIZE)]
         return _joined(found, record.size)

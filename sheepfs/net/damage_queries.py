@@ -15,6 +15,8 @@ from sheepfs.core.wire import Op
 from sheepfs.net.link import Link
 
 TIMEOUT_S = 10.0
+ACCEPT_TIMEOUT_S = 3600.0
+"""The node reads all outdated objects first."""
 ALL_BLOCKS = (1 << BLOCKS_PER_OBJECT) - 1
 WHOLE_GROUP = 0
 """In place of an id: the group has more damage than the record has room for."""
@@ -30,10 +32,11 @@ class Entry(NamedTuple):
 
 
 class BadBlocks(NamedTuple):
-    """Bit masks of the blocks that are bad in a node's own files, and of those in lost packs."""
+    """Bit masks of the blocks that are bad in a node's own files, in lost packs, or withheld."""
 
     corrupt: int = 0
     packed: int = 0
+    outdated: int = 0
 
 
 def parse_entries(rows: Any) -> list[Entry]:
@@ -56,14 +59,14 @@ async def tell(link: Link, entries: Sequence[Entry]) -> None:
 
 
 async def forget_outdated(link: Link) -> None:
-    """Have a node end its reports of outdated objects."""
-    await link.call_json(Op.DAMAGE, {"accept": "outdated"}, timeout_s=TIMEOUT_S)
+    """Have a node make its outdated objects readable."""
+    await link.call_json(Op.DAMAGE, {"accept": "outdated"}, timeout_s=ACCEPT_TIMEOUT_S)
 
 
 async def bad_blocks(link: Link, address: Mapping[str, int]) -> BadBlocks:
     """Have a `sync` member read all of an object. Raises ObjectNotFoundError: it has none."""
     answer = await link.call_json(Op.DAMAGE, {"examine": True}, timeout_s=TIMEOUT_S, **address)
     try:
-        return BadBlocks(*(int(mask, 16) & ALL_BLOCKS for mask in answer[:2]))
+        return BadBlocks(*(int(mask, 16) & ALL_BLOCKS for mask in answer[:3]))
     except MALFORMED as error:
         raise ProtocolError(f"node {link.node} sent a bad list of blocks: {error}") from error

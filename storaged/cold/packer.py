@@ -31,6 +31,7 @@ from storaged.replica.replica import Replica
 from storaged.store.entry import Place
 from storaged.store.format import ZERO_BLOCK, block_sums, cluster_hash
 from storaged.store.patch import Difference
+from storaged.store.withheld import WithheldError
 
 PRESSED = 0.75
 """A node whose disk is fuller needs the room."""
@@ -102,6 +103,8 @@ class Packer:
                     have |= more
                     if len(users) > 1:
                         await self._check_still_packed(oid, more)
+            if any(part.damaged for _, part in parts):
+                raise WithheldError("outdated blocks are not packed: see sheepctl cluster damage")
             pack = pack_id(pool.id, copies, secrets.randbits(RANDOM_BITS))
             origin = Origin(self._cluster, first, parts[0][1].version, parts[0][1].lineage)
             sums, files = await trio.to_thread.run_sync(_build, pack, origin, code, codec, parts)

@@ -15,6 +15,7 @@ from collections.abc import Hashable, Mapping, Sequence
 from typing import NamedTuple
 
 from sheepfs.core.majority import majority
+from storaged.store.withheld import WITHHELD_HOLE, is_intact
 
 
 class CandidateCopy(NamedTuple):
@@ -63,7 +64,7 @@ class Assembly:
 
     def __init__(self, table: Sequence[int]) -> None:
         self._table = table
-        self._lacking = {i for i, entry in enumerate(table) if entry}
+        self._lacking = {i for i, entry in enumerate(table) if entry not in (0, WITHHELD_HOLE)}
 
     @property
     def lacking(self) -> list[int]:
@@ -72,6 +73,7 @@ class Assembly:
 
     def offer(self, sums: Mapping[int, int]) -> list[int]:
         """Take what is good of a copy (block -> checksum); return the blocks taken, in order."""
-        taken = sorted(i for i in self._lacking & sums.keys() if sums[i] == self._table[i])
+        offered = self._lacking & sums.keys()
+        taken = sorted(i for i in offered if is_intact(self._table[i], sums[i]))
         self._lacking.difference_update(taken)
         return taken

@@ -16,7 +16,8 @@ from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
 from storaged.offline.assembly import Assembly, CandidateCopy, is_outdated, ranking
 from storaged.offline.offline_directory import OfflineDirectory, StoredCopy
 from storaged.offline.pack_decoding import FoundPack
-from storaged.store.format import block_sum
+from storaged.store.format import ZERO_BLOCK, block_sum
+from storaged.store.withheld import is_intact, is_tagged, withholds
 
 
 class LocatedCopy(NamedTuple):
@@ -38,7 +39,7 @@ class Salvaged:
             damaged, in a copy that is marked dirty.
         outdated: a newer copy is there, and its table is unreadable; or one that differs has
             lost its version; or all of the newest may have lost flushes with their intent logs; or
-            a log names a later flush.
+            a log names a later flush; or it has withheld blocks.
         version: of the copy that won; 0: there is no readable copy.
         changed: when that copy's file was changed last, in seconds since 1970.
         problems: what is wrong with copies that are damaged, one line for each.
@@ -104,6 +105,10 @@ class Salvage:
         result.outdated |= any(p.copy.logged > best.copy.version for p in places)
         result.version, result.changed = best.copy.version, best.copy.changed
         self._assemble(order, best.copy.table or (), result)
+        result.outdated |= any(
+            is_tagged(entry) and withholds(entry, block_sum(result.blocks.get(i, ZERO_BLOCK)))
+            for i, entry in enumerate(best.copy.table or ())
+        )
         return result
 
     def _assemble(
@@ -153,14 +158,15 @@ class Salvage:
                 break
             found = FoundPack((directory.shards for directory in self.directories), pg, id)
             sums = found.pack.sums if found.pack else None
-            wanted = [i for i in lacking if sums and (sums[i] == table[i] or doubted.get(i) == id)]
+            fitting = {i for i, each in enumerate(sums or ()) if is_intact(table[i], each)}
+            wanted = [i for i in lacking if sums and (i in fitting or doubted.get(i) == id)]
             blocks = {i: memoryview(block) for i, block in found.decode(wanted).items()}
             taken = assembly.offer({i: block_sum(block) for i, block in blocks.items()})
             result.blocks |= {i: blocks[i] for i in taken}
             own |= {i: block for i, block in blocks.items() if doubted.get(i) == id}
             result.problems += found.problems
             if sums and not best.suspect:
-                bad = [i for i, pack in named[0][1].items() if pack == id and sums[i] != table[i]]
+                bad = [i for i, pack in named[0][1].items() if pack == id and i not in fitting]
                 result.problems += [_line(order[0], _blocks(bad))] * bool(bad)
             for copy, packed in named:
                 for i in assembly.lacking:

@@ -61,9 +61,12 @@ class FlushWitness:
         try:
             if (family := await self._catalog.layers.family_of(layer_of(oid))) is None:
                 return False
-            families = {family: await self._catalog.roots.of(family)}
-            return await self._maps.owner(families, oid) is not None
+            roots = await self._catalog.roots.of(family)
+            try:
+                return await self._maps.owner({family: roots}, oid) is not None
+            except ObjectNotFoundError as error:
+                if (await self._catalog.roots.of(family)).maps != roots.maps:
+                    raise RecoveringError("they changed meanwhile") from error
+                return True
         except (CorruptError, ProtocolError):
             return True  # Waiting may never end, and an error is better than wrong zeros.
-        except ObjectNotFoundError:
-            return False

@@ -30,7 +30,7 @@ UNEQUAL = "unequal"
 MISSING = "missing"
 """A map names an object that no member has."""
 OUTDATED = "outdated"
-"""An object is served although it may lack flushed writes. No later look can tell."""
+"""An object may lack flushed writes. Once that is final, its blocks are withheld."""
 LOST_PACK = "lost-pack"
 """Objects here need blocks of a pack that cannot be decoded."""
 SHARD = "shard"
@@ -162,15 +162,13 @@ class DamageRecord:
 
     def outdated(self, oid: int) -> None:
         """Report an outdated object."""
-        detail = "it may lack flushed writes; to keep it: sheepctl cluster damage --accept-outdated"
+        detail = "it may lack flushed writes; to read it: sheepctl cluster damage --accept-outdated"
         self.add(Problem(oid, OUTDATED, detail))
 
-    def accept_outdated(self) -> None:
-        """End the reports of outdated objects."""
-        for problem in self.final(OUTDATED):
-            self.solved(problem.oid, OUTDATED)
-        self.overflow -= {mark for mark in self.overflow if mark[0] == OUTDATED}
-        self._note_change()
+    def copied(self, parent: int, heir: int) -> None:
+        """Report the heir of an outdated object: it may outlive its parent."""
+        if (known := self.get(parent, OUTDATED)) and known.is_final:
+            self.outdated(heir)
 
     def solved(self, oid: int, what: str) -> None:
         """End an entry, if there is one."""

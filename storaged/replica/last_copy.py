@@ -5,7 +5,7 @@ Always holds:
   that may have a better one: all members of the group, and those that are expected back.
 - Its table counts unless more copies of the same version and lineage agree on another one.
 - A block that is back as it was flushed stays so, whatever further nodes have.
-- A copy that may lack flushes is reported, and served: nothing tells which of its blocks are old.
+- A copy that may lack flushes is withheld as a whole: nothing tells which of its blocks are old.
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ from storaged.store.doubts import Doubts
 from storaged.store.entry import SUSPECT, StoredObject
 from storaged.store.format import SUMS, TABLE_SIZE, UNKNOWN_SUM
 from storaged.store.patch import Difference, Patch, PatchBuilder
+from storaged.store.withheld import seems_withheld
 
 log = logging.getLogger(__name__)
 
@@ -78,11 +79,9 @@ class LastCopy:
         doubts = await self._local.packs.read(store.doubts, oid, await self.outvoted_by(oid))
         entry = store.get(oid)
         if doubts is None or entry is None:
-            await self._report_if_outdated(oid)
             return None
         builder = PatchBuilder(doubts.table)
         newest = await self._ask_all(oid, doubts, builder, wait_for_away)
-        await self._report_if_outdated(oid)
         if entry.state == SUSPECT and not doubts.has_header:
             await self._fill_holes(oid, doubts, builder)
             if not newest:
@@ -107,25 +106,23 @@ class LastCopy:
         )  # fmt: skip
         return patch
 
-    async def _report_if_outdated(self, oid: int) -> None:
-        """Report a suspect that lacks flushes, or may do so and has no witness."""
-        directory, record = self._local.store.directory, self._local.damage
-        entry = self._local.store.get(oid)
+    async def is_outdated(self, oid: int) -> bool:
+        """Return whether a suspect lacks flushes, or may do so and has no witness."""
+        directory, entry = self._local.store.directory, self._local.store.get(oid)
         if entry is None or entry.state != SUSPECT:
-            return
-        needs_witness = oid in directory.lost_flushes or record.get(oid, OUTDATED) is not None
-        directory.lost_flushes.discard(oid)
-        if directory.is_stale(oid) or (needs_witness and not await self._has_witness(entry)):
-            log.error("%s may lack flushed writes, and no node has them", describe_oid(oid))
-            record.outdated(oid)
+            return False
+        # With a final entry it is withheld already, except for what was written since.
+        noted = self._local.damage.get(oid, OUTDATED)
+        needs_witness = oid in directory.lost_flushes or bool(noted and not noted.is_final)
+        return directory.is_stale(oid) or (needs_witness and not await self._has_witness(entry))
 
     async def _has_witness(self, own: StoredObject) -> bool:
         """Return whether a member has this version with a good table, which a lost log voids."""
         gate = self._local.gate
         for node in sorted(set(gate.group_of(own.oid).members) - {gate.node}):
             with suppress(SheepError):
-                header, _ = await self._peers.ask(self._peers.link(node), Op.VOUCH, own.oid)
-                if header.version >= own.version:
+                header, table = await self._peers.ask(self._peers.link(node), Op.VOUCH, own.oid)
+                if header.version >= own.version and not seems_withheld(bytes(table)):
                     return True
         return False
 

@@ -29,6 +29,7 @@ from storaged.replica.pack_access import PackAccess
 from storaged.store.entry import ObjectInfo
 from storaged.store.objects import ObjectStore
 from storaged.store.patch import Patch
+from storaged.store.withheld import TAG, seems_withheld
 
 TIMEOUT_S = 5.0
 RETRY_DELAY_S = 0.1
@@ -209,6 +210,8 @@ class Local:
         accepted as it is afterwards.
         """
         store = self.store
+        if patch.version < self.version(oid):
+            await self._revoke_logged(oid)
         if store.dependents(oid):
             await self.disk.read(store.open_heirs, oid)
         if not store.is_marked(oid):
@@ -223,10 +226,19 @@ class Local:
         except BaseException:
             store.leave_patch(job)
             raise
-        is_replaced = patch.version != job.entry.version
         store.end_patch(job)
-        store.directory.lost_flushes.discard(oid)
-        if is_replaced:
+        store.directory.forget_loss(oid)
+        if TAG not in patch.table:
             self.damage.solved(oid, OUTDATED)
+        elif seems_withheld(patch.table):
+            self.damage.outdated(oid)
         if patch.damaged:
             self.damage.suspect(oid, DAMAGED)
+
+    async def _revoke_logged(self, oid: int) -> None:
+        """Flush an object before it goes back: under its log entries it would look stale."""
+        with trio.CancelScope(shield=True):
+            job = self.store.begin_objects(oid)
+            while job is not None:
+                await self.disk.write(job.run)
+                job = self.store.end_flush(job)

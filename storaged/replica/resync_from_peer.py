@@ -33,6 +33,7 @@ from sheepfs.core.stripes import is_pack
 from sheepfs.core.wire import FLAG_PACKS, FLAG_SALVAGE, Header, Op
 from sheepfs.monitoring.logs import fields
 from sheepfs.net.link import Link
+from storaged.replica.damage import OUTDATED
 from storaged.replica.last_copy import ASKED_S as ASKED_S
 from storaged.replica.last_copy import LastCopy
 from storaged.replica.layouts import Layout
@@ -214,6 +215,7 @@ class Resyncer:
         version = self._local.store.directory.files.indexed.get(own.oid, 0)
         if not own.suspect or version <= own.version:
             return False
+        self._local.damage.suspect(own.oid, OUTDATED)  # The next index no longer shows it.
         if await self._adopt_any(own.oid, version):
             return True
         if self.on_rollback is not None:
@@ -278,11 +280,16 @@ class Resyncer:
     async def accept_unverified(self, oid: int, better: Patch | None = None) -> None:
         """Accept a held suspect's data on disk as correct, after applying the patch `better`.
 
-        Raises CorruptError, DiskError.
+        If it is outdated, its blocks are withheld. Raises CorruptError, DiskError.
         """
-        local = self._local
-        await local.packs.read(local.store.accept_unverified, oid, self._gate.map.epoch, better)
-        if better is None:
+        local, store = self._local, self._local.store
+        withhold = await self.last_copy.is_outdated(oid)
+        await local.packs.read(store.accept_unverified, oid, self._gate.map.epoch, better, withhold)
+        store.directory.forget_loss(oid)
+        if withhold:
+            log.error("%s may lack flushed writes, and no node has them", describe_oid(oid))
+            local.damage.outdated(oid)
+        elif better is None:
             local.counters.unverified_objects += 1
             log.info(
                 "%s: was written when the node stopped; accepted unverified", describe_oid(oid)

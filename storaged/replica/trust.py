@@ -29,6 +29,7 @@ from storaged.store.entry import SUSPECT, sibling
 from storaged.store.format import blocks_in
 from storaged.store.objects import ObjectStore
 from storaged.store.packed import PackLostError, PacksNeededError
+from storaged.store.withheld import WithheldError
 
 log = logging.getLogger(__name__)
 
@@ -69,7 +70,9 @@ class Trust:
             self._packed.fetch_first(client, header, payload, error.needs)
             return
         is_copy = header.op != Op.READ and header.flags & FLAG_COPY
-        if (
+        if isinstance(error, WithheldError):
+            self._local.damage.outdated(header.oid)
+        elif (
             isinstance(error, CorruptError)
             and not isinstance(error, PackLostError)
             and header.op in (Op.READ, Op.WRITE, Op.PUNCH)
@@ -85,7 +88,7 @@ class Trust:
 
     def repair_soon(self, oid: int, error: CorruptError) -> None:
         """Repair a damaged copy in a task, unless somebody holds it."""
-        if self._requests.is_held(oid):
+        if self._requests.is_held(oid) or isinstance(error, WithheldError):
             return
         self._local.found_corrupt(oid, len(error.blocks))
         log.error("%s: %s; repairing it from a peer", describe_oid(oid), error)
@@ -229,6 +232,7 @@ class Copies:
         elif not self._store.can_be_copied(parent):
             self._requests.after(*request, self._prepare, parent)
         else:
+            self._local.damage.copied(parent, header.oid)
             return True
         return False
 

@@ -28,7 +28,7 @@ from sheepfs.net.damage_queries import WHOLE_GROUP, Entry, parse_entries, tell
 from sheepfs.turns import Turn
 from storaged.cold.pack_format import copies_of_pack
 from storaged.cold.shard_recovery import ShardRecovery
-from storaged.replica import damage
+from storaged.replica import damage, outdated
 from storaged.replica.damage import (
     DAMAGED,
     LOST_PACK,
@@ -189,8 +189,7 @@ class DamageKeeper:
         elif what == UNEQUAL:
             await self._agreement.compare(pool, pg, only=[oid])
         elif what == OUTDATED:
-            if not (self._replica.store.has(oid) or self._replica.store.dependents(oid)):
-                self._record.solved(oid, what)
+            await self._examine_outdated(oid)
         elif what == MISSING:
             await self._examine_missing(oid, shared)
         elif what == LOST_PACK:
@@ -208,6 +207,9 @@ class DamageKeeper:
         known = self._record.get(oid, OUTDATED)
         if known and not known.is_final and oid not in store.suspects:
             self._record.solved(oid, OUTDATED)
+
+    async def _examine_outdated(self, oid: int) -> None:
+        await self._pace(OBJECT_SIZE if await outdated.examine(self._replica, oid) else 0)
 
     async def _examine_missing(self, oid: int, shared: _Round) -> None:
         if self._replica.store.has(oid):
@@ -248,7 +250,7 @@ class DamageKeeper:
             record.overflow.discard(mark)
             return
         may_check = what == SHARD or self._own.is_mine(*group)
-        if what == OUTDATED or not may_check or len(record.of(what)) > damage.MAX_PROBLEMS // 2:
+        if not may_check or len(record.of(what)) > damage.MAX_PROBLEMS // 2:
             return
         refused = record.refused
         if what == SHARD and self._shards:
@@ -259,6 +261,9 @@ class DamageKeeper:
         elif what == DAMAGED:
             for info in await self._replica.local.list_group(*group):
                 await self._pace(await self._own.check(info.oid))
+        elif what == OUTDATED:
+            for info in await self._replica.local.list_group(*group):
+                await self._examine_outdated(info.oid)
         elif what == LOST_PACK:
             shared = _Round({group: await examining.pack_users(self._replica, group)})
             for pack in shared.users[group]:
@@ -322,8 +327,7 @@ class DamageKeeper:
                 self._hear(entry)
             client.reply_json(header, [])
         elif question.get("accept") == OUTDATED:
-            self._record.accept_outdated()
-            client.reply_json(header, [])
+            self._replica.requests.answer(client, header, self._accept)
         else:
             client.reply_json(header, self._entries())
 
@@ -334,6 +338,11 @@ class DamageKeeper:
             pools = self._gate.map.pools if pool in COLD_POOLS else [pool]
             entries += [Entry(what, WHOLE_GROUP, copies, pg) for copies in pools]
         return entries
+
+    async def _accept(self, client: Client, header: Header) -> None:
+        if self._gate.is_known:
+            await outdated.accept_all(self._replica)
+        client.reply_json(header, [])
 
     async def _reply_blocks(self, client: Client, header: Header) -> None:
         self._gate.check_sync(header)

@@ -15,11 +15,13 @@ from sheepfs.core.wire import Op
 from sheepfs.metadata.roots import Roots
 from sheepfs.net.damage_queries import ALL_BLOCKS, BadBlocks
 from sheepfs.turns import Turn
+from storaged.replica import outdated
 from storaged.replica.damage import DAMAGED, LOST_PACK, Group
 from storaged.replica.replica import Replica
 from storaged.scrub.mapreading import MapReading
 from storaged.store.entry import Place
 from storaged.store.format import block_sum
+from storaged.store.withheld import is_intact
 
 
 async def bad_blocks(replica: Replica, oid: int) -> BadBlocks:
@@ -38,8 +40,9 @@ async def bad_blocks(replica: Replica, oid: int) -> BadBlocks:
         if lost := await _undecodable(replica, group, pack, places):
             local.damage.suspect(pack, LOST_PACK, group)
             packed |= lost
+    withheld = await outdated.examine(replica, oid) if checked.has_tags else {}
     # A hole reads as zeros, whatever the file has there.
-    return BadBlocks(_mask(places.keys() & checked.blocks), _mask(packed))
+    return BadBlocks(_mask(places.keys() & checked.blocks), _mask(packed), _mask(withheld))
 
 
 async def pack_users(replica: Replica, group: Group) -> dict[int, list[int]]:
@@ -94,7 +97,9 @@ async def _undecodable(
         return set()
     (fetched,) = await replica.local.packs.fetch(group[1], {pack: blocks})
     found = ((i, fetched.blocks.get(i)) for i in blocks)
-    return {i for i, data in found if data is None or block_sum(data) != places[i].checksum}
+    return {
+        i for i, data in found if data is None or not is_intact(places[i].checksum, block_sum(data))
+    }
 
 
 def _mask(blocks: Collection[int]) -> int:

@@ -16,6 +16,7 @@ import trio
 
 from sheepfs.core.errors import CorruptError, DiskError, ObjectNotFoundError, SheepError
 from sheepfs.core.geometry import OBJECT_SIZE, describe_oid, layer_of, pool_of
+from storaged.replica import outdated
 from storaged.replica.replica import Replica
 from storaged.scrub.findings import DAMAGED, Findings, Problem
 from storaged.store.entry import CORRUPT, SUSPECT
@@ -60,6 +61,8 @@ class SelfCheck:
                 findings.solved(oid, DAMAGED)
             elif self._is_here(oid):
                 await self._repair(oid, found)
+            if found.has_tags:
+                await outdated.examine(self._replica, oid)
             return found.read_bytes
         except DiskError as error:
             if self._replica.store.health.failed is not None:
@@ -84,6 +87,7 @@ class SelfCheck:
             tuple(block for block in found.blocks if block in again.blocks),
             found.is_header_bad and again.is_header_bad,
             found.read_bytes + again.read_bytes,
+            again.has_tags,
         )
 
     async def _check_once(self, oid: int) -> Checked | None:

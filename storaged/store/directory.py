@@ -328,6 +328,11 @@ class DataDirectory:
         entry = self.catalog.get(oid)
         return entry is not None and entry.version < self.files.indexed.get(oid, 0)
 
+    def forget_loss(self, oid: int) -> None:
+        """Forget what index and log showed of an object, once it is replaced or withheld."""
+        self.files.indexed.pop(oid, None)
+        self.lost_flushes.discard(oid)
+
     def grow_log(self) -> bool:
         """Make or enlarge the intent log: see `IntentLog.grow`. Blocks."""
         return self.log.grow(self.space, lambda nonce: self._record(log=nonce, is_log_chained=True))

@@ -38,6 +38,7 @@ from storaged.store.format import (
 )
 from storaged.store.patch import Difference
 from storaged.store.reader import MISSING
+from storaged.store.withheld import is_intact
 
 _ALL = SUMS[BLOCKS_PER_OBJECT]
 _UNKNOWN = _ALL.pack(*[UNKNOWN_SUM] * BLOCKS_PER_OBJECT)
@@ -171,7 +172,7 @@ class Doubter:
             return Doubts(version, entry.lineage, unknown, (digests,), digests, damaged=lost)
         table = _ALL.unpack(agreed or file.table)
         zeros = self._spoilt_zeros(entry, table, found)
-        wrong = [was if was != now else 0 for was, now in zip(table, found, strict=True)]
+        wrong = [0 if is_intact(was, now) else was for was, now in zip(table, found, strict=True)]
         if not (zeros or any(wrong)):
             return None
         flushed = _ALL.pack(*(UNKNOWN_SUM if i in zeros else was for i, was in enumerate(wrong)))
@@ -208,6 +209,8 @@ class Doubter:
         for oid in overlay.bases:
             blocks = {i for i in overlay.inherited(oid) & found.keys() if table[i] != UNKNOWN_SUM}
             base = self._catalog.get(oid)
+            if self._directory.is_stale(oid):
+                bad |= blocks
             if not blocks or is_pack(oid) or (base and base.state == SUSPECT):
                 continue
             # A base with a lineage may have lost unflushed writes that this copy was made of.

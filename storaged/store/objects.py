@@ -135,6 +135,7 @@ class ObjectStore:
         self.ballot = doubter.ballot
         self.vouch = doubter.vouch
         self.check = self._reader.check
+        self.withheld = self._reader.withheld
 
     def close(self, clean: bool = True) -> None:
         """Close the data directory: see `DataDirectory.close`."""
@@ -211,14 +212,16 @@ class ObjectStore:
         if entry is not None and entry.state == OK and entry.file is not None:
             self._tracker.changing(entry)
 
-    def accept_unverified(self, oid: int, lineage: int, better: Patch | None = None) -> None:
+    def accept_unverified(
+        self, oid: int, lineage: int, better: Patch | None = None, withhold: bool = False
+    ) -> None:
         """See `Patcher.accept_unverified`. Blocks."""
         entry = self.get(oid)
         if entry is None:
             raise self._catalog.refusal(oid)
         # If another thread closed its file, the sync would be skipped, and the log revoked.
         with self._sharing.rewriting(entry):
-            self._accept_unverified(oid, lineage, better)
+            self._accept_unverified(oid, lineage, better, withhold)
 
     def quarantine(self, oid: int) -> None:
         """Move an object to quarantine, if it exists; durable after a full flush.

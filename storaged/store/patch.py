@@ -7,6 +7,7 @@ differ and are not zero.
 Always holds:
 - A damaged block comes without data, but with the checksum it should have. So reading it fails on
   the patched copy too, instead of returning wrong data (I11).
+- A withheld block is listed as damaged, and its data is sent too unless the copy has it.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT
 from sheepfs.core.runs import ranges
 from sheepfs.core.wire import Buffer
 from storaged.store.format import BITMAP_SIZE, SUMS, UNKNOWN_SUM, bitmap, block_sums, blocks_in
+from storaged.store.withheld import WITHHELD_HOLE, is_tagged, withholds
 
 _ALL = SUMS[BLOCKS_PER_OBJECT]
 _BITMAPS_SIZE = 3 * BITMAP_SIZE
@@ -97,7 +99,7 @@ class Patch(NamedTuple):
 
     def with_holes(self) -> Patch:
         """Return the patch of an absent copy for a file that may have other data."""
-        holes = [i for i, checksum in enumerate(_ALL.unpack(self.table)) if not checksum]
+        holes = [i for i, each in enumerate(_ALL.unpack(self.table)) if each in (0, WITHHELD_HOLE)]
         steps = [*self.steps, *((start, end, None) for start, end in ranges(holes))]
         return self._replace(differs=self.differs.union(holes), steps=steps)
 
@@ -148,16 +150,17 @@ class PatchBuilder:
         self._changed.update(found.differs)
         for i in found.zero:
             sums[i] = 0
-        for i, value in found.damaged.items():
-            sums[i] = value
-        self._damaged.difference_update(found.differs)
-        self._damaged.update(found.damaged)
         zeros = set(found.zero)
         filled = [i for i in found.differs if i not in zeros] if zeros else found.differs
         data = memoryview(found.blocks[0])
         for i, value in zip(filled, block_sums(data), strict=True):
             if not value:
                 raise CorruptError("a patch with an undeclared block of zeros")
+            sums[i] = value
+        self._damaged.difference_update(found.differs)
+        for i, value in found.damaged.items():
+            if not withholds(value, sums[i]):
+                self._damaged.add(i)
             sums[i] = value
         position = 0
         for start, end in ranges(filled):
@@ -194,7 +197,7 @@ def _decode(piece: Buffer) -> Difference:
     sums = SUMS[len(damaged)].unpack_from(view, _BITMAPS_SIZE)
     if 0 in sums:
         raise ProtocolError("a patch with a damaged block of zeros")
-    if not set(damaged).isdisjoint(differs):
-        raise ProtocolError("a patch with a block that is both sent and damaged")
     named = dict(zip(damaged, sums, strict=True))
+    if not all(is_tagged(named[i]) for i in named.keys() & differs):
+        raise ProtocolError("a patch with a block that is both sent and damaged")
     return Difference(0, 0, differs, zero, named, [view[start:]])

@@ -34,11 +34,13 @@ from storaged.store.format import (
     SUMS,
     UNKNOWN_SUM,
     SourcesLostError,
+    block_sum,
 )
 from storaged.store.lifecycle import Lifecycle
 from storaged.store.patch import Difference, Patch, nothing_but_damage
 from storaged.store.retired import opened
 from storaged.store.sharing import Sharing
+from storaged.store.withheld import WITHHELD_HOLE, withheld_sum, withholds
 
 log = logging.getLogger(__name__)
 _TRIES = 64
@@ -171,27 +173,46 @@ class Patcher:
             differs = [i for i, a, b in zip(range(first, end), mine, theirs, strict=True) if a != b]
             wanted = [a if a != b else 0 for a, b in zip(mine, theirs, strict=True)]
             self._reader.packed_blocks(file.overlay, differs)  # All at once, if they are needed.
-            blocks: list[Buffer] = []
-            damaged: dict[int, int] = {}
-            for at, stop, is_data in runs(wanted, bool):
-                if not is_data:
-                    continue
-                start = first + at
-                try:
-                    blocks += self._reader.read_blocks(entry, start, stop - at)
-                except CorruptError:
-                    if not salvage:
-                        raise
-                    for i in range(start, first + stop):
-                        try:
-                            blocks += self._reader.read_blocks(entry, i, 1)
-                        except CorruptError:
-                            damaged[i] = mine[i - first]
+            withheld = self._reader.withheld_blocks(oid, file, differs)
+            unsent = {i for i, data in withheld.items() if block_sum(data) == theirs[i - first]}
+            pieces: dict[int, list[Buffer]] = {}
+            for i, data in withheld.items():
+                wanted[i - first] = 0
+                if i not in unsent and block_sum(data):
+                    pieces[i] = [data]
+            unsent |= self._read_into(pieces, entry, first, wanted, salvage)
             if self._reader.settled(entry, file, sequence):
-                good = [i for i in differs if i not in damaged] if damaged else differs
-                zeros = [i for i in good if not mine[i - first]]
+                good = [i for i in differs if i not in unsent] if unsent else differs
+                zeros = [i for i in good if not (wanted[i - first] or i in pieces)]
+                damaged = {i: mine[i - first] for i in (*unsent, *withheld)}
+                blocks = [piece for i in sorted(pieces) for piece in pieces[i]]
                 return Difference(version, lineage, good, zeros, damaged, blocks)
         raise RetryableError(f"object {format_oid(oid)} changes too fast to be compared")
+
+    def _read_into(
+        self,
+        pieces: dict[int, list[Buffer]],
+        entry: StoredObject,
+        first: int,
+        wanted: Sequence[int],
+        salvage: bool,
+    ) -> set[int]:
+        """Add each run of wanted blocks under its first one; return those that are damaged."""
+        damaged = set()
+        for at, stop, is_data in runs(wanted, bool):
+            if not is_data:
+                continue
+            try:
+                pieces[first + at] = self._reader.read_blocks(entry, first + at, stop - at)
+            except CorruptError:
+                if not salvage:
+                    raise
+                for i in range(first + at, first + stop):
+                    try:
+                        pieces[i] = self._reader.read_blocks(entry, i, 1)
+                    except CorruptError:
+                        damaged.add(i)
+        return damaged
 
     def begin_patch(
         self, oid: int, patch: Patch, *, pool: int, pg: int, floor: int = 0
@@ -314,11 +335,14 @@ class Patcher:
         if bases or entry.bases:
             self._catalog.set_bases(entry, bases)
 
-    def accept_unverified(self, oid: int, lineage: int, better: Patch | None = None) -> None:
+    def accept_unverified(
+        self, oid: int, lineage: int, better: Patch | None = None, withhold: bool = False
+    ) -> None:
         """Accept an object's data on disk as correct, under a new lineage. Blocks.
 
-        The patch `better` is applied first. Durable on return. Raises ObjectNotFoundError,
-        PacksNeededError, DiskError, and CorruptError if its sources are unreadable.
+        The patch `better` is applied first. Withheld blocks stay so; with `withhold`, all become
+        so. Durable on return. Raises ObjectNotFoundError, PacksNeededError, DiskError, and
+        CorruptError if its sources are unreadable.
         """
         self._health.check()
         entry = self._catalog.get(oid)
@@ -345,6 +369,7 @@ class Patcher:
         try:
             with closed_on_error(self._disk, fd):
                 table = self._reader.disk_table(fd, overlay, packed)
+                self._withhold(entry, fd, table, withhold)
         except OSError as error:
             raise read_error(error, f"read of object {format_oid(oid)}") from error
         # Only now: the open file alone knows where unflushed writes lie.
@@ -366,6 +391,16 @@ class Patcher:
             raise self._health.fail(error, f"object {format_oid(oid)}") from error
         self._tracker.revoke(entry)
         self._catalog.judge(entry, OK)
+
+    def _withhold(self, entry: StoredObject, fd: int, table: bytearray, is_all: bool) -> None:
+        """In a new table, withhold all blocks, or those that the old one did (OSError)."""
+        file = entry.file
+        old = _ALL.unpack(file.table) if file else self._files.unchecked_table(fd)
+        for i, (was, now) in enumerate(zip(old, _ALL.unpack(table), strict=True)):
+            if withholds(was, now) or (was, now) == (WITHHELD_HOLE, UNKNOWN_SUM):
+                SUMS[1].pack_into(table, i * 8, was)
+            elif is_all and now != UNKNOWN_SUM:
+                SUMS[1].pack_into(table, i * 8, withheld_sum(now))
 
     def _put(self, entry: StoredObject, fd: int, overlay: Overlay | None, patch: Patch) -> None:
         """Write blocks in place and sync them, before the old table is overwritten."""

@@ -31,6 +31,7 @@ from storaged.store.format import (
 from storaged.store.objects import ObjectStore
 from storaged.store.patch import Difference
 from storaged.store.retired import open_base
+from storaged.store.withheld import withholds
 
 
 @contextmanager
@@ -70,7 +71,11 @@ def content(store: ObjectStore, oid: int, name: str, *, was_suspect: bool = Fals
             if i in inherited and (not found or block_sum(inherited[i]) == flushed):
                 found = block_sum(block := inherited[i])
             is_own = sources is None or not sources.sources[i] or i in retired
-            if found == flushed or (was_suspect and not unreadable and found and is_own):
+            if withholds(flushed, found):
+                damaged[i] = flushed
+                if found:
+                    good[i] = block
+            elif found == flushed or (was_suspect and not unreadable and found and is_own):
                 good[i] = block
             else:
                 damaged[i] = flushed

@@ -50,6 +50,7 @@ from storaged.store.object_catalog import ObjectCatalog
 from storaged.store.open_files import OpenFiles
 from storaged.store.packed import PackedBlocks, PackLostError
 from storaged.store.retired import RetiredBases, open_base
+from storaged.store.withheld import TAG, WithheldError, is_intact, is_tagged, withholds
 
 log = logging.getLogger(__name__)
 _NOTHING = bytes(OBJECT_SIZE)
@@ -73,11 +74,13 @@ class Checked(NamedTuple):
         blocks: numbers of the blocks whose data is not what the table says.
         is_header_bad: header or table on disk differ from those in memory.
         read_bytes: bytes read, excluding holes.
+        has_tags: some blocks may be withheld; those are not among `blocks`.
     """
 
     blocks: tuple[int, ...]
     is_header_bad: bool
     read_bytes: int
+    has_tags: bool = False
 
     @property
     def is_good(self) -> bool:
@@ -264,6 +267,26 @@ class Reader:
                 table = SUMS[BLOCKS_PER_OBJECT].unpack(self._files.peek(entry).table)
                 return {i: table[i] for i in packed}
         return self.packed.sums(packed)
+
+    def withheld(self, oid: int) -> dict[int, int]:
+        """Return the real checksum of each withheld block. Blocks. Raises as `read`."""
+        file = self._files.peek(self._catalog.good(oid))
+        found = self.withheld_blocks(oid, file, range(BLOCKS_PER_OBJECT))
+        return {i: block_sum(block) for i, block in found.items()}
+
+    def withheld_blocks(self, oid: int, file: OpenFile, blocks: Iterable[int]) -> dict[int, Buffer]:
+        """Return those of some blocks that are withheld. Blocks. Raises as `read`."""
+        if TAG not in file.table:
+            return {}
+        table = SUMS[BLOCKS_PER_OBJECT].unpack(file.table)
+        tagged = [i for i in blocks if is_tagged(table[i])]
+        packed = self.packed_blocks(file.overlay, tagged)
+        try:
+            stored = self.raw(file.fd, file.overlay, 0, BLOCKS_PER_OBJECT) if tagged else []
+        except OSError as error:
+            raise self.failed(oid, error) from error
+        found = ((i, packed.get(i) or stored[i] or ZERO_BLOCK) for i in tagged)
+        return {i: block for i, block in found if withholds(table[i], block_sum(block))}
 
     def _good(self, oid: int) -> OpenFile:
         entry = self._catalog.good(oid)
@@ -459,7 +482,9 @@ class Reader:
             return None
         data = BLOCKS_PER_OBJECT - SUMS[BLOCKS_PER_OBJECT].unpack(file.table).count(0)
         data -= len(file.overlay.packed()) if file.overlay else 0
-        return Checked(tuple(blocks), is_header_bad, data * BLOCK_SIZE + META_SIZE)
+        return Checked(
+            tuple(blocks), is_header_bad, data * BLOCK_SIZE + META_SIZE, TAG in file.table
+        )
 
     def _bad_blocks(self, file: OpenFile, settled: Callable[[int], bool]) -> list[int] | None:
         """Return the blocks that do not match; None if something was written (OSError)."""
@@ -469,7 +494,8 @@ class Reader:
                 sequence = file.sequence
                 sums = SUMS[_CHUNK].unpack_from(file.table, first * 8)
                 found = self.disk_sums(file.fd, file.overlay, first, _CHUNK)
-                wrong = [first + i for i in range(_CHUNK) if found[i] != sums[i]]
+                differs = [i for i in range(_CHUNK) if found[i] != sums[i]]
+                wrong = [first + i for i in differs if not is_intact(sums[i], found[i])]
                 packed = file.overlay.packed(wrong) if file.overlay else {}
                 wrong = [i for i in wrong if i not in packed]
                 if not wrong or settled(sequence):
@@ -516,6 +542,8 @@ class Reader:
         oid = entry.oid
         text = ", ".join(map(str, bad[:8])) + (", …" if len(bad) > 8 else "")
         file = entry.file
+        if file is not None and all(is_tagged(*_ONE_SUM(file.table, i * 8)) for i in bad):
+            return WithheldError(f"object {format_oid(oid)}: block {text} is outdated", bad)
         if file is not None and file.overlay and len(file.overlay.packed(bad)) == len(bad):
             return PackLostError(f"object {format_oid(oid)}: the pack of block {text} is lost", bad)
         entry.damaged = True

@@ -21,6 +21,7 @@ from storaged.replica.damage import DamageRecord
 from storaged.replica.mark_expiry import MarkExpiry
 from storaged.store import replay
 from storaged.store.doubts import Doubter
+from storaged.store.patcher import Patcher
 
 IN_ENUMERATION: dict[str, Callable[[Put], None]] = {}
 
@@ -56,6 +57,12 @@ def keep_idle_objects_marked(put):
 def take_a_truncated_file_for_holes(put):
     """After a crash, a file that has lost its content passes for one that was never flushed."""
     put(FlushWitness, "was_flushed", _nothing)
+
+
+@bug
+def serve_an_outdated_copy(put):
+    """A last copy is served although the index shows that it is stale."""
+    put(Patcher, "_withhold", lambda *_: None)
 
 
 @bug

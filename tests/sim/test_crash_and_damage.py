@@ -11,7 +11,7 @@ from store.helpers import open_store
 from e2e.soak import slow
 from sheepfs.api.damage import accept_outdated, list_damage
 from sheepfs.callbacks import OperationError, completion, read_bytes
-from sheepfs.core.errors import CorruptError, UnreachableError
+from sheepfs.core.errors import CorruptError, ObjectNotFoundError, UnreachableError
 from sheepfs.core.records import RecoveryRecord
 from sim.directories import copy_of, put_file, remove_file
 from sim.test_peering import LATER, NEW, OLD, ZEROS, configure, end, health, start
@@ -83,7 +83,7 @@ async def listed(cluster):
 
 @pytest.mark.parametrize(("copies", "hit"), [(1, 1), (2, 1), (2, 2)])
 @pytest.mark.parametrize("loss", ["file", "table", "stopped file", "log"])
-def test_lost_flushes_that_no_node_has_are_reported_until_accepted(loss, copies, hit):
+def test_lost_flushes_that_no_node_has_are_errors_until_accepted(loss, copies, hit):
     async def story(world, cluster):
         before = {node: copy_of(node.disk) for node in world.nodes[:hit]}
         await change(cluster, "v.raw", BLOCK, NEW)
@@ -97,20 +97,103 @@ def test_lost_flushes_that_no_node_has_are_reported_until_accepted(loss, copies,
                 put_file(node.disk, oldest_file(node), disk)
             if loss == "table":
                 node.disk.replace_block(oldest_file(node), 1, NEW)
-        is_lost = hit == copies and loss.endswith("file")
-        assert (await content_after_start(world, cluster))[1] == (ZEROS if is_lost else NEW)
+        found = await content_after_start(world, cluster)
         if hit == copies:
+            assert found == [None] * 5
             assert await listed(cluster) == {"outdated"}
+            await change(cluster, "v.raw", 0, OLD)
             await end(world.nodes)
-            await content_after_start(world, cluster)
+            assert await content_after_start(world, cluster) == [OLD, *[None] * 4]
             assert await listed(cluster) == {"outdated"}
             await accept_outdated(cluster)
+            await end(world.nodes)
+            found = await content_after_start(world, cluster)
+        is_lost = hit == copies and loss.endswith("file")
+        assert found[:3] == [OLD, ZEROS if is_lost else NEW, OLD]
         assert not await listed(cluster)
 
     told(story, copies)
 
 
-@pytest.mark.parametrize("error", [UnreachableError, CorruptError])
+async def roll_back(world, cluster, *, then=trio.lowlevel.checkpoint, how="stop"):
+    """Let the only node lose the write of `NEW` to block 0, so that its index shows it."""
+    (node,) = world.nodes
+    before = copy_of(node.disk)
+    await change(cluster, "v.raw", 0, NEW)
+    await end([node], "stop")
+    await start([node])
+    await then()
+    await end([node], how)
+    put_file(node.disk, oldest_file(node), before)
+
+
+@pytest.mark.parametrize("room", [0, 1000])
+def test_an_heir_of_an_outdated_object_is_withheld_and_listed(room, monkeypatch):
+    monkeypatch.setattr("storaged.replica.damage.MAX_PROBLEMS", room)
+
+    async def story(world, cluster):
+        await roll_back(world, cluster)
+        assert await content_after_start(world, cluster) == [None] * 5
+        await cluster.snapshot((await cluster.lookup("v.raw")).id, "s")
+        await change(cluster, "v.raw", 2 * BLOCK, LATER)
+        files = (await list_damage(cluster)).files
+        assert {file.name: [(at.start, at.end) for at in file.ranges] for file in files} == {
+            "v.raw": [(0, 2 * BLOCK), (3 * BLOCK, 4 * MIB)],
+            "v@s.raw": [(0, 4 * MIB)],
+        }
+        await end(world.nodes)
+        assert await content_after_start(world, cluster) == [None, None, LATER, None, None]
+        await accept_outdated(cluster)
+        await end(world.nodes)
+        assert await content_after_start(world, cluster) == [OLD, ZEROS, LATER, OLD, ZEROS]
+        assert not await listed(cluster)
+
+    told(story, 1)
+
+
+def test_a_crash_does_not_make_an_heir_accept_a_stale_base():
+    async def story(world, cluster):
+        async def inherit():
+            await cluster.snapshot((await cluster.lookup("v.raw")).id, "s")
+            await change(cluster, "v.raw", 2 * BLOCK, LATER)
+
+        await roll_back(world, cluster, then=inherit, how="kill")
+        assert await content_after_start(world, cluster) == [None, ZEROS, LATER, OLD, ZEROS]
+
+    told(story, 1)
+
+
+def test_a_member_that_missed_the_acceptance_is_listed_until_the_next():
+    async def story(world, cluster):
+        await end(world.nodes)
+        for node in world.nodes:
+            remove_file(node.disk, intent_format.NAME)
+        await start(world.nodes)
+        await world.wait_whole()
+        assert await listed(cluster) == {"outdated"}
+        await end(world.nodes[:1], "stop")
+        await accept_outdated(cluster)
+        await start(world.nodes[:1])
+        await world.wait_whole()
+        assert await listed(cluster) == {"outdated"}
+        await accept_outdated(cluster)
+        assert not await listed(cluster)
+
+    told(story, 2)
+
+
+def test_overwriting_an_outdated_object_ends_its_report():
+    async def story(world, cluster):
+        await roll_back(world, cluster)
+        assert await content_after_start(world, cluster) == [None] * 5
+        for at in range(4):
+            await change(cluster, "v.raw", at * MIB, OLD + bytes(MIB - BLOCK))
+        assert not await listed(cluster)
+
+    told(story, 1)
+
+
+@pytest.mark.parametrize("error", [UnreachableError, CorruptError, ObjectNotFoundError])
 def test_a_truncated_last_copy_is_not_zeros_while_the_maps_cannot_be_read(error):
     async def story(world, cluster):
         (node,) = world.nodes

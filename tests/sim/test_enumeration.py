@@ -19,6 +19,7 @@ SYMPTOMS = {
     "collect_after_an_import": "reads give",
     "repair_only_from_whole_shards": "EIO at cold",
     "count_shards_by_the_map": "ok-to-stop",
+    "serve_an_outdated_copy": "UNACCEPTED",
     "record_no_damage": "health is ok",
     "take_a_truncated_file_for_holes": "ZEROS",
 }

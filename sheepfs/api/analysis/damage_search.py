@@ -33,7 +33,7 @@ LOST_MAP = "lost-map"
 UNEQUAL = "unequal"
 OUTDATED = "outdated"
 UNAVAILABLE = "unavailable"
-READABLE = UNEQUAL, OUTDATED
+READABLE = (UNEQUAL,)
 
 Causes = dict[str, int]
 """Cause -> bit mask of an object's blocks."""
@@ -113,17 +113,16 @@ async def examine(router: Router, suspects: Suspects, oid: int) -> Causes:
     if oid in suspects.unavailable or router.map.place(oid) in suspects.waiting:
         return {UNAVAILABLE: ALL_BLOCKS}
     for _ in range(TRIES):
-        causes = await _ask_members(router, oid)
+        causes = await _ask_members(router, oid, oid in suspects.outdated)
         if UNAVAILABLE not in causes:
             break
         await trio.sleep(RETRY_S)
-    if oid in suspects.outdated and (rest := ALL_BLOCKS & ~sum(causes.values())):
-        causes[OUTDATED] = rest
     return causes or ({UNEQUAL: ALL_BLOCKS} if oid in suspects.unequal else {})
 
 
-async def _ask_members(router: Router, oid: int) -> Causes:
-    bad, packed, exists, is_sure = ALL_BLOCKS, 0, False, True
+async def _ask_members(router: Router, oid: int, asks_all: bool) -> Causes:
+    """`asks_all`: one that missed an acceptance may withhold what the others serve."""
+    bad, packed, outdated, exists, is_sure = ALL_BLOCKS, 0, 0, False, True
     for node in router.map.group(oid).sync:
         try:
             if (link := router.link(node)) is None:
@@ -136,10 +135,12 @@ async def _ask_members(router: Router, oid: int) -> Causes:
         except SheepError:
             is_sure = False
             continue
-        bad, packed, exists = bad & (found.corrupt | found.packed), packed | found.packed, True
-        if not bad:
+        bad &= found.corrupt | found.packed | found.outdated
+        packed, outdated, exists = packed | found.packed, outdated | found.outdated, True
+        if not (bad or asks_all):
             return {}
-    if not (is_sure and exists):
+    if bad and not (is_sure and exists):
         return {MISSING if is_sure else UNAVAILABLE: bad}
-    causes = {CORRUPT: bad & ~packed, LOST_PACK: bad & packed}
+    lost = bad & ~outdated
+    causes = {CORRUPT: lost & ~packed, LOST_PACK: lost & packed, OUTDATED: outdated}
     return {cause: blocks for cause, blocks in causes.items() if blocks}

@@ -31,6 +31,7 @@ FINDERS = {
     "collect_after_an_import": "3.head.none.live.stays.move-import",
     "repair_only_from_whole_shards": "3.head.flip-two-shards.live.stays.drain",
     "count_shards_by_the_map": "3.tail.missing-shards.stop.together.stop-peer",
+    "serve_an_outdated_copy": "1.head.stale-objects.stop.together.none",
     "record_no_damage": "1.head.missing-objects.stop.together.none",
     "take_a_truncated_file_for_holes": "1.head.truncated-objects.kill.together.none",
 }

@@ -46,14 +46,14 @@ LOGGED = (Place(VM, "hole", 3), Place(VM, "inherited", 3), Place(VM, "logged", T
 class Allowed(NamedTuple):
     """What a read may give besides flushed bytes: an error, no answer, earlier or any bytes.
 
-    `must_report`: where earlier bytes are allowed only if the operator is told of them.
+    `if_accepted`: where earlier bytes are allowed only once the operator has accepted them.
     """
 
     error: Callable[[Place], bool]
     wait: bool = False
     outdated: Callable[[Place], bool] = lambda place: False
     wrong: Callable[[Place], bool] = lambda place: False
-    must_report: Callable[[Place], bool] = lambda place: False
+    if_accepted: Callable[[Place], bool] = lambda place: False
 
 
 class Guest:

@@ -28,11 +28,11 @@ def _without_witness(case: Case, allowed: Allowed) -> Allowed:
     """Add the exemptions that apply while the damaged node has the only copy."""
     damage = DAMAGES[case.damage]
     if damage.is_rollback:
-        return allowed._replace(outdated=_anywhere, must_report=partial(_is_provably_stale, case))
+        return allowed._replace(outdated=_anywhere, if_accepted=partial(_is_provably_stale, case))
     if case.damage == "flip-log-data" and case.ending == "power":
         return allowed._replace(outdated=lambda place: place == LOGGED[-1])
     if case.damage == "missing-log":
-        return allowed._replace(outdated=lambda place: place in LOGGED, must_report=_anywhere)
+        return allowed._replace(outdated=lambda place: place in LOGGED, if_accepted=_anywhere)
     if case.damage == "flip-data" and case.ending in ("kill", "power"):
         return allowed._replace(wrong=lambda place: place == (VM, "busy", TARGET))
     return allowed

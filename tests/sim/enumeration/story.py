@@ -353,17 +353,10 @@ class Story:
         while self.guest.failed and not await self.admin.complaints():
             assert trio.current_time() < end, f"{when}, reads fail and health is ok"
             await trio.sleep(2)
-        await self._check_reported(when, allowed)
-
-    async def _check_reported(self, when: str, allowed: Allowed) -> None:
-        """Each block that gave earlier bytes must be listed as outdated, or have been accepted."""
-        left = list(filter(allowed.must_report, self.guest.outdated()))
-        end = trio.current_time() + _CONFIRMED_S
-        while left:
-            assert trio.current_time() < end, f"{when}, UNREPORTED old bytes at {describe(left)}"
-            for disk, span in self.admin.accepted + await self.admin.outdated():
-                left = [place for place in left if place.disk != disk or place.offset not in span]
-            await trio.sleep(2 if left else 0)
+        left = list(filter(allowed.if_accepted, self.guest.outdated()))
+        for disk, span in self.admin.accepted:
+            left = [place for place in left if place.disk != disk or place.offset not in span]
+        assert not left, f"{when}, reads give UNACCEPTED old bytes at {describe(left)}"
 
     async def _heal(self) -> None:
         """Do what health suggests until it is ok; delete the disks that it shows to have losses."""

@@ -212,7 +212,7 @@ AREA = Area(
         does not answer.
         """,
         flag("--deep", "read all data, to find damage that nobody has noticed"),
-        flag("--accept-outdated", "keep what may lack flushed writes, and stop reporting it"),
+        flag("--accept-outdated", "make readable what may lack flushed writes"),
         module="cluster_damage",
     ),
     Command(

@@ -57,6 +57,6 @@ def _lines(report: DamageReport, deep: bool) -> Iterator[str]:
         yield _REMEDIES[kind]
     if any(cause == OUTDATED for _, cause in causes):
         yield (
-            "What is outdated can be read, but may lack flushed writes. Once it is checked or"
-            " restored: sheepctl cluster damage --accept-outdated"
+            "What is outdated may lack flushed writes, so reads fail. To read it as it"
+            " is: sheepctl cluster damage --accept-outdated"
         )

@@ -1,0 +1,103 @@
+"""Withheld blocks cannot be read, and nothing loses their data."""
+
+from unittest.mock import Mock
+
+import pytest
+from offline.rescuing import salvage_of
+
+from fakes.faulty_disk import FaultyDisk
+from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT
+from storaged.replica.local import Local
+from storaged.store import put_aside
+from storaged.store.format import EMPTY_TABLE, ZERO_BLOCK, block_sum
+from storaged.store.patch import PatchBuilder
+from storaged.store.withheld import WithheldError, withheld_sum, withholds
+from store.helpers import copy, flush, get, open_store, put
+from store.packs import BASE, DATA, HEIR, NEW, lent, packed, plain
+from store.test_intent_log import A, blocks, logged, prepared, start
+
+REAL = {i: block_sum(DATA.get(i, ZERO_BLOCK)) for i in range(BLOCKS_PER_OBJECT)}
+
+
+def outdated(make=plain, disk=None):
+    store = make(disk)
+    with lent(store):
+        store.accept_unverified(BASE, 1, withhold=True)
+    return store
+
+
+def assert_withheld(store, oid=BASE, real=REAL):
+    with lent(store):
+        for block in 0, 3:
+            with pytest.raises(WithheldError):
+                get(store, oid, block * BLOCK_SIZE, BLOCK_SIZE)
+        assert store.withheld(oid) == real
+    assert store.check(oid).is_good
+    assert not store.get(oid).damaged
+
+
+def apply(store, digests, difference):
+    builder = PatchBuilder(digests)
+    builder.add(difference.encode())
+    store.mark([BASE])
+    job = store.begin_patch(BASE, builder.patch(9, 1), pool=3, pg=0)
+    job.run()
+    store.end_patch(job)
+
+
+def test_the_table_entries_are_pinned():
+    sums = [withheld_sum(each) for each in (0, 1 << 32, 0x1122334455667788)]
+    assert sums == [0x21444C4F_00000000, 0x21444C4F_00000001, 0x21444C4F_55667788]
+    assert not any(withholds(each, each) for each in sums)
+
+
+@pytest.mark.parametrize("make", [plain, packed])
+@pytest.mark.parametrize("has", [{}, {0: NEW, 1: DATA[1], 3: NEW}, DATA])
+def test_a_resync_moves_the_data_that_differs_and_keeps_it_withheld(make, has):
+    source, target = outdated(make), plain(data=has)
+    assert_withheld(source)
+    with lent(source):
+        difference = source.difference(BASE, digests := target.digests(BASE))
+    assert set(difference.differs) == {i for i in REAL if has.get(i) != DATA.get(i)}
+    apply(target, digests, difference)
+    assert_withheld(target)
+
+
+@pytest.mark.parametrize("make", [plain, packed])
+def test_an_heir_stays_withheld_after_its_base_is_deleted_and_a_crash(make):
+    store = outdated(make, disk := FaultyDisk())
+    copy(store, BASE, HEIR, BLOCK_SIZE, NEW)
+    store.delete(BASE)
+    flush(store)
+    disk.kill()
+    with lent(store := open_store(disk)):
+        assert store.doubts(HEIR) is None
+        store.accept_unverified(HEIR, 2)
+    assert_withheld(store, HEIR, {i: REAL[i] for i in REAL if i != 1})
+
+
+def test_a_copy_comes_back_from_quarantine_withheld():
+    store = outdated()
+    store.quarantine(BASE)
+    (item,) = store.put_aside()
+    apply(store, EMPTY_TABLE, put_aside.content(store, BASE, item.name, was_suspect=True))
+    assert_withheld(store)
+
+
+def test_rescue_gets_withheld_blocks_and_says_that_they_are_outdated():
+    outdated(plain, disk := FaultyDisk()).close()
+    found = salvage_of([disk]).object(BASE)
+    assert (found.blocks, found.lost, found.outdated) == (DATA, [], True)
+
+
+async def test_a_crash_after_a_resync_to_an_older_version_is_no_loss():
+    store = prepared(disk := FaultyDisk())
+    older = store.get(A).version
+    put(store, A, 0, blocks("b"))
+    flush(store)
+    logged(store, A, 1, "c")
+    local = Local(store, 1, 1, Mock(), Mock())
+    local.gate, local.resync_floor = Mock(place_of=lambda _: (3, 0)), lambda *_: 0
+    await local.patch(A, PatchBuilder(store.digests(A)).patch(older, 0))
+    disk.kill()
+    assert not start(disk).directory.is_stale(A)
