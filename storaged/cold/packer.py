@@ -21,6 +21,7 @@ from sheepfs.core.errors import RetryableError
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, layer_of
 from sheepfs.core.stripes import Code, is_pack
 from sheepfs.core.wire import Buffer
+from sheepfs.core.withheld import WithheldError
 from storaged.cold.adoption import Adoption
 from storaged.cold.isal import fastest_coder
 from storaged.cold.pack_format import RANDOM_BITS, Codec, Origin, pack_id
@@ -31,7 +32,6 @@ from storaged.replica.replica import Replica
 from storaged.store.entry import Place
 from storaged.store.format import ZERO_BLOCK, block_sums, cluster_hash
 from storaged.store.patch import Difference
-from storaged.store.withheld import WithheldError
 
 PRESSED = 0.75
 """A node whose disk is fuller needs the room."""

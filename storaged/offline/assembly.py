@@ -15,7 +15,7 @@ from collections.abc import Hashable, Mapping, Sequence
 from typing import NamedTuple
 
 from sheepfs.core.majority import majority
-from storaged.store.withheld import WITHHELD_HOLE, is_intact
+from sheepfs.core.withheld import WITHHELD_HOLE, is_intact
 
 
 class CandidateCopy(NamedTuple):

@@ -13,11 +13,11 @@ from typing import NamedTuple
 
 from sheepfs.core.errors import UsageError
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
+from sheepfs.core.withheld import is_intact, is_tagged, withholds
 from storaged.offline.assembly import Assembly, CandidateCopy, is_outdated, ranking
 from storaged.offline.offline_directory import OfflineDirectory, StoredCopy
 from storaged.offline.pack_decoding import FoundPack
 from storaged.store.format import ZERO_BLOCK, block_sum
-from storaged.store.withheld import is_intact, is_tagged, withholds
 
 
 class LocatedCopy(NamedTuple):

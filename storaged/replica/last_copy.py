@@ -22,6 +22,7 @@ from sheepfs.core.errors import CorruptError, RecoveringError, RetryableError, S
 from sheepfs.core.geometry import BLOCKS_PER_OBJECT, describe_oid
 from sheepfs.core.majority import majority
 from sheepfs.core.wire import Op
+from sheepfs.core.withheld import seems_withheld
 from sheepfs.monitoring.logs import fields
 from storaged.replica.damage import OUTDATED
 from storaged.replica.local import PATIENCE_S, RETRY_DELAY_S, Local
@@ -29,7 +30,6 @@ from storaged.store.doubts import Doubts
 from storaged.store.entry import SUSPECT, StoredObject
 from storaged.store.format import SUMS, TABLE_SIZE, UNKNOWN_SUM
 from storaged.store.patch import Difference, Patch, PatchBuilder
-from storaged.store.withheld import seems_withheld
 
 log = logging.getLogger(__name__)
 

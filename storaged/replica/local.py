@@ -18,6 +18,7 @@ from sheepfs.core.errors import (
     UnreachableError,
 )
 from sheepfs.core.wire import Buffer, Header
+from sheepfs.core.withheld import TAG, seems_withheld
 from sheepfs.net.link import Link
 from sheepfs.net.object_lists import PIECE
 from sheepfs.net.router import Router
@@ -29,7 +30,6 @@ from storaged.replica.pack_access import PackAccess
 from storaged.store.entry import ObjectInfo
 from storaged.store.objects import ObjectStore
 from storaged.store.patch import Patch
-from storaged.store.withheld import TAG, seems_withheld
 
 TIMEOUT_S = 5.0
 RETRY_DELAY_S = 0.1

@@ -1,4 +1,4 @@
-"""Finding and releasing the withheld blocks of outdated objects (storaged.store.withheld)."""
+"""Finding and releasing the withheld blocks of outdated objects (sheepfs.core.withheld)."""
 
 from __future__ import annotations
 

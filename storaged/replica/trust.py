@@ -17,6 +17,7 @@ from contextlib import suppress
 from sheepfs.core.errors import CorruptError, InDoubtError, ObjectNotFoundError, SheepError, Status
 from sheepfs.core.geometry import BLOCK_SIZE, describe_oid, layer_of, pool_of
 from sheepfs.core.wire import BASE, FLAG_COPY, FLAG_CREATE, Buffer, Header, Op
+from sheepfs.core.withheld import WithheldError
 from storaged.replica.durability import Durability
 from storaged.replica.gate import Refusal
 from storaged.replica.joining import Join
@@ -29,7 +30,6 @@ from storaged.store.entry import SUSPECT, sibling
 from storaged.store.format import blocks_in
 from storaged.store.objects import ObjectStore
 from storaged.store.packed import PackLostError, PacksNeededError
-from storaged.store.withheld import WithheldError
 
 log = logging.getLogger(__name__)
 

@@ -12,6 +12,7 @@ from contextlib import suppress
 from sheepfs.core.errors import CorruptError, ObjectNotFoundError
 from sheepfs.core.stripes import is_pack
 from sheepfs.core.wire import Op
+from sheepfs.core.withheld import is_intact
 from sheepfs.metadata.roots import Roots
 from sheepfs.net.damage_queries import ALL_BLOCKS, BadBlocks
 from sheepfs.turns import Turn
@@ -21,7 +22,6 @@ from storaged.replica.replica import Replica
 from storaged.scrub.mapreading import MapReading
 from storaged.store.entry import Place
 from storaged.store.format import block_sum
-from storaged.store.withheld import is_intact
 
 
 async def bad_blocks(replica: Replica, oid: int) -> BadBlocks:

@@ -24,6 +24,7 @@ from sheepfs.core.errors import CorruptError, ObjectNotFoundError, ProtocolError
 from sheepfs.core.geometry import BLOCKS_PER_OBJECT
 from sheepfs.core.stripes import is_pack
 from sheepfs.core.wire import Buffer
+from sheepfs.core.withheld import is_intact
 from storaged.store.directory import DataDirectory
 from storaged.store.disk import closed_on_error
 from storaged.store.entry import SUSPECT, OpenFile, StoredObject
@@ -38,7 +39,6 @@ from storaged.store.format import (
 )
 from storaged.store.patch import Difference
 from storaged.store.reader import MISSING
-from storaged.store.withheld import is_intact
 
 _ALL = SUMS[BLOCKS_PER_OBJECT]
 _UNKNOWN = _ALL.pack(*[UNKNOWN_SUM] * BLOCKS_PER_OBJECT)

@@ -20,8 +20,8 @@ from sheepfs.core.errors import CorruptError, ProtocolError
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT
 from sheepfs.core.runs import ranges
 from sheepfs.core.wire import Buffer
+from sheepfs.core.withheld import WITHHELD_HOLE, is_tagged, withholds
 from storaged.store.format import BITMAP_SIZE, SUMS, UNKNOWN_SUM, bitmap, block_sums, blocks_in
-from storaged.store.withheld import WITHHELD_HOLE, is_tagged, withholds
 
 _ALL = SUMS[BLOCKS_PER_OBJECT]
 _BITMAPS_SIZE = 3 * BITMAP_SIZE

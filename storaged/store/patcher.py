@@ -19,6 +19,7 @@ from sheepfs.core.errors import CorruptError, RetryableError
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, format_oid
 from sheepfs.core.runs import runs
 from sheepfs.core.wire import Buffer
+from sheepfs.core.withheld import WITHHELD_HOLE, withheld_sum, withholds
 from storaged.store.directory import DataDirectory
 from storaged.store.disk import (
     Disk,
@@ -40,7 +41,6 @@ from storaged.store.lifecycle import Lifecycle
 from storaged.store.patch import Difference, Patch, nothing_but_damage
 from storaged.store.retired import opened
 from storaged.store.sharing import Sharing
-from storaged.store.withheld import WITHHELD_HOLE, withheld_sum, withholds
 
 log = logging.getLogger(__name__)
 _TRIES = 64

@@ -15,6 +15,7 @@ from sheepfs.core.geometry import (
     object_path,
 )
 from sheepfs.core.stripes import is_pack
+from sheepfs.core.withheld import withholds
 from storaged.store.disk import Disk, read_around, read_error
 from storaged.store.entry import Overlay, open_overlay
 from storaged.store.format import (
@@ -31,7 +32,6 @@ from storaged.store.format import (
 from storaged.store.objects import ObjectStore
 from storaged.store.patch import Difference
 from storaged.store.retired import open_base
-from storaged.store.withheld import withholds
 
 
 @contextmanager

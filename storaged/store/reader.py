@@ -32,6 +32,7 @@ from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, OBJECT_SIZE, fo
 from sheepfs.core.runs import runs
 from sheepfs.core.stripes import is_pack
 from sheepfs.core.wire import Buffer
+from sheepfs.core.withheld import TAG, WithheldError, is_intact, is_tagged, withholds
 from storaged.store.disk import Disk, DiskHealth, check_descriptors, read_around, read_error
 from storaged.store.entry import OpenFile, Overlay, StoredObject, name_of
 from storaged.store.format import (
@@ -50,7 +51,6 @@ from storaged.store.object_catalog import ObjectCatalog
 from storaged.store.open_files import OpenFiles
 from storaged.store.packed import PackedBlocks, PackLostError
 from storaged.store.retired import RetiredBases, open_base
-from storaged.store.withheld import TAG, WithheldError, is_intact, is_tagged, withholds
 
 log = logging.getLogger(__name__)
 _NOTHING = bytes(OBJECT_SIZE)

@@ -7,11 +7,11 @@ from offline.rescuing import salvage_of
 
 from fakes.faulty_disk import FaultyDisk
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT
+from sheepfs.core.withheld import WithheldError, withheld_sum, withholds
 from storaged.replica.local import Local
 from storaged.store import put_aside
 from storaged.store.format import EMPTY_TABLE, ZERO_BLOCK, block_sum
 from storaged.store.patch import PatchBuilder
-from storaged.store.withheld import WithheldError, withheld_sum, withholds
 from store.helpers import copy, flush, get, open_store, put
 from store.packs import BASE, DATA, HEIR, NEW, lent, packed, plain
 from store.test_intent_log import A, blocks, logged, prepared, start
