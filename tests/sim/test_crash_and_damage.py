@@ -163,7 +163,7 @@ def test_a_crash_does_not_make_an_heir_accept_a_stale_base():
     told(story, 1)
 
 
-def test_a_member_that_missed_the_acceptance_is_listed_until_the_next():
+def test_a_member_that_missed_the_acceptance_gets_it_when_it_rejoins():
     async def story(world, cluster):
         await end(world.nodes)
         for node in world.nodes:
@@ -175,9 +175,10 @@ def test_a_member_that_missed_the_acceptance_is_listed_until_the_next():
         await accept_outdated(cluster)
         await start(world.nodes[:1])
         await world.wait_whole()
-        assert await listed(cluster) == {"outdated"}
-        await accept_outdated(cluster)
         assert not await listed(cluster)
+        await end(world.nodes, "stop")
+        oid = int(oldest_file(world.nodes[0]).split("/")[-1], 16)
+        assert not open_store(world.nodes[0].disk, cluster="").withheld(oid)
 
     told(story, 2)
 
