@@ -1,110 +1,42 @@
-"""Measure 4 KiB requests on large, snapshotted, empty and cold disks, on a cluster of its own.
+"""Measure requests on large, snapshotted, empty and cold disks, on a cluster of its own.
 
 With one of the --beside options, a second cluster differs in that one respect, and both take turns.
-A run in which the hypervisor took the processors away is repeated.
+A run in which the hypervisor took the processors away is repeated. After a job's turns, one more
+run counts the Python calls in the event loops of the mount and the nodes.
 """
 
 from __future__ import annotations
 
 import argparse
-import json
-import math
-import os
 import subprocess
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
-from statistics import median
-from typing import Any, NamedTuple
+from statistics import geometric_mean, median
+from typing import Any
 
 from benchmarks import postgres
-from benchmarks.fio_jobs import Job, evaluate, in_use
-from benchmarks.machine_counters import Counters, read_counters
 from benchmarks.own_directory import place_for, run_in, say
-from benchmarks.workloads import WORKLOADS, Testbed, Workload
+from benchmarks.workload_runs import Run, Tally, run_fio, run_pgbench
+from benchmarks.workloads import ON_REQUEST, PGBENCH, WORKLOADS, Testbed, Workload
 from sheepfs.api.units import format_size, parse_count, parse_duration, parse_size
-from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
+from sheepfs.core.geometry import OBJECT_SIZE
 from sheepfs.service import argument_type
 
 MOST_STEAL = 0.05
 ATTEMPTS = 4
 REPOSITORY = Path(__file__).parents[2]
-PGBENCH = Workload("pgbench", f"pgbench, {postgres.CLIENTS} clients", Testbed.database, "")
-"""Not a job of fio: its requests are transactions. It runs only if --only names it."""
-
-
-class Run(NamedTuple):
-    """One run of a job.
-
-    Attributes:
-        rate: reads and writes a second.
-        flushes, written_kib: of the device, for each read or write; None if it has no counters.
-        steal: the share of the processors' time that the hypervisor took.
-    """
-
-    rate: float
-    p99_ms: float
-    flushes: float | None
-    written_kib: float | None
-    steal: float
-
-
-def run_once(workload: Workload, testbed: Testbed, runtime_s: float) -> Run:
-    """Prepare the disks, and run fio on them."""
-    disks = workload.disks(testbed)
-    paths = disks if isinstance(disks, list) else [disks]
-    line = [
-        *("fio", "--output-format=json", "--group_reporting", "--ioengine=libaio", "--direct=1"),
-        *(f"--bs={BLOCK_SIZE}", f"--runtime={1000 * runtime_s:.0f}ms", "--randrepeat=0"),
-        *workload.options.split(),
-        *(word for path in paths for word in (f"--name={path.stem}", f"--filename={path}")),
-    ]
-    with ExitStack() as held:
-        for path in paths:
-            held.enter_context(in_use(path))
-            workload.warm_up(path)
-        os.sync()
-        if workload.is_cold:
-            testbed.evict()
-        before = read_counters(testbed.directory)
-        output = subprocess.run(line, check=True, stdout=subprocess.PIPE, text=True).stdout
-    # Both writes that fio left unflushed and the kernel's write-back are part of the cost.
-    os.sync()
-    counted = read_counters(testbed.directory).since(before)
-    report = json.loads(output[output.index("{") :])["jobs"][0]
-    requests = report["read"]["total_ios"] + report["write"]["total_ios"]
-    result = evaluate(Job(workload.title, ()), output)
-    # For a commit, the wait is in the fsync.
-    sync_ms = report["sync"]["lat_ns"].get("percentile", {}).get("99.000000", 0) / 1e6
-    return _per_request(result.value, max(result.p99_ms, sync_ms), counted, requests)
-
-
-def run_pgbench(workload: Workload, testbed: Testbed, runtime_s: float) -> Run:
-    """Make a new database, and run pgbench on it."""
-    programs, disk = postgres.find_programs(), workload.disks(testbed)
-    assert programs is not None
-    assert isinstance(disk, Path)
-    with postgres.serve(programs, disk) as server:
-        os.sync()
-        before = read_counters(testbed.directory)
-        rate, latencies_ms = server.pgbench(math.ceil(runtime_s))
-        os.sync()
-        counted = read_counters(testbed.directory).since(before)
-    os.truncate(disk, 0)
-    transactions = len(latencies_ms)
-    return _per_request(rate, latencies_ms[transactions * 99 // 100], counted, transactions)
-
-
-def _per_request(rate: float, p99_ms: float, counted: Counters, requests: int) -> Run:
-    return Run(
-        rate,
-        p99_ms,
-        None if counted.flushes is None else counted.flushes / requests,
-        None if counted.written_bytes is None else counted.written_bytes / 1024 / requests,
-        counted.steal,
-    )
+COLUMNS = (
+    ("rate", "requests/s", ",.0f"),
+    ("p99_ms", "p99 ms", ".1f"),
+    ("flushes", "device flushes per request", ".2f"),
+    ("written_kib", "KiB written per request", ".0f"),
+    ("syscalls", "read and write syscalls per request", ".1f"),
+    ("calls", "Python calls per request", ",.1f"),
+    ("idle_calls", "of them also when idle", ",.1f"),
+)
 
 
 def undisturbed(run: Callable[[], Run]) -> Run:
@@ -116,53 +48,105 @@ def undisturbed(run: Callable[[], Run]) -> Run:
     return min(runs, key=lambda one: one.steal)
 
 
-def summary(workload: Workload, turns: Sequence[Sequence[Run]]) -> dict[str, Any]:
-    """Return medians over the turns; each has our run, and maybe that of the other version."""
+def summary(
+    workload: Workload, turns: Sequence[Sequence[Run]], counts: Sequence[dict[str, Any]] = ()
+) -> dict[str, Any]:
+    """Return medians over the turns, and the counts of calls; either may be missing.
 
-    def medians(runs: Sequence[Run]) -> dict[str, float | None]:
-        columns = zip(Run._fields, zip(*runs, strict=True), strict=True)
-        return {name: None if None in values else median(values) for name, values in columns}
+    Each turn, and `counts`, has our version and maybe the other one.
+    """
 
-    ours, *other = zip(*turns, strict=True)
+    def figures(side: int) -> dict[str, Any]:
+        columns = {name: [getattr(turn[side], name) for turn in turns] for name in Run._fields}
+        medians = {
+            name: median(values) if values and None not in values else None
+            for name, values in columns.items()
+        }
+        return medians | (counts[side] if counts else {"calls": None, "idle_calls": None})
+
+    has_other = len(counts or turns[0]) > 1
     return {
         "name": workload.name,
         "job": workload.title,
-        **medians(ours),
-        "beside": medians(other[0]) if other else None,
-        "ratios": sorted(turn[0].rate / turn[1].rate for turn in turns) if other else [],
+        **figures(0),
+        "beside": figures(1) if has_other else None,
+        "ratios": sorted(turn[0].rate / turn[1].rate for turn in turns) if has_other else [],
         "disturbed": any(run.steal > MOST_STEAL for turn in turns for run in turn),
     }
 
 
+def mean_ratio(rows: Sequence[dict[str, Any]]) -> float | None:
+    """Return the geometric mean of the jobs' median ratios; None if there are none."""
+    ratios = [median(row["ratios"]) for row in rows if row["ratios"]]
+    return geometric_mean(ratios) if ratios else None
+
+
 def measure(arguments: argparse.Namespace, directory: Path) -> dict[str, Any]:
     """Start the clusters, and run each job in turns."""
-    testbeds = [
-        Testbed(directory / "ours", arguments.size, arguments.spread, None, arguments.encrypted)
-    ]
+    sizes = (arguments.size, arguments.spread)
+    testbeds = [Testbed(directory / "ours", *sizes, None, arguments.encrypted, arguments.nodes)]
     if beside := _name_of_other(arguments):
         testbeds.append(_other(arguments, directory))
+    chosen = [one for one in (*WORKLOADS, *ON_REQUEST) if one.name in arguments.only]
     rows = []
     with ExitStack() as stack:
         for testbed in testbeds:
+            say(f"starting a cluster in {testbed.directory}")
             stack.callback(testbed.destroy)
+            stack.callback(testbed.detach_all)
+            stack.callback(say, f"removing {testbed.directory}")
             testbed.start()
-        for workload in (*WORKLOADS, PGBENCH):
-            if workload.name in arguments.only:
-                say(workload.title)
-                job = run_pgbench if workload is PGBENCH else run_once
-                runs = [partial(job, workload, one, arguments.runtime) for one in testbeds]
-                turns = [[undisturbed(run) for run in runs] for _ in range(arguments.turns)]
-                rows.append(summary(workload, turns))
-                say(_progress(rows[-1], beside))
+        for number, workload in enumerate(chosen, 1):
+            say(f"{number}/{len(chosen)} {workload.title}")
+            rows.append(_measure_job(arguments, workload, testbeds))
         peaks = [testbed.peak_mib() for testbed in testbeds]
-    settings = {name: getattr(arguments, name) for name in ("size", "spread", "encrypted")}
-    return {"beside": beside, **settings, "jobs": rows, "peak_mib": peaks}
+    settings = ("size", "spread", "encrypted", "nodes", "runtime")
+    return {
+        "beside": beside,
+        **{name: getattr(arguments, name) for name in settings},
+        "jobs": rows,
+        "geometric_mean": mean_ratio(rows),
+        "peak_mib": peaks,
+    }
 
 
-def _progress(row: dict[str, Any], beside: str | None) -> str:
-    """Return one job's result, so that an interrupted benchmark is not in vain."""
-    ratio = f", {median(row['ratios']):.2f} times {beside}" if beside else ""
-    return f"  {row['rate']:,.0f} a second{ratio}"
+def _measure_job(
+    arguments: argparse.Namespace, workload: Workload, testbeds: Sequence[Testbed]
+) -> dict[str, Any]:
+    """Tell each result as it comes, so that an interrupted benchmark is not in vain."""
+
+    def once(testbed: Testbed, counts_calls: bool = False) -> Tally:
+        tally = Tally(counts_calls)
+        job = run_pgbench if workload is PGBENCH else run_fio
+        job(workload, testbed, arguments.runtime, tally)
+        return tally
+
+    def timed(testbed: Testbed) -> Run:
+        return undisturbed(lambda: once(testbed).run())
+
+    def counted(testbed: Testbed) -> dict[str, Any]:
+        tally = once(testbed, counts_calls=True)
+        return tally.calls_per_request(tally.count_idle(arguments.runtime))
+
+    turns, counts = [], []
+    for number in range(0 if arguments.calls_only else arguments.turns):
+        turns.append([timed(testbed) for testbed in testbeds])
+        rates = _cell([run.rate for run in turns[-1]], ",.0f")
+        say(f"  turn {number + 1}/{arguments.turns}: {rates} a second")
+    if not arguments.no_calls:
+        counts = [counted(testbed) for testbed in testbeds]
+        calls, idle = ([count[key] for count in counts] for key in ("calls", "idle_calls"))
+        say(f"  {_cell(calls, ',.1f')} calls a request, {_cell(idle, ',.1f')} also when idle")
+    for testbed in testbeds:
+        testbed.detach_all()
+    row = summary(workload, turns, counts)
+    if row["ratios"]:
+        say(f"  {median(row['ratios']):.2f} times {_name_of_other(arguments)}")
+    return row
+
+
+def _cell(values: Sequence[float | None], form: str) -> str:
+    return " / ".join("-" if value is None else format(value, form) for value in values)
 
 
 def _name_of_other(arguments: argparse.Namespace) -> str | None:
@@ -180,6 +164,7 @@ def _other(arguments: argparse.Namespace, directory: Path) -> Testbed:
         arguments.beside_spread or arguments.spread,
         _unpack(arguments.beside, directory / "source") if arguments.beside else None,
         arguments.encrypted and not arguments.beside_plain,
+        arguments.nodes,
     )
     if arguments.beside_twins:
         testbed.env["SHEEPFS_KERNELS"] = "0"
@@ -193,35 +178,26 @@ def _unpack(commit: str, directory: Path) -> Path:
     subprocess.run(["tar", "-xC", str(directory)], input=tree, check=True)
     if (directory / "sheepfs/kernels").exists():
         build = [sys.executable, "-E", "-m", "sheepfs.kernels.build"]
-        subprocess.run(build, cwd=directory, check=True)
+        subprocess.run(build, cwd=directory, check=True, stdout=sys.stderr)
     return directory
 
 
 def table(results: dict[str, Any]) -> str:
     """Return the results as a Markdown table, ready for docs/performance.md."""
-    titles = [
-        "job",
-        "requests/s",
-        "p99 ms",
-        "device flushes per request",
-        "KiB written per request",
-    ]
-    titles += [f"× {results['beside']} (lowest, highest)"] if results["beside"] else []  # noqa: RUF001
+    mean = mean_ratio(results["jobs"])
+    titles = ["job", *(title for _, title, _ in COLUMNS)]
+    titles += [f"× {results['beside']} (lowest, highest)"] if mean else []  # noqa: RUF001
     lines = [titles, ["---"] * len(titles)]
     for row in results["jobs"]:
         cells = [row["job"] + " ~" * row["disturbed"]]
-        for key, form in (
-            ("rate", ",.0f"),
-            ("p99_ms", ".1f"),
-            ("flushes", ".2f"),
-            ("written_kib", ".0f"),
-        ):
-            values = (one[key] for one in (row, row["beside"]) if one)
-            cells.append(" / ".join("-" if v is None else format(v, form) for v in values))
+        sides = [side for side in (row, row["beside"]) if side]
+        cells += [_cell([side[key] for side in sides], form) for key, _, form in COLUMNS]
         if ratios := row["ratios"]:
             cells.append(f"{median(ratios):.2f} ({ratios[0]:.2f}, {ratios[-1]:.2f})")
         lines.append(cells)
     text = "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
+    if mean:
+        text += f"\n\nGeometric mean of these jobs: {mean:.2f} times {results['beside']}."
     daemon, mount = (
         " / ".join(f"{peaks[kind]:.0f}" for peaks in results["peak_mib"])
         for kind in ("daemon", "mount")
@@ -240,6 +216,7 @@ def build_parser() -> argparse.ArgumentParser:
     add, names = parser.add_argument, [workload.name for workload in WORKLOADS]
     size = argument_type(lambda text: parse_size(text, "size", OBJECT_SIZE))
     turns = argument_type(lambda text: parse_count(text, "turns", 1, 1000))
+    nodes = argument_type(lambda text: parse_count(text, "nodes", 3, 16))
     runtime = argument_type(lambda text: max(parse_duration(text, "runtime", "s"), 0.01))
     beside = parser.add_mutually_exclusive_group().add_argument
     beside("--beside", metavar="COMMIT", help="measure this commit, too, and tell the ratio")
@@ -250,14 +227,24 @@ def build_parser() -> argparse.ArgumentParser:
     add(
         "--only",
         nargs="+",
-        choices=[*names, PGBENCH.name],
+        choices=[*names, *(workload.name for workload in ON_REQUEST)],
         default=names,
         metavar="JOB",
-        help=f"of: {', '.join(names)}; and pgbench, which runs only if it is named, needs root,"
-        " and installs Debian's postgresql",
+        help=f"of: {', '.join(names)}. Two more run only if they are named: reads, and pgbench,"
+        " which needs root and installs Debian's postgresql",
     )
-    add("--turns", type=turns, default="5", metavar="N", help="runs of each job (default 5)")
-    add("--runtime", type=runtime, default="3", metavar="S", help="seconds per run (default 3)")
+    add("--turns", type=turns, default="3", metavar="N", help="runs of each job (default 3)")
+    add(
+        "--runtime",
+        type=runtime,
+        default="20",
+        metavar="S",
+        help="seconds per run (default 20), after a warm-up of a quarter of that",
+    )
+    calls = parser.add_mutually_exclusive_group().add_argument
+    calls("--calls-only", action="store_true", help="count Python calls, and measure no rates")
+    calls("--no-calls", action="store_true", help="leave out the run that counts Python calls")
+    add("--nodes", type=nodes, default="3", metavar="N", help="for the three copies (default 3)")
     add("--size", type=size, default="512M", help="of a full disk (default 512M)")
     add("--spread", type=size, default="64G", help="of the large, thin disk (default 64G)")
     add("--directory", help="for the clusters' data (default: the temporary one)")
@@ -276,6 +263,6 @@ def main() -> int:
     spreads = [arguments.spread]
     if _name_of_other(arguments):
         spreads.append(arguments.beside_spread or arguments.spread)
-    needed = sum(3 * (6 * arguments.size + spread // 128) for spread in spreads)
+    needed = sum(3 * (8 * arguments.size + spread // 128) for spread in spreads)
     place = place_for(parser, arguments.directory, needed, "a smaller --size and --spread")
     return run_in(place, partial(measure, arguments), table, arguments.json)

@@ -28,12 +28,16 @@ class Counters(NamedTuple):
 
     def since(self, older: Counters) -> Counters:
         """Return what was added after an earlier reading."""
+        return self.plus(older, -1)
+
+    def plus(self, other: Counters, times: int = 1) -> Counters:
+        """Return the sum with a multiple of another."""
         flushes, written = (
-            None if new is None or old is None else new - old
-            for new, old in zip(self[:2], older[:2], strict=True)
+            None if ours is None or theirs is None else ours + times * theirs
+            for ours, theirs in zip(self[:2], other[:2], strict=True)
         )
-        stolen = self.stolen_ticks - older.stolen_ticks
-        return Counters(flushes, written, stolen, self.ticks - older.ticks)
+        stolen = self.stolen_ticks + times * other.stolen_ticks
+        return Counters(flushes, written, stolen, self.ticks + times * other.ticks)
 
     @property
     def steal(self) -> float:
@@ -63,6 +67,12 @@ def read_counters(directory: Path) -> Counters:
 def processor_s(pid: int) -> float:
     """Return the processor time of all threads, ended ones included (clock_getcpuclockid(3))."""
     return time.clock_gettime(~pid << 3 | 2)
+
+
+def syscalls(pid: int) -> int:
+    """Return the read and write system calls of all threads; not send, recv or io_uring's."""
+    fields = dict(line.split(": ") for line in Path(f"/proc/{pid}/io").read_text().splitlines())
+    return int(fields["syscr"]) + int(fields["syscw"])
 
 
 def peak_mib(pid: int) -> float:

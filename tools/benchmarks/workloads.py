@@ -1,23 +1,29 @@
-"""The jobs of `tools/bench workloads`: small requests on large, snapshotted or cold disks."""
+"""The jobs of `tools/bench workloads`: requests on large, snapshotted, empty or cold disks."""
 
 from __future__ import annotations
 
 import os
 import subprocess
 import sys
+import time
 from collections.abc import Callable
+from contextlib import ExitStack
 from dataclasses import dataclass
 from itertools import count
 from pathlib import Path
 
-from benchmarks import postgres
-from benchmarks.fio_jobs import MIB, lay_out
-from benchmarks.machine_counters import peak_mib
+from benchmarks import call_counter, postgres
+from benchmarks.fio_jobs import MIB, in_use, lay_out
+from benchmarks.machine_counters import peak_mib, processor_s
+from benchmarks.own_directory import say
 from sheepctl.quickstart.local_cluster import LocalCluster
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
 
 DISKS = 8
 FIRST_WRITES = 4000
+IDLE_CORES = 0.1
+IDLE_FOR_S = 0.25
+IDLE_WITHIN_S = 60.0
 _WITHOUT_LOCAL_READS = """
 from sheepfs.replication.local_copies import LocalCopies
 assert LocalCopies.asked
@@ -61,18 +67,46 @@ class Testbed(LocalCluster):
             self.env["PYTHONPATH"] = str(source)
         self.near, self.far = self.directory / "mnt", self.directory / "far"
         self._numbers = count()
+        self._attached: set[Path] = set()
+        self._holds = ExitStack()
 
     def enter(self, name: str) -> list[str]:
+        if not name.startswith(("node", "mount")):
+            return []
         patches = _WITHOUT_LOCAL_READS if name == "mount2" else ""
-        if self.secure and name.startswith(("node", "mount")):
+        if self.secure:
             patches += _ENCRYPTING
-        return [sys.executable, "-c", patches + _THEN_RUN] if patches else []
+        return [sys.executable, "-c", call_counter.PRELUDE + patches + _THEN_RUN]
 
     def start(self) -> None:
         super().start()
         self.sheepctl("scrub", "pause")
         self.mount(self.near)
         self.mount(self.far)
+
+    def attach(self, path: Path) -> None:
+        """Hold a disk as a VM does, until `detach_all`."""
+        if path not in self._attached:
+            self._holds.enter_context(in_use(path))
+            self._attached.add(path)
+
+    def detach_all(self) -> None:
+        """Release the disks, and with them what the mounts keep for them."""
+        self._attached.clear()
+        self._holds.close()
+
+    def wait_idle(self) -> None:
+        """Wait until the daemons and mounts use next to no processor time."""
+
+        def used_s() -> float:
+            return sum(processor_s(pid) for one in self.processes() if (pid := one.pid))
+
+        for _ in range(round(IDLE_WITHIN_S / IDLE_FOR_S)):
+            before_s = used_s()
+            time.sleep(IDLE_FOR_S)
+            if used_s() - before_s < IDLE_CORES * IDLE_FOR_S:
+                return
+        say(f"  the cluster is still busy after {IDLE_WITHIN_S:.0f} s, and may slow the next run")
 
     def full(self, name: str = "full", size_bytes: int = 0, mount: Path | None = None) -> Path:
         """Return a disk that is written from end to end."""
@@ -86,12 +120,14 @@ class Testbed(LocalCluster):
         """Return a large disk with one block in each object."""
         path = self.near / "spread.raw"
         if not path.exists():
-            _write_each_object(_make(path, self.spread_bytes))
+            say(f"  writing to each of {self.spread_bytes // OBJECT_SIZE:,} objects")
+            self.attach(_make(path, self.spread_bytes))
+            _write_each_object(path)
         return path
 
-    def empty(self) -> Path:
-        """Return a new disk."""
-        return _make(self.near / f"empty{next(self._numbers)}.raw", 40 * self.size_bytes)
+    def empty(self, times: int = 40) -> Path:
+        """Return a new disk, so many times as large as a full one."""
+        return _make(self.near / f"empty{next(self._numbers)}.raw", times * self.size_bytes)
 
     def snapshotted(self) -> Path:
         """Return a full disk right after a snapshot."""
@@ -118,6 +154,10 @@ class Testbed(LocalCluster):
             kind: max(peak_mib(process.pid) for process in processes if process.pid)
             for kind, processes in kinds.items()
         }
+
+    def sync(self) -> None:
+        """Write back the nodes' file system, without waiting for any other."""
+        subprocess.run(["sync", "--file-system", self.directory], check=True)
 
     def evict(self) -> None:
         """Drop the nodes' files from the page cache; other files stay."""
@@ -175,6 +215,9 @@ class Workload:
         options: fio's, separated by blanks.
         is_cold: the nodes' files are not cached when it begins.
         warm_up: reads what is meant to be cached: some machines drop idle pages within seconds.
+        is_first: it writes a new disk, which is emptied afterwards. It is never cut short: the
+            share of requests that create an object must not depend on the speed.
+        is_after_snapshot: it needs a snapshot that is newer than the warm-up.
     """
 
     name: str
@@ -183,6 +226,13 @@ class Workload:
     options: str
     is_cold: bool = False
     warm_up: Callable[[Path], None] = lambda path: None
+    is_first: bool = False
+    is_after_snapshot: bool = False
+
+    @property
+    def has_rounds(self) -> bool:
+        """Whether it uses up the state of its disks, which each round prepares anew."""
+        return self.is_cold or self.is_first or self.is_after_snapshot
 
 
 _AGAIN = "--time_based --norandommap"
@@ -191,6 +241,7 @@ _READS = f"--rw=randread --iodepth=32 {_AGAIN}"
 _COMMITS = f"--rw=randwrite --fsync=1 {_AGAIN}"
 _ONE_BLOCK = f"--blockalign={OBJECT_SIZE}"
 _EACH_ONCE = "--rw=randread --iodepth=32"
+_LARGE = "--bs=1M --iodepth=4"
 
 WORKLOADS = (
     Workload("spread-writes", "spread writes, depth 32", Testbed.spread, f"{_WRITES} {_ONE_BLOCK}"),
@@ -208,12 +259,19 @@ WORKLOADS = (
         _READS,
         warm_up=_read_whole,
     ),
-    Workload("snapshot-commits", "commits after a snapshot", Testbed.snapshotted, _COMMITS),
+    Workload(
+        "snapshot-commits",
+        "commits after a snapshot",
+        Testbed.snapshotted,
+        _COMMITS,
+        is_after_snapshot=True,
+    ),
     Workload(
         "first-writes",
         "first writes to an empty disk, depth 32",
         Testbed.empty,
-        f"--rw=randwrite --iodepth=32 --number_ios={FIRST_WRITES}",
+        f"--rw=randwrite --iodepth=32 --number_ios={FIRST_WRITES} --end_fsync=1",
+        is_first=True,
     ),
     Workload("commits", "commit (write, fsync)", Testbed.full, _COMMITS),
     Workload(
@@ -236,4 +294,37 @@ WORKLOADS = (
         f"--rw=randrw --rwmixread=70 --iodepth=16 {_AGAIN}",
         warm_up=_read_whole,
     ),
+    Workload(
+        "large-writes",
+        "1 MiB writes, depth 4",
+        lambda testbed: testbed.full("large"),
+        f"--rw=write {_LARGE} --time_based",
+    ),
+    Workload(
+        "large-reads",
+        "1 MiB reads, depth 4",
+        lambda testbed: testbed.full("large"),
+        f"--rw=read {_LARGE} --time_based",
+        warm_up=_read_whole,
+    ),
+    Workload(
+        "first-fill",
+        "first fill, 1 MiB, depth 4",
+        lambda testbed: testbed.empty(times=1),
+        f"--rw=write {_LARGE} --end_fsync=1",
+        is_first=True,
+    ),
 )
+PGBENCH = Workload("pgbench", f"pgbench, {postgres.CLIENTS} clients", Testbed.database, "")
+"""Not a job of fio: its requests are transactions."""
+ON_REQUEST = (
+    Workload(
+        "reads",
+        "reads, depth 32",
+        lambda testbed: testbed.full("warm"),
+        _READS,
+        warm_up=_read_whole,
+    ),
+    PGBENCH,
+)
+"""Jobs that run only if --only names them."""
