@@ -210,6 +210,10 @@ class Local:
         accepted as it is afterwards.
         """
         store = self.store
+        # A source does not name the blocks that both have in the same pack.
+        withholds = patch.has_withheld or (seems_withheld(patch.table) and store.packs_of(oid))
+        if withholds:
+            await self.disk.write(store.directory.allow_withheld)
         if patch.version < self.version(oid):
             await self._revoke_logged(oid)
         if store.dependents(oid):
@@ -230,7 +234,7 @@ class Local:
         store.directory.forget_loss(oid)
         if TAG not in patch.table:
             self.damage.solved(oid, OUTDATED)
-        elif seems_withheld(patch.table):
+        elif withholds:
             self.damage.outdated(oid)
         if patch.damaged:
             self.damage.suspect(oid, DAMAGED)

@@ -296,6 +296,11 @@ class DataDirectory:
         if not self.superblock.has_retired:
             self._raise_format(has_retired=True)
 
+    def allow_withheld(self) -> None:
+        """Like `allow_packs`, for withheld blocks."""
+        if not self.superblock.has_withheld:
+            self._raise_format(has_withheld=True)
+
     def _raise_format(self, **changes: bool) -> None:
         self.health.check()
         try:

@@ -59,6 +59,7 @@ class Patch(NamedTuple):
         damaged: some blocks had no good copy at the source, and have none after this.
         overwritten: those of `differs` that are known to hold data before.
         unrepaired: damaged blocks of a suspect, with the checksums that they keep.
+        has_withheld: the source named withheld blocks.
     """
 
     version: int
@@ -69,6 +70,7 @@ class Patch(NamedTuple):
     damaged: bool
     overwritten: frozenset[int] = frozenset()
     unrepaired: tuple[tuple[int, int], ...] = ()
+    has_withheld: bool = False
 
     @property
     def blocks(self) -> int:
@@ -121,6 +123,7 @@ class PatchBuilder:
         self._sums = list(self._before)
         self._changed: set[int] = set()
         self._damaged: set[int] = set()
+        self._has_withheld = False
         self._steps: list[tuple[int, int, memoryview | None]] = []
 
     @property
@@ -159,7 +162,9 @@ class PatchBuilder:
             sums[i] = value
         self._damaged.difference_update(found.differs)
         for i, value in found.damaged.items():
-            if not withholds(value, sums[i]):
+            if withholds(value, sums[i]):
+                self._has_withheld = True
+            else:
                 self._damaged.add(i)
             sums[i] = value
         position = 0
@@ -179,6 +184,7 @@ class PatchBuilder:
             self._steps,
             bool(self._damaged),
             frozenset(filter(self._before.__getitem__, self._changed)),
+            has_withheld=self._has_withheld,
         )
 
 

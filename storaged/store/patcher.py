@@ -107,6 +107,7 @@ class Patcher:
         self._marks = directory.marks
         self._space = directory.space
         self._retired = directory.retired
+        self._allow_withheld = directory.allow_withheld
         self._sharing = sharing
         self._lifecycle = lifecycle
         self._synced_groups: set[tuple[int, int]] = set()
@@ -348,6 +349,8 @@ class Patcher:
         entry = self._catalog.get(oid)
         if entry is None:
             raise self._catalog.refusal(oid)
+        if withhold:
+            self._allow_withheld()
         # An object that turned out to be a suspect at first use is not marked yet.
         with self._marks.lock:
             is_marked = self._marks.use(oid)

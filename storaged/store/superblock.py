@@ -12,6 +12,7 @@ Always holds:
 - Before an object first names a pack it gets format 4, for good: older versions would take
   packed blocks for damaged ones.
 - Likewise format 5, before a base is first retired or an heir goes to quarantine.
+- Likewise format 7, before a block is first withheld: older versions would serve it after a crash.
 """
 
 from __future__ import annotations
@@ -48,7 +49,9 @@ WITH_RETIRED = 5
 """The format of a directory that may have retired bases; a field says if it has packs too."""
 WITH_CHAINED_LOG = 6
 """The format of a directory whose log entries name what they build on; fields say the rest."""
-_NEWEST = WITH_CHAINED_LOG
+WITH_WITHHELD = 7
+"""The format of a directory that may have withheld blocks; as 6, but the log is optional."""
+_NEWEST = WITH_WITHHELD
 _DIRECTORIES = ("objects", "quarantine", "tmp")
 _SKELETON = {*_DIRECTORIES, LOCK, "dirty.log", "tokens.log", "lost+found"}
 
@@ -67,6 +70,7 @@ class Superblock:
         has_packs: objects may name packs.
         has_retired: there may be retired bases, and heirs in quarantine.
         is_log_chained: the intent log, if there is one, is of format 6.
+        has_withheld: tables may withhold blocks.
     """
 
     cluster: str
@@ -78,10 +82,13 @@ class Superblock:
     has_packs: bool = False
     has_retired: bool = False
     is_log_chained: bool = False
+    has_withheld: bool = False
 
     @property
     def format(self) -> int:
         """The directory's format number."""
+        if self.has_withheld:
+            return WITH_WITHHELD
         if self.log and self.is_log_chained:
             return WITH_CHAINED_LOG
         if self.has_retired:
@@ -95,7 +102,7 @@ def _checksum(fields: dict[str, object]) -> str:
 
 def _encode(superblock: Superblock) -> bytes:
     fields: dict[str, object] = {"format": superblock.format, **asdict(superblock)}
-    del fields["is_log_chained"]
+    del fields["is_log_chained"], fields["has_withheld"]
     if superblock.format < WITH_CHAINED_LOG and not fields.pop("has_retired"):
         del fields["has_packs"]
     if not superblock.log:
@@ -193,7 +200,8 @@ def _decode(data: bytes) -> Superblock:
             int(fields["log"] if found == WITH_LOG else fields.get("log", 0)),
             bool(fields["has_packs"]) if found >= WITH_RETIRED else found == WITH_PACKS,
             bool(fields["has_retired"]) if found > WITH_RETIRED else found == WITH_RETIRED,
-            found == WITH_CHAINED_LOG,
+            found >= WITH_CHAINED_LOG,
+            found == WITH_WITHHELD,
         )
     except MALFORMED as error:
         raise CorruptError(f"{NAME} is damaged: {cause(error)}") from error

@@ -38,7 +38,14 @@ def test_format_6_keeps_what_the_others_tell(has_packs: bool, has_retired: bool)
     assert (superblock.read(_written(block)), block.format) == (block, 6)
 
 
-@pytest.mark.parametrize("digit", b"02356")
+@pytest.mark.parametrize("log", [0, 9])
+@pytest.mark.parametrize("has_packs", [False, True])
+def test_format_7_keeps_what_the_others_tell(log: int, has_packs: bool) -> None:
+    block = Superblock("c0ffee", "ab", None, 0, (), log, has_packs, not has_packs, True, True)
+    assert (superblock.read(_written(block)), block.format) == (block, 7)
+
+
+@pytest.mark.parametrize("digit", b"023567")
 def test_a_rotten_format_4_is_damage_and_no_other_format(digit: int) -> None:
     disk = _written(block := Superblock("c0ffee", "ab", log=7, has_packs=True))
     data = read_file(disk, superblock.NAME).replace(b'"format": 4', b'"format": %c' % digit)

@@ -1,5 +1,7 @@
 """Withheld blocks cannot be read, and nothing loses their data."""
 
+import subprocess
+from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
@@ -9,7 +11,8 @@ from fakes.faulty_disk import FaultyDisk
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT
 from sheepfs.core.withheld import WithheldError, withheld_sum, withholds
 from storaged.replica.local import Local
-from storaged.store import put_aside
+from storaged.store import put_aside, superblock
+from storaged.store.disk import FileDisk
 from storaged.store.format import EMPTY_TABLE, ZERO_BLOCK, block_sum
 from storaged.store.patch import PatchBuilder
 from store.helpers import copy, flush, get, open_store, put
@@ -43,6 +46,45 @@ def apply(store, digests, difference):
     job = store.begin_patch(BASE, builder.patch(9, 1), pool=3, pg=0)
     job.run()
     store.end_patch(job)
+
+
+def local_of(store):
+    local = Local(store, 1, 1, Mock(), Mock())
+    local.gate, local.resync_floor = Mock(place_of=lambda _: (3, 0)), lambda *_: 0
+    return local
+
+
+@pytest.mark.parametrize(("withhold", "number"), [(False, 2), (True, 7)])
+def test_only_withholding_raises_the_format(withhold, number):
+    plain(disk := FaultyDisk()).accept_unverified(BASE, 1, withhold=withhold)
+    assert superblock.read(disk).format == number
+
+
+async def test_a_resync_of_one_withheld_block_raises_the_format_and_is_reported():
+    source, local = outdated(), local_of(open_store(disk := FaultyDisk()))
+    put(source, BASE, BLOCK_SIZE, ZERO_BLOCK * (BLOCKS_PER_OBJECT - 1))
+    builder = PatchBuilder(EMPTY_TABLE)
+    builder.add(source.difference(BASE, EMPTY_TABLE).encode())
+    await local.patch(BASE, builder.patch(9, 1))
+    assert (superblock.read(disk).format, BASE in local.damage) == (7, True)
+
+
+async def test_real_checksums_with_the_tag_raise_no_format_and_no_report():
+    local = local_of(open_store(disk := FaultyDisk()))
+    await local.patch(BASE, PatchBuilder(b"realOLD!" * BLOCKS_PER_OBJECT).patch(9, 1))
+    assert (superblock.read(disk).format, BASE in local.damage) == (2, False)
+
+
+def test_a_directory_of_format_7_opens_whole(tmp_path):
+    """All is withheld, but for block 1 of the heir. Never make it anew (I17)."""
+    archive = Path(__file__).with_name("withheld_directory.tar.xz")
+    subprocess.run(["tar", "-xJf", archive, "-C", tmp_path], check=True)
+    store = open_store(disk := FileDisk(tmp_path / "withheld"))
+    assert_withheld(store)
+    assert_withheld(store, HEIR, {i: REAL[i] for i in REAL if i != 1})
+    assert get(store, HEIR, BLOCK_SIZE, BLOCK_SIZE) == NEW
+    store.close()
+    assert superblock.read(disk).format == 7
 
 
 def test_the_table_entries_are_pinned():
@@ -96,8 +138,6 @@ async def test_a_crash_after_a_resync_to_an_older_version_is_no_loss():
     put(store, A, 0, blocks("b"))
     flush(store)
     logged(store, A, 1, "c")
-    local = Local(store, 1, 1, Mock(), Mock())
-    local.gate, local.resync_floor = Mock(place_of=lambda _: (3, 0)), lambda *_: 0
-    await local.patch(A, PatchBuilder(store.digests(A)).patch(older, 0))
+    await local_of(store).patch(A, PatchBuilder(store.digests(A)).patch(older, 0))
     disk.kill()
     assert not start(disk).directory.is_stale(A)
