@@ -117,13 +117,23 @@ class LastCopy:
         return directory.is_stale(oid) or (needs_witness and not await self._has_witness(entry))
 
     async def _has_witness(self, own: StoredObject) -> bool:
-        """Return whether a member has this version with a good table, which a lost log voids."""
+        """Return whether a member has this version with a good table, which a lost log voids.
+
+        Raises RetryableError: one cannot tell now. Its good copy would become withheld too.
+        """
         gate = self._local.gate
+        silent: RetryableError | None = None
         for node in sorted(set(gate.group_of(own.oid).members) - {gate.node}):
-            with suppress(SheepError):
+            try:
                 header, table = await self._peers.ask(self._peers.link(node), Op.VOUCH, own.oid)
                 if header.version >= own.version and not seems_withheld(bytes(table)):
                     return True
+            except RetryableError as error:
+                silent = error
+            except SheepError:
+                continue
+        if silent is not None:
+            raise silent
         return False
 
     async def outvoted_by(self, oid: int) -> bytes:

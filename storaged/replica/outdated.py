@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from sheepfs.core.errors import CorruptError, ObjectNotFoundError
+from sheepfs.core.errors import CorruptError, ObjectNotFoundError, RetryableError
 from storaged.replica.damage import OUTDATED
 from storaged.replica.replica import Replica
 from storaged.store.format import SUMS
@@ -32,14 +32,28 @@ async def examine(replica: Replica, oid: int) -> dict[int, int]:
 async def accept_all(replica: Replica) -> None:
     """Make the outdated objects on record readable, durably. Raises SheepError: some are left."""
     local, record = replica.local, replica.local.damage
-    for problem in record.final(OUTDATED):
-        await _release(replica, problem.oid)
+    errors = await _release_each(replica, [problem.oid for problem in record.final(OUTDATED)])
     for what, group in sorted(record.overflow):
         if what == OUTDATED and replica.gate.node in replica.gate.sync_members(*group):
-            for info in await local.list_group(*group):
-                await _release(replica, info.oid)
-            record.overflow.discard((what, group))
+            oids = [info.oid for info in await local.list_group(*group)]
+            if more := await _release_each(replica, oids):
+                errors += more
+            else:
+                record.overflow.discard((what, group))
     await replica.durability.flush()
+    if errors:
+        raise errors[0]
+
+
+async def _release_each(replica: Replica, oids: list[int]) -> list[RetryableError]:
+    """Return why some must wait: they do not hold up the others."""
+    errors = []
+    for oid in oids:
+        try:
+            await _release(replica, oid)
+        except RetryableError as error:
+            errors.append(error)
+    return errors
 
 
 async def _release(replica: Replica, oid: int) -> None:

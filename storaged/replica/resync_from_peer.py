@@ -31,6 +31,7 @@ from sheepfs.core.errors import (
 from sheepfs.core.geometry import describe_oid
 from sheepfs.core.stripes import is_pack
 from sheepfs.core.wire import FLAG_PACKS, FLAG_SALVAGE, Header, Op
+from sheepfs.core.withheld import TAG
 from sheepfs.monitoring.logs import fields
 from sheepfs.net.link import Link
 from storaged.replica.damage import OUTDATED
@@ -280,7 +281,7 @@ class Resyncer:
     async def accept_unverified(self, oid: int, better: Patch | None = None) -> None:
         """Accept a held suspect's data on disk as correct, after applying the patch `better`.
 
-        If it is outdated, its blocks are withheld. Raises CorruptError, DiskError.
+        If it is outdated, its blocks are withheld. Raises RetryableError, CorruptError, DiskError.
         """
         local, store = self._local, self._local.store
         withhold = await self.last_copy.is_outdated(oid)
@@ -289,11 +290,16 @@ class Resyncer:
         if withhold:
             log.error("%s may lack flushed writes, and no node has them", describe_oid(oid))
             local.damage.outdated(oid)
+        elif store.directory.superblock.has_withheld and await self._has_tags(oid):
+            local.damage.outdated(oid)  # The crash may have come before the record was saved.
         elif better is None:
             local.counters.unverified_objects += 1
             log.info(
                 "%s: was written when the node stopped; accepted unverified", describe_oid(oid)
             )
+
+    async def _has_tags(self, oid: int) -> bool:
+        return TAG in await self._local.disk.read(self._local.store.sums, oid)
 
     async def note_missed(self, oid: int, version: int) -> None:
         """Confirm that a sync member has a change that this node will miss, and record the miss.

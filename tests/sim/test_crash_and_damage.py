@@ -6,17 +6,24 @@ from unittest.mock import patch
 
 import pytest
 import trio
+from backups.in_memory import MemoryStore
 from store.helpers import open_store
 
 from e2e.soak import slow
+from sheepfs.api.backups import restoring, sending
+from sheepfs.api.backups.repository import Repository
+from sheepfs.api.backups.sealing import Key
+from sheepfs.api.client import Client
 from sheepfs.api.damage import accept_outdated, list_damage
 from sheepfs.callbacks import OperationError, completion, read_bytes
-from sheepfs.core.errors import CorruptError, ObjectNotFoundError, UnreachableError
+from sheepfs.core.errors import CorruptError, ObjectNotFoundError, RecoveringError, UnreachableError
 from sheepfs.core.records import RecoveryRecord
 from sim.directories import copy_of, put_file, remove_file
 from sim.test_peering import LATER, NEW, OLD, ZEROS, configure, end, health, start
 from sim.test_stories import MIB, change, tell, write
+from storaged.replica.comparing import Comparing
 from storaged.scrub.mapreading import MapReading
+from storaged.scrub.scrubber import NOTE
 from storaged.space.compaction import Compaction
 from storaged.store import dirtylog, intent_format, replay, superblock
 
@@ -165,9 +172,7 @@ def test_a_crash_does_not_make_an_heir_accept_a_stale_base():
 
 def test_a_member_that_missed_the_acceptance_gets_it_when_it_rejoins():
     async def story(world, cluster):
-        await end(world.nodes)
-        for node in world.nodes:
-            remove_file(node.disk, intent_format.NAME)
+        await lose_logs(world, 2)
         await start(world.nodes)
         await world.wait_whole()
         assert await listed(cluster) == {"outdated"}
@@ -179,6 +184,77 @@ def test_a_member_that_missed_the_acceptance_gets_it_when_it_rejoins():
         await end(world.nodes, "stop")
         oid = int(oldest_file(world.nodes[0]).split("/")[-1], 16)
         assert not open_store(world.nodes[0].disk, cluster="").withheld(oid)
+
+    told(story, 2)
+
+
+async def lose_logs(world, count):
+    await end(world.nodes)
+    for node in world.nodes[:count]:
+        remove_file(node.disk, intent_format.NAME)
+
+
+def test_a_crash_before_the_record_is_saved_does_not_hide_withheld_blocks():
+    async def story(world, cluster):
+        await roll_back(world, cluster)
+        assert await content_after_start(world, cluster) == [None] * 5
+        await end(world.nodes)
+        remove_file(world.nodes[0].disk, NOTE)
+        await start(world.nodes)
+        await change(cluster, "v.raw", 0, NEW)
+        assert await listed(cluster) == {"outdated"}
+
+    told(story, 1)
+
+
+def test_a_witness_that_misses_a_question_is_asked_again(monkeypatch):
+    vote, asked = Comparing._vote, set()
+
+    async def fails_once(self, client, header):
+        if header.oid not in asked:
+            asked.add(header.oid)
+            raise RecoveringError("not now")
+        await vote(self, client, header)
+
+    async def story(world, cluster):
+        await lose_logs(world, 1)
+        monkeypatch.setattr(Comparing, "_vote", fails_once)
+        assert await content_after_start(world, cluster) == [OLD, ZEROS, OLD, OLD, ZEROS]
+        assert asked
+
+    told(story, 2)
+
+
+@pytest.mark.parametrize("copies", [1, 2])
+def test_a_restore_replaces_outdated_data(copies):
+    async def story(world, cluster):
+        client = Client.over(cluster, await cluster.catalog.config())
+        await (repository := Repository(MemoryStore(), Key.generate())).create()
+        await cluster.snapshot((await cluster.lookup("v.raw")).id, "s")
+        done = await sending.back_up(client, repository, "v@s.raw")
+        await change(cluster, "v.raw", 0, NEW)
+        await lose_logs(world, copies)
+        await start(world.nodes)
+        assert await listed(cluster) == {"outdated"}
+        await restoring.update(client, repository, done.point, overwrite=True)
+        await end(world.nodes)
+        assert await content_after_start(world, cluster) == [OLD, ZEROS, OLD, OLD, ZEROS]
+
+    told(story, copies)
+
+
+def test_after_a_lost_log_a_peer_that_comes_too_late_loses_nothing():
+    async def story(world, cluster):
+        configure(world, "recovery", RecoveryRecord(peer_wait_s=1, out_after_s=5))
+        await lose_logs(world, 1)
+        await start(world.nodes[:1], 30)
+        assert (await list_damage(cluster, deep=True)).files
+        await start(world.nodes[1:])
+        await world.wait_whole()
+        await trio.sleep(IDLE_S)
+        await accept_outdated(cluster)
+        await end(world.nodes)
+        assert await content_after_start(world, cluster) == [OLD, ZEROS, OLD, OLD, ZEROS]
 
     told(story, 2)
 

@@ -2,15 +2,17 @@
 
 import subprocess
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from offline.rescuing import salvage_of
 
 from fakes.faulty_disk import FaultyDisk
+from sheepfs.core.errors import RecoveringError
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT
 from sheepfs.core.withheld import WithheldError, withheld_sum, withholds
 from storaged.replica.local import Local
+from storaged.replica.outdated import accept_all
 from storaged.store import put_aside, superblock
 from storaged.store.disk import FileDisk
 from storaged.store.format import EMPTY_TABLE, ZERO_BLOCK, block_sum
@@ -73,6 +75,18 @@ async def test_real_checksums_with_the_tag_raise_no_format_and_no_report():
     local = local_of(open_store(disk := FaultyDisk()))
     await local.patch(BASE, PatchBuilder(b"realOLD!" * BLOCKS_PER_OBJECT).patch(9, 1))
     assert (superblock.read(disk).format, BASE in local.damage) == (2, False)
+
+
+async def test_an_object_that_must_wait_does_not_hold_up_the_acceptance_of_others(monkeypatch):
+    replica = AsyncMock(local=local_of(plain()))
+    for oid in BASE, HEIR:
+        replica.local.damage.outdated(oid)
+    release = AsyncMock(side_effect=[RecoveringError("a node is away"), None])
+    monkeypatch.setattr("storaged.replica.outdated._release", release)
+    with pytest.raises(RecoveringError):
+        await accept_all(replica)
+    release.assert_awaited_with(replica, HEIR)
+    replica.durability.flush.assert_awaited()
 
 
 def test_a_directory_of_format_7_opens_whole(tmp_path):
