@@ -179,13 +179,12 @@ class LayerRecords:
         return await self._records.commit(decide)
 
     async def remember(self, layer: int, family: int) -> bool:
-        """Give a forgotten layer a record again, and request its reclaim. False: it has one."""
+        """Give a forgotten layer a record again. False: it has one."""
 
         async def decide(draft: Draft) -> bool:
             if await draft.read(key := self._keys.layer(layer)) is not None:
                 return False
             draft.put(key, LayerRecord(0, family))
-            draft.put(self._keys.reclaim_family(family))
             return True
 
         return await self._records.commit(decide)

@@ -67,8 +67,8 @@ class Roots:
     """Open layers, and maps, of VDIs that are attached: what is stored there changes."""
     unsettled: set[int] = field(default_factory=set)
     """Open layers of VDIs that are not clean: a holder may be about to name any object there."""
-    detached: dict[int, int] = field(default_factory=dict)
-    """The only open layer of each clean VDI without a holder -> its last attach's generation."""
+    detached: dict[int, tuple[int, RootMap]] = field(default_factory=dict)
+    """The only open layer of each clean VDI without a holder -> its generation and its map."""
 
     @property
     def frozen(self) -> set[int]:
@@ -290,7 +290,7 @@ class RootReader:
                     if keys.lock(record.id) in locks:
                         roots.held |= {record.layer, record.next, record.map} - {0}
                     elif record.clean and not record.next:
-                        roots.detached[record.layer] = record.generation
+                        roots.detached[record.layer] = record.generation, roots.maps[-1]
             if count % RECORDS_AT_ONCE == 0:
                 await trio.lowlevel.checkpoint()
         return families

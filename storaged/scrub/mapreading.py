@@ -89,6 +89,20 @@ class MapReading:
                         return roots
         return None
 
+    async def version(self, oid: int) -> int:
+        """Return a map object's lowest version among the sync members; 0: unknown.
+
+        Raises SheepError: one cannot be asked.
+        """
+        replica, versions = self._replica, []
+        for node in self._members(oid):
+            if node == replica.gate.node:
+                versions.append(replica.local.version(oid))
+            else:
+                header, _ = await replica.peers.ask(replica.peers.link(node), Op.STAT, oid)
+                versions.append(header.version)
+        return min(versions, default=0)
+
     async def _pages_of(self, oid: int, nodes: Sequence[int]) -> AsyncIterator[tuple[int, bytes]]:
         stored = blocks_in(await self._ask(nodes, oid, Op.EXTENTS, 0, 0))
         for start, end in ranges(stored):

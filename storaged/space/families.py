@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from sheepfs.core.geometry import map_object
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.roots import RootMap
 from storaged.scrub.mapreading import MapReading
@@ -32,3 +33,11 @@ class FamilyReading:
         maps = {root.map for root in roots.maps}
         layers = Family(set(roots.layers), roots.open, maps, roots.building)
         return References(layers, live.indexes)
+
+    async def versions(self, root: RootMap) -> dict[int, int]:
+        """Return the version of each object of a map, by index. Raises SheepError."""
+        return {
+            index: await self._maps.version(map_object(root.map, index))
+            for index in range(root.maps.bit_length())
+            if root.maps >> index & 1
+        }

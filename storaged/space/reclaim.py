@@ -75,7 +75,7 @@ class Reclaimer:
         self._router = router
         self._families = families
         self._empty_pools = EmptyPoolFinder(catalog, leader, check_etcd)
-        forgotten = ForgottenLayers(catalog, replica, families, check_etcd)
+        forgotten = ForgottenLayers(catalog, replica, families, check_maps)
         self._forgotten = AfterOutage(replica, forgotten.record)
         sweep = OutageSweep(catalog, replica, families, check_maps, self._tell_all)
         self._sweep = AfterOutage(replica, sweep.sweep)

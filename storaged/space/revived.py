@@ -6,22 +6,24 @@ peering cannot tell them from objects that the other nodes have lost. The maps c
 Always holds:
 - Restored metadata may lack layers and attaches, so their absence proves nothing there (I4).
 - A layer that a map names, even a stale one, goes back to that map's family.
-- An open layer is swept only by a map that nobody changed while all its replicas were read, while
-  no node can bring a newer one. What later holders create has higher versions, and stays.
+- Nothing is done while a node can bring a newer map.
+- An open layer is swept only by a map that nobody changed while all its replicas were read.
+- A discard writes the map after the object. So an object that is newer than its map stays: a later
+  holder made it, or every copy of the map is stale.
 - Nothing is stored: a new run, or a new leader, begins again.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from math import inf
 
 import trio
 
 from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.errors import RecoveringError, SheepError
-from sheepfs.core.geometry import SEQUENCE_BITS, layer_of, tag_of
+from sheepfs.core.geometry import MAP_ENTRIES_PER_OBJECT, copies_of, layer_of, tag_of
 from sheepfs.core.records import FencingRecord
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.roots import Roots
@@ -38,6 +40,8 @@ DELAY_S = 30.0
 BACKOFF = 0.1
 """Attempts are apart by this share of the time since the outage."""
 LONGEST_DELAY_S = 3600.0
+SLICE_S = 10.0
+"""An attempt begins no further family after so long: reclaim and the trash wait for it."""
 
 Check = Callable[[], Awaitable[None]]
 
@@ -74,16 +78,19 @@ class ForgottenLayers:
     """Each node's part: gives its layers their records back, since reclaim sees no others."""
 
     def __init__(
-        self, catalog: Catalog, replica: Replica, families: FamilyReading, check_etcd: Check
+        self, catalog: Catalog, replica: Replica, families: FamilyReading, check_maps: Check
     ) -> None:
         self._catalog = catalog
+        self._gate = replica.gate
         self._store = replica.store
         self._families = families
-        self._check_etcd = check_etcd
+        self._check_maps = check_maps
 
     async def record(self, outage: int) -> bool:
         """Return whether that is done. Raises SheepError; safe to repeat."""
-        catalog, turn = self._catalog, Turn()
+        catalog, before, turn = self._catalog, self._gate.map, Turn()
+        if not _is_complete(before):
+            return False
         # Objects first: a layer has its record before it has any.
         unknown: set[int] = set()
         for oids in self._store.directory.catalog.ids():
@@ -92,11 +99,14 @@ class ForgottenLayers:
         unknown -= await catalog.layers.all()
         if not unknown or await catalog.store.get(catalog.keys.fencing):
             return True
-        await self._check_etcd()
+        await self._check_maps()
         owners = await self._owners(unknown)
         for layer, family in sorted(owners.items()):
+            if self._gate.map.epoch != before.epoch:
+                return False
             if await catalog.layers.remember(layer, family):
                 log.warning("layer %#x was deleted, and an older directory brought it back", layer)
+                await _request_reclaim(catalog, await catalog.roots.of(family))
         return owners.keys() == unknown
 
     async def _owners(self, layers: set[int]) -> dict[int, int]:
@@ -146,16 +156,20 @@ class OutageSweep:
         await self._check_maps()
         families = await catalog.roots.all()
         if outage != self._outage:
-            for family in families:
-                await catalog.reclaim.add(family)
+            for roots in families.values():
+                await _request_reclaim(catalog, roots)
             self._unswept = {family: set(roots.open) for family, roots in families.items()}
             self._outage = outage
-        for family, layers in self._unswept.items():
-            if self._gate.map.epoch != before.epoch:
+        until, turn = trio.current_time() + SLICE_S, Turn()
+        for family in list(self._unswept):
+            await turn.give_way()
+            if self._gate.map.epoch != before.epoch or trio.current_time() > until:
                 return False
+            # To the end of the queue, so that one that keeps failing starves no other.
+            layers = self._unswept[family] = self._unswept.pop(family)
             roots = families.get(family) or Roots(family, 0)
             if layers & roots.frozen:
-                await catalog.reclaim.add(family)
+                await _request_reclaim(catalog, roots)
             layers &= roots.open
             try:
                 if not layers.isdisjoint(roots.detached):
@@ -167,14 +181,14 @@ class OutageSweep:
     async def _sweep_family(self, roots: Roots, layers: set[int], epoch: int) -> None:
         """Sweep those of `layers` that have no holder, and remove them from the set."""
         catalog = self._catalog
+        detached = {layer: vdi for layer, vdi in roots.detached.items() if layer in layers}
+        versions = {root: await self._families.versions(root) for _, root in detached.values()}
         live = (await self._families.read(roots.family, every_replica=True)).live
         after = await catalog.roots.of(roots.family)
         fencing = await catalog.records.get(catalog.keys.fencing, FencingRecord) or FencingRecord()
-        for layer, generation in sorted(roots.detached.items() & after.detached.items()):
-            if layer in layers and generation >= fencing.generation:
-                named = live.get(layer, Indexes()).ranges()
-                below = (generation + 1) << SEQUENCE_BITS
-                for order in Order(layer, named, keep_maps=True, below=below).parts():
+        for layer, (generation, root) in sorted(detached.items() & after.detached.items()):
+            if generation >= fencing.generation:
+                for order in _orders(layer, live.get(layer, Indexes()), versions[root]):
                     await self._carry_out(order, epoch)
             layers.discard(layer)
 
@@ -184,6 +198,23 @@ class OutageSweep:
             log.info("layer %#x: quarantined %d unused replicas", order.layer, outcome.removed)
         if outcome is None or outcome.left or self._gate.map.epoch != epoch:
             raise RecoveringError("objects are busy, or the cluster map has changed")
+
+
+def _orders(layer: int, named: Indexes, versions: dict[int, int]) -> Iterator[Order]:
+    """Yield the orders for an open layer, given the version of each of its VDI's map objects."""
+    ranges = named.ranges()
+    for index, version in versions.items():
+        start, end = index * MAP_ENTRIES_PER_OBJECT, (index + 1) * MAP_ENTRIES_PER_OBJECT
+        live = [(first, last) for first, last in ranges if first < end and last > start]
+        if version:  # Else the order would be that for a frozen layer.
+            order = Order(layer, live, keep_maps=True, start=start, end=end, below=version)
+            yield from order.parts()
+
+
+async def _request_reclaim(catalog: Catalog, roots: Roots) -> None:
+    """Request a family's reclaim, unless a map has one copy: peering cannot tell if it is stale."""
+    if all(copies_of(root.map) > 1 for root in roots.maps):
+        await catalog.reclaim.add(roots.family)
 
 
 def _last_outage(cluster_map: ClusterMap) -> int:

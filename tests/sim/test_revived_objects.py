@@ -10,7 +10,7 @@ import trio
 from e2e.soak import slow
 from sheepfs.api.analysis.cluster_check import ClusterCheck
 from sheepfs.callbacks import completion
-from sheepfs.core.geometry import OBJECT_SIZE, data_object
+from sheepfs.core.geometry import MAP_ENTRIES_PER_OBJECT, OBJECT_SIZE, data_object, map_object
 from sheepfs.core.kv import Put, Transaction
 from sheepfs.core.records import FencingRecord, RecoveryRecord
 from sheepfs.replication.inventory import take_inventory
@@ -19,6 +19,7 @@ from sim.packed_cluster import DISK, told
 from sim.test_peering import LATER, NEW, OLD, ZEROS, configure, content, end, prepare, start
 from sim.test_stories import change, tell, write
 from storaged.space import revived
+from storaged.space.live import Indexes
 
 pytestmark = slow
 
@@ -130,6 +131,70 @@ def test_a_layer_stays_that_the_only_copy_of_a_map_names_again():
         assert await content(cluster) == [OLD, NEW, NEW]
 
     tell(story, groups=1, nodes=1, as_it_is=True)
+
+
+@pytest.mark.parametrize(("copies", "is_frozen"), [(1, False), (1, True), (2, True)])
+def test_data_stays_that_only_an_absent_newer_map_names(copies, is_frozen):
+    async def story(world, cluster):
+        catalog = cluster.catalog
+        configure(world, "recovery", RecoveryRecord(peer_wait_s=5))
+        await catalog.vdis.create("v.raw", 8 * OBJECT_SIZE, copies)
+        await change(cluster, "v.raw", 0, OLD)
+        await cluster.snapshot("v.raw", "r")
+        await change(cluster, "v.raw", 0, NEW)
+        await cluster.snapshot("v.raw", "s")
+        before = {node: copy_of(node.disk) for node in world.nodes}
+        record, _ = await catalog.vdis.get("v.raw")
+        for index in range(8):
+            await change(cluster, "v.raw", index * OBJECT_SIZE, LATER)
+        if is_frozen:
+            await cluster.snapshot("v.raw", "t")
+            await catalog.snapshots.delete("v.raw", "t", 0)
+        await catalog.snapshots.delete("v.raw", "s", 0)
+        await trio.sleep(6)
+        group = cluster.router.map.group(map_object(record.map, 0))
+        hosts = {cluster.router.map.nodes[n].address.partition(":")[0] for n in group.sync}
+        stale, *late = (node for node in world.nodes if node.name in hosts)
+        await end(world.nodes)
+        stale.disk = before[stale]
+        others = [node for node in world.nodes if node.name not in hosts]
+        files = [set(node.disk.paths("objects")) for node in others]
+        await start([stale, *others], 2 * ENOUGH_S)
+        for node, had in zip(others, files, strict=True):
+            # Joining the stale node, it quarantines what that one lacks.
+            strays = len(node.disk.paths("quarantine")) if late else 0
+            assert len(had.difference(node.disk.paths("objects"))) == strays
+        await start(late)
+
+    tell(story, groups=4, as_it_is=True)
+
+
+def test_each_map_object_judges_only_its_own_range():
+    size = MAP_ENTRIES_PER_OBJECT
+    orders = revived._orders(1, Indexes({0: 1}), {0: 7, 1: 0, 3: 9})
+    assert [(o.start, o.end, o.below, o.live) for o in orders] == [
+        (0, size, 7, [(0, 1)]),
+        (3 * size, 4 * size, 9, []),
+    ]
+
+
+def test_a_slow_sweep_gives_way_to_reclaim_and_reaches_every_family():
+    async def story(world, cluster):
+        tried = []
+
+        async def in_vain(self, roots, layers, epoch):
+            tried.append((roots.family, await cluster.catalog.reclaim.all()))
+            await trio.sleep(revived.SLICE_S + 1)
+
+        with patch.object(revived.OutageSweep, "_sweep_family", in_vain):
+            await start(await return_stale(world, await delete_some(world, cluster)))
+            while len(tried) < 2:
+                await trio.sleep(1)
+        (first, _), (second, requests) = tried
+        assert first != second
+        assert not requests
+
+    tell(story, groups=2, as_it_is=True)
 
 
 def test_restored_metadata_proves_no_deletion():
