@@ -13,7 +13,7 @@ Always holds:
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
 
 import trio
 
@@ -21,11 +21,12 @@ from sheepfs.core.errors import (
     DiskError,
     ObjectNotFoundError,
     RecoveringError,
+    RetryableError,
     SheepError,
     UnreachableError,
 )
 from sheepfs.core.geometry import SEQUENCE_BITS, describe_oid, layer_of
-from sheepfs.core.wire import Op
+from sheepfs.core.wire import Header, Op
 from sheepfs.monitoring.logs import fields
 from sheepfs.net.link import Link
 from sheepfs.turns import Turn
@@ -33,7 +34,7 @@ from storaged.peering.evidence import Baseline, Group, Served, is_behind
 from storaged.peering.named_objects import NamedObjects
 from storaged.peering.peer_queries import PeerQueries
 from storaged.peering.peering_notes import Kept, Notes
-from storaged.replica.local import TIMEOUT_S
+from storaged.replica.local import PATIENCE_S, RETRY_DELAY_S, TIMEOUT_S
 from storaged.replica.replica import Replica
 from storaged.store.entry import ObjectInfo
 
@@ -43,6 +44,8 @@ FIRST_REVIEW_S = 0.5
 LAST_REVIEW_S = 60.0
 MAX_OVERRULED = 256
 """Further copies count as diverged, so that no more than 1 GiB is kept without an alarm."""
+RETRIES = round(PATIENCE_S / RETRY_DELAY_S)
+"""For all copies of a group together: no join may wait for ever for one object."""
 
 Copies = dict[tuple[int, int], Kept]
 """By object and version."""
@@ -149,8 +152,9 @@ class Divergence:
         # After a clean stop, the index reveals stale files.
         served = self._notes.served.get(group, Served())
         has_crashed = self._gate.map.pools[group[0]][group[1]].lost > served.epoch
+        retries = iter(range(RETRIES))
         for copy in higher:
-            differs, was_suspect = await self._compare(copy)
+            differs, was_suspect = await self._compare(copy, retries)
             # A crash takes only the writes of a disk's last holder, and only from suspects.
             is_last = copy.version >> SEQUENCE_BITS >= newest[layer_of(copy.oid)] >> SEQUENCE_BITS
             if differs:
@@ -158,16 +162,15 @@ class Divergence:
                 kind[copy.oid, copy.version] = Kept(True, copy.suspect)
         return diverged, overruled
 
-    async def _compare(self, copy: ObjectInfo) -> tuple[bool, bool]:
+    async def _compare(self, copy: ObjectInfo, retries: Iterator[int]) -> tuple[bool, bool]:
         """Return whether the group's copy differs, and whether it has been a suspect since.
 
         Asking makes it resolve a suspect while the copy here can still vouch for it or replace it.
         Raises UnreachableError, DiskError.
         """
         local = self._replica.local
-        link = local.peers.source(*self._gate.place_of(copy.oid))
         try:
-            header, table = await local.peers.ask(link, Op.SUMS, copy.oid)
+            header, table = await self._sums(copy.oid, retries)
         except UnreachableError:
             raise
         except SheepError:
@@ -175,6 +178,19 @@ class Divergence:
         own = await local.disk.read(local.store.ballot, copy.oid)
         is_equal = header.version == copy.version or (own is not None and own.table == table)
         return not is_equal, header.span > copy.lineage
+
+    async def _sums(self, oid: int, retries: Iterator[int]) -> tuple[Header, bytes]:
+        """Ask the group for checksums. A refusal over a new map says nothing about the object."""
+        peers = self._replica.peers
+        while True:
+            try:
+                return await peers.ask(peers.source(*self._gate.place_of(oid)), Op.SUMS, oid)
+            except (UnreachableError, RecoveringError):
+                raise
+            except RetryableError:
+                if next(retries, None) is None:
+                    raise
+            await trio.sleep(RETRY_DELAY_S)
 
     async def _note_overruled(self, group: Group, copies: Copies) -> bool:
         """Add to the overruled copies; return False if they would be too many."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import nullcontext, suppress
 from dataclasses import replace
+from unittest.mock import ANY
 
 import pytest
 import trio
@@ -12,13 +13,14 @@ from e2e.soak import slow
 from sheepfs.api.analysis.cluster_check import ClusterCheck
 from sheepfs.api.analysis.loss_assessment import waiting_groups
 from sheepfs.callbacks import OperationError, completion, read_bytes
-from sheepfs.core.errors import FencedError, SheepError
+from sheepfs.core.errors import FencedError, SheepError, Status
 from sheepfs.core.kv import Put, Transaction
 from sheepfs.core.records import NodeWish, QuarantineRecord, RecoveryRecord
 from sheepfs.core.wire import Op
 from sheepfs.net.fencing import is_token_accepted
 from sheepfs.net.link import Link
 from sim.directories import copy_of, put_file
+from sim.enumeration.admin import Admin
 from sim.kernel import SimMount
 from sim.test_peering import (
     LATER,
@@ -37,8 +39,16 @@ from sim.test_peering import (
 from sim.test_stories import MIB, change, tell, write
 from storaged.leader import decision
 from storaged.peering import divergence
+from storaged.replica.comparing import Comparing
+from storaged.replica.gate import Refusal
 
 pytestmark = slow
+
+TENTATIVE = {
+    "9223372316564520960": [3407954352049058796, 6597069766657],
+    "279709745152": [16110874642251228995, 6597069766657],
+}
+"""Reads of a map and of NEW, as journaled. Another digest would fence VMs in an upgrade."""
 
 
 async def opened(cluster):
@@ -89,6 +99,8 @@ def test_the_next_process_of_a_mount_knows_what_was_read(how, returns, is_stale)
         file = await mount.open("v.raw")
         await file.lock()
         assert await file.read(0, 4096) == (OLD if is_stale else NEW)
+        notes = mount.journal.document["held"][str(file.vdi)]["tentative"]
+        assert is_stale or notes == {"2.1": {"changed": ANY, "objects": TENTATIVE}}
         if how == "kill":
             mount.kill()
         else:
@@ -103,6 +115,11 @@ def test_the_next_process_of_a_mount_knows_what_was_read(how, returns, is_stale)
         with pytest.raises(OSError, match="EIO") if is_stale else nullcontext():
             await file.write(0, LATER, dsync=True)
         assert is_stale or not mount.journal.document["held"][str(file.vdi)]["tentative"]
+        with suppress(OSError):
+            await file.close()
+        async with await mount.open("v.raw") as restarted:
+            await restarted.lock()
+            await restarted.write(4096, LATER, dsync=True)
         await mount.unmount()
         assert await content(cluster) == [NEW if is_stale else LATER, NEW, NEW]
 
@@ -259,18 +276,37 @@ def test_a_voted_out_node_quarantines_what_is_newer_than_a_stale_suspect(late_s)
     tell(story, groups=1, nodes=2, as_it_is=True)
 
 
-async def overrule(world, cluster, late_s=0, written=0):
+async def overrule(world, cluster, late_s=0, written=0, disk="v.raw"):
     """Vote a node out; then the other one crashes after a write, and its first file is stale."""
     before = await prepare(world, cluster)
     good, stale = world.nodes
+    path = min(stale.disk.paths("objects"))
     await change(cluster, "v.raw", 0, NEW)
     await end([good])
     await trio.sleep(70 if written else 7)
-    await change(cluster, "v.raw", written + 4096, LATER * 256)  # Too large for the intent log.
+    await change(cluster, disk, written + 4096, LATER * 256)  # Too large for the intent log.
     await end([stale])
-    put_file(stale.disk, min(stale.disk.paths("objects")), before[stale])
+    put_file(stale.disk, path, before[stale])
     await start([stale], late_s)
     await start([good], 15)
+
+
+def test_a_passing_refusal_does_not_silence_the_alarm_about_a_stale_idle_object(monkeypatch):
+    tables, left = Comparing.tables, [Status.BUSY, Status.STALE_EPOCH]
+
+    def refuse_first(self, client, header, payload):
+        if left and header.op == Op.SUMS and not header.token:
+            raise Refusal(left.pop(), "the map has just changed")
+        tables(self, client, header, payload)
+
+    async def story(world, cluster):
+        await cluster.catalog.vdis.create("other.raw", 16 * MIB, 2)
+        await overrule(world, cluster, written=4 * MIB, disk="other.raw")
+        assert "diverged" in await health(cluster)
+        assert not left
+
+    monkeypatch.setattr(Comparing, "tables", refuse_first)
+    tell(story, groups=1, nodes=2, as_it_is=True)
 
 
 def test_a_late_node_reports_a_stale_idle_object_although_others_were_in_use():
@@ -299,6 +335,24 @@ def test_a_newer_copy_of_an_object_in_use_stays_and_is_listed_without_an_alarm(k
         await assert_well(world, cluster, [first, NEW, NEW])
         assert not (await check.run()).overruled
 
+    tell(story, groups=1, nodes=2, as_it_is=True)
+
+
+def test_sheepctl_restores_overruled_copies_or_fails(monkeypatch):
+    async def story(world, cluster):
+        await overrule(world, cluster)
+        admin, repair = Admin(world), "cluster check --repair --keep overruled"
+        with admin.installed():
+            code, output = await admin.run("cluster check --repair")
+            assert (code, "undoes all later writes" in output) == (0, True)
+            async with await opened(cluster) as volume:
+                await volume.attach()
+                code, output = await admin.run(repair)
+                assert (code, "Close these disks" in output) == (1, True)
+            await admin.must(repair)
+        assert await content(cluster) == [NEW] * 3
+
+    monkeypatch.setattr("sheepctl.commands.cluster.go_first_without_memory", lambda: None)
     tell(story, groups=1, nodes=2, as_it_is=True)
 
 

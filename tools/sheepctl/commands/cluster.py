@@ -197,6 +197,7 @@ async def cluster_check(arguments: Namespace) -> int:
     async with open_cluster(arguments) as cluster:
         report = await check_consistency(cluster, repair=arguments.repair, keep=keep)
     findings, restored = report.findings, report.restored
+    is_unfinished = keep == "overruled" and bool(findings.overruled)
     if arguments.json:
         done = {"restored": [describe_oid(oid) for oid in restored]} if restored else {}
         left = {"left_alone": report.left_alone} if report.left_alone else {}
@@ -217,9 +218,11 @@ async def cluster_check(arguments: Namespace) -> int:
                 "What is still diverged is in use, or was written on both sides. Close these disks"
                 " and repeat; to choose a side, add --keep current or --keep quarantined"
             )
+        if is_unfinished:
+            print("What is still overruled was not restored. Close these disks and repeat")
         if findings.orphans and not arguments.repair:
             print("sheepctl cluster check --repair removes what no map names")
-    return 0 if findings.clean and not report.damaged else 1
+    return 0 if findings.clean and not (report.damaged or is_unfinished) else 1
 
 
 def _print_findings(findings: CheckFindings) -> None:
@@ -237,7 +240,8 @@ def _print_findings(findings: CheckFindings) -> None:
     if findings.overruled:
         print(
             "Overruled copies probably hold writes that were never flushed. --repair --keep current"
-            " lets them expire; if a drive has lost data, --repair --keep overruled restores them"
+            " lets them expire. --repair --keep overruled restores them, and undoes all later"
+            " writes to these objects: use it only if a guest lacks data since that outage"
         )
     for node, problem in findings.unanswered.items():
         print(f"node {node} did not answer: {printable(problem)}")
