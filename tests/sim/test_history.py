@@ -14,6 +14,7 @@ from sheepfs.api.analysis.cluster_check import ClusterCheck
 from sheepfs.api.analysis.loss_assessment import waiting_groups
 from sheepfs.callbacks import OperationError, completion, read_bytes
 from sheepfs.core.errors import FencedError, SheepError, Status
+from sheepfs.core.geometry import data_object
 from sheepfs.core.kv import Put, Transaction
 from sheepfs.core.records import NodeWish, QuarantineRecord, RecoveryRecord
 from sheepfs.core.wire import Op
@@ -212,8 +213,10 @@ def test_a_takeover_keeps_the_holder_and_the_fence_that_only_the_first_node_had(
             await start(others)
             await write(volume, 0, LATER)
             await completion(volume.flush)
+            # The other group may still have standbys, and would not be asked.
+            _, written = cluster.router.map.place(data_object(volume.record.layer, 0))
             with pytest.raises(FencedError):
-                await is_token_accepted(cluster.router, vdi, token - 1, pool)
+                await is_token_accepted(cluster.router, vdi, token - 1, pool, written - vdi)
         assert await content(cluster) == [LATER, NEW, NEW]
 
     tell(story, groups=2, nodes=nodes, as_it_is=True)
