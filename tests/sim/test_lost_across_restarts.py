@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import errno
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 
 import pytest
 import trio
@@ -180,9 +180,13 @@ def test_a_process_that_leaves_during_a_release_leaves_the_verdict_to_the_next(
             is_time.set()
             await trio.sleep_forever()
 
+        async def unlock():
+            with fails(errno.EIO) if has_lost else nullcontext():
+                await file.unlock()
+
         monkeypatch.setattr(Attached, "settle", fail_when_leaving)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(file.unlock)
+            nursery.start_soon(unlock)
             await is_time.wait()
             await restart(mount, "leave")
         await (must_fail(file) if has_lost else file.fsync())

@@ -286,10 +286,12 @@ def test_an_old_directory_that_starts_first_shares_what_it_adopts(is_busy, monke
         await trio.sleep(10)
         old = copy_of(stale.disk)
         family = await clones_of_a_deleted_template(cold)
-        if is_busy:
-            monkeypatch.setattr(Rebasing, "rebase", beside_another_flush)
-        await start_first_with(world, cold, stale, old)
-        await family.until_stored_once()
+        # Undone before the world's own patch of it, which would otherwise outlive the test.
+        with monkeypatch.context() as patch:
+            if is_busy:
+                patch.setattr(Rebasing, "rebase", beside_another_flush)
+            await start_first_with(world, cold, stale, old)
+            await family.until_stored_once()
 
     with_packs(story)
 
