@@ -23,7 +23,7 @@ from contextlib import ExitStack
 from sheepfs.core.geometry import BLOCK_SIZE
 
 MOST_BYTES = 256 << 10
-_SYSCALLS = {"x86_64": (206, 207, 209, 208), "aarch64": (0, 1, 2, 4), "riscv64": (0, 1, 2, 4)}
+SYSCALLS = {"x86_64": (206, 207, 209, 208), "aarch64": (0, 1, 2, 4), "riscv64": (0, 1, 2, 4)}
 """io_setup, io_destroy, io_submit and io_getevents, which the C library does not wrap."""
 _IOCB = struct.Struct("=16xH2xIQQq8xII")
 """Opcode, descriptor, address, length, offset, flags, eventfd."""
@@ -41,7 +41,7 @@ class DirectWriter:
     """
 
     def __init__(self) -> None:
-        numbers = _SYSCALLS.get(os.uname().machine)
+        numbers = SYSCALLS.get(os.uname().machine)
         # The write-back of a larger page could undo a direct write to another block of it.
         if numbers is None or sys.maxsize < 1 << 32 or mmap.PAGESIZE != BLOCK_SIZE:
             raise OSError(errno.ENOSYS, "not on this architecture")

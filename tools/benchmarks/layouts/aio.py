@@ -12,9 +12,9 @@ import struct
 from collections.abc import Sequence
 
 from sheepfs.core.geometry import BLOCKS_PER_OBJECT, OBJECT_SIZE
+from storaged.store.direct_writer import SYSCALLS as SYSCALLS
 
 READ, WRITE = 0, 1
-SYSCALLS = {"x86_64": (206, 207, 209, 208), "aarch64": (0, 1, 2, 4)}
 _SETUP, _DESTROY, _SUBMIT, _GETEVENTS = range(4)
 _DEPTH = BLOCKS_PER_OBJECT
 _IOCB = struct.Struct("<Q8xH2xIQQq8xII")
