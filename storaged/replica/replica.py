@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 
 import trio
 
@@ -253,8 +254,22 @@ class Replica:
             self._carry_out(change)
         elif not self.store.is_marked(oid):
             self.durability.mark_first(client, header, payload)
+        elif entry is not None and self._needs_replacement(header, join):
+            prepare = partial(self.store.replacements.prepare, entry, header.version)
+            self.requests.after(client, header, payload, lambda: self.local.disk.write(prepare))
         else:
             self._carry_out(change)
+
+    def _needs_replacement(self, header: Header, join: Join | None) -> bool:
+        """Return whether a change to an existing object must wait for its next file.
+
+        A node that is still resyncing flushes before it counts, and must not refuse for space.
+        """
+        return (
+            bool(header.flags & FLAG_CREATE)
+            and (join is None or join.is_complete)
+            and not self.store.replacements.is_prepared(header.oid, header.version)
+        )
 
     def _is_due(self, change: _Change) -> bool:
         """Return whether a change applies to this copy; else reply, or start its prerequisite."""

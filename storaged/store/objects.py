@@ -92,6 +92,7 @@ class ObjectStore:
         self.write = self._writer.write
         self.overwrite = self._writer.overwrite
         self.punch = self._writer.punch
+        self.replacements = self._writer.replacements
         self.delete = self._lifecycle.delete
 
         self.dependents = self._catalog.dependents

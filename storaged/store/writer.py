@@ -26,6 +26,7 @@ from storaged.store.disk import WRITE_SIZE, disk_error, is_full, write_all
 from storaged.store.entry import OK, SUSPECT, OpenFile, Overlay, StoredObject
 from storaged.store.format import EMPTY_TABLE, META_SIZE, SUMS, block_sum, block_sums
 from storaged.store.lifecycle import Lifecycle
+from storaged.store.replacements import Replacements
 from storaged.store.sharing import Copy, Sharing
 
 Row = tuple[int, int, int, int, int]
@@ -47,6 +48,7 @@ class Writer:
         self._sharing = sharing
         self._lifecycle = lifecycle
         self._marks = directory.marks
+        self.replacements = Replacements(directory)
 
     def write(
         self,
@@ -311,7 +313,10 @@ class Writer:
         """
         self._tracker.let_go()
         self._tracker.changing(entry, is_new=is_new)
-        file = (entry.file or self._reopened(entry)) if is_new else self._with_new_file(entry)
+        if is_new:
+            file = entry.file or self._reopened(entry)
+        else:
+            file = self._with_new_file(entry, version)
         file.sequence += 1
         try:
             if copy is not None:
@@ -342,16 +347,10 @@ class Writer:
         except OSError as error:
             raise self._health.refuse(error, f"write to {format_oid(entry.oid)}") from error
 
-    def _with_new_file(self, entry: StoredObject) -> OpenFile:
+    def _with_new_file(self, entry: StoredObject, version: int) -> OpenFile:
         """Put an empty file in the place of an object's own, and open it."""
-        temporary = f"tmp/{format_oid(entry.oid)}"
         try:
-            fd = self._disk.open(temporary, create=True, truncate=True)
-            try:
-                self._disk.rename(temporary, entry.path)
-            except OSError:
-                self._disk.close(fd)
-                raise
+            fd = self.replacements.replace(entry, version)
         except OSError as error:
             raise self._health.refuse(error, f"write to {format_oid(entry.oid)}") from error
         self._tracker.directory_changed(entry.directory)

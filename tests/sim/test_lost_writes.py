@@ -89,6 +89,23 @@ def test_what_was_being_written_in_a_power_cut_can_be_read_and_stays_as_it_is_re
     tell(story)
 
 
+def test_an_object_that_was_discarded_and_written_again_survives_a_power_cut() -> None:
+    """The stored map still names it, so a file without a header would pass for a lost one."""
+
+    async def story(world: World, cluster: Cluster) -> None:
+        async with written(cluster) as volume:
+            await volume.punch(0, 4 * MIB)
+            await write(volume, 0, b"c" * SIZE)
+            for node in world.nodes:
+                # As a commit of the file system's journal does: the names last, the data does not.
+                node.disk.fsync_dir("tmp")
+                node.disk.fail_write_back()
+            await cut_power(world)
+            assert set(await read_bytes(volume, 0, SIZE)) <= set(b"abc\0")
+
+    tell(story)
+
+
 TOLD: dict[str, Callable[[], None]] = {
     "forget_dirty_marks": (
         test_what_was_being_written_in_a_power_cut_can_be_read_and_stays_as_it_is_read
