@@ -42,6 +42,17 @@ def torture(tmp_path, *arguments):
     assert f"{tmp_path}/" not in Path("/proc/mounts").read_text()
 
 
+def evidence(tmp_path):
+    """Return the end of the history and the last errors: a build server keeps no files."""
+    lines = []
+    for history in tmp_path.glob("*/history.log"):
+        lines += history.read_text().splitlines()[-30:]
+    for log in sorted(tmp_path.glob("*/*/logs/*.log")):
+        errors = [line for line in log.read_text().splitlines() if " ERROR " in line]
+        lines += [f"{log.stem}: {line[:250]}" for line in errors[-5:]]
+    return "\n".join(lines)
+
+
 def wait_for_line(process, word):
     assert any(word in line for line in process.stderr), process.stdout.read()
 
@@ -63,7 +74,7 @@ def test_no_fault_causes_a_wrong_byte(tmp_path, filesystem, faults):
         length.append("--moves=locks")
     with torture(tmp_path, "1", *length, *options) as process:
         output, progress = process.communicate()
-    assert process.returncode == 0, progress + output
+    assert process.returncode == 0, progress + output + evidence(tmp_path)
     report = json.loads(output)
     assert report["faults"].keys() == set(faults)
     assert report["operations"].keys() >= {"reads", "writes", "discards", "flushes"}
