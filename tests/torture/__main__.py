@@ -28,7 +28,7 @@ from e2e.mounted_cluster import missing_for_mount
 from torture.ageing import AgeingTestbed, age
 from torture.disk_model import Violation
 from torture.moving_vm import MOVES
-from torture.real_faults import FAULTS
+from torture.real_faults import FAULTS, read_without_node
 from torture.recorder import Recorder
 from torture.testbed import Testbed, remote_testbed
 from torture.trial import Trial
@@ -107,6 +107,8 @@ def _run_on(filesystem: str, options: argparse.Namespace, root: Path, recorder: 
         vms = dict(zip(options.moves, remotes[1:], strict=True))
         trial.start(filesystem, vms, light=options.light, packing=options.packing)
         end = time.monotonic() + seconds
+        if options.packing:
+            trial.inject(read_without_node)
         for done, name in enumerate(faults):
             if done >= len(options.faults) and time.monotonic() >= end:
                 break

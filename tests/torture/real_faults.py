@@ -65,6 +65,14 @@ def kill_node(trial: Trial) -> None:
         trial.wait(0, 2, 10)
 
 
+def read_without_node(trial: Trial) -> None:
+    """Begin a run with packing: other faults lead to degraded reads only by chance."""
+    with _down(trial, Testbed.kill, trial.rng.choice(NODES)):
+        for vm in trial.vms:
+            with vm.pinned:
+                vm.verify()
+
+
 @_fault
 def restart_nodes(trial: Trial) -> None:
     """one, two or all daemons are stopped cleanly"""
