@@ -12,7 +12,9 @@ from e2e.soak import slow
 from sheepfs.cluster import rewriting
 from sheepfs.cluster.attachments import Attachments
 from sheepfs.core.errors import SheepError, UnreachableError
+from sheepfs.core.holding import Disk
 from sheepfs.hold_table import HoldTable
+from sheepfs.mount.lock_requests import LockRequests
 from sheepfs.volume import flusher
 from sheepfs.volume.attached import Attached
 from sim.test_lost_writes import SIZE, cut_power, power_off
@@ -55,6 +57,11 @@ async def fail_to_unlock(mount):
     return file
 
 
+async def unlock_must_fail(file) -> None:
+    with fails(errno.EIO):
+        await file.unlock()
+
+
 async def must_fail(file) -> None:
     with trio.fail_after(300), fails(errno.EIO):
         await file.fsync()
@@ -94,7 +101,7 @@ def test_a_loss_under_a_dead_mount_is_reported_after_unlock_and_another_restart(
         mount.kill()
         await cut_power(mount.world)
         await mount.start()
-        await file.unlock()
+        await unlock_must_fail(file)
         await trio.sleep(1)
         if again != "none":
             await restart(mount, again)
@@ -162,9 +169,10 @@ def test_a_kill_as_the_error_is_forgotten_does_not_hide_it(monkeypatch) -> None:
     on_two_hosts(story)
 
 
+@pytest.mark.parametrize("arrives", [None, Disk.RELEASING, Disk.FREE])
 @pytest.mark.parametrize("has_lost", [False, True])
 def test_a_process_that_leaves_during_a_release_leaves_the_verdict_to_the_next(
-    monkeypatch, has_lost
+    monkeypatch, has_lost, arrives
 ) -> None:
     async def story(mount, _other, _tool) -> None:
         file = await dirty(mount, locked=True)
@@ -184,10 +192,22 @@ def test_a_process_that_leaves_during_a_release_leaves_the_verdict_to_the_next(
             with fails(errno.EIO) if has_lost else nullcontext():
                 await file.unlock()
 
+        set_lock = LockRequests._set
+
+        async def set_in_time(locks, unique, raw):
+            while locks._handles.holds[file.vdi].disk not in (arrives, Disk.FREE):
+                await trio.sleep(0.0001)
+            set_lock(locks, unique, raw, wait=False)
+
+        def delay(locks, unique, raw, *, wait):
+            locks._nursery.start_soon(set_in_time, locks, unique, raw)
+
         monkeypatch.setattr(Attached, "settle", fail_when_leaving)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(unlock)
             await is_time.wait()
+            if arrives:
+                monkeypatch.setattr(LockRequests, "_set", delay)
             await restart(mount, "leave")
         await (must_fail(file) if has_lost else file.fsync())
 
@@ -234,8 +254,6 @@ def test_a_loss_during_the_start(after_s) -> None:
 
 
 def test_a_kill_at_the_end_of_a_failed_release(monkeypatch) -> None:
-    """No call of the program ever fails."""
-
     async def story(mount, _other, _tool) -> None:
         file = await dirty(mount, locked=True)
         await cut_power(mount.world)
@@ -247,7 +265,7 @@ def test_a_kill_at_the_end_of_a_failed_release(monkeypatch) -> None:
 
         monkeypatch.setattr(Attachments, "detach", noted)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(file.unlock)
+            nursery.start_soon(unlock_must_fail, file)
             await is_time.wait()  # The process waits for etcd.
             await restart(mount)
         await must_fail(file)
