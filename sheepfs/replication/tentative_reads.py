@@ -8,6 +8,8 @@ Always holds:
   No write is sent meanwhile. If they differ, the holder is fenced.
 - Once the group takes writes, one ordinary read makes its members keep what they have served.
 - The notes are journaled: the program that has read outlives the process of its mount.
+  Beyond `MAX_JOURNALED` they are only in memory, and the next process takes them for outdated as
+  soon as their group changes.
 """
 
 from __future__ import annotations
@@ -39,6 +41,10 @@ if TYPE_CHECKING:
 PARALLEL = 16
 RETRY_S = 0.02
 TIMEOUT_S = 5.0
+MAX_JOURNALED = 4096
+"""Notes of one attach; each group may have one more, with `UNKNOWN`."""
+UNKNOWN = -1
+"""Stands for the notes that had no room. As no digest equals it, older versions are fenced too."""
 
 
 @dataclass(slots=True)
@@ -49,11 +55,13 @@ class _Read:
         changed: the group's, when all of it was last known to be true.
         objects: the digest of each one's checksums, and the lowest version that this holder may
             give it afterwards.
+        is_cut_off: the journal has `UNKNOWN`, and takes no more notes of it.
     """
 
     changed: int
     objects: dict[int, tuple[int, int]] = field(default_factory=dict)
     is_checking: bool = False
+    is_cut_off: bool = False
 
 
 class TentativeReads:
@@ -75,6 +83,7 @@ class TentativeReads:
                 read = self._groups.setdefault(self._router.map.place(oid), _Read(noted["changed"]))
                 is_own = layer_of(oid) in layers
                 read.objects[oid] = digest, own if is_own else self._holder.last_version + 1
+                read.is_cut_off |= digest == UNKNOWN
         self.map_changed()
 
     def _journal(self, group: Group, change: dict[str, Any] | None) -> None:
@@ -94,8 +103,11 @@ class TentativeReads:
         own = state.writes[0].version if state and state.writes else holder.last_version + 1
         if (found := await self._ask(oid)) is not None:
             read = self._groups.setdefault(group, _Read(self._changed(group)))
-            noted = read.objects.setdefault(oid, (found[0], own))
-            self._journal(group, {"changed": read.changed, "objects": {str(oid): list(noted)}})
+            digest, own = read.objects.setdefault(oid, (found[0], own))
+            if not read.is_cut_off:
+                read.is_cut_off = sum(len(r.objects) for r in self._groups.values()) > MAX_JOURNALED
+                noted = [UNKNOWN if read.is_cut_off else digest, own]
+                self._journal(group, {"changed": read.changed, "objects": {str(oid): noted}})
             self._check_soon(group, read)
 
     def map_changed(self) -> None:
@@ -142,6 +154,12 @@ class TentativeReads:
 
     async def _compare(self, read: _Read, oid: int) -> None:
         digest, own = read.objects[oid]
+        if digest == UNKNOWN:
+            self._holder.fence(
+                "a node may have returned with newer data than it read before its mount was"
+                " restarted: restart its VM"
+            )
+            return
         found = await self._ask(oid)
         # A clone's base has the versions of another VDI, which may be far above this holder's.
         if found and found[0] != digest and not own <= found[1] <= self._holder.last_version:

@@ -127,6 +127,43 @@ def test_the_next_process_of_a_mount_knows_what_was_read(how, returns, is_stale)
     tell(story, groups=2, nodes=2, as_it_is=True)
 
 
+@pytest.mark.parametrize(
+    ("is_stale", "is_restarted"), [(False, False), (True, False), (True, True)]
+)
+def test_reads_beyond_the_room_in_the_journal_are_guarded_too(is_stale, is_restarted, monkeypatch):
+    monkeypatch.setattr("sheepfs.replication.tentative_reads.MAX_JOURNALED", 1, raising=False)
+
+    async def story(world, cluster):
+        await prepare(world, cluster)
+        first, late = world.nodes
+        before = copy_of(first.disk)
+        await change(cluster, "v.raw", 8 * MIB, LATER)
+        await end(world.nodes)
+        first.disk = before if is_stale else first.disk
+        await start([first], WAIT_S + 10)
+        mount = SimMount(world, "vm")
+        await mount.start()
+        file = await mount.open("v.raw")
+        await file.lock()
+        for at in 0, 4, 8:
+            await file.read(at * MIB, 4096)
+        (notes,) = mount.journal.document["held"][str(file.vdi)]["tentative"].values()
+        assert len(notes["objects"]) == 2
+        if is_restarted:
+            mount.kill()
+            await mount.start()
+        await start([late])
+        await world.wait_whole()
+        with pytest.raises(OSError, match="EIO") if is_stale else nullcontext():
+            await file.write(4096, LATER, dsync=True)
+        with suppress(OSError):
+            await file.close()
+        await mount.unmount()
+        assert await content(cluster) == [NEW, NEW, LATER]
+
+    tell(story, groups=1, nodes=2, as_it_is=True)
+
+
 def test_the_resync_of_a_disk_whose_holder_died_makes_no_history():
     async def story(world, cluster):
         _, good = await resume_from_stale(world, cluster)
