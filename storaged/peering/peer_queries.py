@@ -13,6 +13,7 @@ from sheepfs.core.wire import FLAG_PACKS, Buffer, Header, Op
 from sheepfs.net.link import Link
 from sheepfs.net.object_lists import PIECE, TIMEOUT_S
 from storaged.peering.evidence import Baseline, Group, Offer, Served
+from storaged.peering.late_witness import LateWitnesses
 from storaged.peering.peering_notes import Notes
 from storaged.replica.gate import Refusal
 from storaged.replica.replica import Replica
@@ -49,6 +50,7 @@ class PeerQueries:
         self.vanished: dict[int, int] = {}
         """Objects that were here at the last clean stop and have no file -> their versions."""
         self._listed: set[Group] = set()
+        replica.resyncer.last_copy.before_pull = LateWitnesses(replica, notes).before_pull
 
     async def holdings(self, node: int, group: Group) -> Holdings:
         """Return what a node has of a group; nothing if its version cannot tell."""

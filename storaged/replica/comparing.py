@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
+from collections.abc import Awaitable, Callable
 
 import trio
 from xxhash import xxh3_128_hexdigest
@@ -11,6 +12,7 @@ from xxhash import xxh3_128_hexdigest
 from sheepfs.core.errors import SheepError, Status
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, describe_oid
 from sheepfs.core.wire import FLAG_FORWARD, FLAG_PACKS, FLAG_SALVAGE, FLAG_YIELD, Buffer, Header, Op
+from sheepfs.core.withheld import seems_withheld
 from sheepfs.turns import Turn
 from storaged.replica.fences import Fences
 from storaged.replica.gate import Refusal, check_token
@@ -128,11 +130,24 @@ class Comparing:
         entry = self._entry(header.oid)
         if entry.suspect and not (header.flags & FLAG_SALVAGE and entry.state == CORRUPT):
             self._trust.resolve_first(client, header, payload)
+        elif first := self._trust.resyncer.last_copy.before_pull(header.oid):
+            self._requests.answer(client, header, self._export_after, bytes(payload), first)
         elif header.flags & FLAG_YIELD:
             # No hold, so clients' changes continue: a throttled peer pulls those afterwards.
             self._requests.answer(client, header, self._export_in_turn, bytes(payload))
         else:
             self._requests.answer(client, header, self._export, bytes(payload), hold=True)
+
+    async def _export_after(
+        self, client: Client, header: Header, hashes: bytes, first: Callable[[], Awaitable[None]]
+    ) -> None:
+        await first()
+        if header.flags & FLAG_YIELD:
+            await self._export_in_turn(client, header, hashes)
+            return
+        async with self._requests.holding(header.oid):
+            self._gate.check_sync(header)
+            await self._export(client, header, hashes)
 
     async def _export_in_turn(self, client: Client, header: Header, hashes: bytes) -> None:
         if not await self._pacer.turn_to_serve(header.span):
@@ -193,8 +208,10 @@ class Comparing:
 
     async def _vote(self, client: Client, header: Header) -> None:
         found = await self._local.disk.read(self._store.ballot, header.oid)
+        if self._store.directory.is_stale(header.oid):
+            found = None  # It would pass for a witness that nothing later was flushed.
         # The header of a new object has the version of its first write, but not yet its blocks.
-        if found is None or not found.blocks:
+        if found is None or not (found.blocks or seems_withheld(found.table)):
             client.reply(header, version=found.version if found else 0)
         else:
             client.reply(header, found.table, version=found.version, span=found.lineage)

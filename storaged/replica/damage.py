@@ -37,6 +37,8 @@ SHARD = "shard"
 """This node's shard of a pack is bad."""
 OF_OBJECTS = DAMAGED, UNEQUAL, MISSING, OUTDATED
 KINDS = (*OF_OBJECTS, LOST_PACK, SHARD)
+_STALE = "its file went back in time: "
+"""Saved with the entry, and read back."""
 
 Group = tuple[int, int]
 
@@ -160,10 +162,16 @@ class DamageRecord:
         if oid not in self._entries[what]:
             self.add(Problem(oid, what, group=group, is_final=False))
 
-    def outdated(self, oid: int) -> None:
+    def outdated(self, oid: int, *, is_stale: bool = False) -> None:
         """Report an outdated object."""
         detail = "it may lack flushed writes; to read it: sheepctl cluster damage --accept-outdated"
-        self.add(Problem(oid, OUTDATED, detail))
+        cause = _STALE if is_stale or self.is_stale(oid) else ""
+        self.add(Problem(oid, OUTDATED, cause + detail))
+
+    def is_stale(self, oid: int) -> bool:
+        """Return whether index or log had named a later version of an outdated object."""
+        known = self.get(oid, OUTDATED)
+        return known is not None and known.detail.startswith(_STALE)
 
     def copied(self, parent: int, heir: int) -> None:
         """Report the heir of an outdated object: it may outlive its parent."""

@@ -50,6 +50,8 @@ class LastCopy:
         self._peers = local.peers
         self.was_flushed: Callable[[int], Awaitable[bool]] | None = None
         """Tells whether an object that has no header on any node once had one."""
+        self.before_pull: Callable[[int], Callable[[], Awaitable[None]] | None] = lambda oid: None
+        """See storaged.peering.late_witness."""
         self._waiting: dict[int, tuple[float, list[int]]] = {}
         """Object -> when it was asked for last, and the nodes that it waits for."""
 

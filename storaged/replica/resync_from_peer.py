@@ -285,11 +285,12 @@ class Resyncer:
         """
         local, store = self._local, self._local.store
         withhold = await self.last_copy.is_outdated(oid)
+        is_stale = store.directory.is_stale(oid)
         await local.packs.read(store.accept_unverified, oid, self._gate.map.epoch, better, withhold)
         store.directory.forget_loss(oid)
         if withhold:
             log.error("%s may lack flushed writes, and no node has them", describe_oid(oid))
-            local.damage.outdated(oid)
+            local.damage.outdated(oid, is_stale=is_stale)
         elif store.directory.superblock.has_withheld and await self._has_tags(oid):
             local.damage.outdated(oid)  # The crash may have come before the record was saved.
         elif better is None:
