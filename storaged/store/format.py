@@ -28,6 +28,7 @@ from sheepfs.core.checksums import block_digests
 from sheepfs.core.errors import CorruptError
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, OBJECT_SIZE, format_oid
 from sheepfs.core.wire import Buffer
+from sheepfs.core.withheld import WITHHELD_HOLE
 
 FORMAT = 2
 MAGIC = b"SHEEPOBJ"
@@ -216,7 +217,8 @@ def unchecked_table(meta: bytes) -> tuple[int, ...]:
 
 def own_blocks(sums: Iterable[int], sources: Iterable[int]) -> int:
     """Count the blocks that are neither zeros nor inherited."""
-    return sum(1 for entry, source in zip(sums, sources, strict=True) if entry and not source)
+    pairs = zip(sums, sources, strict=True)
+    return sum(1 for entry, source in pairs if entry and not source and entry != WITHHELD_HOLE)
 
 
 def block_sum(block: Buffer) -> int:

@@ -75,7 +75,8 @@ class Patch(NamedTuple):
     @property
     def blocks(self) -> int:
         """How many blocks of the patched copy will hold data."""
-        return BLOCKS_PER_OBJECT - _ALL.unpack(self.table).count(0)
+        sums = _ALL.unpack(self.table)
+        return BLOCKS_PER_OBJECT - sums.count(0) - sums.count(WITHHELD_HOLE)
 
     @property
     def size(self) -> int:

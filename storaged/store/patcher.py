@@ -36,6 +36,7 @@ from storaged.store.format import (
     UNKNOWN_SUM,
     SourcesLostError,
     block_sum,
+    own_blocks,
 )
 from storaged.store.lifecycle import Lifecycle
 from storaged.store.patch import Difference, Patch, nothing_but_damage
@@ -86,11 +87,12 @@ def _growth(entry: StoredObject, overlay: Overlay | None, patch: Patch) -> int:
     disk, too.
     """
     inherited = {i for i, source in enumerate(overlay.sources if overlay else ()) if source}
-    by_count = patch.blocks - entry.blocks - len(inherited - patch.differs)
-    # After a crash the count lacks what was not flushed.
     sums = _ALL.unpack(patch.table)
+    shared = sum(1 for i in inherited - patch.differs if sums[i] != WITHHELD_HOLE)
+    by_count = patch.blocks - entry.blocks - shared
+    # After a crash the count lacks what was not flushed.
     replaced = (patch.overwritten & patch.differs) - inherited
-    by_content = sum(1 for i in patch.differs if sums[i]) - len(replaced)
+    by_content = sum(1 for i in patch.differs if sums[i] not in (0, WITHHELD_HOLE)) - len(replaced)
     return max(0, min(by_count, by_content)) * BLOCK_SIZE
 
 
@@ -322,7 +324,7 @@ class Patcher:
         self, entry: StoredObject, file: OpenFile, sums: Sequence[int], changed: Collection[int]
     ) -> None:
         """Update block ownership: changed and zero blocks become the object's own (OSError)."""
-        own = BLOCKS_PER_OBJECT - sums.count(0)
+        own = BLOCKS_PER_OBJECT - sums.count(0) - sums.count(WITHHELD_HOLE)
         overlay = file.overlay
         if overlay is not None:
             for i, source in enumerate(overlay.sources):
@@ -330,7 +332,7 @@ class Patcher:
                     if i not in changed:
                         self._disk.punch(file.fd, i * BLOCK_SIZE, BLOCK_SIZE)
                     overlay.own(i, (sums[i],))
-            own -= BLOCKS_PER_OBJECT - overlay.sources.count(0)
+            own = own_blocks(sums, overlay.sources)
         self._catalog.grow(entry, own - entry.blocks)
         bases = () if overlay is None else overlay.used()
         if bases or entry.bases:

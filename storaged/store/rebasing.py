@@ -18,6 +18,7 @@ from sheepfs.core.errors import RetryableError, SheepError
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, format_oid
 from sheepfs.core.runs import ranges
 from sheepfs.core.stripes import is_pack
+from sheepfs.core.withheld import WITHHELD_HOLE
 from storaged.store.directory import DataDirectory
 from storaged.store.disk import read_error
 from storaged.store.entry import OpenFile, Overlay, Place, StoredObject
@@ -118,6 +119,8 @@ class Rebasing:
             block: place.base
             for block, place in wanted.items()
             if sums[block] == place.checksum != 0
+            # One of its own takes no room, and must not be counted as freed.
+            and (sums[block] != WITHHELD_HOLE or (file.overlay and file.overlay.sources[block]))
             and (place.base in packs or block in filled or self._can_supply(oid, block, place))
         }
         overlay = _moved(file.overlay, moves)

@@ -26,6 +26,7 @@ from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, format_oid
 from sheepfs.core.runs import ranges
 from sheepfs.core.stripes import is_pack
 from sheepfs.core.wire import Buffer
+from sheepfs.core.withheld import WITHHELD_HOLE
 from storaged.store.directory import DataDirectory
 from storaged.store.disk import check_descriptors, read_error, write_all
 from storaged.store.entry import OpenFile, Overlay, StoredObject, base_named
@@ -183,7 +184,7 @@ class Sharing:
                         # Stays unreadable: the table says what should be there.
                         continue
                     (block,) = self._reader.raw(holder.fd, None, i, 1)
-                    if block is not None:
+                    if block is not None and SUMS[1].unpack_from(table, i * 8)[0] != WITHHELD_HOLE:
                         own.append((i, block))
         sources = bytearray(rename.get(number, 0) for number in numbers)
         return Copy(table, Overlay(sources, [bases[n - 1] for n in sorted(kept)], None), own)
@@ -328,10 +329,14 @@ class Sharing:
         self, entry: StoredObject, file: OpenFile, overlay: Overlay, wanted: Sequence[int]
     ) -> None:
         """Copy inherited blocks to the object's file, durably, then update the header."""
-        copied: list[int] = []
+        sums = _ALL.unpack(file.table)
+        holes = [i for i in wanted if sums[i] == WITHHELD_HOLE]
+        copied = list(holes)
         written = False
         try:
-            for first, end in ranges(wanted):
+            for first, end in ranges(holes):
+                self._disk.punch(file.fd, first * BLOCK_SIZE, (end - first) * BLOCK_SIZE)
+            for first, end in ranges(i for i in wanted if sums[i] != WITHHELD_HOLE):
                 blocks = self._reader.raw(file.fd, overlay, first, end - first)
                 for i, block in enumerate(blocks, first):
                     # A block that is already lost is skipped, and stays unreadable.
@@ -349,7 +354,7 @@ class Sharing:
                 overlay.end_pending()
             finally:
                 file.sequence += 1
-            self._catalog.grow(entry, len(copied))
+            self._catalog.grow(entry, len(copied) - len(holes))
             self._files.write_meta(entry, file)
             self._health.sync(self._disk.fdatasync, file.fd)
             overlay.released = set()

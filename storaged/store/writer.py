@@ -21,10 +21,11 @@ from contextlib import contextmanager
 from sheepfs.core.errors import RetryableError, SheepError, UsageError
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, format_oid
 from sheepfs.core.wire import Buffer
+from sheepfs.core.withheld import WITHHELD_HOLE
 from storaged.store.directory import DataDirectory
 from storaged.store.disk import WRITE_SIZE, disk_error, is_full, write_all
 from storaged.store.entry import OK, SUSPECT, OpenFile, Overlay, StoredObject
-from storaged.store.format import EMPTY_TABLE, META_SIZE, SUMS, block_sum, block_sums
+from storaged.store.format import EMPTY_TABLE, META_SIZE, SUMS, block_sum, block_sums, own_blocks
 from storaged.store.lifecycle import Lifecycle
 from storaged.store.replacements import Replacements
 from storaged.store.sharing import Copy, Sharing
@@ -141,7 +142,8 @@ class Writer:
                 continue
             first, sums = offset // BLOCK_SIZE, SUMS[length // BLOCK_SIZE]
             new = (block_sum(part),) if length == BLOCK_SIZE else block_sums(part)
-            if 0 in new or 0 in sums.unpack_from(file.table, first * 8):
+            old = sums.unpack_from(file.table, first * 8)
+            if 0 in new or 0 in old or WITHHELD_HOLE in old:
                 yield index, part, None  # A hole comes or goes, which changes the space in use.
                 continue
             entry.used = True
@@ -205,7 +207,7 @@ class Writer:
         old = SUMS[count].unpack_from(file.table, first * 8)
         new = [0] * count
         edges: list[tuple[int, Buffer]] = []
-        own = count - old.count(0)
+        own = count - _unallocated(old, overlay, first)
         for block in {first, first + count - 1}:
             start = max(offset, block * BLOCK_SIZE)
             stop = min(end, (block + 1) * BLOCK_SIZE)
@@ -220,8 +222,6 @@ class Writer:
                 edges.append((block * BLOCK_SIZE, kept))
             else:
                 edges.append((start, bytes(stop - start)))
-        if overlay is not None:
-            own -= _inherited(overlay, first, count)
         file = self._begin(entry, file)
         self._tracker.needs_sync(entry)
         entry.used = True
@@ -435,10 +435,8 @@ class Writer:
         """Write `data` at `offset`; `new` are the entries of the blocks it touches."""
         count = len(new)
         old = SUMS[count].unpack_from(file.table, first * 8)
-        grown = old.count(0)
+        grown = _unallocated(old, overlay, first)
         empty = new.count(0)
-        if overlay is not None:
-            grown += _inherited(overlay, first, count)
         if grown and empty < count:
             self._space.take(grown * BLOCK_SIZE, early=early)
         if self._space.copies_on_write and empty < count:
@@ -537,6 +535,8 @@ class Writer:
         return self._health.refuse(error, f"write to {format_oid(entry.oid)}")
 
 
-def _inherited(overlay: Overlay, first: int, count: int) -> int:
-    """Count the blocks of a range that lie in other objects."""
-    return count - overlay.sources.count(0, first, first + count)
+def _unallocated(sums: Sequence[int], overlay: Overlay | None, first: int) -> int:
+    """Count the blocks from `first` on that are holes, or lie in other objects."""
+    if overlay is None:
+        return sums.count(0) + sums.count(WITHHELD_HOLE)
+    return len(sums) - own_blocks(sums, overlay.sources[first : first + len(sums)])

@@ -8,9 +8,10 @@ import pytest
 from offline.rescuing import salvage_of
 
 from fakes.faulty_disk import FaultyDisk
-from sheepfs.core.errors import RecoveringError
+from sheepfs.core.errors import NoSpaceError, RecoveringError
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT
 from sheepfs.core.withheld import WithheldError, withheld_sum, withholds
+from storaged.replica.comparing import Comparing
 from storaged.replica.local import Local
 from storaged.replica.outdated import accept_all
 from storaged.store import put_aside, superblock
@@ -155,3 +156,47 @@ async def test_a_crash_after_a_resync_to_an_older_version_is_no_loss():
     await local_of(store).patch(A, PatchBuilder(store.digests(A)).patch(older, 0))
     disk.kill()
     assert not start(disk).directory.is_stale(A)
+
+
+@pytest.mark.parametrize("oid", [BASE, HEIR])
+def test_a_write_into_a_withheld_hole_needs_room(oid, monkeypatch):
+    store = outdated()
+    if oid == HEIR:
+        copy(store, BASE, HEIR, BLOCK_SIZE, NEW)
+    put(store, oid, 0, NEW)
+    version = store.get(oid).version
+    row = oid, 3 * BLOCK_SIZE, BLOCK_SIZE, version, version + 1
+    assert list(store.overwrite([row], memoryview(NEW), ())) == [(0, NEW, None)]
+    monkeypatch.setattr(store.directory.space, "take", take := Mock(side_effect=NoSpaceError("")))
+    with pytest.raises(NoSpaceError):
+        put(store, oid, 3 * BLOCK_SIZE, NEW)
+    take.assert_called_once_with(BLOCK_SIZE, early=False)
+
+
+@pytest.mark.parametrize("oid", [BASE, HEIR])
+def test_withheld_holes_are_not_allocated(oid):
+    store = outdated()
+    assert store.get(BASE).blocks == len(DATA)
+    copy(store, BASE, HEIR, BLOCK_SIZE, NEW)
+    before = store.get(oid).blocks
+    put(store, oid, 3 * BLOCK_SIZE, NEW)
+    assert store.get(oid).blocks == before + 1
+    store.punch(oid, 0, BLOCKS_PER_OBJECT * BLOCK_SIZE, store.get(oid).version + 1)
+    assert {store.get(each).blocks for each in (BASE, HEIR)} == {0, len(DATA)}
+    if oid == BASE:
+        assert_withheld(store, HEIR, {i: REAL[i] for i in REAL if i != 1})
+
+
+def test_a_resync_into_a_withheld_hole_needs_room(monkeypatch):
+    source, target = outdated(), outdated()
+    put(source, BASE, 3 * BLOCK_SIZE, NEW)
+    monkeypatch.setattr(target.directory.space, "check", check := Mock())
+    apply(target, digests := target.digests(BASE), source.difference(BASE, digests))
+    check.assert_called_once_with(BLOCK_SIZE, 0)
+    assert target.get(BASE).blocks == len(DATA) + 1
+
+
+async def test_a_withheld_copy_of_holes_shows_its_tags_to_one_that_seeks_a_witness():
+    store, client = outdated(lambda disk: plain(disk, {})), Mock()
+    await Comparing(local_of(store), *[Mock()] * 4)._vote(client, Mock(oid=BASE))
+    assert client.reply.call_args.args[1:] == (store.sums(BASE),)
