@@ -35,6 +35,7 @@ from sheepfs.metadata.store import Store
 from sheepfs.net.link import Link
 from sheepfs.net.router import Router
 from sheepfs.net.transport import Network
+from sheepfs.replication.stale_maps import StaleMaps
 from storaged.cold.shard_recovery import ShardRecovery
 from storaged.cold.tiering import Tiering
 from storaged.cold.usage import PackUsage
@@ -89,6 +90,7 @@ class Services:
     """The parts of a running daemon and what passes between them."""
 
     notes: Notes
+    peering: Peering
     leader: Leader
     server: Server
 
@@ -125,7 +127,8 @@ class Services:
             objects, local.disk, announcer, lambda: self.disk_patience.value.limit_s
         )
         catalog = Catalog(store, keys)
-        families = FamilyReading(catalog, MapReading(replica))
+        stale = StaleMaps(self.router, catalog.outages, {node: lambda: self.peering.status()})
+        families = FamilyReading(catalog, MapReading(replica), stale)
         self._make_cold(catalog)
         self._make_peering(catalog, partial(NamedObjects, catalog, families))
         self.recovery = Recovery(replica, self._tell_joined, self.divergence.examine)
@@ -141,7 +144,7 @@ class Services:
         )
         self.reclaimer = Reclaimer(
             *(catalog, replica, self.removal, self.leader, self.router, families),
-            *(self._check_etcd, self._check_expiry),
+            *(self._check_etcd, self._check_expiry, self.divergence.publish),
         )
         self.quarantine = Quarantine(
             *(replica, catalog, families, self.leftovers, self.quarantine_setting),
@@ -190,7 +193,7 @@ class Services:
         self.activation = Activation(replica.gate, self._tell_joined)
         self._witness = FlushWitness(replica, catalog)
         replica.resyncer.last_copy.was_flushed = self._witness.was_flushed
-        self.divergence = Divergence(replica, notes, queries, named)
+        self.divergence = Divergence(replica, notes, queries, named, catalog.outages)
         self.restoring = Restoring(replica, notes, self.divergence)
 
     def _make_cold(self, catalog: Catalog) -> None:
@@ -430,10 +433,10 @@ class Services:
             "host": socket.gethostname(),
             "zone": record.zone,
             "weight": record.weight,
-            "epoch": self.replica.gate.map.epoch,
+            **self.peering.status(),
             "leader": self.leader.is_leader,
             "given_up_in_s": self.leader.given_up_in_s() if self.leader.is_leader else {},
-            "complaints": self.leader.lasting_complaints(),
+            "complaints": [*self.leader.lasting_complaints(), *self.reclaimer.holds()],
             "objects": usage.objects,
             "used": usage.used_by_objects + self.pack_usage.shard_bytes(usage.free),
             "total": usage.total,

@@ -7,6 +7,7 @@ Always holds:
   or an operator gives them up (I4).
 - Higher versions of a node that was behind are merely *overruled* if unflushed writes explain them.
   So would a stale file: they are listed, and stay while a map names them, but raise no alarm.
+- Maps among these copies are on record in etcd before the node counts as compared.
 - A node that joins takes over the baselines for other nodes: it may be their source.
 """
 
@@ -25,10 +26,12 @@ from sheepfs.core.errors import (
     SheepError,
     UnreachableError,
 )
-from sheepfs.core.geometry import SEQUENCE_BITS, describe_oid, layer_of
+from sheepfs.core.geometry import SEQUENCE_BITS, describe_oid, is_map_object, layer_of
 from sheepfs.core.wire import Header, Op
+from sheepfs.metadata.outage_records import COMPARED, KEPT, OutageRecords
 from sheepfs.monitoring.logs import fields
 from sheepfs.net.link import Link
+from sheepfs.replication.stale_maps import last_outage
 from sheepfs.turns import Turn
 from storaged.peering.evidence import Baseline, Group, Served, is_behind
 from storaged.peering.named_objects import NamedObjects
@@ -60,7 +63,9 @@ class Divergence:
         notes: Notes,
         queries: PeerQueries,
         named: Callable[[], NamedObjects],
+        outages: OutageRecords,
     ) -> None:
+        self._outages = outages
         self._replica = replica
         self._gate = replica.gate
         self._notes = notes
@@ -68,6 +73,10 @@ class Divergence:
         self._named = named
         self._news = trio.Event()
         self._examining = trio.Lock()
+        self._publishing = trio.Lock()
+        self._published: set[int] | None = None
+        """The maps that etcd knows to be kept here; None: unknown."""
+        self._compared = 0
 
     async def examine(self, source: Link, groups: Collection[Group]) -> Collection[Group]:
         """Apply the baselines of a `sync` member; return those groups that it is not peering.
@@ -85,7 +94,41 @@ class Divergence:
         except DiskError as error:
             self._replica.local.disk.failed(error)
             raise
+        if not self._kept_maps().issubset(self._published or ()):
+            await self.publish()
         return set(ready)
+
+    def _kept_maps(self) -> set[int]:
+        copies = (*self._notes.diverged, *self._notes.overruled)
+        return {layer_of(oid) for oid, _ in copies if is_map_object(oid)}
+
+    async def publish(self) -> None:
+        """Record in etcd what must be known while this node is down. Raises SheepError."""
+        gate = self._gate
+        if not (gate.is_known and last_outage(gate.map)):
+            return
+        async with self._publishing:
+            outage = last_outage(gate.map)
+            is_news = outage > self._compared and self._is_compared()
+            if (kept := self._kept_maps()) != self._published:
+                self._published = None
+                await self._outages.put(f"{KEPT}{gate.node}", layers=kept)
+                self._published = kept
+            if is_news:
+                await self._outages.put(f"{COMPARED}{gate.node}", outage)
+                self._compared = outage
+
+    def _is_compared(self) -> bool:
+        """Return whether all copies here were compared with their groups since these were lost."""
+        gate, joins = self._gate, self._replica.local.joins
+        return all(
+            gate.node in gate.sync_members(pool, pg)
+            or (gate.node in group.joining and joins.of_group(pool, pg).knows_fences)
+            or not self._replica.store.has_group(pool, pg)
+            for pool, groups in gate.map.used_pools.items()
+            for pg, group in enumerate(groups)
+            if group.lost > self._compared
+        )
 
     async def _learn(self, source: Link, group: Group, node: int) -> None:
         baseline = await self._queries.baseline(source, group, node)
@@ -235,19 +278,30 @@ class Divergence:
         """Release the copies that nobody misses. Raises SheepError: that is not known now."""
         if not self._gate.is_known:
             raise RecoveringError("this node is not in the map yet")
-        named = self._named()
+        await self.publish()
+        named, proven = self._named(), self._named()
         items = dict(self._notes.diverged)
-        restored, is_missed = [], False
+        restored, unnamed, is_missed = [], [], False
         for (oid, version), kept in items.items():
-            await named.read(oid)
+            await named.read(oid, as_served=True)
             if named.may_name(oid):
                 versions = {await self._version(n, oid) for n in self._gate.group_of(oid).sync}
                 if versions == {version}:
                     restored.append((oid, version))
                 else:
                     is_missed |= kept.is_newer or 0 in versions
+            elif not is_map_object(oid):
+                unnamed.append(oid)
         # All or none: a diverged map may name those that no current map does.
-        self.release(restored if is_missed else items)
+        self.release(restored if is_missed else [i for i in items if is_map_object(i[0])])
+        await self.publish()
+        if not is_missed:
+            # So may a map on another node.
+            for oid in unnamed:
+                await proven.read(oid)
+                if proven.may_name(oid):
+                    raise RecoveringError(f"a newer map may name {describe_oid(oid)}")
+            self.release(items)
 
     def release(self, items: Collection[tuple[int, int]]) -> None:
         """Let copies, by object and version, expire like any other in quarantine."""

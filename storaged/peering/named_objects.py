@@ -7,6 +7,7 @@ from contextlib import suppress
 from sheepfs.core.errors import CorruptError, ObjectNotFoundError, ProtocolError
 from sheepfs.core.geometry import is_map_object, layer_of
 from sheepfs.metadata.catalog import Catalog
+from sheepfs.replication.stale_maps import StaleMapError
 from storaged.space.families import FamilyReading
 from storaged.space.live import References
 
@@ -20,7 +21,7 @@ class NamedObjects:
         self._family: dict[int, int | None] = {}
         """Layer -> its family; None: it is gone."""
         self._seen: dict[int, References | None] = {}
-        """Family -> what it names; None: a map is lost."""
+        """Family -> what it names; None: a map is lost, or may be stale."""
         self._unsettled: dict[int, set[int]] = {}
         """Family -> `Roots.unsettled`."""
 
@@ -50,13 +51,14 @@ class NamedObjects:
         family = self._family.get(layer, -1)
         return family is not None and layer in self._unsettled.get(family, {layer})
 
-    async def read(self, oid: int) -> None:
-        """Read the maps that could name an object."""
+    async def read(self, oid: int, *, as_served: bool = False) -> None:
+        """Read the maps that could name an object; `as_served`: trust even stale ones."""
         family = await self._family_of(layer_of(oid))
         if family is not None and family not in self._seen:
+            read = self._families.read_as_served if as_served else self._families.read
             try:
-                self._seen[family] = await self._families.read(family)
-            except (CorruptError, ObjectNotFoundError, ProtocolError):
+                self._seen[family] = await read(family)
+            except (CorruptError, ObjectNotFoundError, ProtocolError, StaleMapError):
                 self._seen[family] = None
 
     def may_name(self, oid: int) -> bool:

@@ -7,7 +7,7 @@ Always holds:
 - A group that is peering serves neither clients nor joining nodes (I8).
 - It ends with the newest copy of each object among the nodes that are not behind, and their fences.
   An object that is absent here is taken only if a map or the index of a clean stop names it, or a
-  holder may be about to: else it was deleted.
+  holder may be about to, or the map may be stale: else it was deleted.
 - An older directory may name packs that were dropped since. Such a copy counts as missing.
 - It waits a bounded time for absent nodes, and leaves a baseline for each that it did not compare.
 - If such a node returns before anybody relies on the group, all members peer again. While the map
@@ -22,6 +22,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
+from typing import Any
 
 import trio
 
@@ -70,6 +71,7 @@ class _Wait:
         is_repeat: this node has served the group since the outage.
         taken_over: the epoch in which a standby took the group over; 0: none did.
         surplus: the objects here that no compared node has.
+        uncompared: the nodes that may have newer maps; None until the maps are taken.
     """
 
     began: float
@@ -81,6 +83,7 @@ class _Wait:
     is_repeat: bool = False
     taken_over: int = 0
     surplus: set[int] = field(default_factory=set)
+    uncompared: list[int] | None = None
 
 
 class Peering:
@@ -190,6 +193,21 @@ class Peering:
             )
         return [text]
 
+    def status(self) -> dict[str, Any]:
+        """Tell which nodes may have more than their groups (sheepfs.replication.stale_maps)."""
+        gate, found = self._gate, dict[Group, list[int] | None]()
+        for group, baselines in self._notes.baselines.items():
+            lost = self._members(group).lost if gate.node in gate.sync_members(*group) else 0
+            # A directory that has served since the last loss is no older one.
+            found[group] = [
+                node
+                for node, baseline in baselines.items()
+                if lost > max((each.epoch for each in baseline.witnesses), default=0)
+            ]
+        found |= {group: self._waits[group].uncompared for group in gate.peering}
+        rows = [(*group, nodes) for group, nodes in found.items() if nodes != []]
+        return {"epoch": gate.map.epoch, "peering": len(gate.peering), "uncompared": rows}
+
     def _members(self, group: Group) -> PlacementGroup:
         return self._gate.map.pools[group[0]][group[1]]
 
@@ -268,6 +286,9 @@ class Peering:
         compared -= await self._take_all(group, {oid: better[oid] for oid in first}, own, hollow)
         await self._follow_majorities(own, [heard[node] for node in compared])
         check_unchanged()
+        wait.uncompared = sorted(
+            {*(wait.nodes - compared), *self._left(group, own, heard, compared)}
+        )
         self._gate.peering[group] = True
         lost = [o for o in absent if not is_map_object(o) and await self._is_named(o, wait)]
         compared -= await self._take_all(group, {oid: better[oid] for oid in lost}, own)
@@ -311,13 +332,22 @@ class Peering:
         behind = {n for n in behind if not _has_newer(heard[n], own)}
         settled = compared | {n for n in behind if heard[n].offers.keys() <= own.keys()}
         baselines = dict.fromkeys(self._waits[group].nodes - settled, now)
-        baselines |= {
+        self._notes.set_baselines(group, baselines | self._left(group, own, heard, compared))
+        self._notes.lower_baselines(group, own)
+
+    def _left(
+        self,
+        group: Group,
+        own: Mapping[int, int],
+        heard: Mapping[int, Holdings],
+        compared: set[int],
+    ) -> dict[int, Baseline]:
+        """Return the earlier baselines that this peering does not settle."""
+        return {
             n: baseline
             for n, baseline in self._notes.baselines.get(group, {}).items()
             if n not in compared or baseline.hides(heard[n].offers, own)
         }
-        self._notes.set_baselines(group, baselines)
-        self._notes.lower_baselines(group, own)
 
     async def _learn_issued(self, taken_over: int) -> None:
         """Fence whom only the members before a takeover may have fenced (I6)."""

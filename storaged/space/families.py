@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from sheepfs.core.errors import RecoveringError
 from sheepfs.core.geometry import map_object
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.roots import RootMap
+from sheepfs.replication.stale_maps import StaleMaps
 from storaged.scrub.mapreading import MapReading
 from storaged.space.live import Family, Live, References
 
@@ -12,7 +14,8 @@ from storaged.space.live import Family, Live, References
 class FamilyReading:
     """Reads all maps of a family, as a storage daemon."""
 
-    def __init__(self, catalog: Catalog, maps: MapReading) -> None:
+    def __init__(self, catalog: Catalog, maps: MapReading, stale: StaleMaps) -> None:
+        self._stale = stale
         self._catalog = catalog
         self._maps = maps
 
@@ -20,8 +23,21 @@ class FamilyReading:
         """Return what the family's maps name, and its layers as they were before.
 
         With `every_replica`, one stale copy of a map hides nothing.
-        Raises SheepError: a map cannot be read, so nobody knows what it names.
+
+        Raises:
+            StaleMapError: a node may have a newer map, which names more.
+            SheepError: a map cannot be read, so nobody knows what it names.
         """
+        # First: a doubt may end because the newer map has replaced the one that was read.
+        if outage := self._stale.last_outage():
+            await self._stale.check(await self._catalog.roots.of(family))
+        found = await self.read_as_served(family, every_replica=every_replica)
+        if self._stale.last_outage() != outage:
+            raise RecoveringError("a group lost all its members while the maps were read")
+        return found
+
+    async def read_as_served(self, family: int, *, every_replica: bool = False) -> References:
+        """Like `read`, but the maps may be stale: nothing may be removed on their word."""
         live = Live()
 
         async def read(root: RootMap) -> None:

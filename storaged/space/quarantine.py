@@ -6,7 +6,7 @@ Always holds:
     the same id is a different one, with versions of its own; or
   - every member of its group, which is whole, has the same or a newer version, undamaged.
     That is not enough for an overruled copy: the newer version may build on a stale file.
-- All else stays: it may be the only copy (I4).
+- All else stays: it may be the only copy (I4). So does all of a family whose maps may be stale.
 - Shards are here because a census has proved that, so they only wait for the retention time.
 - Nothing is removed if etcd was restored from older data: it would miss references.
 """
@@ -21,7 +21,7 @@ from math import inf
 
 import trio
 
-from sheepfs.core.errors import MALFORMED, SheepError
+from sheepfs.core.errors import MALFORMED, RetryableError, SheepError
 from sheepfs.core.geometry import describe_oid, layer_of, pg_of, pool_of
 from sheepfs.core.records import QuarantineRecord
 from sheepfs.metadata.catalog import Catalog
@@ -132,8 +132,9 @@ class Quarantine:
         for stripe in stripes:
             late_s = trio.current_time() - now
             await trio.to_thread.run_sync(self._shards.expire, stripe, clock_s + late_s)
-        removed = await self._remove(await self._unnamed(due))
-        rest = [item for item in due if item.name not in removed]
+        unnamed, held = await self._unnamed(due)
+        removed = await self._remove(unnamed)
+        rest = [i for i in due if i.name not in removed and layer_of(i.oid) not in held]
         removed |= await self._remove([item for item in rest if await self._is_spare(item)])
         self._asked |= {item.name: now for item in due if item.name not in removed}
         if removed:
@@ -156,8 +157,12 @@ class Quarantine:
             self._saved, self._saved_at = ages, now
         return found
 
-    async def _unnamed(self, items: Iterable[PutAside]) -> list[PutAside]:
-        """Return the items that no map names. An unreadable map blocks only its own family."""
+    async def _unnamed(self, items: Iterable[PutAside]) -> tuple[list[PutAside], set[int]]:
+        """Return the items that no map names, and the layers whose maps may be stale.
+
+        An unreadable map blocks only its own family.
+        """
+        held: set[int] = set()
         layers = {layer_of(item.oid) for item in items}
         families = defaultdict(set)
         forgotten = set()
@@ -173,9 +178,11 @@ class Quarantine:
                 seen = await self._families.read(family)
             except SheepError as error:
                 log.warning("cannot clean up the quarantine of family %d yet: %s", family, error)
+                if isinstance(error, RetryableError):
+                    held |= of_it
                 continue
             unnamed += [i for i in items if layer_of(i.oid) in of_it and not seen.may_name(i.oid)]
-        return unnamed
+        return unnamed, held
 
     async def _is_spare(self, item: PutAside) -> bool:
         """Return whether the cluster is known to have other copies of an object."""

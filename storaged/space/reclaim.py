@@ -5,7 +5,7 @@ Always holds:
   named it (`LayerCatalog.read_maps`; docs/internals/snapshots.md says why that needs no lock).
   Open layers have the rules of revived.py.
 - If a map may be changing, or its replicas may differ, a reference in any replica counts.
-- A map that cannot be read stops the family's reclaim: what it names is not known.
+- A map that cannot be read, or may be stale, stops the family's reclaim: what it names is unknown.
 - Nothing is freed if etcd was restored from older data: it would miss references.
 - `reclaim/<family>` stays until every node in the map has done its part while none was resyncing.
   So deleted objects come back neither from a node that was down, nor from one that copied them
@@ -29,6 +29,7 @@ from sheepfs.metadata.restore_hold import release_if_settled
 from sheepfs.monitoring.logs import Complaint
 from sheepfs.net.link import Link
 from sheepfs.net.router import Router
+from sheepfs.replication.stale_maps import StaleMapError
 from storaged.leader.leader import Leader
 from storaged.replica.replica import Replica
 from storaged.space.emptypools import EmptyPoolFinder
@@ -52,7 +53,7 @@ class Reclaimer:
     """Purges the trash when it is due, and has every node remove what is dead.
 
     `check_etcd` raises SheepError if etcd's state is older than this node's; `check_maps` also if
-    histories have diverged.
+    histories have diverged. `publish` is `Divergence.publish`, which every node repeats.
     """
 
     def __init__(
@@ -65,7 +66,9 @@ class Reclaimer:
         families: FamilyReading,
         check_etcd: Callable[[], Awaitable[None]],
         check_maps: Callable[[], Awaitable[None]],
+        publish: Callable[[], Awaitable[None]],
     ) -> None:
+        self._publish = publish
         self._check_etcd = check_etcd
         self._catalog = catalog
         self._trash = TrashKeeper(catalog)
@@ -84,12 +87,25 @@ class Reclaimer:
         self._all_at = trio.current_time() + ALL_EVERY_S
         self._again: dict[int, tuple[int, float]] = {}
         """Family -> the revision of its incomplete request, and when to retry."""
+        self._held: dict[int, str] = {}
+        """Family with a request -> why its maps may be stale."""
+
+    def holds(self) -> list[str]:
+        """Describe what reclaim waits for (I12)."""
+        if not (self._held and self._leader.is_leader):
+            return []
+        more = f" in {len(self._held)} families of disks" * (len(self._held) > 1)
+        return [f"space is not freed{more}: {self._held[min(self._held)]}"]
 
     async def run(self) -> None:
         """Handle reclaim requests while this daemon leads."""
         complaint = Complaint()
         async with self._catalog.reclaim.watch(LOOK_EVERY_S) as hints:
             async for _ in hints:
+                try:
+                    await self._publish()
+                except SheepError as error:
+                    log.debug("cannot record what this node has compared yet: %s", error)
                 await self._forgotten.look()
                 if self._leader.is_leader:
                     try:
@@ -115,12 +131,16 @@ class Reclaimer:
                 await self._catalog.reclaim.add(family)
         wanted = await self._catalog.reclaim.all()
         await self._empty_pools.look(self._replica.gate.map, wanted)
+        self._held = {family: self._held[family] for family, _ in wanted if family in self._held}
+        is_held = False
         if wanted:
             await self._check_etcd()
         for family, revision in wanted:
             if not self._leader.is_leader:
                 return
-            if self._again.get(family, (0, 0.0)) > (revision, trio.current_time()):
+            # Holds mostly end together, so the first one is tried at every look.
+            is_probe = family in self._held and not is_held
+            if not is_probe and self._again.get(family, (0, 0.0)) > (revision, trio.current_time()):
                 continue  # A later request has a newer revision, and is handled at once.
             try:
                 if await self.reclaim(family):
@@ -128,6 +148,10 @@ class Reclaimer:
                     await self._catalog.reclaim.done(family, revision)
                 else:
                     self._again[family] = revision, trio.current_time() + AGAIN_S
+                self._held.pop(family, None)
+            except StaleMapError as error:
+                is_held, self._held[family] = True, str(error)
+                self._again[family] = revision, trio.current_time() + AGAIN_S
             except SheepError as error:
                 log.warning("reclaim of family %#x waits: %s", family, error)
 

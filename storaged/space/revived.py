@@ -10,7 +10,7 @@ Always holds:
 - An open layer is swept only by a map that nobody changed while all its replicas were read.
 - A discard writes the map after the object. So an object that is newer than its map stays: a later
   holder made it, or every copy of the map is stale.
-- Nothing is stored: a new run, or a new leader, begins again.
+- What is done is stored in etcd, so a new run or a new leader does only the rest (I16).
 """
 
 from __future__ import annotations
@@ -26,7 +26,9 @@ from sheepfs.core.errors import RecoveringError, SheepError
 from sheepfs.core.geometry import MAP_ENTRIES_PER_OBJECT, copies_of, layer_of, tag_of
 from sheepfs.core.records import FencingRecord
 from sheepfs.metadata.catalog import Catalog
+from sheepfs.metadata.outage_records import SEARCHED, SWEPT
 from sheepfs.metadata.roots import Roots
+from sheepfs.replication.stale_maps import last_outage
 from sheepfs.turns import Turn
 from storaged.replica.replica import Replica
 from storaged.space.families import FamilyReading
@@ -61,7 +63,7 @@ class AfterOutage:
         gate, now = self._gate, trio.current_time()
         if gate.map.epoch != self._epoch:
             self._epoch = gate.map.epoch
-            if (outage := _last_outage(gate.map)) > self._outage:
+            if (outage := last_outage(gate.map)) > self._outage:
                 self._outage, self._since, self._due = outage, now, now + DELAY_S
         if now < self._due or gate.map.restore or gate.peering or not gate.is_known:
             return
@@ -88,6 +90,14 @@ class ForgottenLayers:
 
     async def record(self, outage: int) -> bool:
         """Return whether that is done. Raises SheepError; safe to repeat."""
+        outages, name = self._catalog.outages, f"{SEARCHED}{self._gate.node}"
+        if (await outages.get(name)).epoch != outage:
+            if not await self._search():
+                return False
+            await outages.put(name, outage)
+        return True
+
+    async def _search(self) -> bool:
         catalog, before, turn = self._catalog, self._gate.map, Turn()
         if not _is_complete(before):
             return False
@@ -151,32 +161,43 @@ class OutageSweep:
     async def sweep(self, outage: int) -> bool:
         """Return whether nothing is left to do. Raises SheepError; safe to repeat."""
         catalog, before = self._catalog, self._gate.map
+        stored = await catalog.outages.get(SWEPT)
+        if stored.epoch == outage and not stored.layers:
+            return True
         if not _is_complete(before):
             return False
         await self._check_maps()
         families = await catalog.roots.all()
-        if outage != self._outage:
+        if stored.epoch != outage:
             for roots in families.values():
                 await _request_reclaim(catalog, roots)
             self._unswept = {family: set(roots.open) for family, roots in families.items()}
-            self._outage = outage
+        elif outage != self._outage:
+            left = stored.layer_ids()
+            self._unswept = {family: roots.layers & left for family, roots in families.items()}
+        self._outage = outage
+        await self._sweep_some(families, before.epoch)
+        left = set[int]().union(*self._unswept.values())
+        await catalog.outages.put(SWEPT, outage, left)
+        return not left
+
+    async def _sweep_some(self, families: dict[int, Roots], epoch: int) -> None:
         until, turn = trio.current_time() + SLICE_S, Turn()
         for family in list(self._unswept):
             await turn.give_way()
-            if self._gate.map.epoch != before.epoch or trio.current_time() > until:
-                return False
+            if self._gate.map.epoch != epoch or trio.current_time() > until:
+                return
             # To the end of the queue, so that one that keeps failing starves no other.
             layers = self._unswept[family] = self._unswept.pop(family)
             roots = families.get(family) or Roots(family, 0)
             if layers & roots.frozen:
-                await _request_reclaim(catalog, roots)
+                await _request_reclaim(self._catalog, roots)
             layers &= roots.open
             try:
                 if not layers.isdisjoint(roots.detached):
-                    await self._sweep_family(roots, layers, before.epoch)
+                    await self._sweep_family(roots, layers, epoch)
             except SheepError as error:
                 log.info("the sweep of family %#x waits: %s", family, error)
-        return not any(self._unswept.values())
 
     async def _sweep_family(self, roots: Roots, layers: set[int], epoch: int) -> None:
         """Sweep those of `layers` that have no holder, and remove them from the set."""
@@ -215,11 +236,6 @@ async def _request_reclaim(catalog: Catalog, roots: Roots) -> None:
     """Request a family's reclaim, unless a map has one copy: peering cannot tell if it is stale."""
     if all(copies_of(root.map) > 1 for root in roots.maps):
         await catalog.reclaim.add(roots.family)
-
-
-def _last_outage(cluster_map: ClusterMap) -> int:
-    """Return the last epoch in which a group had lost all members; 0: never."""
-    return max((group.lost for groups in cluster_map.pools.values() for group in groups), default=0)
 
 
 def _is_complete(cluster_map: ClusterMap) -> bool:

@@ -37,6 +37,7 @@ from sheepfs.metadata.roots import Roots
 from sheepfs.net.link import Link
 from sheepfs.replication.inventory import take_inventory
 from sheepfs.replication.object_reader import ObjectReader
+from sheepfs.replication.stale_maps import StaleMaps
 from sheepfs.tasks import gather
 
 log = logging.getLogger(__name__)
@@ -113,8 +114,8 @@ class ClusterCheck:
     """Compares all maps of a cluster with all objects of its nodes.
 
     Attributes:
-        left_alone: VDI -> why `repair` did not open it: its holder has no lock, but may go on (I6).
-            Under 0: why no orphan was removed.
+        left_alone: VDI -> why `repair` did not open it: its holder has no lock, but may go on (I6),
+            or a map may be stale (I4). Under 0: why no orphan was removed.
     """
 
     def __init__(self, cluster: Cluster) -> None:
@@ -288,7 +289,10 @@ class ClusterCheck:
             SheepError: etcd or a node does not answer.
         """
         self.left_alone = {}
+        held = await self._held()
         for vdi in await abandoned(self._cluster):
+            if vdi in self.left_alone:
+                continue
             try:
                 await resync(self._cluster, vdi)
             except VdiNotFoundError:
@@ -308,15 +312,30 @@ class ClusterCheck:
         if router.map.restore:
             self.left_alone[0] = HELD
             return
-        if findings.orphans:
+        if findings.orphans and not held:
             await record_unknown_layers(self._cluster, unnamed=True)
         catalog = self._cluster.catalog
         for family in await catalog.roots.all():
             await catalog.reclaim.add(family)
         async with catalog.reclaim.watch(PAUSE_S) as hints:
             async for _ in hints:
-                if self._unreadable.issuperset(dict(await catalog.reclaim.all())):
+                if self._unreadable.union(held).issuperset(dict(await catalog.reclaim.all())):
                     return
+
+    async def _held(self) -> set[int]:
+        """Return the families whose maps may be stale, and leave their VDIs alone."""
+        catalog, held = self._cluster.catalog, {}
+        stale = StaleMaps(self._cluster.router, catalog.outages)
+        if stale.last_outage():
+            for family, roots in (await catalog.roots.all()).items():
+                try:
+                    await stale.check(roots)
+                except RetryableError as error:
+                    held[family] = str(error)
+            for _, record, _ in await catalog.vdis.all_alive():
+                if record.family in held:
+                    self.left_alone[record.id] = held[record.family]
+        return set(held)
 
     async def _sweep(self, layers: set[int]) -> None:
         """Have holders sweep their open layers: only they know which objects are unused."""

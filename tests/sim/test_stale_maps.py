@@ -1,0 +1,206 @@
+"""Nothing is destroyed on the word of a map of which a node may have a newer copy."""
+
+from __future__ import annotations
+
+import pytest
+import trio
+
+from e2e.soak import slow
+from sheepfs.api.analysis.cluster_check import ClusterCheck
+from sheepfs.api.health import check_consistency
+from sheepfs.callbacks import read_bytes
+from sheepfs.core.geometry import OBJECT_SIZE, map_object
+from sheepfs.core.records import QuarantineRecord, RecoveryRecord
+from sim.directories import copy_of
+from sim.enumeration.admin import Admin
+from sim.machine import HOST
+from sim.test_peering import LATER, NEW, OLD, configure, end, health, prepare, start
+from sim.test_revived_objects import stored
+from sim.test_stories import change, tell
+from storaged.peering.divergence import Divergence
+from storaged.peering.peering import Peering
+from storaged.space import quarantine, revived
+
+pytestmark = slow
+
+COUNT = 8
+HELD = "space is not freed"
+
+
+@pytest.fixture(autouse=True)
+def _short_delays(monkeypatch):
+    monkeypatch.setattr(revived, "DELAY_S", 3.0)
+    monkeypatch.setattr(quarantine, "LOOK_EVERY_S", 3.0)
+
+
+async def sheepctl(world, line):
+    admin, host = Admin(world), HOST.get()
+    with admin.installed():
+        await admin.must(line)
+    HOST.set(host)
+
+
+async def until(condition):
+    with trio.fail_after(70):
+        while not await condition():
+            await trio.sleep(1)
+
+
+async def go_on_with_a_stale_map(world, cluster, is_frozen=True):
+    """Return the disk's record, and the node with the newer map, which is down."""
+    catalog = cluster.catalog
+    configure(world, "recovery", RecoveryRecord(peer_wait_s=5))
+    configure(world, "quarantine", QuarantineRecord(keep_s=1))
+    await catalog.vdis.create("v.raw", 4 * COUNT * OBJECT_SIZE, 2)
+    await change(cluster, "v.raw", 0, OLD)
+    before = {node: copy_of(node.disk) for node in world.nodes}
+    for index in range(1, COUNT):
+        await change(cluster, "v.raw", index * OBJECT_SIZE, NEW)
+    if is_frozen:
+        await cluster.snapshot("v.raw", "s")
+        await catalog.snapshots.delete("v.raw", "s", 0)
+    await trio.sleep(2)
+    record, _ = await catalog.vdis.get("v.raw")
+    sync = world.map().group(map_object(record.map, 0)).sync
+    hosts = {world.map().nodes[n].address.partition(":")[0] for n in sync}
+    stale, late = (node for node in world.nodes if node.name in hosts)
+    await end(world.nodes)
+    stale.disk = before[stale]
+    await start([stale])
+    await start([node for node in world.nodes if node.name not in hosts], 12)
+    return record, late
+
+
+async def reclaim(cluster, record):
+    """Ask for a reclaim, and give it, the sweep and the quarantine time to do harm."""
+    await cluster.catalog.reclaim.add(record.family)
+    await trio.sleep(15)
+
+
+async def assert_nothing_is_lost(cluster):
+    async with cluster.opened((await cluster.lookup("v.raw")).id) as volume:
+        for index in range(1, COUNT):
+            assert await read_bytes(volume, index * OBJECT_SIZE, 4096) == NEW
+    await until(lambda: is_reclaimed(cluster))
+
+
+async def is_reclaimed(cluster):
+    return not await cluster.catalog.reclaim.all() and HELD not in await health(cluster)
+
+
+def test_reclaim_and_peering_spare_what_an_absent_map_names():
+    async def story(world, cluster):
+        record, late = await go_on_with_a_stale_map(world, cluster)
+        await reclaim(cluster, record)
+        said = await health(cluster)
+        await start([late])
+        await world.wait_whole()
+        await assert_nothing_is_lost(cluster)
+        assert HELD in said
+
+    tell(story, groups=8, as_it_is=True)
+
+
+def test_strays_do_not_expire_by_a_stale_map(monkeypatch):
+    async def no(*_):
+        return False
+
+    async def story(world, cluster):
+        with monkeypatch.context() as patch:
+            patch.setattr(Peering, "_is_named", no)
+            _, late = await go_on_with_a_stale_map(world, cluster)
+        await trio.sleep(15)
+        await start([late])
+        await world.wait_whole()
+        assert await ClusterCheck(cluster).restore()
+        await assert_nothing_is_lost(cluster)
+
+    tell(story, groups=8, as_it_is=True)
+
+
+@pytest.mark.parametrize("is_frozen", [True, False], ids=["frozen", "open"])
+@pytest.mark.parametrize("keep", ["quarantined", "overruled"])
+def test_a_map_in_quarantine_keeps_what_it_names(keep, is_frozen, monkeypatch):
+    keep_copies = Divergence._keep
+
+    async def overrule(self, *arguments):
+        await keep_copies(self, *arguments)
+        copies = dict(self._notes.diverged)
+        self.release(copies)
+        await self._note_overruled(arguments[0], copies)
+
+    async def story(world, cluster):
+        record, late = await go_on_with_a_stale_map(world, cluster, is_frozen)
+        await change(cluster, "v.raw", COUNT * OBJECT_SIZE, LATER)
+        await start([late])
+        await world.wait_whole()
+        await reclaim(cluster, record)
+        await check_consistency(cluster, repair=True)
+        await end([late])
+        await reclaim(cluster, record)
+        await start([late])
+        await world.wait_whole()
+        await ClusterCheck(cluster).restore(keep)
+        await assert_nothing_is_lost(cluster)
+
+    if keep == "overruled":
+        monkeypatch.setattr(Divergence, "_keep", overrule)
+    tell(story, groups=8, as_it_is=True)
+
+
+@pytest.mark.parametrize("node_is", ["removed", "back, and down again", "replaced, back and down"])
+def test_a_hold_spares_deleted_disks_and_ends(node_is):
+    async def story(world, cluster):
+        catalog = cluster.catalog
+        out_after_s = 5 if "replaced" in node_is else 600
+        configure(world, "recovery", RecoveryRecord(peer_wait_s=5, out_after_s=out_after_s))
+        for name in "v.raw", "gone.raw":
+            await catalog.vdis.create(name, OBJECT_SIZE, 2 if "replaced" in node_is else 3)
+            await change(cluster, name, 0, OLD)
+        for tag in "st":
+            await cluster.snapshot("v.raw", tag)
+        late = next(node for node in world.nodes if node.disk.paths("objects"))
+        [number] = (n.id for n in world.map().nodes.values() if n.address.startswith(late.name))
+
+        async def are_left(count):
+            return len(await stored(cluster)) == count
+
+        await end(world.nodes)
+        await start([node for node in world.nodes if node is not late], 20)
+        await catalog.snapshots.delete("v.raw", "s", 0)
+        await catalog.vdis.delete("gone.raw", 0)
+        await until(lambda: are_left(4))
+        assert f"sheepctl node remove {number}" in await health(cluster)
+        if "replaced" in node_is:
+            await sheepctl(world, f"node weight {number} 0")
+        if node_is == "removed":
+            await sheepctl(world, f"node remove {number}")
+        else:
+            await start([late])
+            await until(lambda: is_reclaimed(cluster))
+            await end([late])
+        await catalog.snapshots.delete("v.raw", "t", 0)
+        await until(lambda: are_left(2))
+        assert HELD not in await health(cluster)
+
+    tell(story, groups=1, as_it_is=True)
+
+
+def test_the_search_after_an_outage_is_not_repeated_by_later_runs(monkeypatch):
+    async def story(world, cluster):
+        await prepare(world, cluster)
+        await end(world.nodes)
+        await start(world.nodes, 25)
+        calls = []
+
+        async def note(*arguments):
+            calls.append(arguments)
+
+        with monkeypatch.context() as patch:
+            patch.setattr(revived, "_request_reclaim", note)
+            patch.setattr(revived, "layer_of", lambda oid: calls.append(oid) or 0)
+            await end(world.nodes, "stop")
+            await start(world.nodes, 25)
+        assert not calls
+
+    tell(story, groups=1, as_it_is=True)
