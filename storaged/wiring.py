@@ -31,11 +31,11 @@ from sheepfs.core.wire import Buffer, Header, Op
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.curve_points import CurvePoints
 from sheepfs.metadata.etcd import Etcd
+from sheepfs.metadata.stale_maps import StaleMaps
 from sheepfs.metadata.store import Store
 from sheepfs.net.link import Link
 from sheepfs.net.router import Router
 from sheepfs.net.transport import Network
-from sheepfs.replication.stale_maps import StaleMaps
 from storaged.cold.shard_recovery import ShardRecovery
 from storaged.cold.tiering import Tiering
 from storaged.cold.usage import PackUsage

@@ -29,9 +29,9 @@ from sheepfs.core.errors import (
 from sheepfs.core.geometry import SEQUENCE_BITS, describe_oid, is_map_object, layer_of
 from sheepfs.core.wire import Header, Op
 from sheepfs.metadata.outage_records import COMPARED, KEPT, OutageRecords
+from sheepfs.metadata.stale_maps import last_outage
 from sheepfs.monitoring.logs import fields
 from sheepfs.net.link import Link
-from sheepfs.replication.stale_maps import last_outage
 from sheepfs.turns import Turn
 from storaged.peering.evidence import Baseline, Group, Served, is_behind
 from storaged.peering.named_objects import NamedObjects

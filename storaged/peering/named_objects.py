@@ -7,7 +7,7 @@ from contextlib import suppress
 from sheepfs.core.errors import CorruptError, ObjectNotFoundError, ProtocolError
 from sheepfs.core.geometry import is_map_object, layer_of
 from sheepfs.metadata.catalog import Catalog
-from sheepfs.replication.stale_maps import StaleMapError
+from sheepfs.metadata.stale_maps import StaleMapError
 from storaged.space.families import FamilyReading
 from storaged.space.live import References
 

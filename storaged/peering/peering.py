@@ -194,7 +194,7 @@ class Peering:
         return [text]
 
     def status(self) -> dict[str, Any]:
-        """Tell which nodes may have more than their groups (sheepfs.replication.stale_maps)."""
+        """Tell which nodes may have more than their groups (sheepfs.metadata.stale_maps)."""
         gate, found = self._gate, dict[Group, list[int] | None]()
         for group, baselines in self._notes.baselines.items():
             lost = self._members(group).lost if gate.node in gate.sync_members(*group) else 0

@@ -6,7 +6,7 @@ from sheepfs.core.errors import RecoveringError
 from sheepfs.core.geometry import map_object
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.roots import RootMap
-from sheepfs.replication.stale_maps import StaleMaps
+from sheepfs.metadata.stale_maps import StaleMaps
 from storaged.scrub.mapreading import MapReading
 from storaged.space.live import Family, Live, References
 

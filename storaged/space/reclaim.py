@@ -26,10 +26,10 @@ from sheepfs.core.geometry import copies_of
 from sheepfs.core.wire import FLAG_KEEP_MAPS, RANGE, Op
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.restore_hold import release_if_settled
+from sheepfs.metadata.stale_maps import StaleMapError
 from sheepfs.monitoring.logs import Complaint
 from sheepfs.net.link import Link
 from sheepfs.net.router import Router
-from sheepfs.replication.stale_maps import StaleMapError
 from storaged.leader.leader import Leader
 from storaged.replica.replica import Replica
 from storaged.space.emptypools import EmptyPoolFinder

@@ -28,7 +28,7 @@ from sheepfs.core.records import FencingRecord
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.outage_records import SEARCHED, SWEPT
 from sheepfs.metadata.roots import Roots
-from sheepfs.replication.stale_maps import last_outage
+from sheepfs.metadata.stale_maps import last_outage
 from sheepfs.turns import Turn
 from storaged.replica.replica import Replica
 from storaged.space.families import FamilyReading

@@ -34,10 +34,10 @@ from sheepfs.core.restore import HELD
 from sheepfs.core.runs import set_bits
 from sheepfs.core.wire import Op
 from sheepfs.metadata.roots import Roots
+from sheepfs.metadata.stale_maps import StaleMaps
 from sheepfs.net.link import Link
 from sheepfs.replication.inventory import take_inventory
 from sheepfs.replication.object_reader import ObjectReader
-from sheepfs.replication.stale_maps import StaleMaps
 from sheepfs.tasks import gather
 
 log = logging.getLogger(__name__)
