@@ -43,6 +43,7 @@ from sheepfs.tasks import gather
 log = logging.getLogger(__name__)
 
 PAUSE_S = 1.0
+LINKS_S = 5.0
 COUNTING_S = 120.0
 """How long a check waits for nodes that count their shards, as they do after every start."""
 CALL_TIMEOUT_S = 30.0
@@ -223,6 +224,7 @@ class ClusterCheck:
             SheepError: etcd or a node does not answer.
         """
         router = self._cluster.router
+        await router.wait_links(LINKS_S)  # A node without one would seem to keep nothing.
         quarantine = await self._quarantine({})
         copies = [copy for some in quarantine.values() for copy in some if _is_at_stake(copy, keep)]
         restored: list[int] = []
