@@ -310,7 +310,7 @@ class Requests:
             self._replies.fail(unique, self._handles.refusal(fh, flushes=True))
             return
         node = handle.node
-        done = partial(self.locks.unlock, unique, handle, owner, 0, MAX_OFFSET)
+        done = partial(self.locks.unlock, unique, node, owner, 0, MAX_OFFSET, fh=fh)
         if handle.writable and node.attached:
             node.holder.flush(done)
         else:

@@ -61,32 +61,28 @@ class LockRequests:
             scope.cancel()
 
     def unlock(
-        self, unique: int, handle: Handle, owner: int, start: int, end: int, code: int = 0
+        self, unique: int, node: Node, owner: int, start: int, end: int, code: int = 0, fh: int = 0
     ) -> None:
         """Drop an owner's locks in a range, and reply with `code` once other hosts can go on.
 
         A migration's target attaches when this returns. QEMU may have reopened the file, closed the
-        handle with the locks, and be unlocking what it no longer has.
+        handle with the locks, and be unlocking what it no longer has. `fh`: the file that asks.
         """
-        node = handle.node
         denied = node.denies_writers()
         self._handles.unlock(node, owner, start, end)
         if self._replies.is_repeated(unique):
             # The release that it began may be over by now.
-            code = code or self._handles.holds.unreported.get(handle.fh, 0)
+            code = code or self._handles.holds.unreported.get(fh, 0)
         if node.leaving or denied != node.denies_writers():
-            self._nursery.start_soon(self.detach_and_reply, unique, handle, code, node.leaving)
+            releaser = fh if node.leaving else 0
+            self._nursery.start_soon(self.detach_and_reply, unique, node, code, releaser)
         else:
             self._replies.fail(unique, code)
 
-    async def detach_and_reply(
-        self, unique: int, handle: Handle, code: int, releases: bool
-    ) -> None:
+    async def detach_and_reply(self, unique: int, node: Node, code: int = 0, fh: int = 0) -> None:
         """Detach the VDI, then reply with `code`, or the errno of a flush that failed."""
-        detached = await self._handles.detach(handle.node)
-        if releases:
-            # Another task may have been first, and got the error.
-            detached = detached or self._handles.holds.unreported.get(handle.fh, 0)
+        # Another task may be first, and get the error: it is kept for the file `fh`.
+        detached = await self._handles.detach(node) or self._handles.holds.unreported.get(fh, 0)
         self._replies.fail(unique, code or detached)
 
     async def _held_elsewhere(self, node: Node) -> bool:
@@ -131,7 +127,9 @@ class LockRequests:
             unlocks = request.type == LockType.UNLOCK
             self._replies.fail(unique, 0 if unlocks else self._handles.refusal(request.fh))
         elif request.type == LockType.UNLOCK:
-            self.unlock(unique, handle, request.owner, request.start, request.end)
+            self.unlock(
+                unique, handle.node, request.owner, request.start, request.end, 0, handle.fh
+            )
         else:
             wanted = _lock_of(request)
             scope = self.waiting[unique] = trio.CancelScope()
