@@ -171,6 +171,11 @@ class ClusterMap:
         """The pools that count, for health and for whether a node can be spared."""
         return {n: groups for n, groups in self.pools.items() if n not in self.retired}
 
+    @cached_property
+    def last_outage(self) -> int:
+        """The last epoch in which a group had lost all members; 0: never."""
+        return max((group.lost for groups in self.pools.values() for group in groups), default=0)
+
     @property
     def hot_class(self) -> str:
         """The device class of all replicated pools; empty: any."""

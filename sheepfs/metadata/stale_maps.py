@@ -32,11 +32,6 @@ class StaleMapError(RecoveringError):
     """A map may be stale. The text says how to end the doubt."""
 
 
-def last_outage(cluster_map: ClusterMap) -> int:
-    """Return the last epoch in which a group had lost all members; 0: never."""
-    return max((group.lost for groups in cluster_map.pools.values() for group in groups), default=0)
-
-
 class StaleMaps:
     """Asks members and etcd. `local` gives a daemon's own status: it has no link to itself."""
 
@@ -54,7 +49,7 @@ class StaleMaps:
 
     def last_outage(self) -> int:
         """Return a number that changes when earlier checks become void; 0: none is needed."""
-        return last_outage(self._router.map)
+        return self._router.map.last_outage
 
     async def check(self, roots: Roots) -> None:
         """Return if a family's maps, read from now on, name all that any copy of them needs.

@@ -29,7 +29,6 @@ from sheepfs.core.errors import (
 from sheepfs.core.geometry import SEQUENCE_BITS, describe_oid, is_map_object, layer_of
 from sheepfs.core.wire import Header, Op
 from sheepfs.metadata.outage_records import COMPARED, KEPT, OutageRecords
-from sheepfs.metadata.stale_maps import last_outage
 from sheepfs.monitoring.logs import fields
 from sheepfs.net.link import Link
 from sheepfs.turns import Turn
@@ -105,10 +104,10 @@ class Divergence:
     async def publish(self) -> None:
         """Record in etcd what must be known while this node is down. Raises SheepError."""
         gate = self._gate
-        if not (gate.is_known and last_outage(gate.map)):
+        if not (gate.is_known and gate.map.last_outage):
             return
         async with self._publishing:
-            outage = last_outage(gate.map)
+            outage = gate.map.last_outage
             is_news = outage > self._compared and self._is_compared()
             if (kept := self._kept_maps()) != self._published:
                 self._published = None
@@ -302,6 +301,12 @@ class Divergence:
                 if proven.may_name(oid):
                     raise RecoveringError(f"a newer map may name {describe_oid(oid)}")
             self.release(items)
+
+    def in_quarantine(self) -> set[tuple[int, int]]:
+        """Return the diverged and overruled copies; none while some may be on their way there."""
+        if self._examining.locked() or self._replica.local.joins.current():
+            return set()
+        return {*self._notes.diverged, *self._notes.overruled}
 
     def release(self, items: Collection[tuple[int, int]]) -> None:
         """Let copies, by object and version, expire like any other in quarantine."""

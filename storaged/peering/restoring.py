@@ -84,10 +84,10 @@ class Restoring:
         client.reply_json(header, await self._local.disk.read(piece))
 
     async def _release(self, client: Client, header: Header, items: list[tuple[int, int]]) -> None:
+        kept = self._divergence.in_quarantine()
         there = {item[1:] for item in await self._local.disk.read(self._local.store.put_aside)}
-        if not self._local.joins.current():  # Else some may be on their way to quarantine.
-            items += self._notes.diverged.keys() - there
-        self._divergence.release(items)
+        # Nobody can name a copy whose file is gone, so its hold would never end.
+        self._divergence.release([*items, *(kept - there)])
         with suppress(RetryableError):
             await self._divergence.review()
         await self._notes.save()

@@ -28,7 +28,6 @@ from sheepfs.core.records import FencingRecord
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.outage_records import SEARCHED, SWEPT
 from sheepfs.metadata.roots import Roots
-from sheepfs.metadata.stale_maps import last_outage
 from sheepfs.turns import Turn
 from storaged.replica.replica import Replica
 from storaged.space.families import FamilyReading
@@ -63,7 +62,7 @@ class AfterOutage:
         gate, now = self._gate, trio.current_time()
         if gate.map.epoch != self._epoch:
             self._epoch = gate.map.epoch
-            if (outage := last_outage(gate.map)) > self._outage:
+            if (outage := gate.map.last_outage) > self._outage:
                 self._outage, self._since, self._due = outage, now, now + DELAY_S
         if now < self._due or gate.map.restore or gate.peering or not gate.is_known:
             return
