@@ -445,8 +445,9 @@ class Attached:
 
         All of the map is loaded. Durability: what is found is deleted by the next flush.
         """
+        check_map = partial(self._attacher.check_map, self.name, self.attachment.record)
         try:
-            orphans = await find_orphans(self.replicator, self.map, self.open_layer)
+            orphans = await find_orphans(self.replicator, self.map, self.open_layer, check_map)
         except SheepError as error:
             log.warning("%s: orphans of the last holder stay: %s", self.name, error)
             return

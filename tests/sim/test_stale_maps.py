@@ -2,16 +2,23 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+from functools import partial
+
 import pytest
 import trio
 
 from e2e.soak import slow
 from sheepfs.api.analysis.cluster_check import ClusterCheck
 from sheepfs.api.health import check_consistency
-from sheepfs.callbacks import read_bytes
-from sheepfs.core.geometry import OBJECT_SIZE, map_object
+from sheepfs.callbacks import completion, read_bytes
+from sheepfs.core.errors import RecoveringError
+from sheepfs.core.geometry import OBJECT_SIZE, data_object, map_object
+from sheepfs.core.kv import Put, Transaction
 from sheepfs.core.records import QuarantineRecord, RecoveryRecord
-from sim.directories import copy_of
+from sheepfs.core.wire import FLAG_CREATE, Op
+from sheepfs.metadata.stale_maps import StaleMaps
+from sim.directories import copy_of, remove_file
 from sim.enumeration.admin import Admin
 from sim.machine import HOST
 from sim.test_peering import LATER, NEW, OLD, configure, end, health, prepare, start
@@ -88,6 +95,13 @@ async def is_reclaimed(cluster):
     return not await cluster.catalog.reclaim.all() and HELD not in await health(cluster)
 
 
+async def overrule(self, *arguments, keep_copies=Divergence._keep):
+    await keep_copies(self, *arguments)
+    copies = dict(self._notes.diverged)
+    self.release(copies)
+    await self._note_overruled(arguments[0], copies)
+
+
 def test_reclaim_and_peering_spare_what_an_absent_map_names():
     async def story(world, cluster):
         record, late = await go_on_with_a_stale_map(world, cluster)
@@ -121,14 +135,6 @@ def test_strays_do_not_expire_by_a_stale_map(monkeypatch):
 @pytest.mark.parametrize("is_frozen", [True, False], ids=["frozen", "open"])
 @pytest.mark.parametrize("keep", ["quarantined", "overruled"])
 def test_a_map_in_quarantine_keeps_what_it_names(keep, is_frozen, monkeypatch):
-    keep_copies = Divergence._keep
-
-    async def overrule(self, *arguments):
-        await keep_copies(self, *arguments)
-        copies = dict(self._notes.diverged)
-        self.release(copies)
-        await self._note_overruled(arguments[0], copies)
-
     async def story(world, cluster):
         record, late = await go_on_with_a_stale_map(world, cluster, is_frozen)
         await change(cluster, "v.raw", COUNT * OBJECT_SIZE, LATER)
@@ -204,3 +210,108 @@ def test_the_search_after_an_outage_is_not_repeated_by_later_runs(monkeypatch):
         assert not calls
 
     tell(story, groups=1, as_it_is=True)
+
+
+async def take_over_as_after_a_crash(world, cluster):
+    record, _ = await cluster.catalog.vdis.get("v.raw")
+    unclean = Put(world.keys.vdis + "v.raw", replace(record, clean=False).encode())
+    world.etcd.commit(Transaction([], [unclean]))
+    async with cluster.opened(record.id) as volume:
+        await volume.attach()
+        with trio.fail_after(3):
+            await volume.attached.crash_resync.ended.wait()
+        await completion(volume.flush)
+
+
+@pytest.mark.parametrize("newer_map", ["absent", "in quarantine"])
+def test_the_next_holder_spares_what_a_newer_map_names(newer_map):
+    async def story(world, cluster):
+        _, late = await go_on_with_a_stale_map(world, cluster, is_frozen=False)
+        await change(cluster, "v.raw", COUNT * OBJECT_SIZE, LATER)
+        if newer_map == "absent":
+            await take_over_as_after_a_crash(world, cluster)
+        await start([late])
+        await world.wait_whole()
+        if newer_map != "absent":
+            await take_over_as_after_a_crash(world, cluster)
+        await ClusterCheck(cluster).restore("quarantined")
+        await assert_nothing_is_lost(cluster)
+
+    tell(story, groups=8, as_it_is=True)
+
+
+@pytest.mark.parametrize("answer", ["at the second try", "never"])
+def test_the_next_holder_sweeps_after_a_plain_outage_if_it_gets_an_answer(answer, monkeypatch):
+    check, errors = StaleMaps.check, [RecoveringError("another cluster map")]
+
+    async def hesitate(self, roots):
+        if errors:
+            raise errors.pop()
+        await (trio.sleep_forever() if answer == "never" else check(self, roots))
+
+    async def story(world, cluster):
+        await prepare(world, cluster)
+        record, _ = await cluster.catalog.vdis.get("v.raw")
+        async with cluster.opened(record.id) as volume:
+            await volume.attach()
+            holder = volume.attached.replicator
+            state = holder.state(data_object(record.layer, 3))
+            state.make_anew()
+            await completion(
+                lambda done: holder.change(state, Op.WRITE, 0, 4096, NEW, done, FLAG_CREATE)
+            )
+        await end(world.nodes)
+        await start(world.nodes, 25)
+        with monkeypatch.context() as patch:
+            patch.setattr(StaleMaps, "check", hesitate)
+            await take_over_as_after_a_crash(world, cluster)
+        assert (state.oid in await stored(cluster)) == (answer == "never")
+
+    tell(story, groups=1, as_it_is=True)
+
+
+def test_a_repair_ends_the_hold_of_an_overruled_map_whose_file_is_gone(monkeypatch):
+    async def story(world, cluster):
+        record, late = await go_on_with_a_stale_map(world, cluster)
+        await change(cluster, "v.raw", COUNT * OBJECT_SIZE, LATER)
+        await start([late])
+        await world.wait_whole()
+        await reclaim(cluster, record)
+        assert HELD in await health(cluster)
+        await end([late], "stop")
+        for path in late.disk.paths("quarantine"):
+            remove_file(late.disk, path)
+        await start([late])
+        await world.wait_whole()
+        await ClusterCheck(cluster).restore("current")
+        await until(lambda: is_reclaimed(cluster))
+
+    monkeypatch.setattr(Divergence, "_keep", overrule)
+    tell(story, groups=8, as_it_is=True)
+
+
+@pytest.mark.parametrize("last_node", ["in time", "late", "voted out before"])
+def test_a_power_cut_leaves_no_hold_once_all_nodes_are_back(last_node):
+    async def story(world, cluster):
+        await prepare(world, cluster)
+        await cluster.snapshot("v.raw", "s")
+        *others, last = world.nodes
+        if last_node == "voted out before":
+            await end([last])
+        await change(cluster, "v.raw", 0, LATER)
+        await cluster.catalog.snapshots.delete("v.raw", "s", 0)
+        await trio.sleep(2)
+        async with trio.open_nursery() as nursery:
+            for node in (node for node in world.nodes if not node.kept_down):
+                node.kept_down += 1
+                nursery.start_soon(partial(node.kill, power=True))
+        if last_node == "late":
+            await start(others, 20)
+            await change(cluster, "v.raw", 3 * OBJECT_SIZE, LATER)
+        await start([node for node in world.nodes if node.kept_down])
+        await world.wait_whole()
+        await reclaim(cluster, (await cluster.catalog.vdis.get("v.raw"))[0])
+        assert await health(cluster) == ""
+        assert await is_reclaimed(cluster)
+
+    tell(story, groups=4, as_it_is=True)
