@@ -7,6 +7,8 @@ synced before the file takes the old one's place.
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 from sheepfs.core.geometry import format_oid
 from storaged.store.directory import DataDirectory
 from storaged.store.disk import closed_on_error, write_all
@@ -41,6 +43,7 @@ class Replacements:
             finally:
                 disk.close(fd)
         except OSError as error:
+            self._remove(oid)
             raise self._health.refuse(error, f"write to {format_oid(oid)}") from error
         self._versions[oid] = version
 
@@ -51,6 +54,15 @@ class Replacements:
         with closed_on_error(self._disk, fd):
             self._disk.rename(_path(entry.oid), entry.path)
         return fd
+
+    def drop(self, oid: int) -> None:
+        """Remove the file of a creation that was refused: it may lie in the reserve (I14)."""
+        if self._versions.pop(oid, None) is not None:
+            self._remove(oid)
+
+    def _remove(self, oid: int) -> None:
+        with suppress(OSError):
+            self._disk.unlink(_path(oid))
 
 
 def _path(oid: int) -> str:

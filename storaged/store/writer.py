@@ -82,7 +82,10 @@ class Writer:
             DiskError: the disk failed; the store is out of use.
         """
         if create:
-            self._create(oid, offset, data, version, pool, pg, base)
+            try:
+                self._create(oid, offset, data, version, pool, pg, base)
+            finally:
+                self.replacements.drop(oid)
             return
         entry = self._catalog.get(oid)
         if entry is None or entry.state or self._health.failed is not None:
