@@ -32,7 +32,7 @@ from sheepfs.volume.vdimap import VdiMap
 log = logging.getLogger(__name__)
 
 PARALLEL_LISTS = 8
-CHECK_S = 1.0
+CHECK_S = 10.0
 """Snapshots wait for the sweep, so it rather leaves orphans than waits for etcd or a node."""
 RETRY_S = 0.1
 

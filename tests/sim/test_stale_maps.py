@@ -18,6 +18,7 @@ from sheepfs.core.kv import Put, Transaction
 from sheepfs.core.records import QuarantineRecord, RecoveryRecord
 from sheepfs.core.wire import FLAG_CREATE, Op
 from sheepfs.metadata.stale_maps import StaleMaps
+from sheepfs.volume.sweeping import CHECK_S
 from sim.directories import copy_of, remove_file
 from sim.enumeration.admin import Admin
 from sim.machine import HOST
@@ -218,7 +219,7 @@ async def take_over_as_after_a_crash(world, cluster):
     world.etcd.commit(Transaction([], [unclean]))
     async with cluster.opened(record.id) as volume:
         await volume.attach()
-        with trio.fail_after(3):
+        with trio.fail_after(CHECK_S + 2):
             await volume.attached.crash_resync.ended.wait()
         await completion(volume.flush)
 
