@@ -1,0 +1,133 @@
+"""Checkpoints, and the refilling of the pools: one task, which alone touches the bitmaps.
+
+Always holds:
+- A checkpoint has exactly the rows before one position of the log. Later rows go on meanwhile.
+- It overwrites nothing that the manifests name, and all that it names is durable before they do.
+- What it frees is reused only when both manifests are durable and earlier reads have ended (S5).
+"""
+
+from __future__ import annotations
+
+from storaged.segments.files import TABLES
+from storaged.segments.journal import Journal
+from storaged.segments.manifest import Manifest, Manifests
+from storaged.segments.space import Space
+from storaged.segments.state import State
+from storaged.segments.tasks import Task
+from storaged.segments.tree import Rewrite, Root
+
+
+class Checkpoint:
+    """Takes over all changes that a state has now; `tail` is the log's position behind them."""
+
+    def __init__(self, state: State, nonce: int, tail: int) -> None:
+        self._state = state
+        self._manifest = Manifest(*state.sizes[:3], nonce, tail, state.objects, state.index.root)
+        self._changes = state.index.freeze()
+        self._taken, self._freed, state.taken, state.freed = state.taken, state.freed, [], []
+        self._pages = {at: page for at, page in state.cache.unwritten.items() if at >= TABLES}
+        count = state.index.root.pages_for(len(self._changes))
+        self._pool = state.tables.pool[-count:]
+        del state.tables.pool[-count:]
+
+    def write(self, manifests: Manifests, unsynced: set[int]) -> Root:
+        """Make it durable, once its rows are in place in the `unsynced` segments. Blocks."""
+        state = self._state
+        rewrite = Rewrite(state.files, self._pool)
+        root = rewrite.apply(self._manifest.root, sorted(self._changes.items()))
+        self._taken += rewrite.taken
+        self._freed += rewrite.freed
+        unsynced = unsynced | rewrite.unsynced | state.files.write(self._pages)
+        for space in (state.data, state.tables):
+            unsynced |= space.record(self._taken, self._freed)
+        state.files.sync(unsynced)
+        segments, tables = state.data.bitmaps, state.tables.bitmaps
+        manifests.store(self._manifest._replace(root=root, segments=segments, tables=tables))
+        return root
+
+    def adopt(self, root: Root) -> None:
+        """Let lookups use what was written."""
+        self._state.index.advance(root)
+        self._state.tables.pool += self._pool
+        for address in self._pages:
+            self._state.cache.unwritten.pop(address, None)
+
+    def release(self) -> None:
+        """Free what it no longer names. Blocks."""
+        self._state.data.release(self._freed)
+        self._state.tables.release(self._freed)
+
+
+class Checkpoints:
+    """Decides when to take a checkpoint and to refill the pools."""
+
+    def __init__(self, state: State, journal: Journal, manifests: Manifests, nonce: int) -> None:
+        self._state = state
+        self._journal = journal
+        self._manifests = manifests
+        self._nonce = nonce
+        self._begun = self._ended = self._awaited = 0
+        """Rounds: a checkpoint if one is due, and a refill."""
+        self._is_forced = False
+        self._refill_below = len(state.data.pool) // 2
+        state.tasks.serve(self._run_forever())
+
+    def take(self) -> Task[None]:
+        """Wait for a checkpoint with all rows that are accepted now."""
+        self._is_forced = True
+        return self._await_round()
+
+    def make_room(self) -> Task[None]:
+        """Wait until the pools have all that they can get."""
+        state = self._state
+        pages = state.index.root.pages_for(len(state.index.changes))
+        self._is_forced |= (
+            bool(state.freed) or len(state.tables.pool) - pages < state.sizes.pool * 3 // 4
+        )
+        return self._await_round()
+
+    def _await_round(self) -> Task[None]:
+        awaited = self._awaited = self._begun + 1
+        yield lambda: self._ended >= awaited
+
+    def _is_due(self) -> bool:
+        state, sizes = self._state, self._state.sizes
+        return (
+            self._journal.head - self._journal.tail >= sizes.log // 2
+            or len(state.taken) + len(state.freed) >= 2 * sizes.pool
+            or 8 * len(state.index.changes) >= sizes.pool
+        )
+
+    def _has_work(self) -> bool:
+        is_low = len(self._state.data.pool) < self._refill_below
+        return is_low or self._awaited > self._begun or self._is_due()
+
+    def _run_forever(self) -> Task[None]:
+        state = self._state
+        while True:
+            yield self._has_work
+            self._begun += 1
+            is_due, self._is_forced = self._is_forced or self._is_due(), False
+            if is_due and state.index.changes:
+                yield from self._checkpoint()
+            yield from self._refill(state.tables)
+            yield from self._refill(state.data)
+            # Half of what there is, not of what is wanted: a full drive is not asked in a loop.
+            self._refill_below = len(state.data.pool) // 2
+            self._ended += 1
+
+    def _checkpoint(self) -> Task[None]:
+        state, journal = self._state, self._journal
+        tail = journal.drain()
+        checkpoint = Checkpoint(state, self._nonce, tail)
+        yield lambda: journal.placed >= tail
+        unsynced, state.unsynced = state.unsynced, set()
+        root = yield from state.tasks.write(checkpoint.write, self._manifests, unsynced)
+        checkpoint.adopt(root)
+        journal.tail = tail
+        yield from state.tasks.after_reads()
+        yield from state.tasks.write(checkpoint.release)
+
+    def _refill(self, space: Space) -> Task[None]:
+        if (count := self._state.sizes.pool - len(space.pool)) > 0:
+            space.pool[:0] = yield from self._state.tasks.write(space.provide, count)

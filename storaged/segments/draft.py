@@ -1,0 +1,151 @@
+"""The effects of rows while they are worked out: who owns which address, and what is written.
+
+Always holds:
+- A draft changes nothing until the journal accepts it, so it may fail or be dropped at any point.
+  It only looks into the pools, and is void once its task has waited.
+- Only a private block is overwritten or freed. A shared one that its owner drops is *retired*:
+  the sweeper finds it an heir, or frees it (S4).
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterable, Mapping
+from itertools import groupby, starmap
+
+from xxhash import xxh3_64_intdigest
+
+from sheepfs.core.errors import NoSpaceError
+from sheepfs.core.geometry import place_of
+from sheepfs.core.runs import bit_ranges
+from storaged.segments.effects import Effects
+from storaged.segments.keys import KEY, PRESENT, RECORD, RETIRED, SHELF, listing_keys, record_key
+from storaged.segments.record import (
+    EMPTY_PAGE,
+    FIRST_PAGE,
+    HOLE,
+    PAGE_SLOTS,
+    PAGES,
+    PLACED_SLOT,
+    SLOT,
+    Record,
+    spilled,
+)
+from storaged.segments.state import State
+
+RETIRED_BLOCK = struct.Struct("<HQ")
+"""A position and an address."""
+_RETIRED_PER_KEY = 200
+
+
+class Draft(Effects):
+    """Methods raise ColdError, and NoSpaceError if a pool is empty."""
+
+    def __init__(self, state: State) -> None:
+        super().__init__()
+        self.state = state
+        self.pages: dict[int, bytes] = {}
+        """What its spills make."""
+        self.new_blocks = 0
+        self.is_cleanup = False
+        """It leads to free space, and may use the last pages for that (I14)."""
+        self.has_retired = False
+        self.shares_in: int | None = None
+        """The family in which it gives addresses another name."""
+
+    def store(self, record: Record, blocks: Mapping[int, tuple[bytes | None, int, int]]) -> None:
+        """Give blocks their data, if they have any here, their checksum and their source."""
+        state, pool = self.state, self.state.data.pool
+        is_large = state.sizes.large <= len(blocks) <= len(pool) - self.new_blocks
+        moved = []
+        for block, (data, checksum, source) in blocks.items():
+            may_stay = not is_large and record.private >> block & 1
+            if data and may_stay and (address := record.slot(state.cache, block)[0]):
+                self.logged[address] = data
+                record.slots[block] = SLOT.pack(address, checksum, source)
+            else:
+                moved.append(block)
+        if moved:
+            self.drop(record, moved)
+        for block in moved:
+            data, checksum, source = blocks[block]
+            address = 0
+            if data:
+                self.new_blocks += 1
+                if self.new_blocks > len(pool):
+                    raise NoSpaceError("the disk is full")
+                self.taken.append(address := pool[-self.new_blocks])
+                (self.bypassing if is_large else self.logged)[address] = data
+                record.private |= 1 << block
+            if checksum or FIRST_PAGE + block // PAGE_SLOTS in record.slots:
+                record.slots[block] = SLOT.pack(address, checksum, source) if checksum else HOLE
+            else:
+                record.slots.pop(block, None)
+
+    def drop(self, record: Record, positions: Iterable[int]) -> None:
+        """Give up what a record owns at positions whose slots are about to be replaced."""
+        owned, retired = record.private | record.shared, []
+        for position in positions:
+            if owned & (bit := 1 << position):
+                address = record.slot(self.state.cache, position)[0]
+                if address and record.private & bit:
+                    self.freed.append(address)
+                elif address:
+                    retired.append(RETIRED_BLOCK.pack(position, address))
+                record.private &= ~bit
+                record.shared &= ~bit
+        for at in range(0, len(retired), _RETIRED_PER_KEY):
+            key = KEY.pack(RETIRED, place_of(record.name), next(self.state.serials), 0)
+            self.puts[key] = b"".join(retired[at : at + _RETIRED_PER_KEY])
+            self.has_retired = True
+
+    def drop_all(self, record: Record) -> None:
+        """Give up all that a record owns."""
+        runs = starmap(range, bit_ranges(record.private | record.shared))
+        self.drop(record, [position for run in runs for position in run])
+
+    def lend(self, record: Record, mask: int = -1) -> None:
+        """Let another record name the addresses at some positions of this one."""
+        self.shares_in = place_of(record.name)
+        if record.private & mask:
+            record.shared |= record.private & mask
+            record.private &= ~mask
+            self.puts[record_key(record.name)] = record.encode()
+
+    def add_name(self, name: int) -> None:
+        """List a new record."""
+        self.puts.update(dict.fromkeys(listing_keys(name), PRESENT))
+        self.objects += name < SHELF
+
+    def remove_name(self, name: int) -> None:
+        """Remove a record that owns nothing any more, or has moved."""
+        self.puts.update(dict.fromkeys([record_key(name), *listing_keys(name)], b""))
+        self.objects -= name < SHELF
+
+    def save(self, record: Record) -> None:
+        """Put a record in the index. Its slots cannot be looked up afterwards."""
+        most = self.state.sizes.delta + len(PAGES)
+        if len(record.slots) > most:
+            delta = sorted(record.slots.keys() - PAGES)
+            groups = [list(each) for _, each in groupby(delta, PAGE_SLOTS.__rfloordiv__)]
+            groups.sort(key=len)
+            while len(record.slots) > most:
+                self._spill(record, groups.pop())
+        self.puts[KEY.pack(RECORD, 0, *divmod(record.name, SHELF))] = record.encode()
+
+    def _spill(self, record: Record, blocks: list[int]) -> None:
+        """Move slots from the delta to a new copy of their page."""
+        position, pool = FIRST_PAGE + blocks[0] // PAGE_SLOTS, self.state.tables.pool
+        slots = b"".join(map(PLACED_SLOT.pack, blocks, map(record.slots.pop, blocks)))
+        page = spilled(record.page(self.state.cache, position), slots)
+        self.drop(record, [position])
+        old = record.slots.pop(position, HOLE)
+        if page == EMPTY_PAGE:
+            return
+        if len(self.pages) == len(pool):
+            raise NoSpaceError("the disk is full")
+        self.taken.append(address := pool[-1 - len(self.pages)])
+        self.pages[address] = page
+        new = record.slots[position] = SLOT.pack(address, xxh3_64_intdigest(page) or 1, 0)
+        record.private |= 1 << position
+        self.spills.append(new + old + slots)

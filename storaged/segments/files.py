@@ -1,0 +1,154 @@
+"""Segments and table files, as one space of block addresses.
+
+Always holds:
+- An address from `TABLES` on is that of a *page*, which lies at the same offset of two files.
+- No run of addresses in use spans two files, since each begins with its bitmaps (space.py).
+- All methods but `read_cached` block and raise OSError, and several threads may call them at once.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Mapping
+
+from xxhash import xxh3_64_intdigest
+
+from sheepfs.core.geometry import BLOCK_SIZE
+from storaged.store.disk import Disk, DiskHealth, FileDisk, read_around, write_all
+
+TABLES = 1 << 48
+
+
+def extents(addresses: Iterable[int]) -> list[list[int]]:
+    """Return [start, end) of each run of consecutive addresses, in ascending order."""
+    found: list[list[int]] = []
+    for address in sorted(addresses):
+        if found and found[-1][1] == address:
+            found[-1][1] += 1
+        else:
+            found.append([address, address + 1])
+    return found
+
+
+class Files:
+    """The open files of a store. `span` is the number of blocks in a segment: a power of two."""
+
+    def __init__(self, disk: Disk, health: DiskHealth, span: int) -> None:
+        self.disk = disk
+        self.health = health
+        self.span = span
+        self.segments: dict[int, list[int]] = {}
+        """Address // span -> the descriptors of its copies."""
+        self._opened: dict[str, int] = {}
+
+    def open(self, path: str, create: bool = False) -> int:
+        """Open a file until `close`. What is read from it then is what the drive durably has."""
+        if path not in self._opened:
+            fd = self._opened[path] = self.disk.open(path, create=create)
+            self.sync_file(fd)
+            self.disk.drop_cache(fd)
+        if create:
+            self.health.sync(self.disk.fsync_dir, path.rpartition("/")[0])
+        return self._opened[path]
+
+    def open_segment(self, number: int, create: bool = False) -> None:
+        """Open a segment, or both copies of a table file."""
+        table = number - TABLES // self.span
+        paths = (
+            [f"segments/{number}"] if table < 0 else [f"tables/{table}", f"tables/{table}.second"]
+        )
+        self.segments[number] = [self.open(path, create) for path in paths]
+
+    def close(self) -> None:
+        """Close all files."""
+        while self._opened:
+            self.disk.close(self._opened.popitem()[1])
+
+    def read_cached(self, address: int, count: int) -> bytes:
+        """Return blocks as far as the page cache has them. Any error shows in a blocking read."""
+        buffer = bytearray(count * BLOCK_SIZE)
+        number, block = divmod(address, self.span)
+        try:
+            size = self.disk.pread_nowait(self.segments[number][0], buffer, block * BLOCK_SIZE)
+        except OSError:
+            return b""
+        return bytes(buffer)[:size]
+
+    def read_file(self, fd: int, block: int, count: int) -> bytes:
+        """Read blocks; those that are unreadable or missing are zeros, which no checksum fits."""
+        data, bad = read_around(self.disk, fd, count * BLOCK_SIZE, block * BLOCK_SIZE)
+        self.health.unreadable += len(bad)
+        return data.ljust(count * BLOCK_SIZE, b"\0")
+
+    def read(self, address: int, count: int) -> bytes:
+        """Read consecutive blocks, unverified."""
+        return self.read_file(self.segments[address // self.span][0], address % self.span, count)
+
+    def prefetch(self, runs: Iterable[list[int]]) -> None:
+        """Start to read extents, so that the drive works on all of them at once."""
+        for start, end in runs:
+            fd = self.segments[start // self.span][0]
+            self.disk.prefetch(fd, (end - start) * BLOCK_SIZE, start % self.span * BLOCK_SIZE)
+
+    def load(self, address: int, checksum: int, every_copy: bool = False) -> bytes | None:
+        """Return a verified page, or None. A bad copy that is met is rewritten."""
+        number, block = divmod(address, self.span)
+        good, bad = None, []
+        for fd in self.segments[number]:
+            if good is None or every_copy:
+                data = self.read_file(fd, block, 1)
+                if (xxh3_64_intdigest(data) or 1) == checksum:
+                    good = data
+                else:
+                    bad.append(fd)
+        if good is not None:
+            for fd in bad:
+                write_all(self.disk, fd, good, block * BLOCK_SIZE)
+                self.sync_file(fd)
+        return good
+
+    def write(self, blocks: Mapping[int, bytes]) -> set[int]:
+        """Write blocks to their addresses; return the segments to `sync`."""
+        changed = set()
+        for start, end in extents(blocks):
+            number, block = divmod(start, self.span)
+            data = b"".join(map(blocks.__getitem__, range(start, end)))
+            for fd in self.segments[number]:
+                write_all(self.disk, fd, data, block * BLOCK_SIZE)
+            changed.add(number)
+        return changed
+
+    def sync(self, numbers: Iterable[int]) -> None:
+        """Make segments durable. Raises DiskError."""
+        for number in sorted(numbers):
+            for fd in self.segments[number]:
+                self.sync_file(fd)
+
+    def sync_file(self, fd: int) -> None:
+        """Make a file durable. Raises DiskError."""
+        self.health.sync(self.disk.fdatasync, fd)
+
+    def evict(self, addresses: Iterable[int]) -> None:
+        """Make the next reads of blocks go to the drive, where that is possible."""
+        for start, end in extents(addresses):
+            offset, length = start % self.span * BLOCK_SIZE, (end - start) * BLOCK_SIZE
+            for fd in self.segments[start // self.span]:
+                if isinstance(self.disk, FileDisk):
+                    os.posix_fadvise(fd, offset, length, os.POSIX_FADV_DONTNEED)
+                else:
+                    self.disk.drop_cache(fd)
+
+    def allocate(self, start: int, end: int) -> None:
+        """Have the file system set room aside for free blocks; their content is undefined."""
+        offset, length = start % self.span * BLOCK_SIZE, (end - start) * BLOCK_SIZE
+        for fd in self.segments[start // self.span]:
+            if not isinstance(self.disk, FileDisk):
+                write_all(self.disk, fd, bytes(length), offset)
+            # A table file has no holes, and a full file system may refuse even what it has given.
+            elif start < TABLES or offset + length > os.fstat(fd).st_size:
+                os.posix_fallocate(fd, offset, length)
+
+    def punch(self, start: int, end: int) -> None:
+        """Give the room of free blocks back to the file system."""
+        for fd in self.segments[start // self.span]:
+            self.disk.punch(fd, start % self.span * BLOCK_SIZE, (end - start) * BLOCK_SIZE)

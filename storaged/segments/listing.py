@@ -1,0 +1,101 @@
+"""Lists of objects: by name, and so by layer; by placement group; and by family.
+
+Always holds: a list is made in steps (I16). It has every object that existed all the while.
+"""
+
+from __future__ import annotations
+
+import heapq
+import struct
+from collections import deque
+from math import gcd
+
+from sheepfs.core.errors import ObjectNotFoundError, SheepError
+from sheepfs.core.geometry import BLOCKS_PER_OBJECT, pg_of
+from storaged.segments.keys import BUCKETS, GROUP, KEY, SHELF, family_range, name_in, record_key
+from storaged.segments.record import Record
+from storaged.segments.rows import Stat
+from storaged.segments.state import State
+from storaged.segments.tasks import Task
+
+_STEP = 256
+_BLOCK_BITS = (1 << BLOCKS_PER_OBJECT) - 1
+
+
+def stat_of(record: Record) -> Stat:
+    """Return what callers know of a record."""
+    blocks = ((record.private | record.shared) & _BLOCK_BITS).bit_count()
+    packs = struct.unpack(f"<{len(record.packs) // 8}Q", record.packs)
+    return Stat(record.name, record.version, record.lineage, record.changed, blocks, packs)
+
+
+class _Cursor:
+    """Walks the items of [start, end)."""
+
+    def __init__(self, state: State, start: bytes, end: bytes) -> None:
+        self._state, self._start, self._end = state, start, end
+        self._items: deque[tuple[bytes, bytes]] = deque()
+        self._work = 0
+
+    def next(self) -> Task[tuple[bytes, bytes] | None]:
+        state = self._state
+        while not self._items and self._start < self._end:
+            if self._work >= _STEP:
+                self._work = 0
+                yield from state.tasks.pause()
+            items, self._start = yield from state.cache.one(
+                state.index.scan, self._start, self._end
+            )
+            self._items += items
+            self._work += len(items) + 8
+        return self._items.popleft() if self._items else None
+
+
+def family(state: State, place: int) -> Task[list[int]]:
+    """Return the names that can share blocks, oldest first, and the quarantine last."""
+    cursor, names = _Cursor(state, *family_range(place)), []
+    while item := (yield from cursor.next()):
+        names.append(name_in(item[0]))
+    return names
+
+
+def by_name(state: State, names: range, most: int) -> Task[list[Stat]]:
+    """Return the first `most` objects in a range of names."""
+    cursor = _Cursor(state, record_key(names.start), record_key(names.stop))
+    found: list[Stat] = []
+    while len(found) < most and (item := (yield from cursor.next())):
+        found.append(stat_of(Record(name_in(item[0]), item[1])))
+    return found
+
+
+def by_group(state: State, oids: range, most: int, group: tuple[int, int, int]) -> Task[list[Stat]]:
+    """Like `by_name`, for one group: its pool, its number, and how many the pool has."""
+    pool, pg, pg_count = group
+    heads: list[tuple[int, _Cursor]] = []
+
+    def advance(cursor: _Cursor) -> Task[None]:
+        while item := (yield from cursor.next()):
+            if pg_of(oid := KEY.unpack(item[0])[3], pg_count) == pg:
+                heapq.heappush(heads, (oid, cursor))
+                return
+
+    # Group and bucket are remainders of one hash, so they agree modulo any common divisor.
+    stride = gcd(pg_count, BUCKETS)
+    for bucket in range(pg % stride, BUCKETS, stride):
+        start = KEY.pack(GROUP, pool, bucket, oids.start)
+        end = KEY.pack(GROUP, pool, *divmod(bucket * SHELF + min(oids.stop, SHELF), SHELF))
+        yield from advance(_Cursor(state, start, end))
+    found: list[Stat] = []
+    while heads and len(found) < most:
+        names: list[int] = []
+        while heads and len(names) < min(_STEP, most - len(found)):
+            oid, cursor = heapq.heappop(heads)
+            names.append(oid)
+            yield from advance(cursor)
+        for record in (yield from state.cache.each(state.record, names)):
+            if not isinstance(record, SheepError):
+                found.append(stat_of(record))
+            elif not isinstance(record, ObjectNotFoundError):
+                raise record
+        yield from state.tasks.pause()
+    return found

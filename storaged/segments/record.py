@@ -1,0 +1,101 @@
+"""An object's record: its version, and a *slot* for each block.
+
+A slot has an address, a checksum and a source: the layer that wrote the block, or its pack. Without
+an address the block is a hole, packed or damaged. The record itself holds the latest few slots, its
+*delta*. The others are *spilled* to pages, whose own slots follow those of the blocks. So a page is
+owned, shared and freed just as a block is, and a copy of an object is a copy of its record.
+
+Always holds:
+- `private` and `shared` have a bit for each position whose address this record owns (S4). Other
+  records may name a shared address, at the same position; none names a private one.
+- A page never changes. A slot in it means nothing to a record whose delta has that position.
+- The blocks of a lost page are damaged, never holes (I3).
+"""
+
+from __future__ import annotations
+
+import struct
+from itertools import starmap
+from typing import TypeAlias
+
+from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT
+from storaged.segments.cache import Cache
+from storaged.store.format import UNKNOWN_SUM
+
+Slot: TypeAlias = tuple[int, int, int]
+SLOT = struct.Struct("<QQQ")
+PLACED_SLOT = struct.Struct(f"<H{SLOT.size}s")
+HOLE = bytes(SLOT.size)
+PAGE_SLOTS = BLOCK_SIZE // SLOT.size
+FIRST_PAGE = BLOCKS_PER_OBJECT
+PAGES = range(FIRST_PAGE, FIRST_PAGE + -(-BLOCKS_PER_OBJECT // PAGE_SLOTS))
+"""The positions of the pages' slots."""
+EMPTY_PAGE = bytes(BLOCK_SIZE)
+LOST_PAGE = (SLOT.pack(0, UNKNOWN_SUM, 0) * PAGE_SLOTS).ljust(BLOCK_SIZE, b"\0")
+MOST_PACKS = 255
+_HEAD = struct.Struct("<QIIQBBH")
+"""Version (low, high), lineage, time of change, and the bytes of both masks and of the packs."""
+_NEW = bytes(_HEAD.size)
+
+
+class Record:
+    """A decoded record; changing it changes nothing else. Methods with a cache raise ColdError."""
+
+    __slots__ = ("changed", "lineage", "name", "packs", "private", "shared", "slots", "version")
+
+    def __init__(self, name: int, value: bytes = _NEW) -> None:
+        low, high, lineage, changed, private, shared, packs = _HEAD.unpack_from(value)
+        self.name = name
+        self.version: int = high << 64 | low
+        self.lineage: int = lineage
+        self.changed: int = changed
+        at = _HEAD.size
+        self.private = int.from_bytes(value[at : (at := at + private)], "little")
+        self.shared = int.from_bytes(value[at : (at := at + shared)], "little")
+        self.packs = value[at : (at := at + packs)]
+        """The ids of at least all packs that its slots name, 8 bytes each."""
+        self.slots: dict[int, bytes] = dict(PLACED_SLOT.iter_unpack(value[at:]))
+
+    def encode(self) -> bytes:
+        """Return its value in the index."""
+        private = self.private.to_bytes((self.private.bit_length() + 7) // 8, "little")
+        shared = self.shared.to_bytes((self.shared.bit_length() + 7) // 8, "little")
+        high, low = divmod(self.version, 1 << 64)
+        lengths = len(private), len(shared), len(self.packs)
+        head = _HEAD.pack(low, high, self.lineage, self.changed, *lengths)
+        slots = starmap(PLACED_SLOT.pack, self.slots.items())
+        return b"".join((head, private, shared, self.packs, *slots))
+
+    def slot(self, cache: Cache, position: int) -> Slot:
+        """Return the slot of a block or page."""
+        if position in self.slots or position >= FIRST_PAGE:
+            return SLOT.unpack(self.slots.get(position, HOLE))
+        number, within = divmod(position, PAGE_SLOTS)
+        if FIRST_PAGE + number not in self.slots:
+            return 0, 0, 0
+        reference = SLOT.unpack(self.slots[FIRST_PAGE + number])[:2]
+        page = cache.pages.get(reference) or cache.get(reference) or LOST_PAGE
+        return SLOT.unpack_from(page, within * SLOT.size)
+
+    def page(self, cache: Cache, position: int) -> bytes:
+        """Return the content of one of `PAGES`."""
+        if position not in self.slots:
+            return EMPTY_PAGE
+        return cache.get(SLOT.unpack(self.slots[position])[:2]) or LOST_PAGE
+
+    def table(self, cache: Cache) -> list[Slot]:
+        """Return the slots of all blocks."""
+        data = b"".join([self.page(cache, each)[: PAGE_SLOTS * SLOT.size] for each in PAGES])
+        table = list(SLOT.iter_unpack(data))
+        for position, slot in self.slots.items():
+            table[position] = SLOT.unpack(slot)
+        return table[:BLOCKS_PER_OBJECT]
+
+
+def spilled(page: bytes, slots: bytes) -> bytes:
+    """Return a page with some `PLACED_SLOT`s replaced."""
+    new = bytearray(page)
+    for position, slot in PLACED_SLOT.iter_unpack(slots):
+        at = position % PAGE_SLOTS * SLOT.size
+        new[at : at + SLOT.size] = slot
+    return bytes(new)

@@ -1,0 +1,104 @@
+"""The log file: a ring of appends, each a header and blocks of data.
+
+A *position* counts blocks since the store was created. The header has the data's checksums and a
+payload. Each of its blocks is written twice, and has a checksum seeded with the run's nonce, so
+neither an earlier run's append nor a guest's data passes for one.
+
+Always holds: an append begins only when the one before is durable. So any trace of an append
+*confirms* all earlier ones: what is bad in those is damaged, not torn.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Collection, Iterator
+
+from xxhash import xxh3_64_intdigest
+
+from sheepfs.core.errors import CorruptError
+from sheepfs.core.geometry import BLOCK_SIZE
+from storaged.segments.files import Files
+from storaged.store.disk import write_all
+
+_SUM = struct.Struct("<Q")
+_LABEL = struct.Struct("<QIII")
+"""The append's position, the offset of this piece in its header, header bytes, data blocks."""
+PIECE = BLOCK_SIZE - _SUM.size - _LABEL.size
+_STEP = 256
+
+
+class Ring:
+    """A log of `size` blocks. All but `encode` blocks, and raises OSError or DiskError."""
+
+    def __init__(self, files: Files, size: int, nonce: int, create: bool = False) -> None:
+        self._files = files
+        self.fd = files.open("log", create)
+        self.size = size
+        self.nonce = nonce
+
+    def fill(self) -> None:
+        """Write every block, so that no append changes the file system's metadata."""
+        for at in range(0, self.size, _STEP):
+            zeros = bytes(min(_STEP, self.size - at) * BLOCK_SIZE)
+            write_all(self._files.disk, self.fd, zeros, at * BLOCK_SIZE)
+
+    def encode(self, position: int, payload: bytes = b"", blocks: Collection[bytes] = ()) -> bytes:
+        """Return an append; without a payload, one that only confirms."""
+        header = struct.pack(f"<{len(blocks)}Q", *map(xxh3_64_intdigest, blocks)) + payload
+        parts: list[bytes] = []
+        for at in range(0, len(header) or 1, PIECE):
+            body = _LABEL.pack(position, at, len(header), len(blocks))
+            body += header[at : at + PIECE].ljust(PIECE, b"\0")
+            parts += (_SUM.pack(xxh3_64_intdigest(body, self.nonce)), body) * 2
+        return b"".join((*parts, *blocks))
+
+    def write(self, position: int, append: bytes) -> int:
+        """Write an append durably; return the position behind it."""
+        offset = position % self.size * BLOCK_SIZE
+        room, view = self.size * BLOCK_SIZE - offset, memoryview(append)
+        write_all(self._files.disk, self.fd, view[:room], offset)
+        write_all(self._files.disk, self.fd, view[room:], 0)
+        self._files.sync_file(self.fd)
+        return position + len(append) // BLOCK_SIZE
+
+    def replay(self, position: int) -> Iterator[tuple[int, bytes, list[tuple[int, int]]]]:
+        """Yield each append from here on: its end, its payload, and its data for `block`.
+
+        Raises CorruptError: the log is not this checkpoint's, or a confirmed append is missing.
+        """
+        pieces = self._header_pieces(position)
+        if not pieces:
+            raise CorruptError("the log is older than the manifests")
+        last = max(pieces)[0]
+        while position <= last:
+            try:
+                length, count, _ = pieces[position, 0]
+                found = [pieces[position, at][2] for at in range(0, length or 1, PIECE)]
+            except KeyError:
+                if position == last:
+                    return
+                raise CorruptError("an append is missing from the log") from None
+            header, start = b"".join(found), position + 2 * len(found)
+            blocks = list(enumerate(struct.unpack_from(f"<{count}Q", header), start))
+            if position == last and not all(self.block(*each) for each in blocks):
+                return
+            position = start + count
+            yield position, header[count * _SUM.size :], blocks
+
+    def block(self, position: int, checksum: int) -> bytes | None:
+        """Return a block of data, or None if it is bad."""
+        data = self._files.read_file(self.fd, position % self.size, 1)
+        return data if xxh3_64_intdigest(data) == checksum else None
+
+    def _header_pieces(self, tail: int) -> dict[tuple[int, int], tuple[int, int, bytes]]:
+        """Search the whole ring: following the appends would take a gap for the end."""
+        pieces = {}
+        for first in range(0, self.size, _STEP):
+            data = self._files.read_file(self.fd, first, min(_STEP, self.size - first))
+            for start in range(0, len(data), BLOCK_SIZE):
+                body = data[start + _SUM.size : start + BLOCK_SIZE]
+                position, at, length, count = _LABEL.unpack_from(body)
+                (checksum,) = _SUM.unpack_from(data, start)
+                if position >= tail and xxh3_64_intdigest(body, self.nonce) == checksum:
+                    pieces[position, at] = length, count, body[_LABEL.size :][: length - at]
+        return pieces

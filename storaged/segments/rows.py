@@ -1,0 +1,128 @@
+"""The changes that a store takes, and what it tells of objects.
+
+A *name* is an object's id, or `quarantined(oid, number)`. A row whose `prev` is not the version
+that it finds is refused with StaleObjectError; an absent object has version 0.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import NamedTuple, TypeAlias
+
+from sheepfs.core.wire import Buffer
+from storaged.segments.keys import SHELF
+
+NOTHING = -1
+"""As a `parent`: the object begins as zeros, whatever it was."""
+
+
+def quarantined(oid: int, number: int) -> int:
+    """Return the name of a copy in quarantine; the caller chooses a `number` from 1 to 2**63."""
+    return number * SHELF + oid
+
+
+class Write(NamedTuple):
+    """Write any range of bytes, or discard it. Succeeds at once if the object has `version`.
+
+    Attributes:
+        data: the bytes, or how many to discard.
+        parent: unless 0, the object first becomes a copy of this one, whose version is `prev`.
+    """
+
+    name: int
+    offset: int
+    data: Buffer | int
+    prev: int
+    version: int
+    parent: int = 0
+
+
+class Block(NamedTuple):
+    """A block of a `Patch`. Without `data` and `holder` it is a hole, packed or damaged.
+
+    Attributes:
+        checksum: its table entry, which may withhold it; None: that of `data` or the holder's.
+        source: its pack, or the layer that wrote it; 0: the holder's source, or this layer.
+        holder: a relative whose block it shares, or the object itself, to keep the data.
+    """
+
+    data: Buffer | None = None
+    checksum: int | None = None
+    source: int = 0
+    holder: int = 0
+
+
+class Patch(NamedTuple):
+    """Replace blocks, version and lineage at once: to resync, rebase, pack, unpack or withhold.
+
+    It creates an absent object. If the version stays, so does the time of change.
+    """
+
+    name: int
+    prev: int
+    prev_lineage: int
+    version: int
+    lineage: int
+    blocks: Mapping[int, Block]
+
+
+class Repair(NamedTuple):
+    """Rewrite blocks for all that share them; CorruptError unless they fit their checksums."""
+
+    name: int
+    prev: int
+    blocks: Mapping[int, Buffer]
+
+
+class Move(NamedTuple):
+    """Give an object an unused name with the same id: into quarantine, or out of it."""
+
+    name: int
+    prev: int
+    to: int
+
+
+class Delete(NamedTuple):
+    """Remove an object, if it is there, unless it is newer than `prev`."""
+
+    name: int
+    prev: int
+
+
+Row: TypeAlias = Write | Patch | Repair | Move | Delete
+
+
+class Stat(NamedTuple):
+    """An object, by its record alone.
+
+    Attributes:
+        changed: seconds since 1970.
+        blocks: those that it owns; the oldest heir gets those of a deleted base.
+        packs: those that it names, or has named since its last `Patch`.
+    """
+
+    name: int
+    version: int
+    lineage: int
+    changed: int
+    blocks: int
+    packs: tuple[int, ...]
+
+
+class Table(NamedTuple):
+    """Each block's address, checksum and source. Blocks with one address, but 0, are shared."""
+
+    stat: Stat
+    addresses: tuple[int, ...]
+    checksums: tuple[int, ...]
+    sources: tuple[int, ...]
+
+
+class Usage(NamedTuple):
+    """Bytes of the file system, for new data, and in data and pages at the last checkpoint."""
+
+    total: int
+    free: int
+    data: int
+    tables: int
+    objects: int

@@ -1,0 +1,36 @@
+"""The sizes of a store, in blocks of 4 KiB unless they say otherwise."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from sheepfs.core.geometry import BLOCK_SIZE
+
+
+class Sizes(NamedTuple):
+    """The first three are fixed when a store is created; the others may differ at each start."""
+
+    log: int = 1 << 16
+    segment: int = 1 << 18
+    most_segments: int = 1 << 16
+    """Files of each kind that the manifests have room for."""
+    pool: int = 1 << 16
+    """Free blocks, and as many free pages, that are allocated ahead of use."""
+    reserve: int = 1 << 18
+    """What data leaves free in the file system."""
+    large: int = 64
+    """From this size on, a row's data bypasses the log (S2)."""
+    append: int = 256
+    """From this size on, an append starts without a flush."""
+    unplaced: int = 1 << 14
+    """Accepted data that may wait in memory (S8)."""
+    cache: int = 1 << 13
+    delta: int = 24
+    """Slots that a record holds itself; at most 48, or it might not fit in a page."""
+
+    @classmethod
+    def of_drive(cls, total_bytes: int) -> Sizes:
+        """Return the sizes for a file system; the smallest log takes a whole object in a half."""
+        blocks, most = total_bytes // BLOCK_SIZE, cls()
+        log = max(4096, min(blocks // 100, most.log))
+        return cls(log=log, pool=log, reserve=min(blocks // 20, most.reserve))

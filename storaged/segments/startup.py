@@ -1,0 +1,91 @@
+"""Creating a store, and bringing one to the end of its log. Everything here blocks.
+
+Always holds:
+- Every start is a replay: a clean stop only leaves it less to do.
+- A replay frees nothing before its checkpoint, so it can be repeated, and needs no new room (S7).
+"""
+
+from __future__ import annotations
+
+from xxhash import xxh3_64_intdigest
+
+from storaged.segments.checkpoints import Checkpoint
+from storaged.segments.effects import Effects
+from storaged.segments.files import Files
+from storaged.segments.manifest import Manifest, Manifests
+from storaged.segments.record import EMPTY_PAGE, LOST_PAGE, SLOT, spilled
+from storaged.segments.ring import Ring
+from storaged.segments.sizes import Sizes
+from storaged.segments.state import State
+from storaged.store.disk import make_directory
+
+FOLDERS = ("segments", "tables")
+
+
+def create(files: Files, sizes: Sizes, nonce: int) -> None:
+    """Write the files of an empty store, durably."""
+    for folder in FOLDERS:
+        make_directory(files.disk, folder)
+    ring = Ring(files, sizes.log, nonce, create=True)
+    ring.fill()
+    ring.write(0, ring.encode(0))
+    manifests = Manifests(files, create=True)
+    manifests.allocate(sizes.most_segments)
+    manifests.store(Manifest(*sizes[:3], nonce))
+
+
+def recover(
+    state: State, ring: Ring, manifests: Manifests, tail: int, nonce: int
+) -> tuple[int, int]:
+    """Replay the log, and begin a run with a new nonce; return the log's tail and head."""
+    files, sizes = state.files, state.sizes
+    for folder in FOLDERS:  # A killed run may have left names that are not durable.
+        files.health.sync(files.disk.fsync_dir, folder)
+    tail, unsynced = _replay(state, ring, tail)
+    ring.nonce = nonce
+    head = ring.write(tail, ring.encode(tail))
+    state.tables.claim(state.taken)
+    state.tables.pool += state.tables.provide(state.index.root.pages_for(len(state.index.changes)))
+    checkpoint = Checkpoint(state, nonce, tail)
+    checkpoint.adopt(checkpoint.write(manifests, unsynced))
+    checkpoint.release()
+    state.data.punch_leftovers()
+    for space in (state.tables, state.data):
+        space.pool[:0] = space.provide(sizes.pool - len(space.pool))
+    return tail, head
+
+
+def _replay(state: State, ring: Ring, tail: int) -> tuple[int, set[int]]:
+    """Return the end of the log, and the segments that its data went to."""
+    latest: dict[int, tuple[int, int]] = {}
+    is_confirmed = False
+    for end, payload, blocks in ring.replay(tail):
+        tail, is_confirmed = end, not payload
+        if payload:
+            effects = Effects.decode(payload)
+            latest.update(zip(effects.logged, blocks, strict=True))
+            _redo(state, effects)
+    if not is_confirmed:
+        tail = ring.write(tail, ring.encode(tail))
+    unsynced: set[int] = set()
+    # Only the last data of each block: if that is damaged in the log, it may well be in place.
+    for address, block in sorted(latest.items()):
+        if data := ring.block(*block):
+            unsynced |= state.files.write({address: data})
+    return tail, unsynced
+
+
+def _redo(state: State, effects: Effects) -> None:
+    pages = state.cache.unwritten
+    state.index.changes |= effects.puts
+    state.taken += effects.taken
+    state.freed += effects.freed
+    state.objects += effects.objects
+    for spill in effects.spills:
+        (address, checksum, _), (old, old_checksum, _) = SLOT.iter_unpack(spill[: 2 * SLOT.size])
+        before = (pages.get(old) or state.files.load(old, old_checksum)) if old else EMPTY_PAGE
+        page = spilled(before or LOST_PAGE, spill[2 * SLOT.size :])
+        if (xxh3_64_intdigest(page) or 1) == checksum:  # Or else it is lost with the old one.
+            pages[address] = page
+    for address in effects.freed:
+        pages.pop(address, None)

@@ -1,0 +1,237 @@
+"""The door to the segment store.
+
+Always holds:
+- `create`, opening and `close` block. The event loop calls all else, and never waits in it (S9).
+- An operation calls its `reply` once, in the loop, with its result or a SheepError: usually
+  before it returns, if it need not wait.
+- After one failed write or sync, every reply is DiskError (I5).
+"""
+
+from __future__ import annotations
+
+import builtins
+import logging
+import secrets
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+
+from sheepfs.core.errors import SheepError, UsageError
+from sheepfs.core.geometry import BLOCK_SIZE, place_of
+from storaged.segments import listing, reading, startup
+from storaged.segments.admission import Admission
+from storaged.segments.checkpoints import Checkpoints
+from storaged.segments.files import TABLES, Files
+from storaged.segments.journal import Journal
+from storaged.segments.keys import SHELF
+from storaged.segments.manifest import Manifests
+from storaged.segments.planning import PLANS
+from storaged.segments.ring import Ring
+from storaged.segments.rows import Row, Stat, Table, Usage
+from storaged.segments.sizes import Sizes
+from storaged.segments.state import State
+from storaged.segments.sweeper import Sweeper
+from storaged.segments.tasks import Reply, Task, Tasks, Workers
+from storaged.store.direct_writer import DirectWriter
+from storaged.store.disk import Disk, DiskHealth, disk_error
+
+log = logging.getLogger(__name__)
+OBJECTS = range(SHELF)
+QUARANTINE = range(SHELF, SHELF * SHELF - 1)
+TICK_S = 0.1
+_CHECKPOINT_TICKS = 50
+
+
+def create(disk: Disk, sizes: Sizes) -> None:
+    """Make an empty store. It may be repeated until the store has been opened.
+
+    Raises UsageError, ShortageError, DiskError.
+    """
+    files = Files(disk, DiskHealth(), sizes.segment)
+    with _starting(files):
+        if "tables" in disk.listdir("") and disk.listdir("tables"):
+            raise UsageError("there is a segment store already")
+        startup.create(files, sizes, secrets.randbits(64))
+    files.close()
+
+
+class SegmentStore:
+    """An open store. The caller holds the directory's lock.
+
+    Args:
+        direct: for appends without a thread. The caller calls `hear` when it is readable, and
+            closes it before the store.
+        nonce: 64 bits that no guest knows and no other run had; by default random.
+
+    Attributes:
+        packed: where the caller lends what a PacksNeededError asked for, until the next reply.
+
+    Raises:
+        CorruptError: something is lost in both copies, or the log is stale.
+        WrongClusterError, ShortageError, DiskError.
+    """
+
+    def __init__(
+        self,
+        disk: Disk,
+        health: DiskHealth,
+        workers: Workers,
+        sizes: Sizes,
+        *,
+        direct: DirectWriter | None = None,
+        nonce: int | None = None,
+        clock: Callable[[], float] = time.time,
+    ) -> None:
+        nonce = secrets.randbits(64) if nonce is None else nonce
+        files, tasks = Files(disk, health, sizes.segment), Tasks(workers, health)
+        with _starting(files):
+            manifests = Manifests(files)
+            manifest = manifests.load()
+            sizes, files.span = Sizes(*manifest[:3], *sizes[3:]), manifest.segment
+            state = self._state = State(files, tasks, sizes, manifest, nonce, clock)
+            ring = Ring(files, sizes.log, manifest.nonce)
+            tail, head = startup.recover(state, ring, manifests, manifest.tail, nonce)
+            if direct:
+                direct.attach(ring.fd)
+        self._run = tasks.run
+        self._journal = Journal(state, ring, tail, head, direct)
+        self._checkpoints = Checkpoints(state, self._journal, manifests, nonce)
+        self._admission = Admission(state, self._journal, self._checkpoints)
+        self._sweeper = Sweeper(state, self._admission)
+        self._arrived_at_tick = self._ticks = 0
+        self.packed = state.packed
+        self.hear = self._journal.hear
+
+    def apply(self, rows: Sequence[Row], reply: Reply[builtins.list[SheepError | None]]) -> None:
+        """Accept rows, or say why not for each. Their buffers are in use until the reply.
+
+        **Durability**: none before a flush; a crash keeps all rows up to some point.
+        **Ordering**: that of the calls. What is called after the reply sees the rows.
+        """
+        self._run(self._admission.apply(rows, PLANS), reply)
+
+    def flush(self, reply: Reply[None]) -> None:
+        """Reply when the rows of all earlier calls are durable."""
+        self._run(self._admission.flush(), reply)
+
+    def read(
+        self,
+        ranges: Sequence[reading.Range],
+        reply: Reply[builtins.list[bytes | SheepError]],
+        *,
+        withheld: bool = False,
+    ) -> None:
+        """Read ranges; with `withheld`, also blocks that are.
+
+        A range may get ObjectNotFoundError, PacksNeededError, or a CorruptError with its blocks.
+        """
+        self._run(reading.read(self._state, ranges, withheld), reply)
+
+    def stat(self, names: Sequence[int], reply: Reply[builtins.list[Stat | SheepError]]) -> None:
+        """Look objects up; an absent one gets ObjectNotFoundError."""
+        state = self._state
+        self._run(state.cache.each(lambda name: listing.stat_of(state.record(name)), names), reply)
+
+    def table(self, name: int, reply: Reply[Table]) -> None:
+        """Tell where an object's blocks are, and their checksums."""
+
+        def look() -> Table:
+            record = self._state.record(name)
+            columns = zip(*record.table(self._state.cache), strict=True)
+            return Table(listing.stat_of(record), *columns)
+
+        self._run(self._state.cache.one(look), reply)
+
+    def list(
+        self,
+        names: range,
+        most: int,
+        reply: Reply[builtins.list[Stat]],
+        *,
+        group: tuple[int, int, int] | None = None,
+    ) -> None:
+        """List the first objects in a range, such as `OBJECTS`, `QUARANTINE` or a layer's ids.
+
+        `group`: only those of this pool and placement group, of so many groups.
+        """
+        if group:
+            self._run(listing.by_group(self._state, names, most, group), reply)
+        else:
+            self._run(listing.by_name(self._state, names, most), reply)
+
+    def family(self, oid: int, reply: Reply[builtins.list[int]]) -> None:
+        """List the names that an id can share blocks with, oldest first; `table` tells which do."""
+        self._run(listing.family(self._state, place_of(oid)), reply)
+
+    def verify(self, name: int, reply: Reply[builtins.list[int]]) -> None:
+        """Read an object and its pages from the drive; tell its damaged blocks, but packed ones."""
+        self._run(reading.verify(self._state, name), reply)
+
+    def usage(self) -> Usage:
+        """Return how full the drive is. Raises DiskError."""
+        state = self._state
+        try:
+            total, free = state.files.disk.space()
+        except OSError as error:
+            raise disk_error(error, "usage") from error
+        free = max(0, free - state.sizes.reserve * BLOCK_SIZE) + len(state.data.pool) * BLOCK_SIZE
+        data = sum([bitmap.used for bitmap in state.data.bitmaps])
+        pages = sum([bitmap.used for bitmap in state.tables.bitmaps])
+        return Usage(total, free, data * BLOCK_SIZE, 2 * pages * BLOCK_SIZE, state.objects)
+
+    def tick(self) -> bool:
+        """Do what is due by time. Call it every `TICK_S` after a start or a row, until False."""
+        state = self._state
+        if state.may_have_retired and not self._sweeper.is_running:
+            self._run(self._sweeper.sweep(), _report)
+        self._run(self._tick(), _report)
+        is_queued = self._admission.decided < self._admission.arrived
+        is_sweeping = self._sweeper.is_running or state.may_have_retired
+        has_work = bool(state.index.changes) or is_queued or is_sweeping
+        return has_work and not state.files.health.failed
+
+    def settle(self, reply: Reply[None]) -> None:
+        """Free what earlier rows have dropped, and leave nothing to replay: for a clean stop."""
+        self._run(self._settle(), reply)
+
+    def close(self) -> None:
+        """Close the files, once no work of the store is running. What was not flushed may go."""
+        self._state.files.close()
+
+    def _tick(self) -> Task[None]:
+        is_idle = self._arrived_at_tick == self._admission.arrived
+        self._arrived_at_tick = self._admission.arrived
+        # Steady writes put a checkpoint off, unless it would give room back.
+        self._ticks = self._ticks + 1 if is_idle or self._frees_data() else 0
+        if self._ticks >= _CHECKPOINT_TICKS:
+            self._ticks = 0
+            yield from self._checkpoints.take()
+        elif is_idle:
+            self._journal.drain()
+        else:
+            yield from self._journal.flush()
+
+    def _frees_data(self) -> bool:
+        return any(map(TABLES.__gt__, self._state.freed))
+
+    def _settle(self) -> Task[None]:
+        yield from self._admission.flush()
+        yield from self._sweeper.sweep()
+        yield from self._checkpoints.take()
+
+
+def _report(error: SheepError | None) -> None:
+    if error:
+        log.error("background work of the store failed: %s", error)
+
+
+@contextmanager
+def _starting(files: Files) -> Iterator[None]:
+    """Close the files if the block fails, and translate its OSError."""
+    try:
+        yield
+    except BaseException as error:
+        files.close()
+        if isinstance(error, OSError):
+            raise disk_error(error, "segment store") from error
+        raise

@@ -1,0 +1,130 @@
+"""Retired blocks and pages: each goes to the oldest record that names it, or is freed (I18).
+
+No data moves. The index's keys of retired blocks are the list of work, so a crash loses none.
+
+Always holds: a survey of a family takes many steps, and counts only while no address in that
+family has gained a name since it began. Names that were lost meanwhile are harmless.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import partial
+from itertools import starmap
+from typing import NamedTuple, TypeAlias
+
+from sheepfs.core.errors import ObjectNotFoundError, SheepError
+from storaged.segments import listing
+from storaged.segments.admission import Admission
+from storaged.segments.draft import RETIRED_BLOCK, Draft
+from storaged.segments.keys import KEY, RETIRED, record_key
+from storaged.segments.state import State
+from storaged.segments.tasks import Task
+from storaged.segments.tree import Items
+
+_Retired: TypeAlias = tuple[int, int]
+"""A position and an address."""
+_FIRST, _END = KEY.pack(RETIRED, 0, 0, 0), KEY.pack(RETIRED + 1, 0, 0, 0)
+_STEP = 2048
+"""Slots that are looked up without a pause."""
+
+
+class _Bequest(NamedTuple):
+    """A row that hands blocks of one key to an heir, or frees them. True marks shared ones."""
+
+    key: bytes
+    heir: int | None
+    blocks: dict[_Retired, bool]
+
+
+class Sweeper:
+    """Settles what owners have dropped."""
+
+    def __init__(self, state: State, admission: Admission) -> None:
+        self._state = state
+        self._admission = admission
+        self.is_running = False
+
+    def sweep(self) -> Task[None]:
+        """Go once through all that is retired. What has to stay sets `may_have_retired` again."""
+        state, start = self._state, _FIRST
+        yield lambda: not self.is_running
+        self.is_running, state.may_have_retired = True, False
+        try:
+            while start < _END:
+                items, start = yield from state.cache.one(state.index.scan, start, _END)
+                if items:
+                    place = KEY.unpack(items[0][0])[1]
+                    items, start = yield from self._gather(items[0][0], place)
+                    yield from self._settle(place, items)
+                    yield from state.tasks.pause()
+        finally:
+            self.is_running = False
+
+    def _gather(self, start: bytes, place: int) -> Task[tuple[Items, bytes]]:
+        """Return keys of one family for one survey, and where to go on."""
+        state, end = self._state, KEY.pack(RETIRED, place + 1, 0, 0)
+        found: Items = []
+        count = 0
+        while start < end:
+            items, start = yield from state.cache.one(state.index.scan, start, end)
+            for key, value in items:
+                if (count := count + len(value) // RETIRED_BLOCK.size) > _STEP:
+                    return found, key
+                found.append((key, value))
+        return found, end
+
+    def _settle(self, place: int, items: Items) -> Task[None]:
+        state = self._state
+        keys = {block: key for key, value in items for block in RETIRED_BLOCK.iter_unpack(value)}
+        state.surveyed = place
+        heirs = yield from self._survey(place, list(keys))
+        bequests: dict[tuple[bytes, int | None], dict[_Retired, bool]] = {}
+        for block, names in heirs.items():
+            heir = names[0] if names else None
+            bequests.setdefault((keys[block], heir), {})[block] = len(names) > 1
+        rows = [_Bequest(*target, blocks) for target, blocks in bequests.items()]
+        errors = yield from self._admission.apply(rows, {_Bequest: self._bequeath})
+        state.may_have_retired |= any(errors)
+
+    def _survey(self, place: int, blocks: list[_Retired]) -> Task[dict[_Retired, list[int]]]:
+        """Return the records that name each block, oldest first; two are enough."""
+        heirs: dict[_Retired, list[int]] = {block: [] for block in blocks}
+        names = yield from listing.family(self._state, place)
+        while names and blocks:
+            count = max(1, _STEP // (len(blocks) + 16))
+            some, names = names[:count], names[count:]
+            found = yield from self._state.cache.each(partial(self._named, blocks), some)
+            for name, named in zip(some, found, strict=True):
+                if isinstance(named, SheepError):
+                    raise named
+                for block in named:
+                    heirs[block].append(name)
+            blocks = [block for block in blocks if len(heirs[block]) < 2]
+            yield from self._state.tasks.pause()
+        return heirs
+
+    def _named(self, blocks: list[_Retired], name: int) -> list[_Retired]:
+        with suppress(ObjectNotFoundError):
+            record, cache = self._state.record(name), self._state.cache
+            return [block for block in blocks if record.slot(cache, block[0])[0] == block[1]]
+        return []
+
+    def _bequeath(self, draft: Draft, row: _Bequest) -> None:
+        state, blocks = self._state, list(row.blocks)
+        if state.surveyed is None:
+            blocks = []
+        elif row.heir is None:
+            draft.freed += [address for _, address in blocks]
+        elif blocks := self._named(blocks, row.heir):
+            record = state.record(row.heir)
+            for block in blocks:
+                if row.blocks[block]:
+                    record.shared |= 1 << block[0]
+                else:
+                    record.private |= 1 << block[0]
+            draft.puts[record_key(row.heir)] = record.encode()
+        left = set(RETIRED_BLOCK.iter_unpack(state.index.get(row.key))).difference(blocks)
+        draft.puts[row.key] = b"".join(starmap(RETIRED_BLOCK.pack, sorted(left)))
+        draft.has_retired = len(blocks) < len(row.blocks)
+        draft.is_cleanup = True

@@ -1,0 +1,139 @@
+"""The store's tasks: generators that wait for a condition or for the drive.
+
+They are no trio tasks, so that a request which need not wait is answered within its call, and so
+that a test can choose the order of all I/O.
+
+Always holds:
+- Tasks run in the event loop, one at a time: code between two yields is atomic.
+- Conditions are looked at whenever a task has run. Nothing else may change them.
+- Once the disk has failed, every task ends with DiskError at its next step (I5).
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Generator
+from functools import partial
+from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
+
+from sheepfs.core.errors import SheepError
+from storaged.store.disk import DiskHealth
+
+_Result = TypeVar("_Result")
+Done: TypeAlias = Callable[[SheepError | None], None]
+Reply: TypeAlias = Callable[[_Result | SheepError], None]
+
+
+class Workers(Protocol):
+    """Runs blocking work beside the loop, and calls `done` in it: the daemon's `DiskWork`."""
+
+    def start_read(self, work: Callable[[], None], done: Done) -> None: ...
+    def start_write(self, work: Callable[[], None], done: Done) -> None: ...
+
+
+class Suspend(NamedTuple):
+    """Makes a task wait until the function that `start` is given is called."""
+
+    start: Callable[[Done], None]
+
+
+Task: TypeAlias = Generator[Callable[[], object] | Suspend, None, _Result]
+
+
+class Tasks:
+    """Runs the tasks of one store."""
+
+    def __init__(self, workers: Workers, health: DiskHealth) -> None:
+        self._workers = workers
+        self._health = health
+        self._ready: deque[tuple[Task[Any], Reply[Any], SheepError | None]] = deque()
+        self._waiting: dict[Task[Any], tuple[Callable[[], object], Reply[Any]]] = {}
+        self._is_running = False
+        self._reads: set[object] = set()
+        self.writes = 0
+        """How many calls of `write` are running."""
+
+    def run(
+        self, task: Task[_Result], reply: Reply[_Result], error: SheepError | None = None
+    ) -> None:
+        """Run a task as far as it gets; `reply` gets its result or its error, now or later."""
+        self._ready.append((task, reply, error))
+        if self._is_running:
+            return
+        self._is_running = True
+        try:
+            while self._ready:
+                self._step(*self._ready.popleft())
+                self._wake_one()
+        finally:
+            self._is_running = False
+
+    def serve(self, task: Task[None]) -> None:
+        """Run a task that the store cannot do without: its error takes the disk out of use."""
+        self.run(task, lambda error: self._fail(OSError(str(error))))
+
+    def write(self, work: Callable[..., _Result], *arguments: object) -> Task[_Result]:
+        """Call a function that writes or syncs, beside the loop."""
+        self.writes += 1
+        try:
+            return (yield from self._call(self._workers.start_write, partial(work, *arguments)))
+        finally:
+            self.writes -= 1
+
+    def read(self, work: Callable[..., _Result], *arguments: object) -> Task[_Result]:
+        """Call a function beside the loop. Blocks that are in place now stay so until it ends."""
+        self._reads.add(call := partial(work, *arguments))
+        try:
+            return (yield from self._call(self._workers.start_read, call))
+        finally:
+            self._reads.remove(call)
+
+    def after_reads(self) -> Task[None]:
+        """Wait for the reads that have begun (S5)."""
+        if self._reads:
+            yield partial(self._reads.isdisjoint, set(self._reads))
+
+    def pause(self) -> Task[None]:
+        """Let the loop do other work (I16)."""
+        return self._call(self._workers.start_read, lambda: None)
+
+    def _call(self, start: Callable[..., None], call: Callable[[], _Result]) -> Task[_Result]:
+        results = []
+
+        def work() -> None:
+            try:
+                results.append(call())
+            except OSError as error:
+                self._fail(error)
+
+        yield Suspend(partial(start, work))
+        return results.pop()
+
+    def _fail(self, error: OSError) -> None:
+        self._health.fail(error, "segment store")
+
+    def _wake_one(self) -> None:
+        # Only one, and it runs next: another task could make its condition false again.
+        for task, (condition, reply) in self._waiting.items():
+            if self._health.failed or condition():
+                del self._waiting[task]
+                self._ready.appendleft((task, reply, None))
+                return
+
+    def _step(self, task: Task[Any], reply: Reply[Any], error: SheepError | None) -> None:
+        try:
+            if self._health.failed:
+                task.close()
+                self._health.check()
+            awaited = task.throw(error) if error else next(task)
+        except StopIteration as end:
+            reply(end.value)
+        except SheepError as failure:
+            reply(failure)
+        except OSError as failure:
+            reply(self._health.fail(failure, "segment store"))
+        else:
+            if isinstance(awaited, Suspend):
+                awaited.start(partial(self.run, task, reply))
+            else:
+                self._waiting[task] = awaited, reply
