@@ -50,8 +50,8 @@ class Draft(Effects):
         self.is_cleanup = False
         """It leads to free space, and may use the last pages for that (I14)."""
         self.has_retired = False
-        self.shares_in: int | None = None
-        """The family in which it gives addresses another name."""
+        self.borrower = 0
+        """The record that it gives addresses of another."""
 
     def store(self, record: Record, blocks: Mapping[int, tuple[bytes | None, int, int]]) -> None:
         """Give blocks their data, if they have any here, their checksum and their source."""
@@ -104,9 +104,9 @@ class Draft(Effects):
         runs = starmap(range, bit_ranges(record.private | record.shared))
         self.drop(record, [position for run in runs for position in run])
 
-    def lend(self, record: Record, mask: int = -1) -> None:
+    def lend(self, record: Record, borrower: int, mask: int = -1) -> None:
         """Let another record name the addresses at some positions of this one."""
-        self.shares_in = place_of(record.name)
+        self.borrower = borrower
         if record.private & mask:
             record.shared |= record.private & mask
             record.private &= ~mask

@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Mapping
 
 from sheepfs.core.errors import NoSpaceError, UsageError
-from sheepfs.core.geometry import BLOCK_SIZE
+from sheepfs.core.geometry import BLOCK_SIZE, place_of
 from storaged.segments.draft import Draft
 from storaged.segments.effects import OVERHEAD, Effects
 from storaged.segments.files import TABLES
@@ -84,8 +84,8 @@ class Journal:
         state.cache.unwritten |= draft.logged
         state.objects += draft.objects
         state.may_have_retired |= draft.has_retired
-        if draft.shares_in == state.surveyed:
-            state.surveyed = None
+        if draft.borrower and place_of(draft.borrower) == state.surveyed:
+            state.newcomers.add(draft.borrower)
         if draft.taken or draft.freed:
             self._accept_space(draft)
         into.puts |= draft.puts

@@ -41,7 +41,7 @@ def _write(draft: Draft, row: Write) -> None:
         raise UsageError(f"range {offset}+{end - offset} is not within an object")
     value = state.index.get(KEY.pack(RECORD, 0, *divmod(name, SHELF)))
     record = Record(name, value) if value else None
-    if record and record.version == version:
+    if record and record.version >= version:
         return
     if parent:
         record = _begin_anew(draft, row, record)
@@ -68,7 +68,7 @@ def _begin_anew(draft: Draft, row: Write, old: Record | None) -> Record:
     if row.parent != NOTHING:
         _check_relative(row.name, row.parent)
         parent = _at_version(draft.state, row.parent, row.prev)
-        draft.lend(parent)
+        draft.lend(parent, row.name)
         record.slots, record.packs = parent.slots, parent.packs
     if old:
         draft.drop_all(old)
@@ -125,7 +125,7 @@ def _share(draft: Draft, record: Record, name: int, blocks: Mapping[int, Block])
     if name != record.name:
         _check_relative(record.name, name)
         holder = draft.state.record(name)
-        draft.lend(holder, sum(1 << number for number in blocks))
+        draft.lend(holder, record.name, sum(1 << number for number in blocks))
     slots = {number: holder.slot(cache, number) for number in blocks}
     draft.drop(record, [n for n in blocks if record.slot(cache, n)[0] != slots[n][0]])
     for number, (address, checksum, source) in slots.items():
@@ -159,7 +159,7 @@ def _move(draft: Draft, row: Move) -> None:
         raise UsageError(f"object {format_oid(row.name)} cannot move to {format_oid(row.to)}")
     draft.remove_name(row.name)
     draft.add_name(row.to)
-    draft.shares_in = place_of(row.name)
+    draft.borrower = row.to
     draft.puts[record_key(row.to)] = record.encode()
 
 

@@ -31,7 +31,8 @@ FIRST_PAGE = BLOCKS_PER_OBJECT
 PAGES = range(FIRST_PAGE, FIRST_PAGE + -(-BLOCKS_PER_OBJECT // PAGE_SLOTS))
 """The positions of the pages' slots."""
 EMPTY_PAGE = bytes(BLOCK_SIZE)
-LOST_PAGE = (SLOT.pack(0, UNKNOWN_SUM, 0) * PAGE_SLOTS).ljust(BLOCK_SIZE, b"\0")
+LOST_SLOT = 0, UNKNOWN_SUM, 0
+LOST_PAGE = (SLOT.pack(*LOST_SLOT) * PAGE_SLOTS).ljust(BLOCK_SIZE, b"\0")
 MOST_PACKS = 255
 _HEAD = struct.Struct("<QIIQBBH")
 """Version (low, high), lineage, time of change, and the bytes of both masks and of the packs."""

@@ -22,7 +22,9 @@ def quarantined(oid: int, number: int) -> int:
 
 
 class Write(NamedTuple):
-    """Write any range of bytes, or discard it. Succeeds at once if the object has `version`.
+    """Write any range of bytes, or discard it.
+
+    If the object has `version` or a later one, it is a retry: it succeeds and changes nothing.
 
     Attributes:
         data: the bytes, or how many to discard.

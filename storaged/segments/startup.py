@@ -84,8 +84,11 @@ def _redo(state: State, effects: Effects) -> None:
     for spill in effects.spills:
         (address, checksum, _), (old, old_checksum, _) = SLOT.iter_unpack(spill[: 2 * SLOT.size])
         before = (pages.get(old) or state.files.load(old, old_checksum)) if old else EMPTY_PAGE
-        page = spilled(before or LOST_PAGE, spill[2 * SLOT.size :])
-        if (xxh3_64_intdigest(page) or 1) == checksum:  # Or else it is lost with the old one.
-            pages[address] = page
+        # The row may have found the old page unreadable. If neither fits, the new one is lost too.
+        for base in filter(None, (before, LOST_PAGE)):
+            page = spilled(base, spill[2 * SLOT.size :])
+            if (xxh3_64_intdigest(page) or 1) == checksum:
+                pages[address] = page
+                break
     for address in effects.freed:
         pages.pop(address, None)

@@ -49,7 +49,9 @@ class State:
         """For keys of retired blocks. They begin at random, to miss those of earlier runs."""
         self.may_have_retired = True
         self.surveyed: int | None = None
-        """The family that the sweeper looks at, until an address in it gains a name."""
+        """The family that the sweeper looks at."""
+        self.newcomers: set[int] = set()
+        """The records in it that may have come to name more addresses since it began."""
 
     def record(self, name: int) -> Record:
         """Return an object's record. Raises ObjectNotFoundError, and as `Index` does."""

@@ -2,8 +2,10 @@
 
 No data moves. The index's keys of retired blocks are the list of work, so a crash loses none.
 
-Always holds: a survey of a family takes many steps, and counts only while no address in that
-family has gained a name since it began. Names that were lost meanwhile are harmless.
+Always holds:
+- A survey of a family takes many steps. So the records that have borrowed addresses since it began
+  are looked at again when it takes effect. Names that were lost meanwhile are harmless.
+- What a lost page may name stays retired until a later sweep: the page may become readable again.
 """
 
 from __future__ import annotations
@@ -18,6 +20,7 @@ from storaged.segments import listing
 from storaged.segments.admission import Admission
 from storaged.segments.draft import RETIRED_BLOCK, Draft
 from storaged.segments.keys import KEY, RETIRED, record_key
+from storaged.segments.record import LOST_SLOT
 from storaged.segments.state import State
 from storaged.segments.tasks import Task
 from storaged.segments.tree import Items
@@ -46,7 +49,7 @@ class Sweeper:
         self.is_running = False
 
     def sweep(self) -> Task[None]:
-        """Go once through all that is retired. What has to stay sets `may_have_retired` again."""
+        """Go once through all that is retired. A change in its way sets `may_have_retired` again."""
         state, start = self._state, _FIRST
         yield lambda: not self.is_running
         self.is_running, state.may_have_retired = True, False
@@ -59,7 +62,7 @@ class Sweeper:
                     yield from self._settle(place, items)
                     yield from state.tasks.pause()
         finally:
-            self.is_running = False
+            self.is_running, state.surveyed = False, None
 
     def _gather(self, start: bytes, place: int) -> Task[tuple[Items, bytes]]:
         """Return keys of one family for one survey, and where to go on."""
@@ -77,7 +80,7 @@ class Sweeper:
     def _settle(self, place: int, items: Items) -> Task[None]:
         state = self._state
         keys = {block: key for key, value in items for block in RETIRED_BLOCK.iter_unpack(value)}
-        state.surveyed = place
+        state.surveyed, state.newcomers = place, set()
         heirs = yield from self._survey(place, list(keys))
         bequests: dict[tuple[bytes, int | None], dict[_Retired, bool]] = {}
         for block, names in heirs.items():
@@ -98,28 +101,37 @@ class Sweeper:
             for name, named in zip(some, found, strict=True):
                 if isinstance(named, SheepError):
                     raise named
-                for block in named:
-                    heirs[block].append(name)
-            blocks = [block for block in blocks if len(heirs[block]) < 2]
+                for block, is_sure in named.items():
+                    if not is_sure:
+                        heirs.pop(block, None)
+                    elif block in heirs:
+                        heirs[block].append(name)
+            blocks = [block for block in heirs if len(heirs[block]) < 2]
             yield from self._state.tasks.pause()
         return heirs
 
-    def _named(self, blocks: list[_Retired], name: int) -> list[_Retired]:
+    def _named(self, blocks: list[_Retired], name: int) -> dict[_Retired, bool]:
+        """Return the blocks that a record may name, and whether it surely does."""
         with suppress(ObjectNotFoundError):
             record, cache = self._state.record(name), self._state.cache
-            return [block for block in blocks if record.slot(cache, block[0])[0] == block[1]]
-        return []
+            return {
+                block: slot != LOST_SLOT
+                for block in blocks
+                if (slot := record.slot(cache, block[0]))[0] == block[1] or slot == LOST_SLOT
+            }
+        return {}
 
     def _bequeath(self, draft: Draft, row: _Bequest) -> None:
         state, blocks = self._state, list(row.blocks)
-        if state.surveyed is None:
-            blocks = []
-        elif row.heir is None:
+        unshared = [block for block in blocks if not row.blocks[block]]
+        borrowed = {block for name in state.newcomers for block in self._named(unshared, name)}
+        if row.heir is None:
+            blocks = [block for block in blocks if block not in borrowed]
             draft.freed += [address for _, address in blocks]
-        elif blocks := self._named(blocks, row.heir):
+        elif blocks := [each for each, is_sure in self._named(blocks, row.heir).items() if is_sure]:
             record = state.record(row.heir)
             for block in blocks:
-                if row.blocks[block]:
+                if row.blocks[block] or block in borrowed:
                     record.shared |= 1 << block[0]
                 else:
                     record.private |= 1 << block[0]

@@ -1,6 +1,7 @@
 """One bad block in each file (docs/internals/segments.md#damage), and some pairs."""
 
 import copy
+from contextlib import contextmanager
 
 import pytest
 
@@ -97,6 +98,38 @@ def test_the_blocks_of_a_lost_page_are_damaged_until_a_patch(rig):
     rig.call("flush")
     rig.restart()
     assert rig.call("verify", A) == rig.call("verify", B) == []
+
+
+@contextmanager
+def page_unreadable(rig, name):
+    """Both copies, for a while: as behind a loose cable."""
+    rig.used()
+    places = [(path, offset // BLOCK_SIZE) for path, offset in page_of(rig, name)]
+    page = rig.disk.after_power_cut(*places[0])[-1]
+    for place in page_of(rig, name):
+        rig.disk.make_unreadable(*place)
+    rig.restart()
+    yield
+    for place in places:
+        rig.disk.replace_block(*place, page)
+
+
+def test_what_an_unreadable_page_may_name_is_not_freed(rig):
+    with page_unreadable(rig, B):
+        rig.delete(A)
+        rig.call("settle")
+        assert not rig.store.tick()
+        rig.rest()
+    assert rig.read(B, 9) == block(10)
+    assert rig.used() == 10
+
+
+def test_a_write_over_an_unreadable_page_is_replayed_when_that_is_back(rig):
+    with page_unreadable(rig, B):
+        rig.write(B, 20, block(7) * 8)
+        rig.call("flush")
+    rig.restart()
+    assert rig.read(B, 20, 8) == block(7) * 8
 
 
 def test_a_gap_in_the_log_is_not_taken_for_its_end(rig):

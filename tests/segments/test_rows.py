@@ -54,6 +54,13 @@ def test_a_refused_row_changes_nothing_and_its_batch_goes_on(rig, row, error):
     assert rig.used() == 11
 
 
+@pytest.mark.parametrize("parent", [0, NOTHING, A], ids=["write", "create", "copy"])
+def test_a_late_retry_succeeds_and_undoes_nothing(rig, parent):
+    rig.apply(Write(B, 0, b"", 0, 1, NOTHING), first := Write(B, 0, block(20), 1, 2, parent))
+    rig.apply(Write(B, 0, block(30), 2, 3), first)
+    assert (rig.stat(B).version, rig.read(B, 0)) == (3, block(30))
+
+
 def test_a_rows_buffer_may_be_reused_after_the_reply(rig):
     rig.write(A, 0, buffer := bytearray(block(7)))
     buffer[:] = block(8)
@@ -101,6 +108,33 @@ def test_a_copy_that_is_made_during_a_sweep_keeps_its_blocks(rig, steps):
     rig.write(C, 0, block(20))
     assert rig.used() == 11
     assert rig.read(B, 0, 10) == TEN
+
+
+@pytest.mark.parametrize("steps", range(7))
+def test_an_heir_that_moves_during_a_sweep_keeps_its_blocks(rig, steps):
+    rig.write(B, 0, b"", A)
+    rig.delete(A)
+    rig.call("flush")
+    rig.restart()
+    rig.stat(B)
+    rig.disk.is_cold = True
+    rig.store.tick()
+    for _ in range(steps):
+        rig.step()
+    rig.apply(Move(B, 2, aside := quarantined(B, 1)))
+    assert (rig.used(), rig.read(aside, 0, 10)) == (10, TEN)
+
+
+def test_a_family_that_keeps_growing_is_swept():
+    rig = Rig(MEDIUM)
+    rig.write(A, 0, TEN, NOTHING)
+    rig.write(B, 0, block(20), A)
+    rig.delete(A)
+    for serial in range(3, 40):
+        rig.store.tick()
+        rig.write(oid(serial), 0, b"", B)
+        rig.steps.pop(0)()
+    assert rig.stat(B).blocks == 10
 
 
 def test_recovery_shares_the_blocks_of_a_base_that_the_node_lacks():
