@@ -1,0 +1,1 @@
+"""Conversion of a data directory from a file for each object to the segment store."""

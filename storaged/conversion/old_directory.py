@@ -1,0 +1,181 @@
+"""What the old files say, and how far a crash has left them to be trusted. All of it blocks.
+
+Always holds: the old logs and the index stay until the last file is gone, so every start finds the
+same suspects.
+"""
+
+from __future__ import annotations
+
+import struct
+from bisect import bisect_left
+from collections.abc import Sequence
+from contextlib import suppress
+from itertools import pairwise
+from typing import NamedTuple
+
+from xxhash import xxh3_64_intdigest
+
+from sheepfs.core.errors import CorruptError
+from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, OBJECT_SIZE, format_oid
+from storaged.conversion.inventory import Inventory, OldFile
+from storaged.segments.rows import Block
+from storaged.store import format as old
+from storaged.store import intent_format, startup
+from storaged.store.disk import Disk, disk_error, prefetcher, read_around, read_error, read_if_good
+from storaged.store.entry import StoredObject
+from storaged.store.recordlog import RecordLog
+from storaged.store.replay import Replay
+
+_MARKS, _CHANGES, _CLEAN, _RUNNING = "dirty.log", "tmp/changes", "index", "tmp/running.index"
+LOGS = _MARKS, _CHANGES, _CLEAN, _RUNNING, intent_format.NAME, intent_format.SPENT
+_INDEXED = struct.Struct("<QQI8x")
+"""Id, version and lineage."""
+_PLAIN = old.Sources(bytes(BLOCKS_PER_OBJECT), ())
+_ZEROS = bytes(256 << 10)
+
+
+class Meta(NamedTuple):
+    """A file's header and table.
+
+    Attributes:
+        sources: None if they are lost.
+        is_whole: header and table are good.
+        is_ahead: a flush was interrupted, so the table may describe writes to inherited blocks.
+        is_outdated: it may lack flushed writes.
+    """
+
+    version: int
+    lineage: int
+    table: Sequence[int]
+    sources: old.Sources | None
+    is_whole: bool
+    is_ahead: bool
+    is_suspect: bool
+    is_outdated: bool
+
+
+class OldDirectory:
+    """Lists the files and replays the intent log. The caller holds the directory's lock.
+
+    `cluster` and `log` are those of the old superblock. Raises ShortageError, DiskError.
+    """
+
+    def __init__(self, disk: Disk, cluster: str, log: int) -> None:
+        self.disk, self._cluster = disk, old.cluster_hash(cluster)
+        try:
+            self.files = Inventory(disk)
+            self._recover(log if self.files else 0)
+            if sum(map(self._quarantine_rivals, self.files.repeated)):
+                self.files = Inventory(disk)
+        except OSError as error:
+            raise disk_error(error, "conversion") from error
+
+    def _recover(self, log: int) -> None:
+        disk = self.disk
+        logs = (
+            RecordLog(disk, _MARKS, b"SHEEPDRT", "<Q"),
+            RecordLog(disk, _CHANGES, b"SHEEPCHG", "<Q"),
+        )
+        (marks, marks_lost), (changes, changes_lost) = (each.load() for each in logs)
+        self._index, self._changed = _read_index(disk, _CLEAN), set[int]()
+        replay = Replay(disk, self._cluster, 0 if self._index else log)
+        if not (self._index or changes_lost or any(each.was_torn for each in logs)):
+            self._index, self._changed = _read_index(disk, _RUNNING), {oid for (oid,) in changes}
+        self._marked = None if marks_lost else {oid for (oid,) in marks} | replay.objects.keys()
+        # Also after a clean stop: a killed conversion may have unlinked a file, but not durably.
+        startup.sync_leftovers(disk, self._marked)
+        replay.apply(self._marked)
+        self._stale, self._lost_flushes = replay.stale, replay.is_damaged
+
+    def _quarantine_rivals(self, oid: int) -> int:
+        """Keep the best of an object's files, of which a crash may have left one in two groups."""
+        files = [file for file in self.files.with_id(oid) if file.name == oid]
+        metas = {file: self.meta(file) for file in files if len(files) > 1}
+        losers = sorted(metas, key=lambda file: (metas[file].is_whole, metas[file].version))[:-1]
+        for file in losers:
+            entry = StoredObject(oid, 0, 0, metas[file].version)
+            self.disk.rename(file.path, startup.quarantine_path(self.disk, entry))
+            self.disk.fsync_dir("quarantine")
+            self.disk.fsync_dir(file.folder)
+        return len(losers)
+
+    def is_marked(self, oid: int) -> bool:
+        """Return whether an object may have been in the middle of a change."""
+        return self._marked is None or oid in self._marked
+
+    def indexed(self, file: OldFile) -> tuple[int, int] | None:
+        """Return version and lineage by the index, if that knows them."""
+        if file.suffix or self.is_marked(file.oid) or file.oid in self._changed:
+            return None
+        index, offsets = self._index, range(0, len(self._index), _INDEXED.size)
+        at = bisect_left(offsets, (file.oid,), key=lambda at: _INDEXED.unpack_from(index, at))
+        found = _INDEXED.unpack_from(index, offsets[at]) if at < len(offsets) else (0, 0, 0)
+        return found[1:] if found[0] == file.oid and found[1] else None
+
+    def meta(self, file: OldFile) -> Meta:
+        """Read a header and table, as far as they have survived."""
+        oid, indexed = file.oid, self.indexed(file)
+        raw = self._read(file, old.META_SIZE, old.META_OFFSET)[0] if file.name else b""
+        table, sources, stamp = old.unchecked_table(raw), None, indexed or (0, 0)
+        is_whole = is_ahead = False
+        is_marked = not file.suffix and self.is_marked(oid)
+        with suppress(CorruptError):
+            header = old.decode_first_sector(oid, self._cluster, raw)[0]
+            stamp = header.version, header.lineage
+            _, found, check = old.decode_header(oid, self._cluster, raw, strict=True)
+            sources = found or _PLAIN
+            # A copy that was being fetched or patched has a blank table, which means no zeros.
+            is_blank = not header.version or (is_marked and header.blocks and not any(table))
+            is_whole = xxh3_64_intdigest(raw[old.HEADER_SIZE :]) == check and not is_blank
+            is_ahead = is_marked and header.blocks != old.own_blocks(table, sources.sources)
+        expected = indexed or stamp
+        lacks_flushes = is_marked and (self._lost_flushes or oid in self._stale)
+        doubts = is_marked or stamp != expected, lacks_flushes or stamp[0] < expected[0]
+        return Meta(*stamp, table, sources, is_whole, is_ahead, *doubts)
+
+    def blocks(self, file: OldFile) -> dict[int, Block]:
+        """Read all blocks of a file but zeros, with the checksums of what was found."""
+        data, bad = self._read(file, OBJECT_SIZE, 0)
+        found, view = {}, memoryview(data)
+        for at in range(0, len(data), len(_ZEROS)):
+            sums = () if data.startswith(_ZEROS, at) else old.block_sums(view[at:][: len(_ZEROS)])
+            for n, checksum in enumerate(sums, at // BLOCK_SIZE):
+                if checksum:
+                    found[n] = Block(view[n * BLOCK_SIZE : (n + 1) * BLOCK_SIZE], checksum)
+        return found | dict.fromkeys(bad, Block(None, old.UNKNOWN_SUM))
+
+    def _read(self, file: OldFile, length: int, offset: int) -> tuple[bytes, Sequence[int]]:
+        """Return whole blocks, and the numbers of those that are unreadable or cut off."""
+        data, bad = b"", list[int]()
+        try:
+            fd = self.disk.open(file.path)
+            try:
+                if self.is_marked(file.oid):
+                    self.disk.drop_cache(fd)  # It may hide a failed sync (I5).
+                prefetcher(self.disk)(fd, length, offset)
+                data, bad = read_around(self.disk, fd, length, offset)
+            finally:
+                self.disk.close(fd)
+        except OSError as error:
+            failure = read_error(error, f"object {format_oid(file.oid)}")
+            if not (isinstance(failure, CorruptError) or isinstance(error, FileNotFoundError)):
+                raise failure from error
+        count = len(data) // BLOCK_SIZE
+        cut = range(count, length // BLOCK_SIZE) if file.name else ()
+        return data[: count * BLOCK_SIZE], [*bad, *cut]
+
+
+def _read_index(disk: Disk, path: str) -> bytes:
+    """Return the records of an index by id; none if it is missing or damaged."""
+    data = memoryview((read_if_good(disk, path) or b"").ljust(24))
+    magic, count, check = struct.unpack_from("<8sQQ", data)
+    records = data[24:][: count * _INDEXED.size]
+    if (magic, check, count * _INDEXED.size) != (
+        b"SHEEPIDX",
+        xxh3_64_intdigest(data[24:]),
+        len(records),
+    ):
+        return b""
+    if any(a > b for a, b in pairwise(_INDEXED.iter_unpack(records))):
+        return b"".join(_INDEXED.pack(*each) for each in sorted(_INDEXED.iter_unpack(records)))
+    return bytes(records)

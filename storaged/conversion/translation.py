@@ -1,0 +1,124 @@
+"""The rows that an old file becomes. No I/O.
+
+Always holds:
+- Under its own name an object has its stored checksums, and only data that fits them (S6).
+- A suspect has no data there, nor has a file with a bad header or table. What the drive had is
+  kept under another name, for whoever resolves it.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Mapping
+from itertools import compress
+from typing import TypeAlias
+
+from sheepfs.core.geometry import BLOCKS_PER_OBJECT, layer_of
+from sheepfs.core.stripes import is_pack
+from sheepfs.core.withheld import WITHHELD_HOLE, is_intact, withheld_sum
+from storaged.conversion.inventory import DAMAGED, SUSPECT, OldFile
+from storaged.conversion.old_directory import Meta
+from storaged.segments.rows import Block, Patch, Row, Table, Write
+from storaged.store.format import LOST_SUM, UNKNOWN_SUM
+
+Blocks: TypeAlias = dict[int, Block]
+_ALL = range(BLOCKS_PER_OBJECT)
+_HOLE = Block(None, 0)
+_UNSOUND = 1
+"""As the source of a staged block, which is no layer: the base's own table calls it damaged."""
+
+
+def staging(name: int, meta: Meta, own: Blocks) -> Patch:
+    """Return the row that keeps a base's data for its heirs, whose tables will judge it."""
+    for n, block in own.items() if meta.is_whole and not meta.is_suspect else ():
+        if not _fits(meta.table[n], block):
+            own[n] = block._replace(source=_UNSOUND)
+    return Patch(name, 0, 0, 1, 0, own)
+
+
+class Translation:
+    """One file, with its `own` blocks unless they are among the `staged` ones, by layer."""
+
+    def __init__(self, file: OldFile, meta: Meta, own: Blocks, staged: Mapping[int, Table]) -> None:
+        self._file, self._meta, self._own, self._staged = file, meta, own, staged
+        self._layer = layer_of(file.oid)
+
+    def rows(self, name: int, is_marked: Callable[[int], bool]) -> list[Row]:
+        """Return rows for a store that has none of its records. `is_marked` takes a layer."""
+        meta, table = self._meta, self._meta.table
+        if meta.is_whole and not meta.is_suspect:
+            good = {n: self._verified(n) for n in compress(_ALL, table)}
+            blocks = {n: block or Block(None, table[n]) for n, block in good.items()}
+            rows = self._record(name, blocks)
+            if not self._file.group and None in good.values():  # It may have been a suspect.
+                rest = {n: block or self._found(n, is_marked) for n, block in good.items()}
+                rest |= {n: Block(holder=name) for n, block in blocks.items() if block.data}
+                rows += self._record(DAMAGED + name, rest)
+            return rows
+        found = {n: self._verified(n) or self._found(n, is_marked) for n in _ALL}
+        for n, block in found.items() if meta.is_outdated else ():
+            if block.checksum not in (UNKNOWN_SUM, WITHHELD_HOLE):
+                found[n] = block._replace(checksum=withheld_sum(block.checksum or 0))
+        hole = 0 if meta.is_whole and not meta.is_outdated else UNKNOWN_SUM
+        rows = self._record((SUSPECT if meta.is_suspect else DAMAGED) + name, found)
+        return rows + self._record(name, {n: Block(None, table[n] or hole) for n in _ALL})
+
+    def _base(self, n: int) -> int | None:
+        sources = self._meta.sources
+        return sources.layers[sources.sources[n] - 1] if sources and sources.sources[n] else None
+
+    def _in(self, layer: int | None, n: int) -> Block:
+        """Return a block as a base's file had it, or, for None, this file."""
+        if layer is None:
+            return self._own.get(n) or (self._in(self._layer, n) if self._file.group else _HOLE)
+        table = self._staged.get(layer)
+        return Block(None, table.checksums[n], layer, table.stat.name) if table else _HOLE
+
+    def _verified(self, n: int) -> Block | None:
+        """Return a block if it is packed, or there is data that fits its stored checksum."""
+        if not (entry := self._meta.table[n]):
+            return None
+        if entry == WITHHELD_HOLE:
+            return Block(None, entry)
+        if (base := self._base(n)) and is_pack(base):
+            return Block(None, entry, base)
+        # The quarantine saves a block in its own file before the base changes.
+        for layer in (base, None) if self._meta.sources else (None, *self._staged):
+            if _fits(entry, block := self._in(layer, n)):
+                return Block(block.data, entry, block.source, block.holder)
+        return None
+
+    def _found(self, n: int, is_marked: Callable[[int], bool]) -> Block:
+        """Return an unverified block; it is damaged unless an interrupted write can explain it."""
+        meta, base = self._meta, self._base(n)
+        block = self._in(base, n)
+        if base is None or base == self._layer:
+            is_explained = bool(block.checksum or meta.sources or not meta.table[n])
+        elif meta.is_whole and not meta.table[n]:
+            return _HOLE
+        elif is_pack(base):
+            return Block(None, UNKNOWN_SUM, base)
+        else:
+            is_sound = bool(block.checksum) and self._staged[base].sources[n] != _UNSOUND
+            is_explained = is_sound and (meta.is_ahead or not meta.is_whole or is_marked(base))
+        is_lost = not is_explained or block.checksum in (UNKNOWN_SUM, LOST_SUM)
+        return Block(None, UNKNOWN_SUM) if is_lost else block
+
+    def _record(self, name: int, blocks: Blocks) -> list[Row]:
+        """Make a record, as a copy of its main base if that saves slots: copies share pages."""
+        stamp = self._meta.version, self._meta.lineage
+        blocks = {n: block for n, block in blocks.items() if block.checksum != 0}
+        uses = Counter(block.holder for block in blocks.values())
+        if main := max(self._staged.values(), key=lambda each: uses[each.stat.name], default=None):
+            parent, sums = main.stat.name, main.checksums
+            changes = {n: _HOLE for n in compress(_ALL, sums) if n not in blocks}
+            changes |= {
+                n: b for n, b in blocks.items() if b[1:] != (sums[n], main.sources[n], parent)
+            }
+            if len(changes) < len(blocks):
+                return [Write(name, 0, 0, 1, 1, parent), Patch(name, 1, 0, *stamp, changes)]
+        return [Patch(name, 0, 0, *stamp, blocks)]
+
+
+def _fits(entry: int, block: Block) -> bool:
+    return block.checksum != UNKNOWN_SUM and is_intact(entry, block.checksum or 0)
