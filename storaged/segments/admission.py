@@ -8,9 +8,11 @@ Always holds:
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any, TypeAlias
 
 from sheepfs.core.errors import NoSpaceError, SheepError
+from sheepfs.core.geometry import BLOCK_SIZE
 from storaged.segments.cache import ColdError, Loaded
 from storaged.segments.checkpoints import Checkpoints
 from storaged.segments.draft import Draft
@@ -32,17 +34,20 @@ class Admission:
         self._checkpoints = checkpoints
         self.arrived = self.decided = 0
         """Counts of batches."""
+        self._decided = partial(getattr, self, "decided")
 
     def apply(self, rows: Sequence[Any], plans: _Plans) -> Task[list[SheepError | None]]:
         """Return for each row why it was refused, or None."""
         state, turn = self._state, self.arrived
         self.arrived += 1
-        if self.decided < turn:
-            yield lambda: self.decided == turn
         results: list[SheepError | None] = []
         loaded: Loaded = {}
         has_made_room, most = False, _MOST_ROWS
         try:
+            if self.decided < turn:
+                # Or else the drive would get the reads of all that wait one after the other.
+                yield from state.cache.each(self._look_up, rows[:_MOST_ROWS], loaded)
+                yield self._decided, turn
             while ahead := rows[len(results) : len(results) + _MOST_ROWS]:
                 state.cache.at_hand = loaded
                 try:
@@ -67,6 +72,11 @@ class Admission:
             self.decided += 1
         return results
 
+    def _look_up(self, row: object) -> None:
+        if type(row) is Write:
+            record = self._state.record(row.parent if row.parent > 0 else row.name)
+            record.slot(self._state.cache, row.offset // BLOCK_SIZE)
+
     def _accept_some(self, rows: Sequence[Any], plans: _Plans) -> int:
         """Accept the first rows, all or none; return how many.
 
@@ -89,5 +99,5 @@ class Admission:
     def flush(self) -> Task[None]:
         """Wait until all rows that have arrived are refused or durable."""
         if self.decided < (turn := self.arrived):
-            yield lambda: self.decided >= turn
+            yield self._decided, turn
         yield from self._journal.flush()

@@ -8,6 +8,8 @@ Always holds:
 
 from __future__ import annotations
 
+from bisect import bisect_left
+
 from storaged.segments.files import TABLES
 from storaged.segments.journal import Journal
 from storaged.segments.manifest import Manifest, Manifests
@@ -69,7 +71,7 @@ class Checkpoints:
         self._begun = self._ended = self._awaited = 0
         """Rounds: a checkpoint if one is due, and a refill."""
         self._is_forced = False
-        self._refill_below = len(state.data.pool) // 2
+        self._set_limits()
         state.tasks.serve(self._run_forever())
 
     def take(self) -> Task[None]:
@@ -90,12 +92,19 @@ class Checkpoints:
         awaited = self._awaited = self._begun + 1
         yield lambda: self._ended >= awaited
 
+    def _set_limits(self) -> None:
+        state, pool = self._state, self._state.sizes.pool
+        # Half of what there is, not of what is wanted: a full drive is not asked in a loop.
+        self._refill_below = len(state.data.pool) // 2
+        # As many pages are left for the rows that arrive during the checkpoint.
+        self._most_keys = bisect_left(range(pool), pool * 3 // 8, 1, key=state.index.root.pages_for)
+
     def _is_due(self) -> bool:
         state, sizes = self._state, self._state.sizes
         return (
             self._journal.head - self._journal.tail >= sizes.log // 2
             or len(state.taken) + len(state.freed) >= 2 * sizes.pool
-            or 8 * len(state.index.changes) >= sizes.pool
+            or len(state.index.changes) >= self._most_keys
         )
 
     def _has_work(self) -> bool:
@@ -112,8 +121,7 @@ class Checkpoints:
                 yield from self._checkpoint()
             yield from self._refill(state.tables)
             yield from self._refill(state.data)
-            # Half of what there is, not of what is wanted: a full drive is not asked in a loop.
-            self._refill_below = len(state.data.pool) // 2
+            self._set_limits()
             self._ended += 1
 
     def _checkpoint(self) -> Task[None]:

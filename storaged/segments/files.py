@@ -14,19 +14,25 @@ from collections.abc import Iterable, Mapping
 from xxhash import xxh3_64_intdigest
 
 from sheepfs.core.geometry import BLOCK_SIZE
-from storaged.store.disk import Disk, DiskHealth, FileDisk, read_around, write_all
+from storaged.store.disk import Disk, DiskHealth, FileDisk, read_around, trusts_syncfs, write_all
 
 TABLES = 1 << 48
+_SYNC_ALL = 16
+"""More files than this are written back together, with one flush of the drive's cache."""
 
 
 def extents(addresses: Iterable[int]) -> list[list[int]]:
-    """Return [start, end) of each run of consecutive addresses, in ascending order."""
-    found: list[list[int]] = []
-    for address in sorted(addresses):
-        if found and found[-1][1] == address:
-            found[-1][1] += 1
-        else:
-            found.append([address, address + 1])
+    """Return [start, end) of each run among distinct addresses, in ascending order."""
+    ordered, at, found = sorted(addresses), 0, []
+    while at < len(ordered):
+        first, step = at, 1
+        while step:  # It gallops, so a long run takes few steps.
+            if at + step < len(ordered) and ordered[at + step] == ordered[at] + step:
+                at, step = at + step, 2 * step
+            else:
+                step //= 2
+        found.append([ordered[first], ordered[at] + 1])
+        at += 1
     return found
 
 
@@ -42,11 +48,9 @@ class Files:
         self._opened: dict[str, int] = {}
 
     def open(self, path: str, create: bool = False) -> int:
-        """Open a file until `close`. What is read from it then is what the drive durably has."""
+        """Open a file until `close`."""
         if path not in self._opened:
-            fd = self._opened[path] = self.disk.open(path, create=create)
-            self.sync_file(fd)
-            self.disk.drop_cache(fd)
+            self._opened[path] = self.disk.open(path, create=create)
         if create:
             self.health.sync(self.disk.fsync_dir, path.rpartition("/")[0])
         return self._opened[path]
@@ -58,6 +62,12 @@ class Files:
             [f"segments/{number}"] if table < 0 else [f"tables/{table}", f"tables/{table}.second"]
         )
         self.segments[number] = [self.open(path, create) for path in paths]
+
+    def drop_caches(self) -> None:
+        """Make reads of all open files return what the drive durably has."""
+        self._sync_files(list(self._opened.values()))
+        for fd in self._opened.values():
+            self.disk.drop_cache(fd)
 
     def close(self) -> None:
         """Close all files."""
@@ -120,9 +130,14 @@ class Files:
 
     def sync(self, numbers: Iterable[int]) -> None:
         """Make segments durable. Raises DiskError."""
-        for number in sorted(numbers):
-            for fd in self.segments[number]:
-                self.sync_file(fd)
+        self._sync_files([fd for number in sorted(numbers) for fd in self.segments[number]])
+
+    def _sync_files(self, fds: list[int]) -> None:
+        if len(fds) > _SYNC_ALL and trusts_syncfs(self.disk):
+            self.health.sync_all(self.disk.syncfs)
+            fds = fds[:1]  # For the drive's cache: see `Disk.has_reliable_syncfs`.
+        for fd in fds:
+            self.sync_file(fd)
 
     def sync_file(self, fd: int) -> None:
         """Make a file durable. Raises DiskError."""

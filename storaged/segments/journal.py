@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Mapping
+from functools import partial
 
 from sheepfs.core.errors import NoSpaceError, UsageError
 from sheepfs.core.geometry import BLOCK_SIZE, place_of
@@ -44,13 +45,14 @@ class Journal:
         self._direct_ends: list[Done] = []
         self.tail = self.placed = self.confirmed = tail
         self.durable = self.head = head
+        self._durable = partial(getattr, self, "durable")
         self._rows_end = tail
         """The end of the last sealed append that has rows."""
         self._open = Effects()
         self._open_bytes = 0
         """At least what `_open` will take in the log, but for padding."""
         self._is_due = False
-        """A flush waits for `_open`."""
+        """`_open` is to be sealed as soon as the log is idle."""
         self._sealed: deque[tuple[bytes, Effects]] = deque()
         self._logged: deque[tuple[int, dict[int, bytes]]] = deque()
         """The end and the data of each durable append that is not in place."""
@@ -92,8 +94,11 @@ class Journal:
         into.logged |= draft.logged
         into.objects += draft.objects
         self._open_bytes += size
-        if self._open_bytes // BLOCK_SIZE + len(into.bypassing) >= sizes.append:
+        large = len(into.bypassing)
+        if self._open_bytes >= sizes.append * BLOCK_SIZE or 4 * large >= sizes.unplaced:
             self._seal()
+        elif large >= sizes.append:
+            self._is_due = True  # Large rows behind a running append share the next, and its syncs.
 
     def _accept_space(self, draft: Draft) -> None:
         state, into = self._state, self._open
@@ -114,7 +119,7 @@ class Journal:
         # Sealing is left to the appender, so that flushes behind a running append share the next.
         self._is_due = bool(self._open.puts)
         end = self.head + 1 if self._is_due else self._rows_end
-        yield lambda: self.durable >= end
+        yield self._durable, end
 
     def drain(self) -> int:
         """Have all accepted rows put in place soon; return what `placed` reaches then."""
@@ -134,6 +139,7 @@ class Journal:
     def hear(self) -> None:
         """Go on if the direct write has ended."""
         if self._direct and self._direct.has_ended():
+            self._state.tasks.workers.end_write()
             self._direct_ends.pop()(None)
 
     def _seal(self) -> None:
@@ -149,17 +155,19 @@ class Journal:
     def _append_forever(self) -> Task[None]:
         tasks, ring, direct = self._state.tasks, self._ring, self._direct
         while True:
-            yield lambda: self._sealed or self._is_due
+            yield lambda: self._is_due or bool(self._sealed)
             if not self._sealed:
                 self._seal()
-            if self._sealed[0][1].bypassing:
-                yield from self._bypass()
             append, effects = self._sealed.popleft()
+            if effects.bypassing:
+                yield from tasks.write(self._write_durably, effects.bypassing)
+                self._forget(effects.bypassing, len(effects.bypassing))
             offset = self.durable % ring.size * BLOCK_SIZE
             fits = len(append) <= min(MOST_BYTES, ring.size * BLOCK_SIZE - offset)
             is_durable = False
             # Beside other writes, the device's queue may be full, and the loop would block.
-            if direct and fits and not tasks.writes and direct.start(append, offset):
+            if direct and fits and not tasks.workers.is_writing and direct.start(append, offset):
+                tasks.workers.begin_write()  # So that a hang is noticed (I12).
                 yield Suspend(self._direct_ends.append)
                 is_durable = direct.wait()
             if not is_durable:
@@ -167,15 +175,6 @@ class Journal:
             self.confirmed = self.durable
             self.durable += len(append) // BLOCK_SIZE
             self._logged.append((self.durable, effects.logged))
-
-    def _bypass(self) -> Task[None]:
-        """Write the large rows of all sealed appends, with one sync."""
-        blocks: dict[int, bytes] = {}
-        for _, effects in self._sealed:
-            blocks |= effects.bypassing
-            effects.bypassing = {}
-        yield from self._state.tasks.write(self._write_durably, blocks)
-        self._forget(blocks, len(blocks))
 
     def _write_durably(self, blocks: Mapping[int, bytes]) -> None:
         self._state.files.sync(self._state.files.write(blocks))

@@ -27,7 +27,7 @@ _FRAME = struct.Struct("<8sIIQ")
 """Magic, format, and the length and checksum of what follows, seeded with the format."""
 _FIELDS = struct.Struct("<11Q")
 """The six numbers of `Manifest`, the four of `Root`, and the number of segments."""
-_BITMAP = struct.Struct("<IBQ")
+_BITMAP = struct.Struct("<IBQ?")
 _MOST_BYTES = 64 << 20
 
 
@@ -66,6 +66,7 @@ class Manifests:
 
     def load(self) -> Manifest:
         """Return the later one, and complete the other. Raises CorruptError, WrongClusterError."""
+        self._files.drop_caches()
         copies = [self._read(fd) for fd in self._fds]
         manifest = copies[0] or copies[1]
         if manifest is None:

@@ -8,15 +8,17 @@ Always holds:
 - A freed address enters the pool only after `release` (S5).
 - Pages are handed out lowest first and never punched, so a start on a full drive finds those again
   that were reserved for the checkpoint of its log.
+- Data gets long runs, in new files if need be, while files span less than twice what is in use.
+  Short gaps are punched, so they cost only addresses.
 - The loop owns `pool`. The methods block, and one thread at a time calls them.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from itertools import chain, filterfalse, groupby, islice
+from itertools import chain, filterfalse, islice
 from typing import NamedTuple
 
 from xxhash import xxh3_64_intdigest
@@ -27,7 +29,7 @@ from storaged.segments.files import TABLES, Files, extents
 from storaged.segments.sizes import Sizes
 from storaged.store.disk import fits, is_full, write_all
 
-_USED, _FREE = b"10"
+_Runs = Callable[[int], Iterator[range]]
 
 
 class Bitmap(NamedTuple):
@@ -36,6 +38,7 @@ class Bitmap(NamedTuple):
     used: int = 0
     side: int = 0
     checksum: int = 0
+    has_long_run: bool = True
 
 
 class Space:
@@ -52,6 +55,9 @@ class Space:
         self._first = base // files.span
         self._bitmap_blocks = -(-files.span // (8 * BLOCK_SIZE))
         self._head = 4 * self._bitmap_blocks
+        self._long_run = re.compile(bytes(-(-sizes.large // 8)) + b"+")
+        self._body = -(-self._head // 8), files.span // 8
+        """The bytes of a bitmap in which a long run may lie."""
         self._out: set[int] = set()
         """Free by the bitmaps, but in the pool, taken from it, or not yet released."""
         for index in range(len(bitmaps)):
@@ -67,39 +73,36 @@ class Space:
 
     def provide(self, count: int) -> list[int]:
         """Return up to `count` addresses for the pool, highest first; fewer on a full drive."""
-        files = self._files
+        files, most = self._files, self._sizes.most_segments
+        found: list[int] = []
         if self._is_data:
             count = min(count, files.disk.space().free // BLOCK_SIZE - self._sizes.reserve)
-        found: list[int] = []
-        try:
-            for index in range(self._sizes.most_segments):
-                if len(found) >= count:
-                    break
-                for start, end in extents(self._prepare(index, count - len(found))):
-                    self._allocate(start, end, found)
-        except OSError as error:
-            if not isinstance(files.health.refuse(error, "allocation"), ShortageError):
-                raise
-        files.sync({address // files.span for address in found})
-        self._out.update(found)
+            used = sum([each.used for each in self.bitmaps]) + self._sizes.pool
+            roomy = max(len(self.bitmaps), min(most, 2 * used // files.span + 1))
+            found = self._gather(count, roomy, self._long_runs)
+        found += self._gather(count - len(found), most, self.free_runs)
+        files.sync({start // files.span for start, _ in extents(found)})
         return found[::-1]
 
     def record(self, taken: Iterable[int], freed: Iterable[int]) -> set[int]:
         """Write the bitmaps of the next checkpoint; return the segments to sync."""
         span = self._files.span
-        states = dict.fromkeys(filter(self._is_mine, taken), _USED)
-        self._out.difference_update(states)
-        gone = dict.fromkeys(filter(self._is_mine, freed), _FREE)
+        new, gone = list(filter(self._is_mine, taken)), list(filter(self._is_mine, freed))
+        self._out.difference_update(new)
         self._out.update(gone)
-        states |= gone
-        changed = set()
-        for number, addresses in groupby(sorted(states), span.__rfloordiv__):
-            digits = self._load(number - self._first)
-            for address in addresses:
-                digits[address % span] = states[address]
-            self._store(number - self._first, digits)
-            changed.add(number)
-        return changed
+        changes: dict[int, list[tuple[int, int, bool]]] = {}
+        for addresses, is_used in ((new, True), (gone, False)):
+            for start, end in extents(addresses):
+                changes.setdefault(start // span, []).append((start % span, end - start, is_used))
+        for number, runs in changes.items():
+            data = bytearray(self._load(number - self._first))
+            for start, count, is_used in runs:
+                low, high = start // 8, (start + count + 7) // 8
+                bits, mask = int.from_bytes(data[low:high], "little"), (1 << count) - 1 << start % 8
+                bits = bits | mask if is_used else bits & ~mask
+                data[low:high] = bits.to_bytes(high - low, "little")
+            self._store(number - self._first, data)
+        return set(changes)
 
     def release(self, freed: Iterable[int]) -> None:
         """Let addresses be used again, which no manifest names and nobody reads."""
@@ -122,10 +125,32 @@ class Space:
     def free_runs(self, index: int) -> Iterator[range]:
         """Return the addresses of a file that are free by the last checkpoint."""
         start = (self._first + index) * self._files.span
-        runs = re.compile(b"0+").finditer(self._load(index), self._head)
+        digits = f"{int.from_bytes(self._load(index), 'little'):0{self._files.span}b}"[::-1]
+        runs = re.compile("0+").finditer(digits, self._head)
         return (range(start + run.start(), start + run.end()) for run in runs)
 
-    def _prepare(self, index: int, count: int) -> list[int]:
+    def _long_runs(self, index: int) -> Iterator[range]:
+        start = (self._first + index) * self._files.span
+        if self.bitmaps[index].has_long_run:
+            for run in self._long_run.finditer(self._load(index), *self._body):
+                yield range(start + 8 * run.start(), start + 8 * run.end())
+
+    def _gather(self, count: int, most_files: int, runs: _Runs) -> list[int]:
+        """Allocate up to `count` addresses, lowest first."""
+        found: list[int] = []
+        try:
+            for index in range(most_files):
+                if len(found) >= count:
+                    break
+                for start, end in extents(self._prepare(index, count - len(found), runs)):
+                    self._allocate(start, end, found)
+        except OSError as error:
+            if not isinstance(self._files.health.refuse(error, "allocation"), ShortageError):
+                raise
+        self._out.update(found)
+        return found
+
+    def _prepare(self, index: int, count: int, runs: _Runs) -> list[int]:
         """Return up to `count` free addresses of a file, which is made if it is the next."""
         files, number = self._files, self._first + index
         if index == len(self.bitmaps):
@@ -135,7 +160,7 @@ class Space:
             return []
         if not self.bitmaps[index].used:
             files.allocate(number * files.span, number * files.span + self._head)
-        free = chain.from_iterable(self.free_runs(index))
+        free = chain.from_iterable(runs(index))
         return list(islice(filterfalse(self._out.__contains__, free), count))
 
     def _allocate(self, start: int, end: int, found: list[int]) -> None:
@@ -150,21 +175,21 @@ class Space:
         else:
             found += range(start, end)
 
-    def _load(self, index: int) -> bytearray:
-        """Return a bitmap as a binary digit for each block. Raises CorruptError."""
+    def _load(self, index: int) -> bytes:
+        """Return a bitmap, in which the bits of used blocks are set. Raises CorruptError."""
         files, bitmap, size = self._files, self.bitmaps[index], self._bitmap_blocks
         if not bitmap.used:
-            return bytearray([_FREE]) * files.span
+            return bytes(size * BLOCK_SIZE)
         for copy in (bitmap.side, bitmap.side + 2):
             data = files.read((self._first + index) * files.span + copy * size, size)
             if xxh3_64_intdigest(data) == bitmap.checksum:
-                return bytearray(f"{int.from_bytes(data, 'little'):0{files.span}b}"[::-1], "ascii")
+                return data
         raise CorruptError(f"both bitmaps of file {index} are damaged")
 
-    def _store(self, index: int, digits: bytearray) -> None:
+    def _store(self, index: int, data: bytearray) -> None:
         side = 1 - self.bitmaps[index].side
-        data = int(digits[::-1], 2).to_bytes(self._bitmap_blocks * BLOCK_SIZE, "little")
         fd = self._files.segments[self._first + index][0]
         for copy in (side, side + 2):
             write_all(self._files.disk, fd, data, copy * len(data))
-        self.bitmaps[index] = Bitmap(digits.count(_USED), side, xxh3_64_intdigest(data))
+        used, is_long = int.from_bytes(data).bit_count(), self._long_run.search(data, *self._body)
+        self.bitmaps[index] = Bitmap(used, side, xxh3_64_intdigest(data), bool(is_long))

@@ -41,6 +41,7 @@ def recover(
     files, sizes = state.files, state.sizes
     for folder in FOLDERS:  # A killed run may have left names that are not durable.
         files.health.sync(files.disk.fsync_dir, folder)
+    files.drop_caches()
     tail, unsynced = _replay(state, ring, tail)
     ring.nonce = nonce
     head = ring.write(tail, ring.encode(tail))

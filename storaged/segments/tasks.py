@@ -14,6 +14,8 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Generator
 from functools import partial
+from heapq import heappop, heappush
+from itertools import count
 from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
 
 from sheepfs.core.errors import SheepError
@@ -30,6 +32,12 @@ class Workers(Protocol):
     def start_read(self, work: Callable[[], None], done: Done) -> None: ...
     def start_write(self, work: Callable[[], None], done: Done) -> None: ...
 
+    # These are needed only with direct appends.
+    def begin_write(self) -> None: ...
+    def end_write(self) -> None: ...
+    @property
+    def is_writing(self) -> bool: ...
+
 
 class Suspend(NamedTuple):
     """Makes a task wait until the function that `start` is given is called."""
@@ -37,21 +45,24 @@ class Suspend(NamedTuple):
     start: Callable[[Done], None]
 
 
-Task: TypeAlias = Generator[Callable[[], object] | Suspend, None, _Result]
+Level: TypeAlias = Callable[[], int]
+Task: TypeAlias = Generator[Callable[[], bool] | tuple[Level, int] | Suspend, None, _Result]
+"""It yields a condition, or a level and the value to reach. One look serves all that wait for the
+same level, so that is for whatever many requests may wait for."""
 
 
 class Tasks:
     """Runs the tasks of one store."""
 
     def __init__(self, workers: Workers, health: DiskHealth) -> None:
-        self._workers = workers
+        self.workers = workers
         self._health = health
         self._ready: deque[tuple[Task[Any], Reply[Any], SheepError | None]] = deque()
-        self._waiting: dict[Task[Any], tuple[Callable[[], object], Reply[Any]]] = {}
+        self._waiting: dict[Level, list[tuple[int, int, Task[Any], Reply[Any]]]] = {}
+        """Heaps, by the value to reach and then by arrival."""
+        self._arrivals = count()
         self._is_running = False
         self._reads: set[object] = set()
-        self.writes = 0
-        """How many calls of `write` are running."""
 
     def run(
         self, task: Task[_Result], reply: Reply[_Result], error: SheepError | None = None
@@ -74,17 +85,13 @@ class Tasks:
 
     def write(self, work: Callable[..., _Result], *arguments: object) -> Task[_Result]:
         """Call a function that writes or syncs, beside the loop."""
-        self.writes += 1
-        try:
-            return (yield from self._call(self._workers.start_write, partial(work, *arguments)))
-        finally:
-            self.writes -= 1
+        return self._call(self.workers.start_write, partial(work, *arguments))
 
     def read(self, work: Callable[..., _Result], *arguments: object) -> Task[_Result]:
         """Call a function beside the loop. Blocks that are in place now stay so until it ends."""
         self._reads.add(call := partial(work, *arguments))
         try:
-            return (yield from self._call(self._workers.start_read, call))
+            return (yield from self._call(self.workers.start_read, call))
         finally:
             self._reads.remove(call)
 
@@ -95,7 +102,7 @@ class Tasks:
 
     def pause(self) -> Task[None]:
         """Let the loop do other work (I16)."""
-        return self._call(self._workers.start_read, lambda: None)
+        return self._call(self.workers.start_read, lambda: None)
 
     def _call(self, start: Callable[..., None], call: Callable[[], _Result]) -> Task[_Result]:
         results = []
@@ -114,9 +121,11 @@ class Tasks:
 
     def _wake_one(self) -> None:
         # Only one, and it runs next: another task could make its condition false again.
-        for task, (condition, reply) in self._waiting.items():
-            if self._health.failed or condition():
-                del self._waiting[task]
+        for level, heap in self._waiting.items():
+            if level() >= heap[0][0] or self._health.failed:
+                _, _, task, reply = heappop(heap)
+                if not heap:
+                    del self._waiting[level]
                 self._ready.appendleft((task, reply, None))
                 return
 
@@ -136,4 +145,6 @@ class Tasks:
             if isinstance(awaited, Suspend):
                 awaited.start(partial(self.run, task, reply))
             else:
-                self._waiting[task] = awaited, reply
+                level, value = awaited if isinstance(awaited, tuple) else (awaited, True)
+                waiter = value, next(self._arrivals), task, reply
+                heappush(self._waiting.setdefault(level, []), waiter)

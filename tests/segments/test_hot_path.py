@@ -81,7 +81,8 @@ async def test_commits_with_threads_and_direct_appends_are_replayed(tmp_path):
     async def hear():
         while True:
             await trio.lowlevel.wait_readable(direct.fileno())
-            heard.append(running.hear())
+            heard.append(work.is_writing)
+            running.hear()
 
     async def commit(name):
         for n in range(40):
@@ -98,6 +99,7 @@ async def test_commits_with_threads_and_direct_appends_are_replayed(tmp_path):
                 writers.start_soon(commit, oid(1, index))
         nursery.cancel_scope.cancel()
     assert heard or direct._fd < 0
+    assert all(heard), "the watchdog would miss an append that hangs"
     await work.finish()
     direct.close()
     running.close()
