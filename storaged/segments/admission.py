@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any, TypeAlias
 
 from sheepfs.core.errors import NoSpaceError, SheepError
-from sheepfs.core.geometry import BLOCK_SIZE
+from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
 from storaged.segments.cache import ColdError, Loaded
 from storaged.segments.checkpoints import Checkpoints
 from storaged.segments.draft import Draft
@@ -75,7 +75,7 @@ class Admission:
     def _look_up(self, row: object) -> None:
         if type(row) is Write:
             record = self._state.record(row.parent if row.parent > 0 else row.name)
-            record.slot(self._state.cache, row.offset // BLOCK_SIZE)
+            record.slot(self._state.cache, row.offset % OBJECT_SIZE // BLOCK_SIZE)
 
     def _accept_some(self, rows: Sequence[Any], plans: _Plans) -> int:
         """Accept the first rows, all or none; return how many.

@@ -11,13 +11,14 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable, Mapping
-from itertools import groupby, starmap
+from itertools import groupby, repeat, starmap
 
 from xxhash import xxh3_64_intdigest
 
 from sheepfs.core.errors import NoSpaceError
-from sheepfs.core.geometry import place_of
+from sheepfs.core.geometry import BLOCK_SIZE, layer_of, place_of
 from sheepfs.core.runs import bit_ranges
+from sheepfs.core.wire import Buffer
 from storaged.segments.effects import Effects
 from storaged.segments.keys import KEY, PRESENT, RECORD, RETIRED, SHELF, listing_keys, record_key
 from storaged.segments.record import (
@@ -32,6 +33,7 @@ from storaged.segments.record import (
     spilled,
 )
 from storaged.segments.state import State
+from storaged.store.format import block_sums
 
 RETIRED_BLOCK = struct.Struct("<HQ")
 """A position and an address."""
@@ -81,6 +83,26 @@ class Draft(Effects):
                 record.slots[block] = SLOT.pack(address, checksum, source) if checksum else HOLE
             else:
                 record.slots.pop(block, None)
+
+    def store_run(self, record: Record, first: int, data: Buffer) -> bool:
+        """Do what `store` does for a large write, in fewer steps; False for holes or no room."""
+        pool, count = self.state.data.pool, len(data) // BLOCK_SIZE
+        left, run, mask = len(pool) - self.new_blocks, range(first, first + count), ~(-1 << count)
+        if count > left or 0 in (checksums := block_sums(memoryview(data))):
+            return False
+        if record.private >> first & mask == mask:
+            old = record.table(self.state.cache, run.start, run.stop)
+            self.freed += [address for address, _, _ in old if address]
+        elif (record.private | record.shared) >> first & mask:
+            self.drop(record, run)
+        self.taken += (addresses := pool[left - count : left][::-1])
+        self.new_blocks += count
+        blocks = struct.unpack(f"{BLOCK_SIZE}s" * count, data)
+        self.bypassing.update(zip(addresses, blocks, strict=True))
+        slots = map(SLOT.pack, addresses, checksums, repeat(layer_of(record.name)))
+        record.slots.update(zip(run, slots, strict=True))
+        record.private |= mask << first
+        return True
 
     def drop(self, record: Record, positions: Iterable[int]) -> None:
         """Give up what a record owns at positions whose slots are about to be replaced."""

@@ -14,9 +14,18 @@ from collections.abc import Iterable, Mapping
 from xxhash import xxh3_64_intdigest
 
 from sheepfs.core.geometry import BLOCK_SIZE
-from storaged.store.disk import Disk, DiskHealth, FileDisk, read_around, trusts_syncfs, write_all
+from storaged.store.disk import (
+    WRITE_SIZE,
+    Disk,
+    DiskHealth,
+    FileDisk,
+    read_around,
+    trusts_syncfs,
+    write_all,
+)
 
 TABLES = 1 << 48
+_WRITE_BLOCKS = WRITE_SIZE // BLOCK_SIZE
 _SYNC_ALL = 16
 """More files than this are written back together, with one flush of the drive's cache."""
 
@@ -46,6 +55,7 @@ class Files:
         self.segments: dict[int, list[int]] = {}
         """Address // span -> the descriptors of its copies."""
         self._opened: dict[str, int] = {}
+        self._buffers = [bytearray(), bytearray()]
 
     def open(self, path: str, create: bool = False) -> int:
         """Open a file until `close`."""
@@ -76,7 +86,9 @@ class Files:
 
     def read_cached(self, address: int, count: int) -> bytes:
         """Return blocks as far as the page cache has them. Any error shows in a blocking read."""
-        buffer = bytearray(count * BLOCK_SIZE)
+        # Kept, because a new large buffer costs a fault for each of its pages.
+        if len(buffer := self._buffers[count > 1]) != count * BLOCK_SIZE:
+            buffer = self._buffers[count > 1] = bytearray(count * BLOCK_SIZE)
         number, block = divmod(address, self.span)
         try:
             size = self.disk.pread_nowait(self.segments[number][0], buffer, block * BLOCK_SIZE)
@@ -121,10 +133,11 @@ class Files:
         """Write blocks to their addresses; return the segments to `sync`."""
         changed = set()
         for start, end in extents(blocks):
-            number, block = divmod(start, self.span)
-            data = b"".join(map(blocks.__getitem__, range(start, end)))
-            for fd in self.segments[number]:
-                write_all(self.disk, fd, data, block * BLOCK_SIZE)
+            number = start // self.span
+            for at in range(start, end, _WRITE_BLOCKS):
+                data = b"".join(map(blocks.__getitem__, range(at, min(end, at + _WRITE_BLOCKS))))
+                for fd in self.segments[number]:
+                    write_all(self.disk, fd, data, at % self.span * BLOCK_SIZE)
             changed.add(number)
         return changed
 

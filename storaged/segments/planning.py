@@ -53,7 +53,7 @@ def _write(draft: Draft, row: Write) -> None:
     blocks: dict[int, tuple[bytes | None, int, int]] = {}
     if isinstance(data, int):
         blocks = dict.fromkeys(range(first, end // BLOCK_SIZE), (None, 0, 0))
-    else:
+    elif len(data) < state.sizes.large * BLOCK_SIZE or not draft.store_run(record, first, data):
         view = memoryview(data)
         for block, at in enumerate(range(0, len(view), BLOCK_SIZE), first):
             checksum = block_sum(new := view[at : at + BLOCK_SIZE].tobytes())

@@ -11,6 +11,9 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import TypeAlias
 
+from xxhash import xxh3_64_intdigest
+
+from sheepfs.core.checksums import block_digests
 from sheepfs.core.errors import CorruptError, SheepError, UsageError
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, format_oid
 from sheepfs.core.stripes import is_pack
@@ -31,21 +34,39 @@ Range: TypeAlias = tuple[int, int, int]
 def read(state: State, ranges: Sequence[Range], withheld: bool) -> Task[list[bytes | SheepError]]:
     """Return the bytes of each range, or its error."""
     located = yield from state.cache.each(partial(_locate, state), ranges)
-    wanted = {slot[0] for each in located if isinstance(each, dict) for slot in each.values()}
+    results = [
+        each if isinstance(each, SheepError) else _at_once(state, each, *wanted[1:])
+        for each, wanted in zip(located, ranges, strict=True)
+    ]
+    rest = {n: each for n, each in enumerate(located) if not results[n] and isinstance(each, list)}
+    if not rest:
+        return results
+    wanted = {slot[0] for table in rest.values() for slot in table}
     blocks = _in_memory(state, wanted)
     blocks |= _fetch(state.files.read_cached, wanted - blocks.keys())
     if cold := wanted - blocks.keys():
         blocks |= yield from state.tasks.read(_from_drive, state.files, cold)
-    results: list[bytes | SheepError] = []
-    for (name, offset, length), slots in zip(ranges, located, strict=True):
+    for n, table in rest.items():
+        name, offset, length = ranges[n]
+        first, skip = divmod(offset, BLOCK_SIZE)
         try:
-            if isinstance(slots, SheepError):
-                raise slots
-            skip = offset % BLOCK_SIZE
-            results.append(checked(state, name, slots, blocks, withheld)[skip : skip + length])
+            data = checked(state, name, dict(enumerate(table, first)), blocks, withheld)
+            results[n] = data[skip : skip + length]
         except SheepError as error:
-            results.append(error)
+            results[n] = error
     return results
+
+
+def _at_once(state: State, table: list[Slot], offset: int, length: int) -> bytes:
+    """Return a range if it is one good run in the page cache, or else nothing."""
+    addresses, checksums, _ = zip(*table, strict=True)
+    start, count = addresses[0], len(table)
+    is_run = start and (count == 1 or addresses == tuple(range(start, start + count)))
+    if not is_run or not state.cache.unwritten.keys().isdisjoint(addresses):
+        return b""
+    data, skip = state.files.read_cached(start, count), offset % BLOCK_SIZE
+    found = (xxh3_64_intdigest(data),) if count == 1 else tuple(block_digests(memoryview(data)))
+    return data[skip : skip + length] if found == checksums else b""
 
 
 def verify(state: State, name: int) -> Task[list[int]]:
@@ -84,13 +105,15 @@ def _survey(state: State, name: int) -> tuple[list[Slot], set[Reference]]:
     }
 
 
-def _locate(state: State, wanted: Range) -> dict[int, Slot]:
+def _locate(state: State, wanted: Range) -> list[Slot]:
     name, offset, length = wanted
     if not 0 <= offset < offset + length <= OBJECT_SIZE:
         raise UsageError(f"range {offset}+{length} is not within an object")
     record = state.record(name)
-    numbers = range(offset // BLOCK_SIZE, -(-(offset + length) // BLOCK_SIZE))
-    return {number: record.slot(state.cache, number) for number in numbers}
+    start, end = offset // BLOCK_SIZE, -(-(offset + length) // BLOCK_SIZE)
+    if end - start == 1:
+        return [record.slot(state.cache, start)]
+    return record.table(state.cache, start, end)
 
 
 def _in_memory(state: State, addresses: set[int]) -> dict[int, bytes]:

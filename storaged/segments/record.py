@@ -84,13 +84,15 @@ class Record:
             return EMPTY_PAGE
         return cache.get(SLOT.unpack(self.slots[position])[:2]) or LOST_PAGE
 
-    def table(self, cache: Cache) -> list[Slot]:
-        """Return the slots of all blocks."""
-        data = b"".join([self.page(cache, each)[: PAGE_SLOTS * SLOT.size] for each in PAGES])
-        table = list(SLOT.iter_unpack(data))
-        for position, slot in self.slots.items():
-            table[position] = SLOT.unpack(slot)
-        return table[:BLOCKS_PER_OBJECT]
+    def table(self, cache: Cache, start: int = 0, end: int = BLOCKS_PER_OBJECT) -> list[Slot]:
+        """Return the slots of the blocks [start, end)."""
+        first, skip = divmod(start, PAGE_SLOTS)
+        pages = PAGES[first : -(-end // PAGE_SLOTS)]
+        data = b"".join([self.page(cache, each)[: PAGE_SLOTS * SLOT.size] for each in pages])
+        table = list(SLOT.iter_unpack(data[skip * SLOT.size :][: (end - start) * SLOT.size]))
+        for position in filter(range(start, end).__contains__, self.slots):
+            table[position - start] = SLOT.unpack(self.slots[position])
+        return table
 
 
 def spilled(page: bytes, slots: bytes) -> bytes:
