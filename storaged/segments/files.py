@@ -55,7 +55,6 @@ class Files:
         self.segments: dict[int, list[int]] = {}
         """Address // span -> the descriptors of its copies."""
         self._opened: dict[str, int] = {}
-        self._buffers = [bytearray(), bytearray()]
 
     def open(self, path: str, create: bool = False) -> int:
         """Open a file until `close`."""
@@ -86,9 +85,7 @@ class Files:
 
     def read_cached(self, address: int, count: int) -> bytes:
         """Return blocks as far as the page cache has them. Any error shows in a blocking read."""
-        # Kept, because a new large buffer costs a fault for each of its pages.
-        if len(buffer := self._buffers[count > 1]) != count * BLOCK_SIZE:
-            buffer = self._buffers[count > 1] = bytearray(count * BLOCK_SIZE)
+        buffer = bytearray(count * BLOCK_SIZE)
         number, block = divmod(address, self.span)
         try:
             size = self.disk.pread_nowait(self.segments[number][0], buffer, block * BLOCK_SIZE)

@@ -49,7 +49,7 @@ class Sweeper:
         self.is_running = False
 
     def sweep(self) -> Task[None]:
-        """Go once through all that is retired. A change in its way sets `may_have_retired` again."""
+        """Go once through all that is retired. A conflict sets `may_have_retired` again."""
         state, start = self._state, _FIRST
         yield lambda: not self.is_running
         self.is_running, state.may_have_retired = True, False

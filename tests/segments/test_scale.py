@@ -70,6 +70,14 @@ def test_many_segments_are_synced_together(has_syncfs):
     assert {rig.read(oid(1, n), 0) for n in range(40)} == {block(2)}
 
 
+def test_a_large_write_to_many_segments_is_durable_before_its_row():
+    rig = Rig(MEDIUM._replace(segment=32, most_segments=256, pool=1024))
+    rig.disk.calls.clear()
+    rig.write(oid(1), 0, block(1) * 1024, NOTHING)
+    rig.steps.pop(0)()
+    assert rig.disk.calls[-2:] == ["syncfs", "fdatasync"]
+
+
 def test_large_writes_that_wait_share_their_syncs():
     rig = Rig(MEDIUM._replace(large=8, append=8))
     rig.disk.calls.clear()
