@@ -66,7 +66,7 @@ class Guest:
         self._fresh = count(_FRESH)
         self._shapes = {
             _SPREAD: (objects, _SPREAD_BYTES),
-            _DENSE: (-(-objects // 128), OBJECT_SIZE),
+            _DENSE: (-(-objects // 64), OBJECT_SIZE),
             _FRESH: (objects, OBJECT_SIZE),
         }
 
@@ -112,7 +112,7 @@ async def measure(arguments: argparse.Namespace, directory: Path) -> dict[str, A
     """Return each job's medians."""
     results: dict[str, Any] = {}
     (directory / "segments").mkdir()
-    sizes = Sizes.of_drive(arguments.objects * OBJECT_SIZE)
+    sizes = Sizes.of_drive(2 * arguments.objects * OBJECT_SIZE)
     async with (
         object_store(directory / "objects") as old,
         segment_store(directory / "segments", sizes) as new,
@@ -147,7 +147,7 @@ def main() -> int:
     """Entry point."""
     parser = argparse.ArgumentParser(prog="tools/bench stores", description=__doc__)
     parser.add_argument("--jobs", nargs="+", choices=JOBS, default=list(JOBS), help="default: all")
-    parser.add_argument("--objects", type=int, default=8192, help="to spread over (default 8192)")
+    parser.add_argument("--objects", type=int, default=4096, help="to spread over (default 4096)")
     parser.add_argument("--runtime", type=float, default=2, help="seconds per run (default 2)")
     parser.add_argument("--turns", type=int, default=3, help="runs of each job (default 3)")
     parser.add_argument("--directory", default="/var/tmp", help="for the data (default /var/tmp)")
@@ -155,7 +155,7 @@ def main() -> int:
     arguments = parser.parse_args()
     if min(arguments.objects, arguments.runtime, arguments.turns) <= 0:
         parser.error("--objects, --runtime and --turns must be positive")
-    needed_bytes = (256 + arguments.objects) * MIB
+    needed_bytes = (256 + 2 * arguments.objects) * MIB
     place = place_for(parser, arguments.directory, needed_bytes, "fewer --objects")
     raise_open_files()
     keep_freed_memory()
