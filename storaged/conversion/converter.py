@@ -22,7 +22,7 @@ from sheepfs.core.geometry import OBJECT_SIZE, RETIRED, layer_of
 from sheepfs.core.stripes import is_pack
 from storaged.conversion import inventory
 from storaged.conversion.inventory import DAMAGED, END, STAGED, SUSPECT, OldFile, Role
-from storaged.conversion.old_directory import LOGS, Meta, OldDirectory
+from storaged.conversion.old_directory import Meta, OldDirectory
 from storaged.conversion.translation import Translation, staging
 from storaged.segments.rows import Delete, Row, Table
 from storaged.segments.store import SegmentStore
@@ -31,6 +31,9 @@ from storaged.store.entry import sibling
 from storaged.store.format import MAX_BASES
 
 AT_ONCE = 4
+_BORROW = 15 / 16
+"""Of the reserve, for a first use: as much as for any request, since all wait for it (I14).
+The background gets none: pages are not paid back, so it would use the reserve up."""
 _ANY_VERSION = 1 << 64
 _Result = TypeVar("_Result")
 
@@ -73,7 +76,7 @@ class Converter:
         """Convert an object or a copy in quarantine, if it is old."""
         async with self._turn(name):
             if file := self._file(name):
-                await self._convert(file)
+                await self._convert(file, _BORROW)
 
     async def delete(self, name: int, prev: int) -> None:
         """Do as a `Delete` row, to an old object or a new one, without copying anything (I18)."""
@@ -92,7 +95,11 @@ class Converter:
                 await self._remove(file)
 
     async def step(self) -> bool:
-        """Convert one more file; if there is none, remove the old logs and return False."""
+        """Free or convert one more file; if there is none, remove the old logs and return False."""
+        if path := next(iter(self._old.removed), None):
+            await self._work.write(self._change, self._disk.unlink, path)
+            self._old.removed.discard(path)
+            return True
         if file := self._files.first():
             async with self._turn(file.oid):
                 if file in self._files.with_id(file.oid):
@@ -101,7 +108,7 @@ class Converter:
         while left := await _ask(self._store.list, range(STAGED, END), 64):
             await self._apply(Delete(each.name, _ANY_VERSION) for each in left)
         await _ask(self._store.flush)
-        for path in LOGS:
+        for path in self._old.logs:
             await self._work.write(self._change, self._disk.unlink, path)
         return False
 
@@ -139,24 +146,25 @@ class Converter:
             with trio.CancelScope(shield=True):
                 yield
 
-    async def _convert(self, file: OldFile) -> None:
+    async def _convert(self, file: OldFile, borrow: float = 0) -> None:
         old, read, layer = self._old, self._work.read, layer_of(file.oid)
         meta = await read(old.meta, file)
         staged = {}
         for base in await self._bases(file, meta):
-            if table := await self._stage(sibling(file.oid, base)):
+            if table := await self._stage(sibling(file.oid, base), borrow):
                 staged[base] = table
         if await self._is_base(file):
-            await self._stage(file.oid)
+            await self._stage(file.oid, borrow)
         # Its heirs may be gone by now, but they have moved its data.
         if file.group and (table := await self._table(STAGED + file.oid)):
             staged[layer] = table
+            meta = meta._replace(changed=table.stat.changed)  # The punch has changed the file's.
         if name := file.name:
             own = {} if file.group and layer in staged else await read(old.blocks, file)
             translate = Translation(file, meta, own, staged).rows
             rows = await read(translate, name, lambda base: old.is_marked(sibling(file.oid, base)))
             await self._clear(name, _ANY_VERSION)
-            await self._apply(rows)
+            await self._apply(rows, borrow)
         await _ask(self._store.flush)
         await self._remove(file)
 
@@ -173,8 +181,9 @@ class Converter:
 
         def survey() -> bytes:
             files, named = list(self._files.family(file.oid)), set[int]()
-            for each in files:
-                layers = _named(self._old.meta(each))
+            for meta in (self._old.meta(each) for each in files if each.name):
+                # What cannot be read now may be readable at its own turn.
+                layers = _named(meta) if meta.sources else None
                 named.update((layer_of(f.oid) for f in files) if layers is None else layers)
             return bytes(
                 Role.BASE if f.group and layer_of(f.oid) in named else Role.LEAF for f in files
@@ -186,14 +195,14 @@ class Converter:
             self._files.set_roles(file.oid, await self._work.read(survey))
         return self._files.role(file) == Role.BASE
 
-    async def _stage(self, oid: int) -> Table | None:
+    async def _stage(self, oid: int, borrow: float) -> Table | None:
         """Move a base's data into the store, unless it is there; None if the base is missing."""
         name, old = STAGED + oid, self._old
         file = self._file(oid) or next((f for f in self._files.with_id(oid) if f.group), None)
         if (table := await self._table(name)) or not file:
             return table
         row = await self._work.read(lambda: staging(name, old.meta(file), old.blocks(file)))
-        await self._apply([row])
+        await self._apply([row], borrow)
         await _ask(self._store.flush)
         await self._work.write(self._change, self._punch, file.path)
         return await self._table(name)
@@ -218,9 +227,9 @@ class Converter:
         others = (Delete(kind + name, _ANY_VERSION) for kind in (SUSPECT, DAMAGED))
         await self._apply([Delete(name, prev), *others])
 
-    async def _apply(self, rows: Iterable[Row]) -> None:
+    async def _apply(self, rows: Iterable[Row], borrow: float = 0) -> None:
         for row in rows:  # One by one: none may follow one that was refused.
-            if error := (await _ask(self._store.apply, [row]))[0]:
+            if error := (await _ask(self._store.apply, [row], borrow=borrow))[0]:
                 raise error
 
     def _punch(self, path: str) -> None:
@@ -249,10 +258,10 @@ def _named(meta: Meta) -> set[int] | None:
     return {layers[n - 1] for n in set(numbers) if n and not is_pack(layers[n - 1])}
 
 
-async def _ask(operation: Callable[..., None], *arguments: object) -> Any:
+async def _ask(operation: Callable[..., None], *arguments: object, **options: object) -> Any:
     """Return the reply to an operation of the store, or raise it."""
     send, receive = trio.open_memory_channel[Any](1)
-    operation(*arguments, send.send_nowait)
+    operation(*arguments, send.send_nowait, **options)
     if isinstance(reply := await receive.receive(), SheepError):
         raise reply
     return reply

@@ -17,11 +17,12 @@ from typing import NamedTuple
 from xxhash import xxh3_64_intdigest
 
 from sheepfs.core.geometry import RETIRED, format_oid, pg_of, place_of
+from storaged.segments.keys import HIDDEN, SHELF
 from storaged.segments.rows import quarantined
 from storaged.store.disk import Disk
 from storaged.store.startup import stored_groups
 
-SUSPECT, DAMAGED, STAGED, END = (quarantined(0, kind << 61) for kind in range(1, 5))
+SUSPECT, DAMAGED, STAGED, END = (kind * HIDDEN for kind in range(1, 5))
 """Added to a name, they give that of a record which no request may see."""
 _OBJECT = re.compile(r"[0-9a-f]{16}(\.base)?")
 _QUARANTINED = re.compile(r"[0-9a-f]{16}\.[0-9a-f]{16}\.\d+")
@@ -134,7 +135,7 @@ class Inventory:
 
     def _find(self, name: int, *, is_family: bool = False) -> Iterator[tuple[int, OldFile]]:
         oids, forms, _ = self._buckets.get(bucket_of(name), ((), (), ()))
-        place, oid = place_of(name), name % quarantined(0, 1)
+        place, oid = place_of(name), name % SHELF
         span = bisect_left(oids, place, key=place_of), bisect_right(oids, place, key=place_of)
         if not is_family:
             span = bisect_left(oids, oid, *span), bisect_right(oids, oid, *span)

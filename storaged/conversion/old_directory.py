@@ -1,7 +1,9 @@
 """What the old files say, and how far a crash has left them to be trusted. All of it blocks.
 
-Always holds: the old logs and the index stay until the last file is gone, so every start finds the
-same suspects.
+Always holds:
+- The old logs and the index stay until the last file is gone, so every start finds the same
+  suspects.
+- A replay that has ended is not repeated: files may have been punched since.
 """
 
 from __future__ import annotations
@@ -24,10 +26,11 @@ from storaged.store import intent_format, startup
 from storaged.store.disk import Disk, disk_error, prefetcher, read_around, read_error, read_if_good
 from storaged.store.entry import StoredObject
 from storaged.store.recordlog import RecordLog
+from storaged.store.removed import is_removed
 from storaged.store.replay import Replay
 
 _MARKS, _CHANGES, _CLEAN, _RUNNING = "dirty.log", "tmp/changes", "index", "tmp/running.index"
-LOGS = _MARKS, _CHANGES, _CLEAN, _RUNNING, intent_format.NAME, intent_format.SPENT
+_INTENTS = intent_format.NAME, intent_format.SPENT, intent_format.UNLABELLED
 _INDEXED = struct.Struct("<QQI8x")
 """Id, version and lineage."""
 _PLAIN = old.Sources(bytes(BLOCKS_PER_OBJECT), ())
@@ -42,6 +45,8 @@ class Meta(NamedTuple):
         is_whole: header and table are good.
         is_ahead: a flush was interrupted, so the table may describe writes to inherited blocks.
         is_outdated: it may lack flushed writes.
+        is_stale: it surely does.
+        changed: the time of change, if it is known.
     """
 
     version: int
@@ -52,6 +57,8 @@ class Meta(NamedTuple):
     is_ahead: bool
     is_suspect: bool
     is_outdated: bool
+    is_stale: bool
+    changed: int | None
 
 
 class OldDirectory:
@@ -62,7 +69,11 @@ class OldDirectory:
 
     def __init__(self, disk: Disk, cluster: str, log: int) -> None:
         self.disk, self._cluster = disk, old.cluster_hash(cluster)
+        self._replayed = f"intent.replayed.{log:x}"
+        self.logs = _MARKS, _CHANGES, _CLEAN, _RUNNING, *_INTENTS, self._replayed
         try:
+            self.removed = {f"tmp/{name}" for name in disk.listdir("tmp") if is_removed(name)}
+            """Files of deleted objects, which the old store had yet to free."""
             self.files = Inventory(disk)
             self._recover(log if self.files else 0)
             if sum(map(self._quarantine_rivals, self.files.repeated)):
@@ -84,7 +95,13 @@ class OldDirectory:
         self._marked = None if marks_lost else {oid for (oid,) in marks} | replay.objects.keys()
         # Also after a clean stop: a killed conversion may have unlinked a file, but not durably.
         startup.sync_leftovers(disk, self._marked)
-        replay.apply(self._marked)
+        if self._replayed in disk.listdir(""):
+            for _ in replay.redo(self._marked):
+                pass  # It finds the stale files.
+        elif replay.objects or replay.is_damaged:
+            replay.apply(self._marked)
+            disk.close(disk.open(self._replayed, create=True))
+            disk.fsync_dir("")
         self._stale, self._lost_flushes = replay.stale, replay.is_damaged
 
     def _quarantine_rivals(self, oid: int) -> int:
@@ -115,7 +132,9 @@ class OldDirectory:
     def meta(self, file: OldFile) -> Meta:
         """Read a header and table, as far as they have survived."""
         oid, indexed = file.oid, self.indexed(file)
-        raw = self._read(file, old.META_SIZE, old.META_OFFSET)[0] if file.name else b""
+        raw, changed = b"", None
+        if file.name:
+            raw, _, changed = self._read(file, old.META_SIZE, old.META_OFFSET)
         table, sources, stamp = old.unchecked_table(raw), None, indexed or (0, 0)
         is_whole = is_ahead = False
         is_marked = not file.suffix and self.is_marked(oid)
@@ -129,13 +148,13 @@ class OldDirectory:
             is_whole = xxh3_64_intdigest(raw[old.HEADER_SIZE :]) == check and not is_blank
             is_ahead = is_marked and header.blocks != old.own_blocks(table, sources.sources)
         expected = indexed or stamp
-        lacks_flushes = is_marked and (self._lost_flushes or oid in self._stale)
-        doubts = is_marked or stamp != expected, lacks_flushes or stamp[0] < expected[0]
-        return Meta(*stamp, table, sources, is_whole, is_ahead, *doubts)
+        is_stale = (is_marked and oid in self._stale) or stamp[0] < expected[0]
+        doubts = is_marked or stamp != expected, is_stale or (is_marked and self._lost_flushes)
+        return Meta(*stamp, table, sources, is_whole, is_ahead, *doubts, is_stale, changed)
 
     def blocks(self, file: OldFile) -> dict[int, Block]:
         """Read all blocks of a file but zeros, with the checksums of what was found."""
-        data, bad = self._read(file, OBJECT_SIZE, 0)
+        data, bad, _ = self._read(file, OBJECT_SIZE, 0)
         found, view = {}, memoryview(data)
         for at in range(0, len(data), len(_ZEROS)):
             sums = () if data.startswith(_ZEROS, at) else old.block_sums(view[at:][: len(_ZEROS)])
@@ -144,9 +163,9 @@ class OldDirectory:
                     found[n] = Block(view[n * BLOCK_SIZE : (n + 1) * BLOCK_SIZE], checksum)
         return found | dict.fromkeys(bad, Block(None, old.UNKNOWN_SUM))
 
-    def _read(self, file: OldFile, length: int, offset: int) -> tuple[bytes, Sequence[int]]:
-        """Return whole blocks, and the numbers of those that are unreadable or cut off."""
-        data, bad = b"", list[int]()
+    def _read(self, file: OldFile, length: int, offset: int) -> tuple[bytes, list[int], int | None]:
+        """Return whole blocks, those that are unreadable or cut off, and the time of change."""
+        data, bad, changed = b"", list[int](), None
         try:
             fd = self.disk.open(file.path)
             try:
@@ -154,6 +173,7 @@ class OldDirectory:
                     self.disk.drop_cache(fd)  # It may hide a failed sync (I5).
                 prefetcher(self.disk)(fd, length, offset)
                 data, bad = read_around(self.disk, fd, length, offset)
+                changed = int(self.disk.changed(fd))
             finally:
                 self.disk.close(fd)
         except OSError as error:
@@ -162,7 +182,7 @@ class OldDirectory:
                 raise failure from error
         count = len(data) // BLOCK_SIZE
         cut = range(count, length // BLOCK_SIZE) if file.name else ()
-        return data[: count * BLOCK_SIZE], [*bad, *cut]
+        return data[: count * BLOCK_SIZE], [*bad, *cut], changed
 
 
 def _read_index(disk: Disk, path: str) -> bytes:

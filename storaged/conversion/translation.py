@@ -25,15 +25,16 @@ Blocks: TypeAlias = dict[int, Block]
 _ALL = range(BLOCKS_PER_OBJECT)
 _HOLE = Block(None, 0)
 _UNSOUND = 1
-"""As the source of a staged block, which is no layer: the base's own table calls it damaged."""
+"""As the source of a staged block, which is no layer: the base is stale, or its table differs."""
 
 
 def staging(name: int, meta: Meta, own: Blocks) -> Patch:
     """Return the row that keeps a base's data for its heirs, whose tables will judge it."""
-    for n, block in own.items() if meta.is_whole and not meta.is_suspect else ():
-        if not _fits(meta.table[n], block):
+    is_trusted = meta.is_whole and not meta.is_suspect
+    for n, block in own.items():
+        if meta.is_stale or (is_trusted and not _fits(meta.table[n], block)):
             own[n] = block._replace(source=_UNSOUND)
-    return Patch(name, 0, 0, 1, 0, own)
+    return Patch(name, 0, 0, 1, 0, own, meta.changed)
 
 
 class Translation:
@@ -106,7 +107,7 @@ class Translation:
 
     def _record(self, name: int, blocks: Blocks) -> list[Row]:
         """Make a record, as a copy of its main base if that saves slots: copies share pages."""
-        stamp = self._meta.version, self._meta.lineage
+        stamp, changed = (self._meta.version, self._meta.lineage), self._meta.changed
         blocks = {n: block for n, block in blocks.items() if block.checksum != 0}
         uses = Counter(block.holder for block in blocks.values())
         if main := max(self._staged.values(), key=lambda each: uses[each.stat.name], default=None):
@@ -116,8 +117,9 @@ class Translation:
                 n: b for n, b in blocks.items() if b[1:] != (sums[n], main.sources[n], parent)
             }
             if len(changes) < len(blocks):
-                return [Write(name, 0, 0, 1, 1, parent), Patch(name, 1, 0, *stamp, changes)]
-        return [Patch(name, 0, 0, *stamp, blocks)]
+                copy = Write(name, 0, 0, 1, 1, parent)
+                return [copy, Patch(name, 1, 0, *stamp, changes, changed)]
+        return [Patch(name, 0, 0, *stamp, blocks, changed)]
 
 
 def _fits(entry: int, block: Block) -> bool:

@@ -3,6 +3,7 @@
 Always holds:
 - Rows are decided in the order of their arrival (S3): one that waits holds up the later ones.
 - A row is refused for lack of space only after the pools have got all that they can.
+- A row borrows just what it lacks, while it holds up the others: none of them gets the reserve.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from sheepfs.core.errors import NoSpaceError, SheepError
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
 from storaged.segments.cache import ColdError, Loaded
 from storaged.segments.checkpoints import Checkpoints
-from storaged.segments.draft import Draft
+from storaged.segments.draft import Draft, NoBlocksError
 from storaged.segments.journal import BacklogError, Journal
 from storaged.segments.rows import Write
 from storaged.segments.state import State
@@ -36,13 +37,15 @@ class Admission:
         """Counts of batches."""
         self._decided = partial(getattr, self, "decided")
 
-    def apply(self, rows: Sequence[Any], plans: _Plans) -> Task[list[SheepError | None]]:
+    def apply(
+        self, rows: Sequence[Any], plans: _Plans, borrow: float = 0
+    ) -> Task[list[SheepError | None]]:
         """Return for each row why it was refused, or None."""
         state, turn = self._state, self.arrived
         self.arrived += 1
         results: list[SheepError | None] = []
         loaded: Loaded = {}
-        has_made_room, most = False, _MOST_ROWS
+        has_made_room, borrower, most = False, -1, _MOST_ROWS
         try:
             if self.decided < turn:
                 # Or else the drive would get the reads of all that wait one after the other.
@@ -66,6 +69,9 @@ class Admission:
                     elif isinstance(error, NoSpaceError) and not has_made_room:
                         yield from self._checkpoints.make_room()
                         has_made_room = True
+                    elif isinstance(error, NoBlocksError) and borrow and borrower < len(results):
+                        yield from self._checkpoints.lend(error.count, borrow)
+                        borrower = len(results)
                     else:
                         results.append(error)
         finally:

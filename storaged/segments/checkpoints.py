@@ -71,6 +71,7 @@ class Checkpoints:
         self._begun = self._ended = self._awaited = 0
         """Rounds: a checkpoint if one is due, and a refill."""
         self._is_forced = False
+        self._loans: list[tuple[int, float]] = []
         self._set_limits()
         state.tasks.serve(self._run_forever())
 
@@ -86,6 +87,11 @@ class Checkpoints:
         self._is_forced |= (
             bool(state.freed) or len(state.tables.pool) - pages < state.sizes.pool * 3 // 4
         )
+        return self._await_round()
+
+    def lend(self, count: int, share: float) -> Task[None]:
+        """Bring the pool to `count` blocks, if that `share` of the reserve is enough for it."""
+        self._loans.append((count, share))
         return self._await_round()
 
     def _await_round(self) -> Task[None]:
@@ -122,6 +128,10 @@ class Checkpoints:
             yield from self._refill(state.tables)
             yield from self._refill(state.data)
             self._set_limits()
+            if self._loans:
+                count, share = self._loans.pop()
+                count -= len(state.data.pool)
+                state.data.pool[:0] = yield from state.tasks.write(state.data.provide, count, share)
             self._ended += 1
 
     def _checkpoint(self) -> Task[None]:

@@ -40,6 +40,14 @@ RETIRED_BLOCK = struct.Struct("<HQ")
 _RETIRED_PER_KEY = 200
 
 
+class NoBlocksError(NoSpaceError):
+    """The pool has fewer than the `count` blocks that a row needs."""
+
+    def __init__(self, count: int) -> None:
+        super().__init__("the disk is full")
+        self.count = count
+
+
 class Draft(Effects):
     """Methods raise ColdError, and NoSpaceError if a pool is empty."""
 
@@ -75,7 +83,7 @@ class Draft(Effects):
             if data:
                 self.new_blocks += 1
                 if self.new_blocks > len(pool):
-                    raise NoSpaceError("the disk is full")
+                    raise NoBlocksError(sum(bool(blocks[each][0]) for each in moved))
                 self.taken.append(address := pool[-self.new_blocks])
                 (self.bypassing if is_large else self.logged)[address] = data
                 record.private |= 1 << block

@@ -48,7 +48,11 @@ def extents(addresses: Iterable[int]) -> list[list[int]]:
 class Files:
     """The open files of a store. `span` is the number of blocks in a segment: a power of two."""
 
-    def __init__(self, disk: Disk, health: DiskHealth, span: int) -> None:
+    def __init__(
+        self, disk: Disk, health: DiskHealth, span: int, *, is_read_only: bool = False
+    ) -> None:
+        self.is_read_only = is_read_only
+        """Nothing is synced or mended on the way."""
         self.disk = disk
         self.health = health
         self.span = span
@@ -74,7 +78,8 @@ class Files:
 
     def drop_caches(self) -> None:
         """Make reads of all open files return what the drive durably has."""
-        self._sync_files(list(self._opened.values()))
+        if not self.is_read_only:
+            self._sync_files(list(self._opened.values()))
         for fd in self._opened.values():
             self.disk.drop_cache(fd)
 
@@ -120,7 +125,7 @@ class Files:
                     good = data
                 else:
                     bad.append(fd)
-        if good is not None:
+        if good is not None and not self.is_read_only:
             for fd in bad:
                 write_all(self.disk, fd, good, block * BLOCK_SIZE)
                 self.sync_file(fd)

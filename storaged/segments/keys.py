@@ -6,7 +6,8 @@
 | GROUP   | pool, bucket, oid        | none: finds the objects of a placement group  |
 | RETIRED | place, serial number, 0  | shared blocks that their owner has dropped    |
 
-A *name* is `shelf << 64 | oid`. Objects are on shelf 0, and copies in quarantine on any other.
+A *name* is `shelf << 64 | oid`. Objects are on shelf 0, and copies in quarantine on others, below
+`HIDDEN`.
 
 Always holds: no key depends on the number of groups, so a group splits without a write.
 """
@@ -20,6 +21,8 @@ from sheepfs.core.geometry import pg_of, place_of, pool_of
 KEY = struct.Struct(">BQQQ")
 RECORD, FAMILY, GROUP, RETIRED = range(4)
 SHELF = 1 << 64
+HIDDEN = SHELF << 61
+"""Names from here on are for the conversion's records, which must never expire."""
 BUCKETS = 256
 PRESENT = b"\1"
 

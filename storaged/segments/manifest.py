@@ -72,7 +72,7 @@ class Manifests:
         if manifest is None:
             raise CorruptError("both manifests are damaged")
         for fd, copy in zip(self._fds, copies, strict=True):
-            if copy != manifest:
+            if copy != manifest and not self._files.is_read_only:
                 self._write(fd, manifest)
         return manifest
 

@@ -113,7 +113,9 @@ def _patch(draft: Draft, row: Patch) -> None:
     if len(packs) > MOST_PACKS:
         raise UsageError(f"object {format_oid(row.name)} would name over {MOST_PACKS} packs")
     record.packs = struct.pack(f"<{len(packs)}Q", *packs)
-    if record.version != row.version:
+    if row.changed is not None:
+        record.changed = max(0, row.changed)
+    elif record.version != row.version:
         record.changed = int(state.clock())
     record.version, record.lineage = row.version, row.lineage
     draft.save(record)

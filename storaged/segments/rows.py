@@ -9,15 +9,18 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple, TypeAlias
 
+from sheepfs.core.errors import UsageError
 from sheepfs.core.wire import Buffer
-from storaged.segments.keys import SHELF
+from storaged.segments.keys import HIDDEN, SHELF
 
 NOTHING = -1
 """As a `parent`: the object begins as zeros, whatever it was."""
 
 
 def quarantined(oid: int, number: int) -> int:
-    """Return the name of a copy in quarantine; the caller chooses a `number` from 1 to 2**63."""
+    """Return the name of a copy in quarantine; the caller chooses a `number` in [1, 2**61)."""
+    if not 0 < number * SHELF < HIDDEN:
+        raise UsageError(f"a copy in quarantine cannot have the number {number}")
     return number * SHELF + oid
 
 
@@ -57,7 +60,8 @@ class Block(NamedTuple):
 class Patch(NamedTuple):
     """Replace blocks, version and lineage at once: to resync, rebase, pack, unpack or withhold.
 
-    It creates an absent object. If the version stays, so does the time of change.
+    It creates an absent object. `changed` is its time of change; without it, that stays if the
+    version does.
     """
 
     name: int
@@ -66,6 +70,7 @@ class Patch(NamedTuple):
     version: int
     lineage: int
     blocks: Mapping[int, Block]
+    changed: int | None = None
 
 
 class Repair(NamedTuple):

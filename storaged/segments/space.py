@@ -71,12 +71,17 @@ class Space:
         """Keep the addresses that a replayed log has taken out of the pool."""
         self._out.update(filter(self._is_mine, taken))
 
-    def provide(self, count: int) -> list[int]:
-        """Return up to `count` addresses for the pool, highest first; fewer on a full drive."""
+    def provide(self, count: int, borrow: float = 0) -> list[int]:
+        """Return up to `count` addresses for the pool, highest first; fewer on a full drive.
+
+        `borrow`: the share of the reserve that may be used, if that gives all of them.
+        """
         files, most = self._files, self._sizes.most_segments
         found: list[int] = []
         if self._is_data:
-            count = min(count, files.disk.space().free // BLOCK_SIZE - self._sizes.reserve)
+            room = files.disk.space().free // BLOCK_SIZE - self._sizes.reserve
+            if count > room + borrow * self._sizes.reserve:
+                count = room
             used = sum([each.used for each in self.bitmaps]) + self._sizes.pool
             roomy = max(len(self.bitmaps), min(most, 2 * used // files.span + 1))
             found = self._gather(count, roomy, self._long_runs)

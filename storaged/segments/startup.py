@@ -7,6 +7,8 @@ Always holds:
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from xxhash import xxh3_64_intdigest
 
 from storaged.segments.checkpoints import Checkpoint
@@ -41,8 +43,12 @@ def recover(
     files, sizes = state.files, state.sizes
     for folder in FOLDERS:  # A killed run may have left names that are not durable.
         files.health.sync(files.disk.fsync_dir, folder)
-    files.drop_caches()
-    tail, unsynced = _replay(state, ring, tail)
+    tail, is_confirmed, blocks = replay(state, ring, tail)
+    if not is_confirmed:
+        tail = ring.write(tail, ring.encode(tail))
+    unsynced: set[int] = set()
+    for address, data in blocks:
+        unsynced |= files.write({address: data})
     ring.nonce = nonce
     head = ring.write(tail, ring.encode(tail))
     state.tables.claim(state.taken)
@@ -56,8 +62,9 @@ def recover(
     return tail, head
 
 
-def _replay(state: State, ring: Ring, tail: int) -> tuple[int, set[int]]:
-    """Return the end of the log, and the segments that its data went to."""
+def replay(state: State, ring: Ring, tail: int) -> tuple[int, bool, Iterator[tuple[int, bytes]]]:
+    """Apply the log in memory; return its end, whether it is confirmed, and its data by address."""
+    state.files.drop_caches()
     latest: dict[int, tuple[int, int]] = {}
     is_confirmed = False
     for end, payload, blocks in ring.replay(tail):
@@ -66,14 +73,9 @@ def _replay(state: State, ring: Ring, tail: int) -> tuple[int, set[int]]:
             effects = Effects.decode(payload)
             latest.update(zip(effects.logged, blocks, strict=True))
             _redo(state, effects)
-    if not is_confirmed:
-        tail = ring.write(tail, ring.encode(tail))
-    unsynced: set[int] = set()
     # Only the last data of each block: if that is damaged in the log, it may well be in place.
-    for address, block in sorted(latest.items()):
-        if data := ring.block(*block):
-            unsynced |= state.files.write({address: data})
-    return tail, unsynced
+    found = ((at, data) for at, block in sorted(latest.items()) if (data := ring.block(*block)))
+    return tail, is_confirmed, found
 
 
 def _redo(state: State, effects: Effects) -> None:

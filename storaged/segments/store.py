@@ -23,7 +23,7 @@ from storaged.segments.admission import Admission
 from storaged.segments.checkpoints import Checkpoints
 from storaged.segments.files import TABLES, Files
 from storaged.segments.journal import Journal
-from storaged.segments.keys import SHELF
+from storaged.segments.keys import HIDDEN, SHELF
 from storaged.segments.manifest import Manifests
 from storaged.segments.planning import PLANS
 from storaged.segments.ring import Ring
@@ -31,13 +31,13 @@ from storaged.segments.rows import Row, Stat, Table, Usage
 from storaged.segments.sizes import Sizes
 from storaged.segments.state import State
 from storaged.segments.sweeper import Sweeper
-from storaged.segments.tasks import Reply, Task, Tasks, Workers
+from storaged.segments.tasks import Inline, Reply, Task, Tasks, Workers
 from storaged.store.direct_writer import DirectWriter
 from storaged.store.disk import Disk, DiskHealth, disk_error
 
 log = logging.getLogger(__name__)
 OBJECTS = range(SHELF)
-QUARANTINE = range(SHELF, SHELF * SHELF - 1)
+QUARANTINE = range(SHELF, HIDDEN)
 TICK_S = 0.1
 _CHECKPOINT_TICKS = 50
 
@@ -55,13 +55,8 @@ def create(disk: Disk, sizes: Sizes) -> None:
     files.close()
 
 
-class SegmentStore:
-    """An open store. The caller holds the directory's lock.
-
-    Args:
-        direct: for appends without a thread. The caller calls `hear` when it is readable, and
-            closes it before the store.
-        nonce: 64 bits that no guest knows and no other run had; by default random.
+class StoreReader:
+    """What every open store can do; opening one raises as follows.
 
     Attributes:
         packed: where the caller lends what a PacksNeededError asked for, until the next reply.
@@ -71,48 +66,16 @@ class SegmentStore:
         WrongClusterError, ShortageError, DiskError.
     """
 
-    def __init__(
-        self,
-        disk: Disk,
-        health: DiskHealth,
-        workers: Workers,
-        sizes: Sizes,
-        *,
-        direct: DirectWriter | None = None,
-        nonce: int | None = None,
-        clock: Callable[[], float] = time.time,
-    ) -> None:
-        nonce = secrets.randbits(64) if nonce is None else nonce
-        files, tasks = Files(disk, health, sizes.segment), Tasks(workers, health)
-        with _starting(files):
-            manifests = Manifests(files)
-            manifest = manifests.load()
-            sizes, files.span = Sizes(*manifest[:3], *sizes[3:]), manifest.segment
-            state = self._state = State(files, tasks, sizes, manifest, nonce, clock)
-            ring = Ring(files, sizes.log, manifest.nonce)
-            tail, head = startup.recover(state, ring, manifests, manifest.tail, nonce)
-            if direct:
-                direct.attach(ring.fd)
-        self._run = tasks.run
-        self._journal = Journal(state, ring, tail, head, direct)
-        self._checkpoints = Checkpoints(state, self._journal, manifests, nonce)
-        self._admission = Admission(state, self._journal, self._checkpoints)
-        self._sweeper = Sweeper(state, self._admission)
-        self._arrived_at_tick = self._ticks = 0
-        self.packed = state.packed
-        self.hear = self._journal.hear
-
-    def apply(self, rows: Sequence[Row], reply: Reply[builtins.list[SheepError | None]]) -> None:
-        """Accept rows, or say why not for each. Their buffers are in use until the reply.
-
-        **Durability**: none before a flush; a crash keeps all rows up to some point.
-        **Ordering**: that of the calls. What is called after the reply sees the rows.
-        """
-        self._run(self._admission.apply(rows, PLANS), reply)
-
-    def flush(self, reply: Reply[None]) -> None:
-        """Reply when the rows of all earlier calls are durable."""
-        self._run(self._admission.flush(), reply)
+    def _load(
+        self, files: Files, workers: Workers, sizes: Sizes, nonce: int, clock: Callable[[], float]
+    ) -> tuple[Manifests, Ring, int]:
+        """Take the last checkpoint as the state; return its manifests, its log and the tail."""
+        manifests, tasks = Manifests(files), Tasks(workers, files.health)
+        manifest = manifests.load()
+        sizes, files.span = Sizes(*manifest[:3], *sizes[3:]), manifest.segment
+        self._state = State(files, tasks, sizes, manifest, nonce, clock)
+        self._run, self.packed = tasks.run, self._state.packed
+        return manifests, Ring(files, sizes.log, manifest.nonce), manifest.tail
 
     def read(
         self,
@@ -179,6 +142,80 @@ class SegmentStore:
         pages = sum([bitmap.used for bitmap in state.tables.bitmaps])
         return Usage(total, free, data * BLOCK_SIZE, 2 * pages * BLOCK_SIZE, state.objects)
 
+    def close(self) -> None:
+        """Close the files, once no work of the store is running. What was not flushed may go."""
+        self._state.files.close()
+
+
+class ReadOnlyStore(StoreReader):
+    """A store as a start would find it, with its log in memory. It writes and syncs nothing.
+
+    Its operations block, and reply before they return. The caller keeps daemons out.
+    """
+
+    def __init__(self, disk: Disk, sizes: Sizes) -> None:
+        files = Files(disk, DiskHealth(), sizes.segment, is_read_only=True)
+        with _starting(files):
+            _, ring, tail = self._load(files, Inline(), sizes, 0, time.time)
+            _, _, blocks = startup.replay(self._state, ring, tail)
+            self._state.cache.unwritten.update(blocks)
+
+
+class SegmentStore(StoreReader):
+    """An open store. The caller holds the directory's lock.
+
+    Args:
+        direct: for appends without a thread. The caller calls `hear` when it is readable, and
+            closes it before the store.
+        nonce: 64 bits that no guest knows and no other run had; by default random.
+    """
+
+    def __init__(
+        self,
+        disk: Disk,
+        health: DiskHealth,
+        workers: Workers,
+        sizes: Sizes,
+        *,
+        direct: DirectWriter | None = None,
+        nonce: int | None = None,
+        clock: Callable[[], float] = time.time,
+    ) -> None:
+        nonce = secrets.randbits(64) if nonce is None else nonce
+        files = Files(disk, health, sizes.segment)
+        with _starting(files):
+            manifests, ring, tail = self._load(files, workers, sizes, nonce, clock)
+            state = self._state
+            tail, head = startup.recover(state, ring, manifests, tail, nonce)
+            if direct:
+                direct.attach(ring.fd)
+        self._journal = Journal(state, ring, tail, head, direct)
+        self._checkpoints = Checkpoints(state, self._journal, manifests, nonce)
+        self._admission = Admission(state, self._journal, self._checkpoints)
+        self._sweeper = Sweeper(state, self._admission)
+        self._arrived_at_tick = self._ticks = 0
+        self.hear = self._journal.hear
+
+    def apply(
+        self,
+        rows: Sequence[Row],
+        reply: Reply[builtins.list[SheepError | None]],
+        *,
+        borrow: float = 0,
+    ) -> None:
+        """Accept rows, or say why not for each. Their buffers are in use until the reply.
+
+        `borrow`: the share of the reserve, from 0 to 1, that may be in use after their data (I14).
+
+        **Durability**: none before a flush; a crash keeps all rows up to some point.
+        **Ordering**: that of the calls. What is called after the reply sees the rows.
+        """
+        self._run(self._admission.apply(rows, PLANS, borrow), reply)
+
+    def flush(self, reply: Reply[None]) -> None:
+        """Reply when the rows of all earlier calls are durable."""
+        self._run(self._admission.flush(), reply)
+
     def tick(self) -> bool:
         """Do what is due by time. Call it every `TICK_S` after a start or a row, until False."""
         state = self._state
@@ -193,10 +230,6 @@ class SegmentStore:
     def settle(self, reply: Reply[None]) -> None:
         """Free what earlier rows have dropped, and leave nothing to replay: for a clean stop."""
         self._run(self._settle(), reply)
-
-    def close(self) -> None:
-        """Close the files, once no work of the store is running. What was not flushed may go."""
-        self._state.files.close()
 
     def _tick(self) -> Task[None]:
         is_idle = self._arrived_at_tick == self._admission.arrived

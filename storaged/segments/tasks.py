@@ -39,6 +39,25 @@ class Workers(Protocol):
     def is_writing(self) -> bool: ...
 
 
+class Inline:
+    """Workers for a program that has no event loop."""
+
+    is_writing = False
+
+    def start_read(self, work: Callable[[], None], done: Done) -> None:
+        try:
+            work()
+        except SheepError as error:
+            done(error)
+        else:
+            done(None)
+
+    start_write = start_read
+
+    def begin_write(self) -> None: ...
+    def end_write(self) -> None: ...
+
+
 class Suspend(NamedTuple):
     """Makes a task wait until the function that `start` is given is called."""
 

@@ -50,7 +50,10 @@ class _Door:
         self._rig = rig
 
     def __getattr__(self, operation):
-        return lambda *arguments: arguments[-1](self._rig.call(operation, *arguments[:-1]))
+        def call(*arguments, **options):
+            arguments[-1](self._rig.call(operation, *arguments[:-1], **options))
+
+        return call
 
 
 class _Inline:

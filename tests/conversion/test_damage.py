@@ -4,15 +4,16 @@ import errno
 
 import pytest
 from store.helpers import commit, flush, level, open_store, put
-from store.packs import BASE, DATA, HEIR, NEW, OTHER, PATH, P, Q, family, noise, packed
+from store.packs import BASE, DATA, HEIR, NEW, OTHER, PATH, P, Q, family, noise, packed, plain
 
-from conversion.rig import Converting
+from conversion.rig import Converting, make
 from fakes.faulty_disk import FaultyDisk
-from sheepfs.core.errors import CorruptError, ShortageError
+from sheepfs.core.errors import CorruptError, ShortageError, UsageError
 from sheepfs.core.geometry import BLOCK_SIZE, layer_of, object_path
 from sheepfs.core.withheld import WithheldError
 from storaged.conversion.inventory import DAMAGED, SUSPECT, quarantine_name
-from storaged.segments.rows import Block, Delete, Patch, Repair
+from storaged.segments.keys import SHELF
+from storaged.segments.rows import Block, Delete, Patch, Repair, quarantined
 from storaged.segments.store import QUARANTINE
 from storaged.store.disk import read_file, replace_file
 from storaged.store.format import HEADER_SIZE, META_OFFSET
@@ -196,3 +197,53 @@ async def test_a_replay_into_a_staged_base_changes_nothing(disk):
     assert rig.content(SUSPECT + HEIR) == HEIRS  # A write to a base marks its heirs.
     assert rig.content(SUSPECT + BASE) == DATA | {1: noise(7)}
     assert rig.stat(BASE).version == version
+
+
+async def test_an_heir_that_is_unreadable_for_a_while_keeps_its_base(disk):
+    rig, intact = Converting(disk), read_file(disk, HEIR_PATH)
+    for offset in range(META_OFFSET, len(intact), BLOCK_SIZE):
+        disk.make_unreadable(HEIR_PATH, offset)
+    await rig.converter.convert(BASE)
+    replace_file(disk, HEIR_PATH, intact)
+    await rig.finish()
+    assert rig.content(HEIR) == HEIRS
+
+
+async def test_a_base_that_lacks_flushes_explains_no_block_of_its_heir():
+    store = plain(disk := FaultyDisk())
+    former = read_file(disk, PATH)
+    put(store, BASE, 0, noise(7))
+    flush(store)
+    make(store, HEIR, {1: NEW}, BASE)
+    flush(store)
+    store.grow_log()
+    put(store, BASE, BLOCK_SIZE, noise(8))
+    assert commit(store, layer_of(BASE))
+    replace_file(disk, PATH, former)
+    assert (await converted(disk)).content(SUSPECT + HEIR) == HEIRS | {0: CorruptError}
+
+
+async def test_an_expiry_of_the_quarantine_and_the_conversion_leave_each_other_alone(disk):
+    open_store(disk).mark([HEIR])
+    disk.kill()
+    rig = Converting(disk)
+    await rig.converter.convert(HEIR)
+    assert rig.call("list", QUARANTINE, 9) == []
+    last = QUARANTINE[-1] // SHELF
+    rig.apply(Patch(aside := quarantined(HEIR, last), 0, 0, 1, 0, {0: Block(NEW)}))
+    await rig.finish()
+    assert rig.content(aside) == {0: NEW}
+    for number in 0, last + 1:
+        with pytest.raises(UsageError):
+            quarantined(HEIR, number)
+
+
+@pytest.mark.parametrize("first", [BASE, HEIR])
+async def test_objects_stay_as_old_as_their_files_were(disk, first):
+    for path, seconds in (PATH, 1000.5), (HEIR_PATH, 2000):
+        disk.set_changed(disk.open(path), seconds)
+    rig = Converting(disk)
+    await rig.converter.convert(first)
+    rig.restart()
+    await rig.finish()
+    assert [rig.stat(name).changed for name in (BASE, HEIR)] == [1000, 2000]

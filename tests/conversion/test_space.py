@@ -97,3 +97,22 @@ async def test_a_full_drive_refuses_to_convert_but_deletes():
     await rig.converter.convert(oid(1, 1))
     assert rig.content(oid(1, 1)) == blocks(3, 40)
     assert not rig.old.files
+
+
+async def test_a_first_use_borrows_from_the_reserve_and_pays_back():
+    store, names = open_store(disk := FaultyDisk()), [oid(1, index) for index in range(8)]
+    for index, name in enumerate(names):
+        make(store, name, blocks(index + 1, 40))
+    flush(store)
+    make(store, oid(2), blocks(9, 1), oid(1))
+    store.close()
+    rig = Converting(disk, SIZES._replace(reserve=100))
+    disk.fill(100 * BLOCK_SIZE)
+    rig.write(oid(9, 9), 0, block(1) * SIZES.pool, NOTHING)
+    with pytest.raises(NoSpaceError):
+        await rig.converter.step()
+    await rig.converter.convert(oid(2))
+    for index, name in enumerate(names):
+        await rig.converter.convert(name)
+        assert rig.content(name) == blocks(index + 1, 40)
+    assert rig.used() == SIZES.pool + 8 * 40 + 1

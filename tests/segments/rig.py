@@ -81,8 +81,8 @@ class Rig:
             self.step()
         return checked(*replies)
 
-    def apply(self, *rows):
-        for result in self.call("apply", rows):
+    def apply(self, *rows, **options):
+        for result in self.call("apply", rows, **options):
             checked(result)
 
     def stat(self, name):

@@ -229,7 +229,7 @@ class FullStory(Story):
 
     def act(self):
         self.rig.disk.fill(self.rng.choice([0] * 30 + [3, 50]) * BLOCK_SIZE)
-        if error := self.rig.call("apply", [self.row()])[0]:
+        if error := self.rig.call("apply", [self.row()], borrow=self.version % 2)[0]:
             assert isinstance(error, NoSpaceError)
             self.history.pop()
             self.cuts["refused"] += 1

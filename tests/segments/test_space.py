@@ -82,6 +82,30 @@ def test_deletions_go_on_when_records_have_filled_the_drive():
     assert rig.used() == rig.store.usage().tables == 0
 
 
+def test_the_reserve_goes_only_to_rows_that_may_borrow_and_only_up_to_their_share():
+    rig = Rig()
+    rig.disk.fill(SMALL.reserve * BLOCK_SIZE)
+    rig.write(oid(1), 0, block(1) * SMALL.pool, NOTHING)
+
+    def accepted(first, counts, borrow):
+        rows = [
+            Write(oid(2, n), 0, block(2) * k, 0, 1, NOTHING) for n, k in enumerate(counts, first)
+        ]
+        return [
+            not isinstance(each, NoSpaceError) for each in rig.call("apply", rows, borrow=borrow)
+        ]
+
+    rig.used()
+    rig.disk.fill(SMALL.reserve * BLOCK_SIZE)
+    assert accepted(0, [17, 8, 2, 7], 1 / 2) == [False, True, True, False]
+    assert accepted(4, [1], 0) == [False]
+    assert accepted(5, [7], 7 / 8) == [True]
+    assert accepted(6, [1], 0) == [False]
+    rig.call("flush")
+    rig.restart()
+    assert rig.used() == SMALL.pool + 17
+
+
 def test_writers_wait_for_a_slow_drive():
     rig, replies = Rig(), []
     rows = [
