@@ -437,7 +437,10 @@ class Faults:
     async def _impair(self, table: dict, host: str, what: str, value: float) -> None:
         links = self._links_of(host, what)
         table.update(dict.fromkeys(links, value))
-        await trio.sleep(self._some_time())
+        ends = trio.current_time() + self._some_time()
+        if table is self.world.network.loss:
+            self.world.network.loss_ends.update(dict.fromkeys(links, ends))
+        await trio.sleep_until(ends)
         for link in links:
             table.pop(link, None)
 

@@ -57,6 +57,8 @@ class SimNetwork:
         """(from, to) -> mean time that something takes in addition."""
         self.loss: dict[tuple[str, str], float] = {}
         """(from, to) -> share of the packets that get lost."""
+        self.loss_ends: dict[tuple[str, str], float] = {}
+        """(from, to) -> from when on repeated packets arrive."""
         self.narrow: set[tuple[str, str]] = set()
         """(from, to) where only small packets pass, as behind a wrong MTU."""
         self._cut: set[tuple[str, str]] = set()
@@ -137,6 +139,8 @@ class SimNetwork:
                 while self._rng.random() < share:
                     repeats += 1
                 longest_s = max(longest_s, FIRST_REPEAT_S * (2**repeats - 1))
+            if (ends := self.loss_ends.get((source, target), 0.0)) > (now := trio.current_time()):
+                return min(longest_s, _next_repeat(now, ends) - now)
         return longest_s
 
     # -- faults -----------------------------------------------------------------------------
