@@ -27,7 +27,7 @@ from storaged.replica.diskwork import DiskWork
 from storaged.replica.gate import Gate
 from storaged.replica.joining import Joins
 from storaged.replica.pack_access import PackAccess
-from storaged.store.entry import ObjectInfo
+from storaged.store.entry import CORRUPT, ObjectInfo
 from storaged.store.objects import ObjectStore
 from storaged.store.patch import Patch
 
@@ -182,6 +182,13 @@ class Local:
         self.counters.corrupt_blocks += blocks
         known = self.damage.get(oid, DAMAGED) or Problem(oid, DAMAGED, is_final=False)
         self.damage.add(replace(known, seen=max(blocks, known.seen)))
+
+    def record_bad_headers(self) -> None:
+        """Have the bad headers repaired that any thread has met: they hold up packing, too."""
+        found = self.store.directory.catalog.newly_corrupt
+        for oid in sorted(found.pop() for _ in range(min(len(found), MAX_PROBLEMS))):
+            if self.store.suspects.get(oid) == CORRUPT:
+                self.damage.suspect(oid, DAMAGED)
 
     def unrepaired_blocks(self) -> int:
         """Return the corrupt blocks of objects that are still damaged.

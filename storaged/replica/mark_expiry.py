@@ -38,6 +38,7 @@ class MarkExpiry:
         self._marks = local.store.directory.marks
         self._disk = local.disk
         self._flush = flush
+        self._record_bad_headers = local.record_bad_headers
         self._used_at: dict[int, float] = {}
 
     async def run(self) -> None:
@@ -47,6 +48,7 @@ class MarkExpiry:
             while True:
                 await trio.sleep(min(max(EVERY_S, REST * took_s), BUSY_S))
                 now = trio.current_time()
+                self._record_bad_headers()  # On this timer, so that an idle node needs no other.
                 if (used := self._marks.take_used()) or self._used_at:
                     await self._expire(used, now)
                 took_s = trio.current_time() - now

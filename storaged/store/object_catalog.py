@@ -53,6 +53,8 @@ class ObjectCatalog:
         """The highest layer of any object that was added."""
         self.troubled: dict[int, int] = {}
         """The objects that are not good -> SUSPECT or CORRUPT."""
+        self.newly_corrupt: set[int] = set()
+        """Those that were judged CORRUPT; whoever sees to their repair takes them out."""
         self._health = health
         self._limit = in_use
         self._alone = _references_of_one_variable()
@@ -142,6 +144,8 @@ class ObjectCatalog:
                     self.troubled[entry.oid] = state
                 else:
                     self.troubled.pop(entry.oid, None)
+                if state == CORRUPT:
+                    self.newly_corrupt.add(entry.oid)
 
     def set_bases(self, entry: StoredObject, bases: tuple[int, ...]) -> None:
         """Record which objects an object inherits blocks from."""

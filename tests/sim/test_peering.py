@@ -13,17 +13,20 @@ from e2e.soak import slow
 from sheepfs.api.analysis.cluster_check import ClusterCheck
 from sheepfs.api.analysis.health import assess
 from sheepfs.callbacks import OperationError, completion, read_bytes
+from sheepfs.core.errors import CorruptError
 from sheepfs.core.kv import Delete, Put, Transaction
-from sheepfs.core.records import QuarantineRecord, RecoveryRecord
+from sheepfs.core.records import QuarantineRecord, RecoveryRecord, ScrubRecord
 from sheepfs.core.wire import Op
 from sheepfs.volume import flusher
 from sim.directories import copy_of, put_file, remove_file
+from sim.machine import HOST
 from sim.test_stories import MIB, change, tell, write
 from storaged.peering.peering_notes import Notes
 from storaged.recovery.recovery import Recovery
 from storaged.replica.resync_from_peer import Resyncer
 from storaged.store.disk import NoDescriptorsError
 from storaged.store.format import META_OFFSET
+from storaged.store.objects import ObjectStore
 
 pytestmark = slow
 
@@ -558,5 +561,34 @@ def test_a_read_goes_on_to_a_member_that_has_descriptors():
         assert await content(cluster) == [NEW] * 3
         for node in world.nodes:
             node.disk.faults.clear()
+
+    tell(story, groups=1, as_it_is=True)
+
+
+def test_a_bad_header_that_only_background_work_meets_is_repaired(monkeypatch):
+    stores, init = {}, ObjectStore.__init__
+
+    def remember(store, directory):
+        init(store, directory)
+        stores[HOST.get().name] = store
+
+    monkeypatch.setattr(ObjectStore, "__init__", remember)
+
+    async def story(world, cluster):
+        configure(world, "scrub", ScrubRecord(enabled=False))
+        await prepare(world, cluster)
+        node = world.nodes[-1]
+        await end(world.nodes, "stop in turn")
+        path = min(node.disk.paths("objects"))
+        oid = int(path.rpartition("/")[2], 16)
+        put_file(node.disk, path, None)
+        await start(world.nodes)
+        await world.wait_whole()
+        assert not node.disk.blocks_of(path)
+        with pytest.raises(CorruptError):
+            stores[node.name].sums(oid)
+        with trio.fail_after(30):
+            while META_OFFSET // 4096 not in node.disk.blocks_of(path):
+                await trio.sleep(1)
 
     tell(story, groups=1, as_it_is=True)
