@@ -6,7 +6,7 @@ Always holds: each has the daemon's threads, direct appends and background work,
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager, closing
+from contextlib import asynccontextmanager, closing, suppress
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, NoReturn
@@ -14,7 +14,7 @@ from typing import Any, NoReturn
 import trio
 
 from sheepfs import poller
-from sheepfs.core.errors import SheepError
+from sheepfs.core.errors import RetryableError, SheepError
 from sheepfs.core.geometry import pg_of
 from storaged.replica.diskwork import DiskWork
 from storaged.replica.durability import Durability
@@ -120,6 +120,13 @@ class Objects:
         self.settle = self.durability.flush
 
     async def write(self, rows: Sequence[Write]) -> None:
+        """Apply a batch; again if a thread has trimmed a mark meanwhile."""
+        while True:
+            with suppress(RetryableError):
+                return await self._mark_and_write(rows)
+            self._store.health.check()
+
+    async def _mark_and_write(self, rows: Sequence[Write]) -> None:
         """Mark objects, absent ones by the region, and apply a batch."""
         store = self._store
         while unmarked := store.unmarked([row.name for row in rows]):
