@@ -15,7 +15,13 @@ from functools import partial
 
 import trio
 
-from sheepfs.core.errors import CorruptError, NoSpaceError, ObjectNotFoundError, SheepError
+from sheepfs.core.errors import (
+    CorruptError,
+    NoSpaceError,
+    ObjectNotFoundError,
+    RecoveringError,
+    SheepError,
+)
 from sheepfs.core.geometry import BLOCKS_PER_OBJECT, describe_oid
 from sheepfs.core.wire import FLAG_FORWARD, Op
 from sheepfs.core.withheld import TAG, is_tagged
@@ -62,16 +68,24 @@ class LateWitnesses:
         """Release what these nodes confirm, durably. Raises SheepError: one cannot tell now."""
         local = self._local
         for node, version in versions.items():
-            with suppress(CorruptError, ObjectNotFoundError, NoSpaceError):
+            with suppress(CorruptError, ObjectNotFoundError):
                 if TAG not in await local.disk.read(local.store.sums, oid):
                     return
                 async with self._replica.requests.holding(oid):
                     if (patch := await self._patch_from(node, oid, version)) is None:
                         continue
-                    await local.patch(oid, patch, data_first=True)
+                    await self._apply(oid, patch)
                 await self._replica.durability.flush_objects(oid)
                 log.warning("%s: node %d has its flushed state", describe_oid(oid), node)
                 await self._pass_on(oid)
+
+    async def _apply(self, oid: int, patch: Patch) -> None:
+        try:
+            await self._local.patch(oid, patch, data_first=True)
+        except NoSpaceError as error:
+            # The witness must ask again: it would take NO_SPACE for its own lack of room.
+            log.warning("%s: no room for its flushed state, so its resync waits", describe_oid(oid))
+            raise RecoveringError(f"node {self._local.gate.node} is full") from error
 
     async def _patch_from(self, node: int, oid: int, version: int) -> Patch | None:
         """Return the patch that releases what a node confirms of a held object, if anything."""

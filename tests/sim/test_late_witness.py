@@ -5,8 +5,10 @@ import trio
 
 from e2e.soak import slow
 from sheepfs.api.damage import list_damage
+from sheepfs.core.errors import NoSpaceError
 from sheepfs.core.records import RecoveryRecord
 from sim.directories import copy_of, put_file, remove_file
+from sim.machine import HOST
 from sim.test_crash_and_damage import (
     BLOCK,
     IDLE_S,
@@ -18,6 +20,7 @@ from sim.test_crash_and_damage import (
 )
 from sim.test_peering import LATER, NEW, OLD, ZEROS, configure, end, start
 from sim.test_stories import change
+from storaged.replica.local import Local
 from storaged.store import intent_format
 from storaged.store.unlogged import LAYER_BLOCKS
 
@@ -56,6 +59,26 @@ def test_a_late_witness_ends_the_errors(copies, is_written):
         assert await after_its_return(world, cluster) == (set(), flushed)
 
     told(story, copies)
+
+
+def test_a_late_witness_keeps_its_copy_while_the_member_has_no_room(monkeypatch):
+    patch = Local.patch
+
+    async def story(world, cluster):
+        async def refuse(local, *arguments, **options):
+            if HOST.get().name == world.nodes[0].name:
+                raise NoSpaceError("the disk is full")
+            await patch(local, *arguments, **options)
+
+        await lose_logs(world, 1)
+        await go_on_without_the_last(world, cluster)
+        with monkeypatch.context() as full:
+            full.setattr(Local, "patch", refuse)
+            await start(world.nodes[-1:], 10)
+        await world.wait_whole()
+        assert not await listed(cluster)
+
+    told(story, 2)
 
 
 @pytest.mark.parametrize("loss", ["both logs", "log and file", "file and directory"])
