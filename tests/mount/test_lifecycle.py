@@ -37,7 +37,10 @@ def sheepfs(*arguments: str | Path, **variables: str) -> subprocess.CompletedPro
 def wait_until_ended(pid: int) -> None:
     """Wait for the end of a process that is not our child."""
     deadline = time.monotonic() + TIMEOUT_S
-    descriptor = os.pidfd_open(pid)
+    try:
+        descriptor = os.pidfd_open(pid)
+    except ProcessLookupError:
+        return
     try:
         poll = select.poll()
         poll.register(descriptor, select.POLLIN)
