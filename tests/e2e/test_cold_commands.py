@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import random
-import select
 import shutil
 import signal
 import subprocess
@@ -16,6 +15,7 @@ import pytest
 import sheepfs
 from e2e.mounted_cluster import QuickCluster
 from e2e.soak import slow
+from fakes.waiting import becomes_readable
 from sheepctl.quickstart.processes import wait_for
 from sheepfs.core.geometry import OBJECT_SIZE
 
@@ -173,7 +173,7 @@ def test_the_wait_says_why_and_ctrl_c_leaves_the_work_running(site):
     line = [sys.executable, "-m", "sheepctl", *site.cluster.options, "vdi", "cold", "paused"]
     with subprocess.Popen([*line, "archive", "--now"], stderr=subprocess.PIPE) as waiting:
         try:
-            assert select.select([waiting.stderr], [], [], 60)[0]
+            assert becomes_readable(waiting.stderr, 60)
             assert b"packing is paused" in waiting.stderr.readline()
             waiting.send_signal(signal.SIGINT)
             assert b"daemons go on" in waiting.communicate(timeout=30)[1]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import select
 from collections.abc import Callable
 
 import trio
@@ -17,3 +18,10 @@ async def wait_until(condition: Callable[[], object], deadline_s: float = DEADLI
     with trio.fail_after(deadline_s):
         while not condition():
             await trio.sleep(0.005)
+
+
+def becomes_readable(file, deadline_s=DEADLINE_S):
+    """Wait for input. Not with select(2): a worker's descriptors may be above its 1,023."""
+    poll = select.poll()
+    poll.register(file, select.POLLIN)
+    return bool(poll.poll(deadline_s * 1000))

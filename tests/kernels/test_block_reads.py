@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 from xxhash import xxh3_64_intdigest
 
+from fakes.waiting import becomes_readable
 from sheepfs import kernels
 from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.kernels.block_reads import MOST_ROWS, ROW, read_blocks
@@ -101,7 +102,7 @@ def test_reads_that_hang_fill_the_ring_and_keep_their_buffers() -> None:
     os.close(sink)
     ended: list[Any] = []
     while len(ended) < 2:
-        assert select.select([ring], [], [], 30)[0]
+        assert becomes_readable(ring, 30)
         ended += [mask for _, mask in ring.collect()]
     assert ended == [0, 0]
     assert sys.getrefcount(key) == references

@@ -2,13 +2,12 @@
 
 import errno
 import os
-import select
 
 import pytest
 import trio
 
 from fakes.faulty_disk import FaultyDisk
-from fakes.waiting import DEADLINE_S
+from fakes.waiting import DEADLINE_S, becomes_readable
 from sheepfs import poller
 from sheepfs.core.errors import DiskError
 from sheepfs.core.geometry import BLOCK_SIZE
@@ -54,7 +53,7 @@ def queue(store, block, letters):
 
 
 def wait_ended(writer):
-    assert select.select([writer], [], [], DEADLINE_S)[0]
+    assert becomes_readable(writer, DEADLINE_S)
     assert writer.has_ended()
     assert not writer.has_ended()
 

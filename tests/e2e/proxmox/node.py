@@ -7,10 +7,11 @@ from __future__ import annotations
 
 import json
 import os
-import select
 import subprocess
 import sysconfig
 from pathlib import Path
+
+from fakes.waiting import becomes_readable
 
 HERE = Path(__file__).parent
 PLUGIN = HERE.parents[2] / "tools/proxmox/SheepfsPlugin.pm"
@@ -62,7 +63,7 @@ class Node:
     def raw_call(self, method, *arguments, variables=None):
         """Return the list that a method returns."""
         print(json.dumps([method, arguments, variables or {}]), file=self._perl.stdin, flush=True)
-        assert select.select([self._perl.stdout], [], [], CALL_S)[0], f"{method} hangs"
+        assert becomes_readable(self._perl.stdout, CALL_S), f"{method} hangs"
         answer = json.loads(self._perl.stdout.readline())
         self.warnings = answer["warnings"]
         assert not [text for text in self.warnings if " line " in text], "Perl warns"
