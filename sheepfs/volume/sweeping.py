@@ -40,7 +40,7 @@ Check = Callable[[], Awaitable[None]]
 
 
 async def find_orphans(
-    replicator: Replicator, vdi_map: VdiMap, layer: int, check_map: Check
+    replicator: Replicator, vdi_map: VdiMap, layer: int, check_map: Check | None = None
 ) -> dict[int, int]:
     """Return object id -> version of objects that the fully loaded map does not name.
 
@@ -72,7 +72,8 @@ async def find_orphans(
 
     if not any(is_orphan(*each) for each in found.items()):
         return {}
-    await _check_briefly(check_map)
+    if check_map is not None:
+        await _check_briefly(check_map)
     orphans: dict[int, int] = {}
     for oid, version in found.items():
         if not is_orphan(oid, version):

@@ -82,10 +82,7 @@ class Writer:
             DiskError: the disk failed; the store is out of use.
         """
         if create:
-            try:
-                self._create(oid, offset, data, version, pool, pg, base)
-            finally:
-                self.replacements.drop(oid)
+            self._create(oid, offset, data, version, pool, pg, base)
             return
         entry = self._catalog.get(oid)
         if entry is None or entry.state or self._health.failed is not None:
@@ -262,15 +259,18 @@ class Writer:
         if base is not None:
             self._need_edges(base, offset, end)
         covered = -(-end // BLOCK_SIZE) * BLOCK_SIZE - offset // BLOCK_SIZE * BLOCK_SIZE
-        with self._making(oid, version, pool, pg, base, covered) as (entry, file):
-            if data:
-                offset, data = self._widened(entry, file, offset, data)
-                first, skip = divmod(offset, BLOCK_SIZE)
-                if len(data) == BLOCK_SIZE and not skip:
-                    new = [block_sum(data)]
-                else:
-                    new = self._ragged_sums(entry, offset, memoryview(data))
-                self._apply(entry, file, first, new, offset, data, version, file.overlay)
+        try:
+            with self._making(oid, version, pool, pg, base, covered) as (entry, file):
+                if data:
+                    offset, data = self._widened(entry, file, offset, data)
+                    first, skip = divmod(offset, BLOCK_SIZE)
+                    if len(data) == BLOCK_SIZE and not skip:
+                        new = [block_sum(data)]
+                    else:
+                        new = self._ragged_sums(entry, offset, memoryview(data))
+                    self._apply(entry, file, first, new, offset, data, version, file.overlay)
+        finally:
+            self.replacements.drop(oid)
 
     @contextmanager
     def _making(
@@ -542,4 +542,7 @@ def _unallocated(sums: Sequence[int], overlay: Overlay | None, first: int) -> in
     """Count the blocks from `first` on that are holes, or lie in other objects."""
     if overlay is None:
         return sums.count(0) + sums.count(WITHHELD_HOLE)
-    return len(sums) - own_blocks(sums, overlay.sources[first : first + len(sums)])
+    sources = overlay.sources[first : first + len(sums)]
+    if WITHHELD_HOLE in sums:  # Unlike other holes it may be inherited, and must count only once.
+        return len(sums) - own_blocks(sums, sources)
+    return sums.count(0) + len(sums) - sources.count(0)
