@@ -32,6 +32,7 @@ from sheepfs.monitoring.exporter import Exporter
 from sheepfs.monitoring.logs import Complaint, fields, watch_slow
 from sheepfs.net.transport import TCP, Network
 from sheepfs.tasks import first_error, sleep_about
+from storaged.engine.opening import open_store
 from storaged.leader.ping import ping
 from storaged.membership.device_class import detect_class
 from storaged.membership.epoch_memory import refuse_restored, seen_by
@@ -52,9 +53,9 @@ from storaged.membership.own_address import (
 )
 from storaged.membership.twins import TwinError, refuse_twin
 from storaged.membership.unmounted import note_place, refuse_unmounted
+from storaged.store.base_store import BaseStore
 from storaged.store.directory import DataDirectory
 from storaged.store.disk import Disk
-from storaged.store.objects import ObjectStore
 from storaged.store.reserve import SpaceGuard
 from storaged.store.saved_map import saved_map
 from storaged.wiring import Services
@@ -87,6 +88,8 @@ class Options:
     """Where metrics are served (ADDR:PORT), if they are."""
     device_class: str | None = None
     """None: as the kernel says."""
+    engine: str = ""
+    """Empty: as the environment says (storaged.engine.opening)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,7 +112,7 @@ class Daemon:
         self._machine = machine or Machine()
         self._stop = trio.Event()
         self._disk_error: SheepError | None = None
-        self._objects: ObjectStore | None = None
+        self._objects: BaseStore | None = None
         self._is_stopping = False
         self._is_removed = False
         self._twin: TwinError | None = None
@@ -147,15 +150,14 @@ class Daemon:
     def _was_short(self) -> bool:
         return self._objects is not None and self._objects.health.was_short
 
-    async def _open(self, cluster: str, is_new: bool) -> ObjectStore | None:
+    async def _open(self, config: ClusterConfig, is_new: bool) -> BaseStore | None:
         """Open the data directory, and wait for room if that needs some; None if stopped."""
         path, disk = self._options.data_dir, self._machine.disk
         complaint = Complaint()
         while not self._is_stopping:
             try:
-                return ObjectStore(
-                    DataDirectory.open(path, cluster=cluster, create=True, disk=disk)
-                )
+                engine = self._options.engine
+                return open_store(path, config.cluster, config.pg_count, engine=engine, disk=disk)
             except NoSpaceError as error:
                 if is_new:
                     raise
@@ -175,7 +177,7 @@ class Daemon:
             config = await self._config(store, keys, known)
             if self._machine.disk is None and not known:
                 await refuse_unmounted(store, keys, options.data_dir)
-            objects = self._objects = await self._open(config.cluster, is_new=not known)
+            objects = self._objects = await self._open(config, is_new=not known)
             if objects is None:
                 return
             try:
@@ -221,7 +223,7 @@ class Daemon:
         store: Store,
         keys: Keys,
         config: ClusterConfig,
-        objects: ObjectStore,
+        objects: BaseStore,
         node: int,
         ready: Callable[[str], None],
     ) -> None:
@@ -274,7 +276,7 @@ class Daemon:
             nursery.cancel_scope.cancel()
 
     def _watch_machine(
-        self, nursery: trio.Nursery, objects: ObjectStore, announcer: Announcer
+        self, nursery: trio.Nursery, objects: BaseStore, announcer: Announcer
     ) -> None:
         options = self._options
         nursery.start_soon(_watch_room, objects)
@@ -336,12 +338,12 @@ class Daemon:
         self._stop.set()
 
 
-def _capacity(objects: ObjectStore) -> float:
+def _capacity(objects: BaseStore) -> float:
     """Return a node's default weight: its disk's size in GiB."""
     return max(0.01, objects.usage().total / GIB)
 
 
-async def _follow_capacity(objects: ObjectStore, announcer: Announcer) -> None:
+async def _follow_capacity(objects: BaseStore, announcer: Announcer) -> None:
     """Announce another weight when the file system has grown; the leader ignores small changes."""
     while True:
         await sleep_about(CAPACITY_EVERY_S)
@@ -357,7 +359,7 @@ async def _keep_ballast(space: SpaceGuard) -> None:
         await sleep_about(ROOM_EVERY_S)
 
 
-async def _watch_room(objects: ObjectStore) -> None:
+async def _watch_room(objects: BaseStore) -> None:
     """Log when the disk gets full, and when there is room again."""
     told = 0.0
     while True:

@@ -18,7 +18,7 @@ from sheepfs.monitoring.logs import fields
 from sheepfs.tasks import sleep_about
 from storaged.membership.membership import Announcer
 from storaged.replica.diskwork import DiskWork
-from storaged.store.objects import ObjectStore
+from storaged.store.base_store import BaseStore
 
 log = logging.getLogger(__name__)
 
@@ -33,7 +33,7 @@ class DiskWatch:
 
     def __init__(
         self,
-        objects: ObjectStore,
+        objects: BaseStore,
         work: DiskWork,
         announcer: Announcer,
         limit_s: Callable[[], float],

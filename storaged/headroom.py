@@ -7,12 +7,12 @@ import os
 import resource
 from contextlib import suppress
 
-from storaged.store.directory import DataDirectory
+from storaged.store.base_directory import Directory
 
 _DESCRIPTORS = "/proc/self/fd"
 
 
-def headroom(directory: DataDirectory) -> dict[str, dict[str, int]]:
+def headroom(directory: Directory) -> dict[str, dict[str, int]]:
     """Return the fields `inodes` and `descriptors`, where known (docs/internals/wire.md)."""
     found = {}
     with suppress(OSError):

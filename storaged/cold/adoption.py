@@ -18,6 +18,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from itertools import chain
+from typing import cast
 
 import trio
 
@@ -38,6 +39,7 @@ from storaged.replica.replica import Replica
 from storaged.server import Client
 from storaged.store.entry import Place, sibling
 from storaged.store.format import SUMS, UNKNOWN_SUM
+from storaged.store.objects import ObjectStore
 from storaged.store.packed import PackLostError
 from storaged.store.patch import Difference, Patch, PatchBuilder
 
@@ -52,7 +54,7 @@ class Adoption:
     def __init__(self, replica: Replica, reader: PackReader) -> None:
         self.reader = reader
         self._local = replica.local
-        self._store = replica.store
+        self._store = cast(ObjectStore, replica.store)
         self._gate = replica.gate
         self._requests = replica.requests
         self._trust = replica.trust
@@ -75,7 +77,7 @@ class Adoption:
 
     async def places(self, oid: int) -> dict[int, Place]:
         """Return where each block of a good object lies."""
-        return await self._local.disk.read(self._store.rebasing.places, oid)
+        return await self._local.engine.places(oid)
 
     async def adopt(self, oid: int, wanted: Places, check: Check) -> None:
         """Move those of an object's blocks that have the wanted checksums, and free their space.
@@ -128,10 +130,10 @@ class Adoption:
 
         Blocks that are written meanwhile are among them.
         """
-        sums = SUMS[BLOCKS_PER_OBJECT].unpack(await self._local.disk.read(self._store.sums, oid))
+        sums = SUMS[BLOCKS_PER_OBJECT].unpack(await self._local.engine.sums(oid))
         others = (UNKNOWN_SUM if i in blocks else each for i, each in enumerate(sums))
         digests = SUMS[BLOCKS_PER_OBJECT].pack(*others)
-        return digests, await self._local.packs.read(self._store.difference, oid, digests)
+        return digests, await self._local.packs.read(self._local.engine.difference, oid, digests)
 
     async def unpack(self, oid: int, packs: Collection[int]) -> None:
         """Give an object its own copy of what it has in some packs, durably."""

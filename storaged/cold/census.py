@@ -31,7 +31,6 @@ from storaged.cold.shards import ShardName
 from storaged.replica.replica import Replica
 from storaged.server import Client
 from storaged.store.packed import UNKNOWN_PACK
-from storaged.store.put_aside import named_packs
 
 TIMEOUT_S = 30.0
 AT_ONCE = 2_000
@@ -175,9 +174,7 @@ class Census:
             if not named.issuperset(packs):
                 await replica.durability.flush()
         # After the catalog: objects move from there to here.
-        named |= await replica.local.disk.read(
-            named_packs, replica.store, lambda oid: gate.place_of(oid) == group
-        )
+        named |= await replica.local.engine.kept_packs(lambda oid: gate.place_of(oid) == group)
         return Answer(stamp, frozenset(named.intersection(packs)))
 
 

@@ -18,7 +18,7 @@ from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field, replace
 from math import inf
-from typing import TypeVar
+from typing import TypeVar, cast
 
 import trio
 
@@ -55,6 +55,7 @@ from storaged.cold.shard_server import Frees
 from storaged.replica.damage import LOST_PACK
 from storaged.replica.replica import Replica
 from storaged.store.entry import ObjectInfo, sibling
+from storaged.store.objects import ObjectStore
 from storaged.store.packed import PackLostError
 
 log = logging.getLogger(__name__)
@@ -116,7 +117,7 @@ class GroupPass:
         is_urgent: bool,
     ) -> None:
         self._replica = replica
-        self._store = replica.store
+        self._store = cast(ObjectStore, replica.store)
         self._policies = policies
         self._packer = packer
         self._adoption = adoption

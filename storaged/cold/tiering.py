@@ -225,7 +225,7 @@ class Tiering:
         for group in released:
             self._groups[group].census.wake()
         # What is left of a deleted object's pack may be worth repacking.
-        for group in released | (directory.tracker.take_written() & self._groups.keys()):
+        for group in released | (self._replica.store.take_written() & self._groups.keys()):
             self._groups[group].is_written = True
         for group, tended in self._groups.items():
             if self._gate.map.cold and self._gate.sync_members(*group)[:1] == (self._gate.node,):

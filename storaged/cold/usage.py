@@ -17,7 +17,7 @@ from contextlib import suppress
 from functools import partial
 from math import inf
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import trio
 
@@ -36,6 +36,7 @@ from storaged.cold.shard_server import ShardServer
 from storaged.cold.shards import ShardName
 from storaged.replica.replica import Replica
 from storaged.server import Client
+from storaged.store.objects import ObjectStore
 from storaged.store.packed import UNKNOWN_PACK
 from storaged.store.put_aside import named_packs
 
@@ -66,7 +67,7 @@ class PackUsage:
 
     def __init__(self, replica: Replica, server: ShardServer) -> None:
         self._replica = replica
-        self._store = replica.store
+        self._store = cast(ObjectStore, replica.store)
         self._server = server
         self._shards = server.store
         self._root = replica.store.directory.disk.root

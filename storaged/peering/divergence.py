@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Collection, Iterator
+from functools import partial
 
 import trio
 
@@ -32,6 +33,7 @@ from sheepfs.metadata.outage_records import COMPARED, KEPT, OutageRecords
 from sheepfs.monitoring.logs import fields
 from sheepfs.net.link import Link
 from sheepfs.turns import Turn
+from storaged.engine.waiting import change_if
 from storaged.peering.evidence import Baseline, Group, Served, is_behind
 from storaged.peering.named_objects import NamedObjects
 from storaged.peering.peer_queries import PeerQueries
@@ -173,11 +175,17 @@ class Divergence:
             self._notes.diverged_changed()
             self._news.set()
         await self._notes.save()
+
+        def is_as_found(version: int, oid: int) -> bool:
+            return replica.local.version(oid) == version and not replica.local.is_in_sync(oid)
+
         turn = Turn()
         for oid, version in sorted(kept | overruled, reverse=True):
-            await replica.requests.until_free(oid)
-            if replica.local.version(oid) == version and not replica.local.is_in_sync(oid):
-                replica.store.quarantine(oid)
+            async with replica.requests.holding(oid):
+                is_kept = await change_if(
+                    partial(is_as_found, version), replica.store.quarantine, oid
+                )
+            if is_kept:
                 log.info("%s: the group went on without this copy; kept", describe_oid(oid))
             await turn.give_way()
         await replica.durability.flush()
@@ -217,7 +225,7 @@ class Divergence:
             raise
         except SheepError:
             return True, True
-        own = await local.disk.read(local.store.ballot, copy.oid)
+        own = await local.engine.ballot(copy.oid)
         is_equal = header.version == copy.version or (own is not None and own.table == table)
         return not is_equal, header.span > copy.lineage
 
@@ -238,7 +246,7 @@ class Divergence:
         """Add to the overruled copies; return False if they would be too many."""
         notes, local = self._notes, self._replica.local
         if len(notes.overruled | copies) > MAX_OVERRULED:
-            there = {item[1:] for item in await local.disk.read(local.store.put_aside)}
+            there = {item[1:] for item in await local.engine.put_aside()}
             self.release(notes.overruled.keys() - there)
         if len(notes.overruled | copies) > MAX_OVERRULED:
             return False

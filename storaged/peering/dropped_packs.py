@@ -13,6 +13,7 @@ from contextlib import suppress
 from sheepfs.core.errors import RetryableError
 from sheepfs.core.geometry import describe_oid
 from sheepfs.turns import Turn
+from storaged.engine.waiting import when_ready
 from storaged.peering.evidence import Group
 from storaged.peering.peer_queries import Holdings
 from storaged.replica.replica import Replica
@@ -52,7 +53,11 @@ class DroppedPacks:
 
     async def put_aside(self, oid: int, check_unchanged: Callable[[], None]) -> None:
         """Quarantine such an object that nothing names, or its pack would be reported as lost."""
-        async with self._replica.requests.holding(oid):
+
+        def move() -> None:
             check_unchanged()
             self._store.quarantine(oid)
+
+        async with self._replica.requests.holding(oid):
+            await when_ready(move)
         log.info("%s: it was deleted, and its pack dropped; quarantined", describe_oid(oid))

@@ -69,7 +69,7 @@ class LateWitnesses:
         local = self._local
         for node, version in versions.items():
             with suppress(CorruptError, ObjectNotFoundError):
-                if TAG not in await local.disk.read(local.store.sums, oid):
+                if TAG not in await local.engine.sums(oid):
                     return
                 async with self._replica.requests.holding(oid):
                     if (patch := await self._patch_from(node, oid, version)) is None:
@@ -95,9 +95,9 @@ class LateWitnesses:
         if entry is None or header.version != version or len(table) != TABLE_SIZE:
             return None
         theirs = _ALL.unpack(table)
-        found = await local.packs.read(local.store.withheld, oid)
+        found = await local.packs.read(local.engine.withheld, oid)
         found = {i: checksum for i, checksum in found.items() if not is_tagged(theirs[i])}
-        own = _ALL.unpack(await local.disk.read(local.store.sums, oid))
+        own = _ALL.unpack(await local.engine.sums(oid))
         builder = PatchBuilder(_ALL.pack(*(found.get(i, each) for i, each in enumerate(own))))
         zeros = [i for i in found if found[i] and not theirs[i]]
         builder.add(Difference(0, 0, zeros, zeros, {}, ()).encode())

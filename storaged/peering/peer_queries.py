@@ -129,7 +129,7 @@ class PeerQueries:
         """Drop objects without a file from the catalog: the index of a clean stop lists them."""
         local = self._replica.local
         directory = local.store.directory
-        if group in self._listed or not directory.was_clean:
+        if group in self._listed or not directory.was_clean or directory.superblock.has_segments:
             return
 
         def missing(oids: list[int]) -> list[int]:

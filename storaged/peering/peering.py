@@ -42,6 +42,7 @@ from sheepfs.core.wire import FLAG_SALVAGE
 from sheepfs.monitoring.logs import fields
 from sheepfs.net.link import Link
 from sheepfs.net.object_lists import learn_fences
+from storaged.engine.waiting import when_ready
 from storaged.peering.dropped_packs import DroppedPacks, PackSize
 from storaged.peering.evidence import Baseline, Group, Offer, Served, better_copies, is_behind
 from storaged.peering.named_objects import NamedObjects
@@ -480,7 +481,7 @@ class Peering:
         with suppress(RetryableError):
             if not await self._is_named(base, wait):
                 async with self._replica.requests.holding(base):
-                    self._replica.store.quarantine(base)
+                    await when_ready(self._replica.store.quarantine, base)
                 await self._replica.durability.flush()
                 log.info("%s: it was changed and deleted since; quarantined", describe_oid(base))
                 return True

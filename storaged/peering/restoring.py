@@ -26,12 +26,13 @@ from sheepfs.core.errors import (
 from sheepfs.core.geometry import describe_oid
 from sheepfs.core.wire import Buffer, Header, Op
 from sheepfs.monitoring.logs import fields
+from storaged.engine.waiting import when_ready
 from storaged.peering.divergence import Divergence
 from storaged.peering.peering_notes import Notes
 from storaged.replica.layouts import Layout, decode_layout
 from storaged.replica.replica import Replica
 from storaged.server import Client, json_object
-from storaged.store import put_aside
+from storaged.store.base_store import PutAside
 from storaged.store.format import (
     EMPTY_TABLE,
     Sources,
@@ -74,18 +75,19 @@ class Restoring:
             raise UsageError(f"not a request about the quarantine: {error}") from error
 
     async def _list(self, client: Client, header: Header, after: str, with_overruled: bool) -> None:
-        def piece() -> list[Any]:
-            found = (item for item in self._local.store.put_aside() if item.name > after)
+        def piece(items: list[PutAside]) -> list[Any]:
+            found = (item for item in items if item.name > after)
             notes = self._notes
             kinds = (notes.diverged, notes.overruled) if with_overruled else (notes.diverged,)
             first = nsmallest(LISTED_AT_ONCE, found)
             return [(*item, *(item[1:] in kind for kind in kinds)) for item in first]
 
-        client.reply_json(header, await self._local.disk.read(piece))
+        items = await self._local.engine.put_aside()
+        client.reply_json(header, await trio.to_thread.run_sync(piece, items))
 
     async def _release(self, client: Client, header: Header, items: list[tuple[int, int]]) -> None:
         kept = self._divergence.in_quarantine()
-        there = {item[1:] for item in await self._local.disk.read(self._local.store.put_aside)}
+        there = {item[1:] for item in await self._local.engine.put_aside()}
         # Nobody can name a copy whose file is gone, so its hold would never end.
         self._divergence.release([*items, *(kept - there)])
         with suppress(RetryableError):
@@ -106,13 +108,13 @@ class Restoring:
         peers, request = self._local.peers, json.dumps({what: name}).encode()
         return (await peers.ask(peers.link(node), Op.QUARANTINE, item[0], request))[1]
 
-    def _read(self, oid: int, version: int, what: str, name: str) -> bytes:
-        store, notes = self._local.store, self._notes
+    async def _read(self, oid: int, version: int, what: str, name: str) -> bytes:
+        engine, notes = self._local.engine, self._notes
         kept = notes.diverged.get((oid, version)) or notes.overruled.get((oid, version))
         if what == "layout":
-            return Layout(put_aside.sources_of(store, oid, name)).encode(with_packs=False)
+            return Layout(await engine.kept_layout(oid, name)).encode(with_packs=False)
         was_suspect = kept is not None and kept.was_suspect
-        return put_aside.content(store, oid, name, was_suspect=was_suspect).encode()
+        return (await engine.kept_content(oid, name, was_suspect)).encode()
 
     async def _restore(self, client: Client, header: Header, copies: list[tuple[int, str]]) -> None:
         replica, oid = self._replica, header.oid
@@ -130,7 +132,7 @@ class Restoring:
             replica.gate.check_sync(header)
             if self._local.version(oid) != header.prev or replica.gate.group_of(oid).joining:
                 raise RecoveringError(f"{describe_oid(oid)} is being written or resynced")
-            replica.store.quarantine(oid)
+            await when_ready(replica.store.quarantine, oid)
             await self._local.patch(oid, patch, data_first=True)
             await replica.rebaser.share(oid, patch, sources)
         await replica.durability.flush()

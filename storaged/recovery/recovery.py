@@ -42,6 +42,7 @@ from sheepfs.net.damage_queries import WHOLE_GROUP, entries_of
 from sheepfs.net.link import Link
 from sheepfs.net.object_lists import Listed, learn_fences, list_piece
 from sheepfs.turns import Turn
+from storaged.engine.waiting import change_if
 from storaged.recovery.progress import Progress
 from storaged.recovery.same_lineage import with_other_tables
 from storaged.replica.damage import OUTDATED
@@ -51,6 +52,7 @@ from storaged.replica.pacing import cost
 from storaged.replica.replica import Replica
 from storaged.replica.resync_from_peer import Transfer
 from storaged.store.format import META_SIZE
+from storaged.store.objects import ObjectStore
 
 log = logging.getLogger(__name__)
 
@@ -419,11 +421,11 @@ class Recovery:
                 continue
             async with requests.holding(oid):
                 has_stand_in = False
-                if entry.linked:
+                if entry.linked and isinstance(store, ObjectStore):
                     await self._replica.durability.flush_objects(oid, *entry.bases)
                     has_stand_in = await self._local.disk.read(store.leave_stand_in, oid)
-                if is_stray(oid):
-                    (store.delete if has_stand_in else store.quarantine)(oid)
+                remove = store.delete if has_stand_in else store.quarantine
+                if await change_if(is_stray, remove, oid):
                     log.info("%s: no sync member has it; quarantined", describe_oid(oid))
 
     async def _resync_all(self, wave: list[int], sizes: dict[int, int], join: Join) -> None:
@@ -434,9 +436,7 @@ class Recovery:
             wave = sorted(wave, key=lambda oid: not store.has(oid) or oid in join.too_large)
         for first in range(0, len(wave), MARK_AT_ONCE):
             oids = wave[first : first + MARK_AT_ONCE]
-            to_mark = [oid for oid in oids if not store.is_marked(oid)]
-            if to_mark:
-                await self._local.disk.write(store.mark, to_mark)
+            await self._local.engine.before_patches(oids)
             async with trio.open_nursery() as nursery:
                 for oid in oids:
                     if pacer.setting.paused or not self._may_fit(oid, sizes.get(oid, 0), join):
@@ -497,7 +497,7 @@ class Recovery:
         missing = max(0, size_bytes - (own.info().allocated if own else 0))
         floor = self._local.resync_floor(join.group.pool, join.group.pg)
         try:
-            self._replica.store.directory.space.check(missing + META_SIZE, floor)
+            self._replica.store.check_room(missing + META_SIZE, floor)
         except NoSpaceError:
             return self._note_room(False)
         return self._note_room(True)

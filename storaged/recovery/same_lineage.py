@@ -30,7 +30,7 @@ async def with_other_tables(local: Local, join: Join, theirs: Iterable[Listed]) 
             _, table = await local.peers.ask(local.peers.source(*group), Op.SUMS, copy.oid)
         except (CorruptError, ObjectNotFoundError):
             continue  # The copy here may be the only good one.
-        ballot = await local.disk.read(local.store.ballot, copy.oid)
+        ballot = await local.engine.ballot(copy.oid)
         if ballot is None or ballot.table != table:
             found.append(copy.oid)
     return found

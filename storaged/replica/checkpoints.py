@@ -30,8 +30,8 @@ class Checkpoints:
     """Keeps room in one node's log. `flush_all` makes everything durable in the object files."""
 
     def __init__(self, local: Local, flush_all: Callable[[], Awaitable[None]]) -> None:
-        self._store = local.store
-        self._log = local.store.log
+        self._store = local.files
+        self._log = local.files.log
         self._disk = local.disk
         self._flush_all = flush_all
         self._wanted = trio.Event()

@@ -34,14 +34,22 @@ class ColdReads:
     def __init__(
         self, local: Local, refuse: Callable[[Client, Header, Buffer, SheepError], None]
     ) -> None:
-        self._store = local.store
+        self._store = local.files
         self._disk = local.disk
         self._refuse = refuse
-        parts = local.store.directory
+        parts = local.files.directory
         self._prefetcher = Prefetcher(parts.disk, parts.catalog, parts.files, parts.reader)
 
+    def read(self, client: Client, header: Header) -> None:
+        """Answer a read that has passed the gate, or raise SheepError."""
+        data = self._store.read(header.oid, header.offset, header.span, wait=False)
+        if data is None:
+            self.add(client, header)
+        else:
+            client.reply(header, as_buffer(data))
+
     def add(self, client: Client, header: Header) -> None:
-        """Answer a read that has passed the gate."""
+        """Answer a read from the disk."""
         client.hold(header.span + TASK_BYTES)
         batch = client.cold_reads
         batch.append(header)

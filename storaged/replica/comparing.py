@@ -25,6 +25,7 @@ from storaged.server import Client
 from storaged.store.doubts import Doubts
 from storaged.store.entry import CORRUPT, SUSPECT, StoredObject
 from storaged.store.format import TABLE_SIZE
+from storaged.store.objects import ObjectStore
 
 log = logging.getLogger(__name__)
 
@@ -95,7 +96,7 @@ class Comparing:
 
     async def _stat_with_digest(self, client: Client, header: Header) -> None:
         """Reply with a digest of the data on disk, not of the table."""
-        digests = await self._local.packs.read(self._store.digests, header.oid)
+        digests = await self._local.packs.read(self._local.engine.digests, header.oid)
         entry = self._store.get(header.oid)
         version, lineage = (entry.version, entry.lineage) if entry else (0, 0)
         body = json.dumps({"digest": xxh3_128_hexdigest(digests), "lineage": lineage}).encode()
@@ -162,12 +163,9 @@ class Comparing:
         end = first + (header.span or OBJECT_SIZE) // BLOCK_SIZE
         salvage = bool(header.flags & FLAG_SALVAGE)
 
-        def export(oid: int) -> tuple[int, int, bytes]:
-            found = self._store.difference(oid, hashes, first, end, salvage=salvage)
-            return found.version, found.lineage, found.encode()
-
-        version, lineage, body = await self._local.packs.read(export, header.oid)
-        client.reply(header, body, version=version, span=lineage)
+        compare = self._local.engine.difference
+        found = await self._local.packs.read(compare, header.oid, hashes, first, end, salvage)
+        client.reply(header, body := found.encode(), version=found.version, span=found.lineage)
         return len(body)
 
     def adopt(self, client: Client, header: Header, payload: Buffer) -> None:
@@ -192,7 +190,7 @@ class Comparing:
             if hashes:
                 await self._export(client, header, hashes)
             else:
-                layout = Layout(await self._local.disk.read(self._store.layout, oid))
+                layout = Layout(await self._local.engine.layout(oid))
                 client.reply(header, layout.encode(with_packs=False))
 
     def vouch(self, client: Client, header: Header, payload: Buffer) -> None:
@@ -207,7 +205,7 @@ class Comparing:
         self._requests.answer(client, header, self._vouch_for, doubts)
 
     async def _vote(self, client: Client, header: Header) -> None:
-        found = await self._local.disk.read(self._store.ballot, header.oid)
+        found = await self._local.engine.ballot(header.oid)
         if self._store.directory.is_stale(header.oid):
             found = None  # It would pass for a witness that nothing later was flushed.
         # The header of a new object has the version of its first write, but not yet its blocks.
@@ -217,7 +215,7 @@ class Comparing:
             client.reply(header, found.table, version=found.version, span=found.lineage)
 
     async def _vouch_for(self, client: Client, header: Header, doubts: Doubts) -> None:
-        found = await self._local.packs.read(self._store.vouch, header.oid, doubts)
+        found = await self._local.packs.read(self._local.engine.vouch, header.oid, doubts)
         client.reply(header, found.encode(), version=found.version, span=found.lineage)
 
     def repair(self, client: Client, header: Header, payload: Buffer) -> None:
@@ -271,8 +269,9 @@ class Comparing:
             for row in rows if header.flags & FLAG_PACKS else ():
                 row += self._store.packs_of(row[0])
             # Who copies an object copies its retired bases, which are in no list.
-            turn = Turn()
-            for row in rows if self._store.retired.used_bytes else ():
-                row[4] += self._store.retired.bytes_charged_to(row[0])
-                await turn.give_way()
+            if isinstance(self._store, ObjectStore) and self._store.retired.used_bytes:
+                turn = Turn()
+                for row in rows:
+                    row[4] += self._store.retired.bytes_charged_to(row[0])
+                    await turn.give_way()
             client.reply(header, json.dumps(rows, separators=(",", ":")).encode())

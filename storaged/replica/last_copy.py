@@ -78,7 +78,9 @@ class LastCopy:
             DiskError: it cannot be read.
         """
         store = self._local.store
-        doubts = await self._local.packs.read(store.doubts, oid, await self.outvoted_by(oid))
+        doubts = await self._local.packs.read(
+            self._local.engine.doubts, oid, await self.outvoted_by(oid)
+        )
         entry = store.get(oid)
         if doubts is None or entry is None:
             return None
@@ -147,9 +149,9 @@ class LastCopy:
         group = local.gate.group_of(oid)
         others = sorted({*group.members, *group.away} - {local.gate.node})
         # A stale file has logged blocks that others of its version rightly lack.
-        if len(others) < 2 or oid in local.store.directory.files.indexed:
+        if len(others) < 2 or oid in local.store.directory.indexed:
             return b""
-        own = await local.disk.read(local.store.ballot, oid)
+        own = await local.engine.ballot(oid)
         if own is None or not own.version:
             return b""
         tables, state = [own.table], (own.version, own.lineage)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 
 import trio
 import trio.lowlevel
@@ -22,11 +23,16 @@ from sheepfs.core.withheld import TAG, seems_withheld
 from sheepfs.net.link import Link
 from sheepfs.net.object_lists import PIECE
 from sheepfs.net.router import Router
+from storaged.engine.engine import Engine
+from storaged.engine.objects import SegmentObjects
+from storaged.engine.segment_engine import SegmentEngine
 from storaged.replica.damage import DAMAGED, MAX_PROBLEMS, OUTDATED, DamageRecord, Problem
 from storaged.replica.diskwork import DiskWork
+from storaged.replica.file_engine import FileEngine
 from storaged.replica.gate import Gate
 from storaged.replica.joining import Joins
 from storaged.replica.pack_access import PackAccess
+from storaged.store.base_store import BaseStore
 from storaged.store.entry import CORRUPT, ObjectInfo
 from storaged.store.objects import ObjectStore
 from storaged.store.patch import Patch
@@ -114,7 +120,7 @@ class Local:
 
     def __init__(
         self,
-        store: ObjectStore,
+        store: BaseStore,
         node: int,
         incarnation: int,
         router: Router,
@@ -123,18 +129,29 @@ class Local:
         self.store = store
         self.disk = DiskWork(on_disk_error)
         self.gate = Gate(node, incarnation)
+        self.engine: Engine = (
+            SegmentEngine(store, self.disk)
+            if isinstance(store, SegmentObjects)
+            else FileEngine(self.files, self.disk, lambda oid: self.gate.place_of(oid))
+        )
         self.peers = Peers(router, self.gate)
         self.joins = Joins(self.gate)
         self.damage = DamageRecord(self.gate.place_of)
         # The log is gone by now, so only the record carries what it showed over another restart.
-        stale = filter(store.directory.is_stale, store.directory.files.indexed)
+        stale = filter(store.directory.is_stale, store.directory.indexed)
         for oid in [*stale, *store.directory.lost_flushes][:MAX_PROBLEMS]:
             self.damage.suspect(oid, OUTDATED)
-        self.packs = PackAccess(store, self.disk, self.gate, self.damage)
+        self.packs = PackAccess(store, self.engine, self.gate, self.damage)
         self.counters = Counters()
         self.awaited: set[int] = set()
         """Objects that are being resynced for their holder."""
         self.map_changed = trio.Event()
+
+    @property
+    def files(self) -> ObjectStore:
+        """The store, for the parts that run only with a file for each object."""
+        assert isinstance(self.store, ObjectStore)
+        return self.store
 
     def set_map(self, cluster_map: ClusterMap) -> None:
         """Take a newer map."""
@@ -175,7 +192,7 @@ class Local:
     async def load(self, oid: int) -> None:
         """Read an object's table into memory; damage or absence shows at the next access."""
         with suppress(ObjectNotFoundError, CorruptError, RecoveringError):
-            await self.disk.read(self.store.sums, oid)
+            await self.engine.sums(oid)
 
     def found_corrupt(self, oid: int, blocks: int) -> None:
         """Count and record an object's blocks that failed their checksums."""
@@ -221,23 +238,8 @@ class Local:
         withholds = patch.has_withheld or (seems_withheld(patch.table) and store.packs_of(oid))
         if withholds:
             await self.disk.write(store.directory.allow_withheld)
-        if patch.version < self.version(oid):
-            await self._revoke_logged(oid)
-        if store.dependents(oid):
-            await self.disk.read(store.open_heirs, oid)
-        if not store.is_marked(oid):
-            await self.disk.write(store.mark, [oid])
-        pool, pg = self.gate.place_of(oid)
-        job = store.begin_patch(
-            oid, patch, pool=pool, pg=pg, floor=self.resync_floor(pool, pg, oid)
-        )
-        job.data_first = store.health if data_first else None
-        try:
-            await self.disk.write(job.run)
-        except BaseException:
-            store.leave_patch(job)
-            raise
-        store.end_patch(job)
+        floor = partial(self.resync_floor, *self.gate.place_of(oid), oid)
+        await self.engine.patch(oid, patch, floor, data_first)
         store.directory.forget_loss(oid)
         if TAG not in patch.table:
             self.damage.solved(oid, OUTDATED)
@@ -245,11 +247,3 @@ class Local:
             self.damage.outdated(oid)
         if patch.damaged:
             self.damage.suspect(oid, DAMAGED)
-
-    async def _revoke_logged(self, oid: int) -> None:
-        """Flush an object before it goes back: under its log entries it would look stale."""
-        with trio.CancelScope(shield=True):
-            job = self.store.begin_objects(oid)
-            while job is not None:
-                await self.disk.write(job.run)
-                job = self.store.end_flush(job)

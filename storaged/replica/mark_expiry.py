@@ -34,8 +34,8 @@ class MarkExpiry:
     """Expires one node's marks. `flush` makes the given objects durable in their files."""
 
     def __init__(self, local: Local, flush: Callable[..., Awaitable[None]]) -> None:
-        self._store = local.store
-        self._marks = local.store.directory.marks
+        self._store = local.files
+        self._marks = local.files.directory.marks
         self._disk = local.disk
         self._flush = flush
         self._record_bad_headers = local.record_bad_headers

@@ -34,7 +34,7 @@ class Marking:
 
     def __init__(self, local: Local, requests: Requests, checkpoints: Checkpoints) -> None:
         self._gate = local.gate
-        self._store = local.store
+        self._store = local.files
         self._disk = local.disk
         self._requests = requests
         self._checkpoints = checkpoints

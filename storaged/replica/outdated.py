@@ -21,7 +21,7 @@ async def examine(replica: Replica, oid: int) -> dict[int, int]:
     with suppress(ObjectNotFoundError, CorruptError):
         if oid in replica.store.suspects:
             await replica.trust.resolve(oid)
-        found = await local.packs.read(replica.store.withheld, oid)
+        found = await local.packs.read(local.engine.withheld, oid)
     if found:
         local.damage.outdated(oid)
     else:
@@ -63,8 +63,8 @@ async def _release(replica: Replica, oid: int) -> None:
     async with replica.requests.holding(oid):
         if (entry := store.get(oid)) is None:
             return
-        table = bytearray(await local.disk.read(store.sums, oid))
-        for block, checksum in (await local.packs.read(store.withheld, oid)).items():
+        table = bytearray(await local.engine.sums(oid))
+        for block, checksum in (await local.packs.read(local.engine.withheld, oid)).items():
             SUMS[1].pack_into(table, block * 8, checksum)
         patch = Patch(entry.version, entry.lineage, bytes(table), frozenset(), (), entry.damaged)
         await local.patch(oid, patch)

@@ -41,8 +41,8 @@ class Overwrites:
         trust: Trust,
         comparing: Comparing,
     ) -> None:
-        self._overwrite = local.store.overwrite
-        self._take_room = local.store.directory.space.take_for_batch
+        self._overwrite = local.files.overwrite
+        self._take_room = local.files.directory.space.take_for_batch
         self._gate = local.gate
         self._counters = local.counters
         self._handle = requests.handle

@@ -10,16 +10,15 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
-from functools import partial
 from typing import TypeVar, TypeVarTuple
 
 from sheepfs.core.errors import RetryableError
 from sheepfs.core.geometry import describe_oid
 from sheepfs.core.wire import Buffer
+from storaged.engine.engine import Engine
 from storaged.replica.damage import LOST_PACK, DamageRecord
-from storaged.replica.diskwork import DiskWork
 from storaged.replica.gate import Gate
-from storaged.store.objects import ObjectStore
+from storaged.store.base_store import BaseStore
 from storaged.store.packed import Fetched, Needs, PacksNeededError
 
 _Result = TypeVar("_Result")
@@ -44,14 +43,12 @@ class PackAccess:
         begun, under_way: group -> how often `arriving` was entered, and is not left yet.
     """
 
-    def __init__(
-        self, store: ObjectStore, disk: DiskWork, gate: Gate, damage: DamageRecord
-    ) -> None:
+    def __init__(self, store: BaseStore, engine: Engine, gate: Gate, damage: DamageRecord) -> None:
         self.fetch: Fetch = _no_cold_pools
         self.begun = Counter[tuple[int, int]]()
         self.under_way = Counter[tuple[int, int]]()
         self._store = store
-        self._disk = disk
+        self._engine = engine
         self._gate = gate
         self._damage = damage
 
@@ -87,18 +84,21 @@ class PackAccess:
         store = self._store
         with store.packed.lent(await self._fetch_for(oid, needs)):
             with suppress(PacksNeededError):
-                if data := store.read(oid, offset, length, wait=False):
+                if data := store.read_now(oid, offset, length):
                     return data
-            return await self.read(partial(store.read, wait=True), oid, offset, length) or ()
+            return await self.read(self._engine.read, oid, offset, length)
 
     async def read(
-        self, work: Callable[[int, *_Arguments], _Result], oid: int, *arguments: *_Arguments
+        self,
+        work: Callable[[int, *_Arguments], Awaitable[_Result]],
+        oid: int,
+        *arguments: *_Arguments,
     ) -> _Result:
-        """Like `DiskWork.read`, for work on an object that may need its packs."""
+        """Run an operation of the engine on an object, with the packs that it needs."""
         async with AsyncExitStack() as loans:
             for _ in range(FETCHES):
                 try:
-                    return await self._disk.read(work, oid, *arguments)
+                    return await work(oid, *arguments)
                 except PacksNeededError as error:
                     needs = error.needs
                 await loans.enter_async_context(self.fetched(oid, needs))

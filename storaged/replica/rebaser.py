@@ -15,11 +15,12 @@ from sheepfs.core.errors import ObjectNotFoundError, SheepError
 from sheepfs.core.geometry import describe_oid
 from sheepfs.core.stripes import is_pack
 from sheepfs.core.wire import Buffer
-from storaged.replica.durability import Durability
+from storaged.replica.durability import Flushing
 from storaged.replica.local import Local
 from storaged.replica.requests import Requests
 from storaged.store.entry import Place, base_named
 from storaged.store.format import Sources, block_sum
+from storaged.store.objects import ObjectStore
 from storaged.store.patch import Patch
 
 log = logging.getLogger(__name__)
@@ -34,11 +35,13 @@ FLUSH_TRIES = 8
 class Rebaser:
     """The waiting that `Rebasing` leaves to its callers."""
 
-    def __init__(self, local: Local, requests: Requests, durability: Durability) -> None:
+    def __init__(self, local: Local, requests: Requests, durability: Flushing) -> None:
         self._disk = local.disk
         self._gate = local.gate
-        self._store = local.store
-        self._rebasing = local.store.rebasing
+        self._has_files = isinstance(local.store, ObjectStore)
+        if self._has_files:
+            self._store = local.files
+            self._rebasing = local.files.rebasing
         self._requests = requests
         self._flush_objects = durability.flush_objects
 
@@ -99,6 +102,8 @@ class Rebaser:
 
         If that fails, as with a peer of an earlier release, it only takes more space.
         """
+        if not self._has_files:
+            return
         try:
             (numbers, layers), content = await sources(), patch.content()
             if layers and self._store.dependents(oid):

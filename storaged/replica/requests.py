@@ -22,6 +22,7 @@ from sheepfs.core.geometry import describe_oid
 from sheepfs.core.wire import HEADER_SIZE, Buffer, Header
 from storaged.replica.gate import Refusal
 from storaged.server import Client
+from storaged.store.base_store import NotReadyError
 
 log = logging.getLogger(__name__)
 
@@ -111,6 +112,18 @@ class Requests:
         for request in self.waiting.pop(oid, ()):
             request.client.hold(-HEADER_SIZE - len(request.payload))
             yield request
+
+    def when_ready(
+        self, client: Client, header: Header, payload: Buffer, cause: NotReadyError
+    ) -> None:
+        """Like `after`, for what the store has to prepare. Uses no task."""
+        oid = header.oid
+        was_free = oid not in self.waiting
+        self.wait(client, header, payload)
+        if was_free:
+            cause.prepare(
+                lambda error: self.release_failed(oid, error) if error else self.release(oid)
+            )
 
     def after(
         self,

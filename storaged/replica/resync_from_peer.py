@@ -34,6 +34,7 @@ from sheepfs.core.wire import FLAG_PACKS, FLAG_SALVAGE, Header, Op
 from sheepfs.core.withheld import TAG
 from sheepfs.monitoring.logs import fields
 from sheepfs.net.link import Link
+from storaged.engine.waiting import change_if, when_ready
 from storaged.replica.damage import OUTDATED
 from storaged.replica.last_copy import ASKED_S as ASKED_S
 from storaged.replica.last_copy import LastCopy
@@ -45,6 +46,7 @@ from storaged.replica.rebaser import Rebaser
 from storaged.replica.requests import Requests
 from storaged.store.entry import CORRUPT, Place, StoredObject, base_named
 from storaged.store.format import EMPTY_TABLE, Sources, SourcesLostError
+from storaged.store.objects import ObjectStore
 from storaged.store.patch import Patch, PatchBuilder
 
 log = logging.getLogger(__name__)
@@ -193,7 +195,7 @@ class Resyncer:
         """
         local = self._local
         builder = PatchBuilder(
-            await local.packs.read(local.store.digests, oid, {} if unpack else None)
+            await local.packs.read(local.engine.digests, oid, {} if unpack else None)
         )
         header, body = await self._peers.ask(
             self._peers.link(node), Op.ADOPT, oid, builder.digests, version=version, flags=flags
@@ -213,7 +215,7 @@ class Resyncer:
 
         Raises RetryableError: a node that may have it is not back yet.
         """
-        version = self._local.store.directory.files.indexed.get(own.oid, 0)
+        version = self._local.store.directory.indexed.get(own.oid, 0)
         if not own.suspect or version <= own.version:
             return False
         self._local.damage.suspect(own.oid, OUTDATED)  # The next index no longer shows it.
@@ -286,7 +288,9 @@ class Resyncer:
         local, store = self._local, self._local.store
         withhold = await self.last_copy.is_outdated(oid)
         is_stale = store.directory.is_stale(oid)
-        await local.packs.read(store.accept_unverified, oid, self._gate.map.epoch, better, withhold)
+        await local.packs.read(
+            local.engine.accept_unverified, oid, self._gate.map.epoch, better, withhold
+        )
         store.directory.forget_loss(oid)
         if withhold:
             log.error("%s may lack flushed writes, and no node has them", describe_oid(oid))
@@ -300,7 +304,7 @@ class Resyncer:
             )
 
     async def _has_tags(self, oid: int) -> bool:
-        return TAG in await self._local.disk.read(self._local.store.sums, oid)
+        return TAG in await self._local.engine.sums(oid)
 
     async def note_missed(self, oid: int, version: int) -> None:
         """Confirm that a sync member has a change that this node will miss, and record the miss.
@@ -372,6 +376,8 @@ class Transfer:
 
     async def _inherit(self, layout: Layout) -> None:
         oid, store, disk = self.oid, self._store, self._local.disk
+        if not isinstance(store, ObjectStore):
+            return
         # A layout may name layer 0, which does not exist, and so has no group (lost_sources.py).
         parents = [base_named(oid, n) for n in layout.sources.layers if n and not is_pack(n)]
         equal = {each for each in parents if not store.get(each) or self._local.is_in_sync(each)}
@@ -396,7 +402,7 @@ class Transfer:
         if self._store.packs_of(self.oid):
             with suppress(ObjectNotFoundError, CorruptError):  # PULL tells, too.
                 packed = (await self._layout()).packed()
-        digests = await self._local.disk.read(self._store.digests, self.oid, packed)
+        digests = await self._local.engine.digests(self.oid, packed)
         self._builder = PatchBuilder(digests)
 
     async def ask(self, flags: int = 0, **part: int) -> tuple[Header, int]:
@@ -457,6 +463,8 @@ class Transfer:
 
     async def _fill_bases(self, patch: Patch) -> set[int]:
         """Write inherited blocks of a patch where all heirs find them (I18); return these."""
+        if not isinstance(self._store, ObjectStore):
+            return set()
         own, shared, disk = self._store.get(self.oid), self._store.shared, self._local.disk
         if own is None or not own.bases or not patch.size:
             return set()
@@ -478,8 +486,7 @@ class Transfer:
         """Put the object here out of the way: the peer, a sync member, does not have it."""
         oid, local = self.oid, self._local
         if self._made is not None and self._store.get(oid) is self._made:
-            self._store.delete(oid)  # It was only a placeholder.
+            await when_ready(self._store.delete, oid)  # It was only a placeholder.
         join = local.joins.of(oid)
-        if local.joins.is_current(join):
-            self._store.quarantine(oid)
+        await change_if(lambda _: local.joins.is_current(join), self._store.quarantine, oid)
         join.resynced(oid)

@@ -18,7 +18,7 @@ from sheepfs.core.errors import CorruptError, InDoubtError, ObjectNotFoundError,
 from sheepfs.core.geometry import BLOCK_SIZE, describe_oid, layer_of, pool_of
 from sheepfs.core.wire import BASE, FLAG_COPY, FLAG_CREATE, Buffer, Header, Op
 from sheepfs.core.withheld import WithheldError
-from storaged.replica.durability import Durability
+from storaged.replica.durability import Flushing
 from storaged.replica.gate import Refusal
 from storaged.replica.joining import Join
 from storaged.replica.local import Local
@@ -26,6 +26,7 @@ from storaged.replica.packed_requests import PackedRequests
 from storaged.replica.requests import Requests
 from storaged.replica.resync_from_peer import FirstInDoubtError, Resyncer
 from storaged.server import Client
+from storaged.store.base_store import NotReadyError
 from storaged.store.entry import SUSPECT, sibling
 from storaged.store.format import blocks_in
 from storaged.store.objects import ObjectStore
@@ -66,6 +67,9 @@ class Trust:
         last copy there is no other member, but those that join, or are expected back, may have what
         is damaged here: then the request waits for the repair.
         """
+        if isinstance(error, NotReadyError):
+            self._requests.when_ready(client, header, payload, error)
+            return
         if isinstance(error, PacksNeededError):
             self._packed.fetch_first(client, header, payload, error.needs)
             return
@@ -179,7 +183,7 @@ class Copies:
     """Prepares parents to be copied."""
 
     def __init__(
-        self, local: Local, requests: Requests, trust: Trust, durability: Durability
+        self, local: Local, requests: Requests, trust: Trust, durability: Flushing
     ) -> None:
         self._local = local
         self._store = local.store

@@ -29,7 +29,7 @@ async def bad_blocks(replica: Replica, oid: int) -> BadBlocks:
     local, group = replica.local, replica.gate.place_of(oid)
     try:
         places = await _places(replica, oid)
-        checked = await local.disk.read(replica.store.check, oid)
+        checked = await local.engine.check(oid)
     except CorruptError:
         local.damage.suspect(oid, DAMAGED)
         return BadBlocks(ALL_BLOCKS)
@@ -86,7 +86,7 @@ async def _exists(replica: Replica, oid: int) -> bool:
 async def _places(replica: Replica, oid: int) -> dict[int, Place]:
     if (entry := replica.store.get(oid)) is not None and entry.suspect:
         await replica.trust.resolve(oid)
-    return await replica.local.disk.read(replica.store.rebasing.places, oid)
+    return await replica.local.engine.places(oid)
 
 
 async def _undecodable(

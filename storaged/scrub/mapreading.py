@@ -5,8 +5,6 @@ from __future__ import annotations
 import logging
 from collections.abc import AsyncIterator, Mapping, Sequence
 
-import trio
-
 from sheepfs.core.errors import ObjectNotFoundError, ProtocolError, SheepError, UnreachableError
 from sheepfs.core.geometry import (
     BLOCK_SIZE,
@@ -140,8 +138,8 @@ class MapReading:
         raise problem
 
     async def _read_here(self, oid: int, op: int, offset: int, span: int) -> bytes:
-        store = self._replica.store
+        engine = self._replica.local.engine
         if op == Op.EXTENTS:
-            return await trio.to_thread.run_sync(store.extents, oid)
-        found = await trio.to_thread.run_sync(lambda: store.read(oid, offset, span, wait=True))
+            return await engine.extents(oid)
+        found = await engine.read(oid, offset, span)
         return bytes(as_buffer(found or b""))

@@ -10,7 +10,6 @@ from __future__ import annotations
 import json
 from dataclasses import dataclass
 
-import trio
 from xxhash import xxh3_128_hexdigest
 
 from sheepfs.core.clustermap import PlacementGroup
@@ -26,6 +25,7 @@ from sheepfs.core.quoting import cause
 from sheepfs.core.wire import FLAG_FORWARD, Header, Op
 from sheepfs.net.link import Link
 from sheepfs.net.object_lists import list_objects
+from storaged.engine.waiting import when_ready
 from storaged.replica.replica import Replica
 from storaged.scrub.schedule import BAD, MISSING, Copy, CopyState
 from storaged.store.format import TABLE_SIZE
@@ -107,7 +107,11 @@ class Members:
         if entry is not None and entry.suspect:
             await self._replica.trust.resolve(oid)
         if not store.is_open(oid):
-            await trio.to_thread.run_sync(store.sums, oid)
+            await self._replica.local.engine.sums(oid)
+        return await when_ready(self._state_here, oid)
+
+    def _state_here(self, oid: int) -> Copy:
+        store = self._replica.store
         entry = store.get(oid)
         if entry is None:
             return MISSING
@@ -135,7 +139,7 @@ class Members:
     async def _read_here(self, oid: int) -> tuple[int, str]:
         """Return the version of this node's copy and the digest of its data, at one moment."""
         async with self._replica.requests.holding(oid):
-            digests = await self._replica.local.packs.read(self._replica.store.digests, oid)
+            digests = await self._replica.local.packs.read(self._replica.local.engine.digests, oid)
             return self._replica.local.version(oid), xxh3_128_hexdigest(digests)
 
     async def repair(self, group: Group, oid: int, node: int, source: int) -> None:

@@ -12,14 +12,13 @@ from __future__ import annotations
 import logging
 from dataclasses import replace
 
-import trio
-
 from sheepfs.core.errors import CorruptError, DiskError, ObjectNotFoundError, SheepError
 from sheepfs.core.geometry import OBJECT_SIZE, describe_oid, layer_of, pool_of
 from storaged.replica import outdated
 from storaged.replica.replica import Replica
 from storaged.scrub.findings import DAMAGED, Findings, Problem
 from storaged.store.entry import CORRUPT, SUSPECT
+from storaged.store.objects import ObjectStore
 from storaged.store.reader import Checked
 
 log = logging.getLogger(__name__)
@@ -93,7 +92,7 @@ class SelfCheck:
     async def _check_once(self, oid: int) -> Checked | None:
         store = self._replica.store
         try:
-            return await trio.to_thread.run_sync(store.check, oid)
+            return await self._replica.local.engine.check(oid)
         except ObjectNotFoundError:
             # Deleted meanwhile; if not, its group's comparison finds that it is missing.
             return None
@@ -149,7 +148,7 @@ class SelfCheck:
     async def _rewrite_header(self, oid: int) -> bool:
         """Rewrite a bad header and table from memory, if cached; return whether all is good."""
         store = self._replica.store
-        if not store.is_open(oid):
+        if not (isinstance(store, ObjectStore) and store.is_open(oid)):
             return False
         await self._replica.local.disk.write(store.mark, [oid])
         store.renew_header(oid)

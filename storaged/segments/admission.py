@@ -35,12 +35,14 @@ class Admission:
         self._checkpoints = checkpoints
         self.arrived = self.decided = 0
         """Counts of batches."""
+        self.is_short = False
+        """A row waits for room in the log or a pool, which no later one may take from it."""
         self._decided = partial(getattr, self, "decided")
 
     def apply(
-        self, rows: Sequence[Any], plans: _Plans, borrow: float = 0
+        self, rows: Sequence[Any], plans: _Plans, borrow: float = 0, is_trial: bool = False
     ) -> Task[list[SheepError | None]]:
-        """Return for each row why it was refused, or None."""
+        """Return for each row why it was refused, or None. A trial accepts none."""
         state, turn = self._state, self.arrived
         self.arrived += 1
         results: list[SheepError | None] = []
@@ -54,7 +56,7 @@ class Admission:
             while ahead := rows[len(results) : len(results) + _MOST_ROWS]:
                 state.cache.at_hand = loaded
                 try:
-                    results += [None] * self._accept_some(ahead[:most], plans)
+                    results += [None] * self._accept_some(ahead[:most], plans, is_trial)
                     has_made_room = False
                 except ColdError:
                     # A trial of the next rows finds their pages, so that all are read together.
@@ -62,11 +64,13 @@ class Admission:
                         lambda row: plans[type(row)](Draft(state), row), ahead, loaded
                     )
                 except BacklogError:
+                    self.is_short = True
                     yield from self._journal.relief()
                 except SheepError as error:
                     if most > 1:
                         most = 1  # To find the row that it is about.
                     elif isinstance(error, NoSpaceError) and not has_made_room:
+                        self.is_short = True
                         yield from self._checkpoints.make_room()
                         has_made_room = True
                     elif isinstance(error, NoBlocksError) and borrow and borrower < len(results):
@@ -75,6 +79,7 @@ class Admission:
                     else:
                         results.append(error)
         finally:
+            self.is_short = False
             self.decided += 1
         return results
 
@@ -83,7 +88,7 @@ class Admission:
             record = self._state.record(row.parent if row.parent > 0 else row.name)
             record.slot(self._state.cache, row.offset % OBJECT_SIZE // BLOCK_SIZE)
 
-    def _accept_some(self, rows: Sequence[Any], plans: _Plans) -> int:
+    def _accept_some(self, rows: Sequence[Any], plans: _Plans, is_trial: bool) -> int:
         """Accept the first rows, all or none; return how many.
 
         The rows of a draft do not see each other. So only writes share one, each to an object of
@@ -99,7 +104,7 @@ class Admission:
             names.add(row.name)
         if not names:
             plans[type(rows[0])](draft, rows[0])
-        self._journal.accept(draft)
+        self._journal.accept(draft, is_trial)
         return len(names) or 1
 
     def flush(self) -> Task[None]:

@@ -19,6 +19,7 @@ from storaged.store.disk import (
     Disk,
     DiskHealth,
     FileDisk,
+    prefetcher,
     read_around,
     trusts_syncfs,
     write_all,
@@ -54,6 +55,7 @@ class Files:
         self.is_read_only = is_read_only
         """Nothing is synced or mended on the way."""
         self.disk = disk
+        self._prefetch = prefetcher(disk)
         self.health = health
         self.span = span
         self.segments: dict[int, list[int]] = {}
@@ -112,7 +114,7 @@ class Files:
         """Start to read extents, so that the drive works on all of them at once."""
         for start, end in runs:
             fd = self.segments[start // self.span][0]
-            self.disk.prefetch(fd, (end - start) * BLOCK_SIZE, start % self.span * BLOCK_SIZE)
+            self._prefetch(fd, (end - start) * BLOCK_SIZE, start % self.span * BLOCK_SIZE)
 
     def load(self, address: int, checksum: int, every_copy: bool = False) -> bytes | None:
         """Return a verified page, or None. A bad copy that is met is rewritten."""

@@ -14,7 +14,7 @@ from sheepfs.core.errors import ObjectNotFoundError, SheepError
 from sheepfs.core.geometry import BLOCKS_PER_OBJECT, pg_of
 from storaged.segments.keys import BUCKETS, GROUP, KEY, SHELF, family_range, name_in, record_key
 from storaged.segments.record import Record
-from storaged.segments.rows import Stat
+from storaged.segments.rows import Stat, Table
 from storaged.segments.state import State
 from storaged.segments.tasks import Task
 
@@ -27,6 +27,12 @@ def stat_of(record: Record) -> Stat:
     blocks = ((record.private | record.shared) & _BLOCK_BITS).bit_count()
     packs = struct.unpack(f"<{len(record.packs) // 8}Q", record.packs)
     return Stat(record.name, record.version, record.lineage, record.changed, blocks, packs)
+
+
+def table_of(state: State, name: int) -> Table:
+    """Return where an object's blocks are. Raises as `State.record`."""
+    record = state.record(name)
+    return Table(stat_of(record), *zip(*record.table(state.cache), strict=True))
 
 
 class _Cursor:

@@ -125,6 +125,14 @@ class Table(NamedTuple):
     sources: tuple[int, ...]
 
 
+class Contents(NamedTuple):
+    """An object at one moment: some of its stored blocks, unverified, and their real checksums."""
+
+    table: Table
+    data: dict[int, bytes]
+    found: dict[int, int]
+
+
 class Usage(NamedTuple):
     """Bytes of the file system, for new data, and in data and pages at the last checkpoint."""
 

@@ -45,9 +45,9 @@ class Compaction:
     def __init__(self, replica: Replica) -> None:
         self.frozen: set[int] = set()
         self._replica = replica
-        self._store = replica.store
-        self._shared = replica.store.shared
-        self._retired = replica.store.retired
+        self._store = replica.local.files
+        self._shared = replica.local.files.shared
+        self._retired = replica.local.files.retired
         self._disk = replica.local.disk
         self._requests = replica.requests
         self._wanted = trio.Event()

@@ -11,6 +11,7 @@ Always holds:
 from __future__ import annotations
 
 import logging
+from collections import Counter
 from collections.abc import Iterator, Mapping
 
 from sheepfs.core.clustermap import ClusterMap, NodeState, PlacementGroup
@@ -19,6 +20,7 @@ from sheepfs.core.geometry import describe_oid, layer_of, serial_of
 from sheepfs.net.object_lists import list_objects
 from sheepfs.tasks import sleep_about
 from sheepfs.turns import Turn
+from storaged.engine.waiting import when_ready
 from storaged.replica.local import Examine
 from storaged.replica.replica import Replica
 
@@ -95,27 +97,27 @@ class Leftovers:
         ours = await replica.local.list_group(copies, pg)
         # Children before their parents: then none has to be retired.
         ours = sorted(ours, key=lambda own: serial_of(layer_of(own.oid)), reverse=True)
-        removed = quarantined = 0
-        turn = Turn()
-        for own in ours:
+
+        def clear(oid: int) -> str:
             if self._gate.map.pools[copies][pg] != group or not self._has_left(copies, pg):
                 raise UnreachableError("the group changed meanwhile")
-            now = store.get(own.oid)
-            if now is None or replica.requests.is_held(own.oid):
-                continue
-            if all(versions.get(own.oid, -1) >= now.version for versions in theirs):
-                store.delete(own.oid)
-                removed += 1
-            else:
-                log.warning(
-                    "%s: this old copy may be the only one; quarantined", describe_oid(own.oid)
-                )
-                store.quarantine(own.oid)
-                quarantined += 1
+            now = store.get(oid)
+            if now is None or replica.requests.is_held(oid):
+                return "skipped"
+            if all(versions.get(oid, -1) >= now.version for versions in theirs):
+                store.delete(oid)
+                return "removed"
+            store.quarantine(oid)
+            log.warning("%s: this old copy may be the only one; quarantined", describe_oid(oid))
+            return "quarantined"
+
+        counts, turn = Counter[str](), Turn()
+        for own in ours:
+            counts[await when_ready(clear, own.oid)] += 1
             await turn.give_way()
         log.info(
             "group %d of pool %d has moved away: %d objects removed, %d quarantined",
-            pg, copies, removed, quarantined,
+            pg, copies, counts["removed"], counts["quarantined"],
         )  # fmt: skip
 
     async def versions(self, node: int, copies: int, pg: int) -> Mapping[int, int]:

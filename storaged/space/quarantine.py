@@ -29,6 +29,7 @@ from sheepfs.monitoring.logs import Complaint
 from sheepfs.tasks import sleep_about
 from sheepfs.turns import Turn
 from storaged.cold.shard_quarantine import ShardQuarantine
+from storaged.engine.waiting import when_ready
 from storaged.replica.replica import Replica
 from storaged.settings import Setting
 from storaged.space.ages import Ages
@@ -145,7 +146,7 @@ class Quarantine:
         store = self._replica.store
         if self._saved is None:
             self._saved = _parsed(await trio.to_thread.run_sync(store.directory.note, NOTE))
-        found = await trio.to_thread.run_sync(store.put_aside)
+        found = await self._replica.local.engine.put_aside()
         now = trio.current_time()
         names = {item.name for item in found} | ({SHARDS} if len(self._shards) else set())
         self._ages.look(names, now, self._saved)
@@ -215,7 +216,7 @@ class Quarantine:
         turn = Turn()
         removed = set()
         for item in items:
-            self._replica.store.remove_put_aside(item)
+            await when_ready(self._replica.store.remove_put_aside, item)
             removed.add(item.name)
             log.debug("%s: removed from quarantine", describe_oid(item.oid))
             await turn.give_way()

@@ -12,19 +12,23 @@ import logging
 import struct
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
+from itertools import starmap
 from typing import NamedTuple
 
 import trio
 
 from sheepfs.core.errors import RetryableError, ShortageError, UsageError
-from sheepfs.core.geometry import BLOCK_SIZE, index_of, is_map_object
+from sheepfs.core.geometry import index_of, is_map_object
 from sheepfs.core.restore import HELD
 from sheepfs.core.wire import FLAG_KEEP_MAPS, FLAG_UNCHARGED, RANGE, USAGE, Buffer, Header, Op
 from sheepfs.turns import Turn
+from storaged.engine.waiting import change_if
 from storaged.replica.replica import Replica
 from storaged.server import Client
 from storaged.space.compaction import Compaction
 from storaged.space.live import LiveIndexes, Order
+from storaged.store.objects import ObjectStore
 
 log = logging.getLogger(__name__)
 
@@ -44,7 +48,7 @@ class Removal:
     """Removes the objects that the leader calls dead."""
 
     def __init__(self, replica: Replica) -> None:
-        self.compaction = Compaction(replica)
+        self.compaction = Compaction(replica) if isinstance(replica.store, ObjectStore) else None
         self._replica = replica
         self._one_at_a_time = trio.Lock()
 
@@ -81,24 +85,27 @@ class Removal:
             turn = Turn()
             for oids in store.of_layer(order.layer):
                 for oid in _dead(oids, order, in_use):
-                    is_busy = self._replica.requests.is_held(oid) or self._is_uncompared(oid)
-                    if not is_busy and self._is_old(oid, order):
-                        with suppress(ShortageError):  # Removing the others makes room.
-                            (store.quarantine if order.below else store.delete)(oid)
-                            removed += 1
+                    with suppress(ShortageError):  # Removing the others makes room.
+                        remove = store.quarantine if order.below else store.delete
+                        removed += await change_if(partial(self._may_go, order), remove, oid)
                     await turn.give_way()
                 await turn.give_way()
             # Even if nothing was removed now: an earlier attempt may not have flushed.
             await self._replica.durability.flush()
-            self.compaction.wake()
-            self.compaction.frozen.discard(order.layer)
+            if self.compaction:
+                self.compaction.wake()
+                self.compaction.frozen.discard(order.layer)
             left = 0
             for oids in store.of_layer(order.layer):
-                if not order.below:
+                if self.compaction and not order.below:
                     self.compaction.frozen.add(order.layer)
                 left += sum(self._is_old(oid, order) for oid in _dead(oids, order, in_use))
                 await turn.give_way()
             return RemovalCounts(removed, left)
+
+    def _may_go(self, order: Order, oid: int) -> bool:
+        is_busy = self._replica.requests.is_held(oid) or self._is_uncompared(oid)
+        return not is_busy and self._is_old(oid, order)
 
     def _is_old(self, oid: int, order: Order) -> bool:
         """Return whether an object is known to be older than the maps that an order stems from."""
@@ -119,17 +126,10 @@ class Removal:
         self._replica.requests.answer(client, header, self._usage, layers or None)
 
     async def _usage(self, client: Client, header: Header, layers: set[int] | None) -> None:
-        def page() -> bytes:
-            store, records = self._replica.store, []
-            found = store.inventory(layers, header.oid or -1, USAGE_AT_ONCE, charges=False)
-            for oid, version, own, data in found:
-                if not header.flags & FLAG_UNCHARGED:
-                    # Also what only other heirs read, so that the sum is what the node holds.
-                    own += store.retired.bytes_charged_to(oid) // BLOCK_SIZE
-                records.append(USAGE.pack(oid, version, own, data))
-            return b"".join(records)
 
-        client.reply(header, await trio.to_thread.run_sync(page))
+        engine, charges = self._replica.local.engine, not header.flags & FLAG_UNCHARGED
+        found = await engine.inventory(layers, header.oid or -1, USAGE_AT_ONCE, charges)
+        client.reply(header, b"".join(starmap(USAGE.pack, found)))
 
 
 def _dead(oids: Sequence[int], order: Order, live: LiveIndexes) -> list[int]:

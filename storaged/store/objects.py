@@ -17,19 +17,21 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import NamedTuple
 
 from sheepfs.core.errors import (
     SheepError,
 )
-from sheepfs.core.geometry import BLOCK_SIZE, format_oid, layer_of, pg_of
-from sheepfs.core.room import Room
+from sheepfs.core.geometry import BLOCK_SIZE, format_oid, layer_of
 from sheepfs.core.stripes import is_pack
+from sheepfs.core.wire import Buffer
 from storaged.store import startup
+from storaged.store.base_store import BaseStore
+from storaged.store.base_store import PutAside as PutAside
+from storaged.store.base_store import Usage as Usage
 from storaged.store.directory import DataDirectory
 from storaged.store.disk import disk_error
 from storaged.store.doubts import Doubter
-from storaged.store.entry import OK, ObjectInfo, StoredObject
+from storaged.store.entry import OK, StoredObject
 from storaged.store.lifecycle import Lifecycle
 from storaged.store.patch import Patch
 from storaged.store.patcher import Patcher
@@ -40,48 +42,25 @@ from storaged.store.startup import quarantined
 from storaged.store.writer import Writer
 
 
-class Usage(NamedTuple):
-    """Space in bytes; `free` is what may still be written above the reserve."""
-
-    total: int
-    free: int
-    used_by_objects: int
-    objects: int
-    quarantined: int
-
-
-class PutAside(NamedTuple):
-    """An object in quarantine."""
-
-    name: str
-    oid: int
-    version: int
-
-
-class ObjectStore:
+class ObjectStore(BaseStore):
     """All operations on the objects of one open data directory.
 
     Operations that a single part implements are bound here, and documented in that part.
     """
 
+    directory: DataDirectory
+
     def __init__(self, directory: DataDirectory) -> None:
-        self.directory = directory
+        super().__init__(directory)
         self._disk = directory.disk
-        self.health = directory.health
-        self._catalog = directory.catalog
         self._files = directory.files
         self._reader = directory.reader
         self._tracker = directory.tracker
         self._marks = directory.marks
-        self._space = directory.space
-        self.removed = directory.removed
         self._sharing = Sharing(directory)
         self._lifecycle = Lifecycle(directory, self._sharing)
         self._writer = Writer(directory, self._sharing, self._lifecycle)
         self._quarantined = directory.quarantined
-        self.suspects = self._catalog.troubled
-        """All objects to be resolved with peers, those with a corrupt header included."""
-
         self.mark = self._marks.mark
         self.unmarked = self._marks.unmarked
         self.spare_marks = self._marks.spare
@@ -94,7 +73,6 @@ class ObjectStore:
         self.punch = self._writer.punch
         self.replacements = self._writer.replacements
         self.delete = self._lifecycle.delete
-
         self.dependents = self._catalog.dependents
         self.unshare = self._sharing.unshare
         self.compose = self._sharing.compose
@@ -102,11 +80,8 @@ class ObjectStore:
         self.inherit = self._writer.inherit
         self.retired = directory.retired
         self.shared = SharedBlocks(directory)
-
         self.packed = self._reader.packed
-        self.packs_of = self._catalog.packs_of
         self.rebasing = Rebasing(directory, self._sharing)
-
         self.begin_objects = self._tracker.begin_objects
         self.begin_flush = self._tracker.begin
         self.begin_commit = self._tracker.begin_commit
@@ -116,11 +91,7 @@ class ObjectStore:
         self.log_changes = self._tracker.unlogged.to_log
         self.grow_log = directory.grow_log
         self.trim_marks = directory.trim_marks
-
-        self.has = self._catalog.__contains__
-        self.has_group = self._catalog.has_group
-        self.of_layer = self._catalog.of_layer
-        self.activity = self._disk.activity
+        self.take_written = self._tracker.take_written
         self._bind_repairs(directory)
 
     def _bind_repairs(self, directory: DataDirectory) -> None:
@@ -138,15 +109,8 @@ class ObjectStore:
         self.check = self._reader.check
         self.withheld = self._reader.withheld
 
-    def close(self, clean: bool = True) -> None:
-        """Close the data directory: see `DataDirectory.close`."""
-        self.directory.close(clean)
-
-    def get(self, oid: int) -> StoredObject | None:
-        """Return what is known of an object: version, lineage, `suspect`. Raises DiskError."""
-        if self.health.failed is not None:
-            self.health.check()
-        return self._catalog.get(oid)
+    def read_now(self, oid: int, offset: int, length: int) -> Sequence[Buffer] | None:
+        return self.read(oid, offset, length, wait=False)
 
     def is_marked(self, oid: int) -> bool:
         """Return whether an object is marked in the dirty log, so that it may be written to."""
@@ -299,28 +263,6 @@ class ObjectStore:
         self.directory.quarantined_heirs.remove(item.name)
         self.retired.due.update(bases)
 
-    def list(
-        self,
-        pool: int,
-        pg: int,
-        pg_count: int = 0,
-        *,
-        layer: int = 0,
-        least: int = 0,
-        most: int | None = None,
-    ) -> list[ObjectInfo]:
-        """Return the objects of a placement group by id: up to `most`, from the id `least` on.
-
-        With the pool's `pg_count`, files in the wrong group are left out.
-        """
-        self.health.check()
-        oids = (
-            oid
-            for oid in self._catalog.members(pool, pg, least, layer)
-            if not pg_count or pg_of(oid, pg_count) == pg
-        )
-        return self._catalog.infos(oids, most)
-
     def inventory(
         self,
         layers: Collection[int] | None,
@@ -348,10 +290,6 @@ class ObjectStore:
                 break
         return found
 
-    def has_room(self) -> bool:
-        """Return whether a mount may acknowledge a write before this node has it (reserve.py)."""
-        return self._space.has_room
-
     @property
     def needs_trim(self) -> bool:
         """Whether the dirty log is due for `trim_marks`."""
@@ -361,13 +299,6 @@ class ObjectStore:
     def stuck_share(self) -> float:
         """The share of the open files that only a sync can close."""
         return self._tracker.held.stuck_share
-
-    def room(self) -> Room:
-        """Return how full the disk is. Raises DiskError."""
-        try:
-            return Room(*self._space.look())
-        except OSError as error:
-            raise disk_error(error, "usage") from error
 
     def usage(self) -> Usage:
         """Return how full the disk is and how much of it objects use. Raises DiskError."""

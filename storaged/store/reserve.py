@@ -51,7 +51,7 @@ class SpaceGuard:
         self._removed = removed
         if reserve_bytes is None:
             reserve_bytes = min(_MAX_RESERVE, disk.space().total // 20)
-        self._reserve = reserve_bytes
+        self._reserve = self.reserve_bytes = reserve_bytes
         self._budget = 0
         self._ballast = ballast.Ballast(disk)
         self.copies_on_write = copies_on_write(disk)

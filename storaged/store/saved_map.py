@@ -13,21 +13,21 @@ from xxhash import xxh3_64_hexdigest
 
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import ProtocolError, ShortageError
-from storaged.store.directory import DataDirectory
+from storaged.store.base_directory import Directory
 
 log = logging.getLogger(__name__)
 
 NOTE = "cluster-map"
 
 
-def save_map(directory: DataDirectory, cluster_map: ClusterMap) -> None:
+def save_map(directory: Directory, cluster_map: ClusterMap) -> None:
     """Replace the saved map, if there is room. Blocks. Raises DiskError."""
     body = cluster_map.encoded
     with suppress(ShortageError):  # The directory's epoch then shows that it is outdated.
         directory.write_note(NOTE, b"%b\n%b\n" % (body, xxh3_64_hexdigest(body).encode()))
 
 
-def saved_map(directory: DataDirectory) -> ClusterMap | None:
+def saved_map(directory: Directory) -> ClusterMap | None:
     """Return the saved map, if there is one. Blocks. Raises DiskError."""
     body, _, check = directory.note(NOTE).partition(b"\n")
     if check.strip() == xxh3_64_hexdigest(body).encode():

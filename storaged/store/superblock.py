@@ -13,6 +13,7 @@ Always holds:
   packed blocks for damaged ones.
 - Likewise format 5, before a base is first retired or an heir goes to quarantine.
 - Likewise format 7, before a block is first withheld: older versions would serve it after a crash.
+- Likewise format 8, once a segment store is complete and before it holds anything.
 """
 
 from __future__ import annotations
@@ -51,7 +52,9 @@ WITH_CHAINED_LOG = 6
 """The format of a directory whose log entries name what they build on; fields say the rest."""
 WITH_WITHHELD = 7
 """The format of a directory that may have withheld blocks; as 6, but the log is optional."""
-_NEWEST = WITH_WITHHELD
+WITH_SEGMENTS = 8
+"""The format of a directory with a segment store; fields say the rest."""
+_NEWEST = WITH_SEGMENTS
 _DIRECTORIES = ("objects", "quarantine", "tmp")
 _SKELETON = {*_DIRECTORIES, LOCK, "dirty.log", "tokens.log", "lost+found"}
 
@@ -71,6 +74,7 @@ class Superblock:
         has_retired: there may be retired bases, and heirs in quarantine.
         is_log_chained: the intent log, if there is one, is of format 6.
         has_withheld: tables may withhold blocks.
+        has_segments: the objects are in a segment store, or being converted to it.
     """
 
     cluster: str
@@ -83,10 +87,13 @@ class Superblock:
     has_retired: bool = False
     is_log_chained: bool = False
     has_withheld: bool = False
+    has_segments: bool = False
 
     @property
     def format(self) -> int:
         """The directory's format number."""
+        if self.has_segments:
+            return WITH_SEGMENTS
         if self.has_withheld:
             return WITH_WITHHELD
         if self.log and self.is_log_chained:
@@ -102,7 +109,9 @@ def _checksum(fields: dict[str, object]) -> str:
 
 def _encode(superblock: Superblock) -> bytes:
     fields: dict[str, object] = {"format": superblock.format, **asdict(superblock)}
-    del fields["is_log_chained"], fields["has_withheld"]
+    del fields["is_log_chained"]
+    if not fields.pop("has_segments"):
+        del fields["has_withheld"]
     if superblock.format < WITH_CHAINED_LOG and not fields.pop("has_retired"):
         del fields["has_packs"]
     if not superblock.log:
@@ -201,7 +210,8 @@ def _decode(data: bytes) -> Superblock:
             bool(fields["has_packs"]) if found >= WITH_RETIRED else found == WITH_PACKS,
             bool(fields["has_retired"]) if found > WITH_RETIRED else found == WITH_RETIRED,
             found >= WITH_CHAINED_LOG,
-            found == WITH_WITHHELD,
+            bool(fields["has_withheld"]) if found > WITH_WITHHELD else found == WITH_WITHHELD,
+            found == WITH_SEGMENTS,
         )
     except MALFORMED as error:
         raise CorruptError(f"{NAME} is damaged: {cause(error)}") from error

@@ -9,22 +9,25 @@ import dataclasses
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
+from unittest.mock import patch
 from uuid import uuid4
 
 import trio
 
+from fakes.small_store import SMALL_STORE
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
 from sheepfs.core.errors import SheepError
 from sheepfs.core.geometry import MAX_SERIAL
 from sheepfs.net.router import Router
 from sheepfs.net.transport import TCP
+from storaged.engine.opening import open_store
 from storaged.membership.hearsay import Hearsay
 from storaged.recovery.recovery import Recovery
 from storaged.replica.joining import JoinedGroup
 from storaged.replica.local import Local
 from storaged.replica.replica import Replica
+from storaged.segments.sizes import Sizes
 from storaged.server import Server
-from storaged.store.directory import DataDirectory
 from storaged.store.objects import ObjectStore
 
 PG_COUNT = 4
@@ -67,9 +70,8 @@ class StaticNode:
         await self.cluster.nursery.start(self._run)
 
     async def _run(self, task_status: trio.TaskStatus[None]) -> None:
-        self.store = ObjectStore(
-            DataDirectory.open(self.path, cluster=self.cluster.uuid, create=True, reserve_bytes=0)
-        )
+        with patch.object(Sizes, "of_drive", lambda _: SMALL_STORE):
+            self.store = open_store(self.path, self.cluster.uuid, PG_COUNT, reserve_bytes=0)
         with trio.CancelScope() as self.scope:
             async with trio.open_nursery() as nursery:
                 self.router = Router(self.cluster.uuid, self.cluster.fetch, self.node)
@@ -87,7 +89,7 @@ class StaticNode:
                     has_room=self.store.has_room,
                     directory=self.store.directory.disk.root,
                 )
-                self.server.sift = self.replica.overwrites.sift
+                self.server.sift = self.replica.changes.sift
                 listener = await TCP.listen("127.0.0.1:0")
                 self.address = f"127.0.0.1:{listener.port}"
                 nursery.start_soon(self.replica.run)

@@ -25,6 +25,7 @@ from typing import Any, cast
 import trio
 
 from fakes.faulty_disk import FaultyDisk
+from fakes.small_store import SMALL_STORE
 from sheepfs import turns
 from sheepfs.cluster import attachments
 from sheepfs.core.clustermap import ClusterMap, NodeState
@@ -43,14 +44,17 @@ from sim.network import SimHost, SimNetwork
 from storaged import client as daemon_client
 from storaged import server, wiring
 from storaged.daemon import Daemon, Machine, Options
+from storaged.engine.opening import open_store
+from storaged.engine.segment_engine import SegmentEngine
 from storaged.membership import membership
 from storaged.recovery import recovery
 from storaged.replica import batched_reads, checkpoints, diskwork
 from storaged.scrub import agreement, selfcheck
 from storaged.scrub.schedule import DAY_S
+from storaged.segments.sizes import Sizes
+from storaged.segments.tasks import Inline
 from storaged.store import dirtylog, flush, intent_log, unlogged
 from storaged.store import open_files as files
-from storaged.store.directory import DataDirectory
 from storaged.store.disk import Disk
 from storaged.store.format import block_sum
 from storaged.store.objects import ObjectStore
@@ -455,7 +459,7 @@ class World:
         for node in self.nodes:
             node.kept_down += 1
             await node.kill(power=False)
-            store = ObjectStore(DataDirectory.open(Path("/sim"), disk=node.disk))
+            store = open_store(Path("/sim"), "", self.pg_count, engine="files", disk=node.disk)
             assert store.directory.superblock.node is not None
             stores[store.directory.superblock.node] = store
             if node is self.spoiled or node.name in self.salvaged:
@@ -479,7 +483,7 @@ class World:
                     )
                     sides = (stores[first], stores[other])
                     with lend(sides[0]), lend(sides[1]):
-                        bad = [oid for oid in sorted(objects) if differ(oid, sides, damaged)]
+                        bad = [oid for oid in sorted(objects) if await differ(oid, sides, damaged)]
                     assert not bad, f"nodes {first} and {other} differ in {bad}"
         if self.packing:
             self.packing.check_rescue(named)
@@ -493,12 +497,24 @@ class World:
         raise AssertionError(f"not whole after {DEADLINE_S:g} s: {self.lacks()}")
 
 
-def differ(oid: int, sides: Sequence[ObjectStore], damaged: Collection[ObjectStore]) -> bool:
+async def _digests(store, oid):
+    if isinstance(store, ObjectStore):
+        return store.digests(oid)
+    return await SegmentEngine(store, Inline()).digests(oid)
+
+
+async def _read(store, oid, block):
+    if isinstance(store, ObjectStore):
+        return store.read(oid, block * BLOCK_SIZE, BLOCK_SIZE, wait=True)
+    return await SegmentEngine(store, Inline()).read(oid, block * BLOCK_SIZE, BLOCK_SIZE)
+
+
+async def differ(oid: int, sides: Sequence[ObjectStore], damaged: Collection[ObjectStore]) -> bool:
     """Return whether two stores give different data for a block of an object.
 
     Of those that may be damaged, a block that they refuse to give does not count.
     """
-    digests = [store.digests(oid) for store in sides]
+    digests = [await _digests(store, oid) for store in sides]
     if digests[0] == digests[1]:
         return False
     for block, sums in enumerate(zip(*map(_DIGESTS.unpack, digests), strict=True)):
@@ -510,7 +526,7 @@ def differ(oid: int, sides: Sequence[ObjectStore], damaged: Collection[ObjectSto
                 given.add(on_disk)
                 continue
             with suppress(CorruptError, RecoveringError):
-                data = store.read(oid, block * BLOCK_SIZE, BLOCK_SIZE, wait=True)
+                data = await _read(store, oid, block)
                 given.add(block_sum(b"".join(data or ())))
         if len(given) > 1:
             return True
@@ -570,6 +586,7 @@ def determined(world: World, seed: int) -> Iterator[None]:
     if not world.hints:
         put(server.Server, "publish", lambda self, cluster_map: None)
     put(secrets, "token_hex", lambda size=16: rng.randbytes(size).hex())
+    put(Sizes, "of_drive", lambda _: SMALL_STORE)
     put(secrets, "randbits", rng.getrandbits)
     put(uuid, "uuid4", made_up)
     put(link, "uuid4", made_up)

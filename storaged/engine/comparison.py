@@ -1,0 +1,122 @@
+"""Comparing what was read of an object with its table, and with other copies. Pure.
+
+Always holds: data that does not fit its slot is never passed on, nor is its checksum (S6).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from itertools import compress
+
+from sheepfs.core.errors import (
+    CorruptError,
+)
+from sheepfs.core.geometry import (
+    BLOCKS_PER_OBJECT,
+    format_oid,
+)
+from sheepfs.core.wire import Buffer
+from sheepfs.core.withheld import is_intact, withholds
+from storaged.segments.rows import Contents, Stat, Table
+from storaged.store.doubts import Doubts
+from storaged.store.entry import Place
+from storaged.store.format import (
+    SUMS,
+    UNKNOWN_SUM,
+    ZERO_BLOCK,
+    block_sum,
+)
+from storaged.store.packed import PackedBlocks, PackLostError
+from storaged.store.patch import Difference
+
+_ALL = SUMS[BLOCKS_PER_OBJECT]
+BLOCKS = range(BLOCKS_PER_OBJECT)
+
+
+def packed_among(table: Table, blocks: Iterable[int]) -> dict[int, int]:
+    """Return block -> pack, for those of some blocks that lie in one."""
+    packs, addresses, sources = table.stat.packs, table.addresses, table.sources
+    return {n: sources[n] for n in blocks if sources[n] in packs and not addresses[n]}
+
+
+def intact(
+    read: Contents, blocks: Collection[int], packed: PackedBlocks
+) -> dict[int, tuple[Buffer, int]]:
+    """Return data and real checksum of the blocks that are good or withheld, holes too."""
+    lent, entries, good = packed.blocks(packed_among(read.table, blocks)), read.table.checksums, {}
+    for n in blocks:
+        data = lent.get(n) or read.data.get(n, ZERO_BLOCK)
+        found = block_sum(data) if n in lent else read.found.get(n, 0)
+        if entries[n] == found or withholds(entries[n], found):
+            good[n] = data, found
+    return good
+
+
+def digests(read: Contents, trusted: Mapping[int, Place] | None = None) -> list[int]:
+    """Return the real checksums of a whole object; `UNKNOWN_SUM` for what is damaged."""
+    sums = list(read.table.checksums)
+    packs = packed_among(read.table, BLOCKS)
+    for n in compress(BLOCKS, read.table.checksums):
+        if n not in packs:
+            if (found := read.found.get(n, 0)) != sums[n]:
+                sums[n] = found if withholds(sums[n], found) else UNKNOWN_SUM
+        elif trusted is not None:
+            is_same = n in trusted and trusted[n].base == packs[n]
+            sums[n] = trusted[n].checksum if is_same else UNKNOWN_SUM
+    return sums
+
+
+def differing(theirs: Sequence[int], blocks: range, table: Table) -> list[int]:
+    """Return the blocks whose entries are not those of another copy."""
+    return [n for n in blocks if table.checksums[n] != theirs[n]]
+
+
+def difference(
+    read: Contents, theirs: Sequence[int], blocks: range, packed: PackedBlocks, salvage: bool
+) -> Difference:
+    """Return what another copy lacks. Raises PacksNeededError; CorruptError unless `salvage`."""
+    stat, _, entries, _ = table = read.table
+    wanted = differing(theirs, blocks, table)
+    good = intact(read, wanted, packed)
+    if not salvage and (bad := [n for n in wanted if n not in good]):
+        kind = PackLostError if len(packed_among(table, bad)) == len(bad) else CorruptError
+        raise kind(f"object {format_oid(stat.name)}: {len(bad)} bad blocks", bad)
+    named = {n: entries[n] for n in wanted if n not in good or good[n][1] != entries[n]}
+    return _with(stat, {n: each for n, each in good.items() if each[1] != theirs[n]}, named)
+
+
+def doubts(read: Contents, agreed: bytes) -> Doubts | None:
+    """Return the blocks of a whole object that do not fit its table, or a majority's."""
+    stat, found = read.table.stat, digests(read)
+    table = _ALL.unpack(agreed) if agreed else read.table.checksums
+    wrong = {n for n in BLOCKS if found[n] == UNKNOWN_SUM or not is_intact(table[n], found[n])}
+    if not wrong:
+        return None
+    flushed = _ALL.pack(*[(table[n] or UNKNOWN_SUM) if n in wrong else 0 for n in BLOCKS])
+    zeros = frozenset(n for n in wrong if not table[n])
+    return Doubts(stat.version, stat.lineage, flushed, (), _ALL.pack(*table), zeros)
+
+
+def vouch(read: Contents, asked: Doubts, packed: PackedBlocks) -> Difference:
+    """Return the doubted blocks that this copy can vouch for, and the checksums of the rest."""
+    stat = read.table.stat
+    tables = [_ALL.unpack(table) for table in (asked.flushed, *asked.found)]
+    if stat.lineage == asked.lineage and stat.version >= asked.version:
+        tables.append(read.table.checksums)
+    # Two drives also agree if both lack the same flushed writes.
+    is_behind = asked.is_behind(stat.version)
+    if is_behind and set(tables[0]) != {UNKNOWN_SUM}:
+        del tables[1:]
+    good, others = {}, {}
+    for n, (data, found) in intact(read, sorted(asked.blocks), packed).items():
+        if (found or not is_behind) and any(found == table[n] for table in tables):
+            good[n] = data, found
+        elif found:
+            others[n] = found
+    return _with(stat, good, others)
+
+
+def _with(stat: Stat, sent: dict[int, tuple[Buffer, int]], named: dict[int, int]) -> Difference:
+    zeros = [n for n, (_, found) in sent.items() if not found]
+    blocks = [data for data, found in sent.values() if found]
+    return Difference(stat.version, stat.lineage, list(sent), zeros, named, blocks)

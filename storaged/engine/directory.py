@@ -1,0 +1,83 @@
+"""An open data directory with a segment store: how it starts and stops.
+
+Always holds:
+- The superblock names the segment store only once that is complete.
+- The superblock's `ended` is empty from before the first change until all is durable again.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+
+from sheepfs.core.errors import (
+    UsageError,
+)
+from sheepfs.core.geometry import (
+    BLOCK_SIZE,
+)
+from storaged.segments.sizes import Sizes
+from storaged.segments.store import SegmentStore, create
+from storaged.segments.tasks import Inline
+from storaged.store import startup, superblock
+from storaged.store.base_directory import Directory
+from storaged.store.direct_writer import DirectWriter
+from storaged.store.disk import Disk, FileDisk
+
+log = logging.getLogger(__name__)
+
+
+class SegmentDirectory(Directory):
+    """`direct` appends to the log without a thread, where that is possible."""
+
+    segments: SegmentStore
+    direct: DirectWriter | None = None
+
+    def _load(self, made: bool) -> None:
+        disk = self.disk
+        startup.remove_leftovers(disk)
+        self.removed.find()
+        if made:
+            self._tokens.create()
+            superblock.write(disk, self.superblock)
+        else:
+            superblock.repair(disk, self.superblock)
+            self._tokens.load()
+        reserve = self.space.reserve_bytes // BLOCK_SIZE
+        sizes = Sizes.of_drive(disk.space().total)._replace(reserve=reserve)
+        if not self.superblock.has_segments:
+            if disk.listdir("objects") or disk.listdir("quarantine"):
+                raise UsageError("the data directory has object files")
+            create(disk, sizes)
+            self._record(has_segments=True, ended=())
+        self.direct = _direct_writer(disk)
+        self.segments = SegmentStore(
+            disk, self.health, Inline(), sizes, direct=self.direct, clock=time.time
+        )
+        self.ended = self.superblock.ended
+        self.was_clean = made or bool(self.ended)
+        if self.ended:
+            self._record(ended=())
+
+    def _stop_cleanly(self) -> None:
+        self.segments.stop()
+        try:
+            self._record(ended=self._ended_with_this_run())
+        except OSError as error:
+            raise self.health.refuse(error, "close") from error
+
+    def _close_parts(self) -> None:
+        if self.direct:
+            self.direct.close()
+        if hasattr(self, "segments"):
+            self.segments.close()
+
+
+def _direct_writer(disk: Disk) -> DirectWriter | None:
+    # Except on ext4 and XFS, a direct write may allocate, or silently become a blocking one.
+    if isinstance(disk, FileDisk) and disk.has_reliable_syncfs and not disk.copies_on_write:
+        try:
+            return DirectWriter()
+        except OSError as error:
+            log.info("commits use a thread instead of direct I/O: %s", error.strerror)
+    return None

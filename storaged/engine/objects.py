@@ -1,0 +1,113 @@
+"""A node's objects in the segment store, as far as the event loop uses them without waiting.
+
+Always holds: a crash leaves no suspects. Each object is whole, at the version that it names.
+"""
+
+from __future__ import annotations
+
+import secrets
+from dataclasses import replace
+from itertools import compress
+
+from sheepfs.core.errors import (
+    CorruptError,
+    SheepError,
+)
+from sheepfs.core.geometry import (
+    BLOCKS_PER_OBJECT,
+    is_map_object,
+)
+from sheepfs.core.room import Room
+from storaged.engine.directory import SegmentDirectory
+from storaged.engine.mirror import Mirror
+from storaged.engine.sources import layout_of
+from storaged.segments import rows
+from storaged.segments.rows import Table
+from storaged.store.base_store import BaseStore, PutAside, Usage
+from storaged.store.entry import StoredObject
+from storaged.store.format import (
+    SUMS,
+    Sources,
+    bitmap,
+)
+
+_ALL = SUMS[BLOCKS_PER_OBJECT]
+_EARLY_SHARE = 1 / 2
+_DISCARD_SHARE = 15 / 16
+"""Of the reserve: a discard may need blocks for its edges, and for a map that is shared (I14)."""
+
+
+class SegmentObjects(BaseStore):
+    """`pg_count`: the groups of each pool."""
+
+    directory: SegmentDirectory
+
+    def __init__(self, directory: SegmentDirectory, pg_count: int) -> None:
+        super().__init__(directory)
+        self.segments = directory.segments
+        self.packed = self.segments.packed
+        self.mirror = Mirror(directory, pg_count)
+        self._change = self.segments.now.change
+
+    def good(self, oid: int) -> StoredObject:
+        """Return an object that the segment store may be asked about, or raise why not."""
+        return self._catalog.good(oid)
+
+    def table(self, oid: int) -> Table:
+        """Return a good object's slots."""
+        self.good(oid)
+        return self.segments.now.table(oid)
+
+    def sums(self, oid: int) -> bytes:
+        return _ALL.pack(*self.table(oid).checksums)
+
+    def extents(self, oid: int) -> bytes:
+        return bitmap(compress(range(BLOCKS_PER_OBJECT), self.table(oid).checksums))
+
+    def layout(self, oid: int) -> Sources:
+        return layout_of(self.table(oid))
+
+    def note_damage(self, oid: int, error: SheepError) -> None:
+        """Let lists show that a copy is damaged, if an error says so."""
+        if type(error) is CorruptError and (entry := self._catalog.get(oid)):
+            entry.damaged = True
+
+    def write(self, row: rows.Write, *, early: bool = False) -> None:
+        """Write or discard. `early`: the write was already acknowledged to the program."""
+        frees = isinstance(row.data, int) or is_map_object(row.name)
+        replaced = self._catalog.get(row.name) if row.parent else None
+        self._change(row, _DISCARD_SHARE if frees else _EARLY_SHARE * early)
+        if replaced:  # A resync that is under way tells by the entry that this is another object.
+            self._catalog.add(replace(replaced, damaged=False))
+
+    def delete(self, oid: int) -> None:
+        if entry := self.get(oid):
+            self._change(rows.Delete(oid, entry.version))
+
+    def quarantine(self, oid: int) -> None:
+        if entry := self.get(oid):
+            name = rows.quarantined(oid, 1 + secrets.randbits(60))
+            self._change(rows.Move(oid, entry.version, name))
+
+    def remove_put_aside(self, item: PutAside) -> None:
+        self._change(rows.Delete(kept_name(item.oid, item.name), item.version))
+
+    def take_written(self) -> set[tuple[int, int]]:
+        written, self.mirror.written = self.mirror.written, set()
+        return written
+
+    def check_room(self, need_bytes: int, floor: int) -> None:
+        super().check_room(need_bytes, floor - self.segments.pooled_bytes)
+
+    def room(self) -> Room:
+        total, free = super().room()
+        return Room(total, free + self.segments.pooled_bytes)
+
+    def usage(self) -> Usage:
+        catalog = self._catalog
+        return Usage(*self.room(), catalog.used_bytes, len(catalog), self.mirror.quarantined)
+
+
+def kept_name(oid: int, name: str) -> int:
+    """Return the store's name for a `PutAside`. Raises UsageError."""
+    return rows.quarantined(oid, int(name.rpartition(".")[2]))

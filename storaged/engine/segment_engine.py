@@ -1,0 +1,191 @@
+"""The engine on the segment store."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from itertools import compress
+
+from sheepfs.core.errors import (
+    CorruptError,
+    ObjectNotFoundError,
+    SheepError,
+    UsageError,
+)
+from sheepfs.core.geometry import (
+    BLOCK_SIZE,
+    BLOCKS_PER_OBJECT,
+    format_oid,
+    layer_of,
+)
+from sheepfs.core.wire import Buffer
+from sheepfs.core.withheld import is_tagged
+from sheepfs.turns import Turn
+from storaged.engine import comparison
+from storaged.engine.comparison import BLOCKS
+from storaged.engine.engine import Engine
+from storaged.engine.objects import SegmentObjects, kept_name
+from storaged.engine.patching import apply_patch
+from storaged.engine.sources import layout_of, places_of
+from storaged.engine.waiting import ask, when_ready
+from storaged.segments.keys import HIDDEN, SHELF
+from storaged.segments.rows import Contents, Table
+from storaged.segments.tasks import Workers
+from storaged.store.base_store import PutAside
+from storaged.store.doubts import Ballot, Doubts
+from storaged.store.entry import Place
+from storaged.store.format import (
+    EMPTY_TABLE,
+    SUMS,
+    UNKNOWN_SUM,
+    Sources,
+)
+from storaged.store.patch import Difference, Patch
+from storaged.store.reader import Checked
+
+_ALL = SUMS[BLOCKS_PER_OBJECT]
+_PIECE = 1024
+
+
+class SegmentEngine(Engine):
+    """From its making on, the store's blocking work goes to `workers`."""
+
+    def __init__(self, store: SegmentObjects, workers: Workers) -> None:
+        self._store = store
+        self._segments = store.segments
+        store.segments.serve(workers)
+
+    async def _contents(self, oid: int, choose: Callable[[Table], Iterable[int]]) -> Contents:
+        await when_ready(self._store.good, oid)
+        return await ask(self._segments.contents, oid, choose)
+
+    async def read(self, oid: int, offset: int, length: int) -> Sequence[Buffer]:
+        await when_ready(self._store.good, oid)
+        (data,) = await ask(self._segments.read, [(oid, offset, length)])
+        if isinstance(data, SheepError):
+            self._store.note_damage(oid, data)
+            raise data
+        return [data]
+
+    async def sums(self, oid: int) -> bytes:
+        return await when_ready(self._store.sums, oid)
+
+    async def extents(self, oid: int) -> bytes:
+        return await when_ready(self._store.extents, oid)
+
+    async def layout(self, oid: int) -> Sources:
+        return await when_ready(self._store.layout, oid)
+
+    async def places(self, oid: int) -> dict[int, Place]:
+        return places_of(await when_ready(self._store.table, oid))
+
+    async def check(self, oid: int) -> Checked:
+        table = await when_ready(self._store.table, oid)
+        bad = await ask(self._segments.verify, oid)
+        self._store.good(oid).damaged = bool(bad)
+        read_bytes = (BLOCKS_PER_OBJECT - table.addresses.count(0)) * BLOCK_SIZE
+        return Checked(tuple(bad), False, read_bytes, bool(_tagged(table)))
+
+    async def withheld(self, oid: int) -> dict[int, int]:
+        read = await self._contents(oid, _tagged)
+        good = comparison.intact(read, _tagged(read.table), self._store.packed)
+        return {n: found for n, (_, found) in good.items() if found != read.table.checksums[n]}
+
+    async def digests(self, oid: int, trusted: Mapping[int, Place] | None = None) -> bytes:
+        try:
+            read = await self._contents(oid, lambda _: BLOCKS)
+        except ObjectNotFoundError:
+            return EMPTY_TABLE
+        return _ALL.pack(*comparison.digests(read, trusted))
+
+    async def difference(
+        self,
+        oid: int,
+        digests: bytes,
+        first: int = 0,
+        end: int = BLOCKS_PER_OBJECT,
+        salvage: bool = False,
+    ) -> Difference:
+        theirs, blocks = _ALL.unpack(digests), range(first, end)
+        read = await self._contents(oid, partial(comparison.differing, theirs, blocks))
+        try:
+            return comparison.difference(read, theirs, blocks, self._store.packed, salvage)
+        except CorruptError as error:
+            self._store.note_damage(oid, error)
+            raise
+
+    async def ballot(self, oid: int) -> Ballot | None:
+        try:
+            stat, _, checksums, _ = await when_ready(self._store.table, oid)
+        except (ObjectNotFoundError, CorruptError):
+            return None
+        if UNKNOWN_SUM in checksums:
+            return None
+        blocks = BLOCKS_PER_OBJECT - checksums.count(0)
+        return Ballot(stat.version, stat.lineage, _ALL.pack(*checksums), blocks)
+
+    async def doubts(self, oid: int, agreed: bytes) -> Doubts | None:
+        return comparison.doubts(await self._contents(oid, lambda _: BLOCKS), agreed)
+
+    async def vouch(self, oid: int, doubts: Doubts) -> Difference:
+        read = await self._contents(oid, lambda _: doubts.blocks)
+        return comparison.vouch(read, doubts, self._store.packed)
+
+    async def accept_unverified(
+        self, oid: int, lineage: int, better: Patch | None, withhold: bool
+    ) -> None:
+        raise UsageError(f"object {format_oid(oid)} is no suspect")
+
+    async def patch(
+        self, oid: int, patch: Patch, floor: Callable[[], int], data_first: bool
+    ) -> None:
+        await when_ready(lambda: apply_patch(self._store, oid, patch, floor()))
+
+    async def inventory(
+        self, layers: Collection[int] | None, after: int, count: int, charges: bool
+    ) -> Sequence[tuple[int, int, int, int]]:
+        found: list[tuple[int, int, int, int]] = []
+        catalog, turn = self._store.directory.catalog, Turn()
+        for oids in catalog.ids(after):
+            wanted = (oid for oid in oids if layers is None or layer_of(oid) in layers)
+            for info in catalog.infos(wanted, count - len(found)):
+                own = data = info.allocated // BLOCK_SIZE
+                if own < BLOCKS_PER_OBJECT:
+                    with suppress(SheepError):
+                        data = int.from_bytes(await self.extents(info.oid)).bit_count()
+                found.append((info.oid, info.version, own, data))
+                await turn.give_way()
+            if len(found) == count:
+                break
+            await turn.give_way()
+        return found
+
+    async def put_aside(self) -> list[PutAside]:
+        found, start = [], SHELF
+        while stats := await ask(self._segments.list, range(start, HIDDEN), _PIECE):
+            start = stats[-1].name + 1
+            for name, version, *_ in stats:
+                number, oid = divmod(name, SHELF)
+                found.append(PutAside(f"{format_oid(oid)}.{version:016x}.{number}", oid, version))
+        return found
+
+    async def kept_content(self, oid: int, name: str, was_suspect: bool) -> Difference:
+        read = await ask(self._segments.contents, kept_name(oid, name), lambda _: BLOCKS)
+        return comparison.difference(
+            read, bytes(BLOCKS_PER_OBJECT), BLOCKS, self._store.packed, True
+        )
+
+    async def kept_layout(self, oid: int, name: str) -> Sources:
+        return layout_of(await ask(self._segments.table, kept_name(oid, name)))
+
+    async def kept_packs(self, is_wanted: Callable[[int], bool]) -> set[int]:
+        packs, start = set[int](), SHELF
+        while stats := await ask(self._segments.list, range(start, 4 * HIDDEN), _PIECE):
+            start = stats[-1].name + 1
+            packs.update(*(stat.packs for stat in stats if is_wanted(stat.name % SHELF)))
+        return packs
+
+
+def _tagged(table: Table) -> list[int]:
+    return list(compress(BLOCKS, map(is_tagged, table.checksums)))

@@ -1,0 +1,69 @@
+"""How a trio task waits for the store, which knows only callbacks."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any, TypeVar, TypeVarTuple
+
+import trio
+
+from sheepfs.core.errors import SheepError
+from storaged.store.base_store import NotReadyError
+
+_Result = TypeVar("_Result")
+_Arguments = TypeVarTuple("_Arguments")
+
+
+async def ask(
+    operation: Callable[[*_Arguments, Callable[[_Result | SheepError], None]], None],
+    *arguments: *_Arguments,
+) -> _Result:
+    """Return the reply to an operation, or raise it. Cancellation: the operation goes on."""
+    send, receive = trio.open_memory_channel[_Result | SheepError](1)
+    operation(*arguments, send.send_nowait)
+    if isinstance(reply := await receive.receive(), SheepError):
+        raise reply
+    return reply
+
+
+async def when_ready(call: Callable[[*_Arguments], _Result], *arguments: *_Arguments) -> _Result:
+    """Repeat a call until it raises no NotReadyError; no checkpoint if the first succeeds.
+
+    Cancellation: the call has happened, or never will.
+    """
+    try:
+        return call(*arguments)
+    except NotReadyError as error:
+        prepare = error.prepare
+    is_wanted = True
+
+    def retry(reply: Callable[[Any], None], failure: SheepError | None) -> None:
+        try:
+            if is_wanted:
+                reply(failure or call(*arguments))
+        except NotReadyError as error:
+            error.prepare(partial(retry, reply))
+        except SheepError as error:
+            reply(error)
+
+    def start(reply: Callable[[_Result | SheepError], None]) -> None:
+        prepare(partial(retry, reply))
+
+    try:
+        return await ask(start)
+    finally:
+        is_wanted = False
+
+
+async def change_if(
+    is_due: Callable[[int], object], change: Callable[[int], None], oid: int
+) -> bool:
+    """Change an object if a condition holds at that moment; return whether it did."""
+
+    def attempt() -> bool:
+        if due := bool(is_due(oid)):
+            change(oid)
+        return due
+
+    return await when_ready(attempt)
