@@ -57,6 +57,15 @@ def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo) -> None:
 
 
 @pytest.fixture(autouse=True)
+def _marked_engine(request):
+    with pytest.MonkeyPatch.context() as patch:
+        for engine in "files", "segments":
+            if request.node.get_closest_marker(f"{engine}_engine"):
+                patch.setenv("SHEEPFS_ENGINE", engine)
+        yield
+
+
+@pytest.fixture(autouse=True)
 def _own_logging() -> Iterator[None]:
     """Undo a program's setup of logging. Events go to etcd, so levels change a story's course."""
     root = logging.getLogger()
