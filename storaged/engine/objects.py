@@ -6,6 +6,7 @@ Always holds: a crash leaves no suspects. Each object is whole, at the version t
 from __future__ import annotations
 
 import secrets
+from collections.abc import Container
 from dataclasses import replace
 from itertools import compress
 
@@ -41,6 +42,9 @@ class SegmentObjects(BaseStore):
     """`pg_count`: the groups of each pool."""
 
     directory: SegmentDirectory
+    unready: Container[int] = ()
+    """Names whose records mean nothing yet (storaged.conversion); false if there are none.
+    Whoever goes past this class to `segments` leaves them alone, also as parents and holders."""
 
     def __init__(self, directory: SegmentDirectory, pg_count: int) -> None:
         super().__init__(directory)

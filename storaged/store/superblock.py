@@ -75,6 +75,7 @@ class Superblock:
         is_log_chained: the intent log, if there is one, is of format 6.
         has_withheld: tables may withhold blocks.
         has_segments: the objects are in a segment store, or being converted to it.
+        is_converting: beside the segment store there may be object files, which overrule it.
     """
 
     cluster: str
@@ -88,6 +89,7 @@ class Superblock:
     is_log_chained: bool = False
     has_withheld: bool = False
     has_segments: bool = False
+    is_converting: bool = False
 
     @property
     def format(self) -> int:
@@ -116,6 +118,8 @@ def _encode(superblock: Superblock) -> bytes:
         del fields["has_packs"]
     if not superblock.log:
         del fields["log"]
+    if not superblock.is_converting:
+        del fields["is_converting"]
     fields["check"] = _checksum(fields)
     return json.dumps(fields, indent=1).encode() + b"\n"
 
@@ -212,6 +216,7 @@ def _decode(data: bytes) -> Superblock:
             found >= WITH_CHAINED_LOG,
             bool(fields["has_withheld"]) if found > WITH_WITHHELD else found == WITH_WITHHELD,
             found == WITH_SEGMENTS,
+            bool(fields.get("is_converting")),
         )
     except MALFORMED as error:
         raise CorruptError(f"{NAME} is damaged: {cause(error)}") from error
