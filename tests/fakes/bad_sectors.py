@@ -6,34 +6,43 @@ import errno
 import os
 from typing import NoReturn
 
+from fakes.drive import Drive
 from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.core.wire import Buffer
-from storaged.store.objects import ObjectStore
+from storaged.store.base_store import BaseStore
 
 
 class BadSectors:
-    """Blocks of one object's file that a store on a real file system cannot read.
+    """Blocks of one object that a store on a real file system cannot read.
 
-    `left`: their numbers; those behind the data are of the header and the table.
+    `left`: their numbers; in an object's file, those behind the data are of header and table.
+    With segments, wait for `Drive.is_in_place` first.
     """
 
-    def __init__(self, store: ObjectStore, oid: int, *blocks: int) -> None:
+    def __init__(self, store: BaseStore, oid: int, *blocks: int) -> None:
         self.left = set(blocks)
-        self._name = f"{oid:016x}"
         disk = store.directory.disk
+        drive = Drive(disk.root)
+        self._spots = {
+            n: drive.spots(oid, n)[0] if drive.has_segments else (f"{oid:016x}", n * BLOCK_SIZE)
+            for n in blocks
+        }
         self._pread, self._pwrite = disk.pread, disk.pwrite
         for name in ("pread", "pread_nowait", "pwrite"):
             setattr(disk, name, getattr(self, name))
 
     def _touched(self, fd: int, length: int, offset: int) -> set[int]:
-        if not os.readlink(f"/proc/self/fd/{fd}").endswith(self._name):
-            return set()
-        return self.left & {*range(offset // BLOCK_SIZE, -(-(offset + length) // BLOCK_SIZE))}
+        path = os.readlink(f"/proc/self/fd/{fd}")
+        return self.left & {
+            n
+            for n, (name, at) in self._spots.items()
+            if path.endswith(name) and offset - BLOCK_SIZE < at < offset + length
+        }
 
     def pread(self, fd: int, length: int, offset: int) -> bytes:
         """Return what comes before a bad sector, as Linux does."""
         if bad := self._touched(fd, length, offset):
-            length = min(bad) * BLOCK_SIZE - offset
+            length = min(self._spots[n][1] for n in bad) - offset
             if length <= 0:
                 raise OSError(errno.EIO, os.strerror(errno.EIO))
         return self._pread(fd, length, offset)

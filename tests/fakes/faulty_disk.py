@@ -14,7 +14,7 @@ import random
 import threading
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, TypeAlias, TypeVar
 
 from sheepfs.core.wire import Buffer
@@ -39,6 +39,16 @@ class _File:
     changed: float = 0.0
     unwritten: dict[int, tuple[bytes | None, bytes | None]] = field(default_factory=dict)
     """Block -> what memory and the platter have, where the kernel takes them for the same."""
+    shares_zeros: bool = False
+    """Its blocks of zeros are one object, so a power cut draws no fate for zeros over zeros."""
+
+    def __deepcopy__(self, memo: object) -> _File:
+        return replace(
+            self,
+            blocks=dict(self.blocks),
+            durable_blocks=dict(self.durable_blocks),
+            unwritten=dict(self.unwritten),
+        )
 
 
 @dataclass(eq=False)
@@ -115,7 +125,7 @@ class FaultyDisk:
                 raise FileNotFoundError(errno.ENOENT, path)
             if self.most_files and not self.inodes().free:
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-            node = _File()
+            node = _File(shares_zeros=path.partition("/")[0] in ("log", "segments", "tables"))
             self._change([(parent, name, node)])
         if truncate:
             node.blocks.clear()
@@ -150,17 +160,26 @@ class FaultyDisk:
     @_locked
     def pwrite(self, fd: int, data: Buffer, offset: int, /) -> int:
         file = self._file(fd)
-        view = memoryview(data)
-        done = 0
-        while done < len(view):
+        content, blocks, done = bytes(data), file.blocks, 0
+        most = len(blocks) + (self.capacity - (self.is_short and self._used())) // BLOCK
+        first, count = offset // BLOCK, len(content) // BLOCK
+        if not offset % BLOCK and len(blocks) + count <= most:
+            done = count * BLOCK
+            if file.shares_zeros and content == bytes(done):
+                blocks |= dict.fromkeys(range(first, first + count), _HOLE)
+            else:
+                # Each is a new object: that tells it from what was synced.
+                view = memoryview(content)
+                blocks |= {first + n: bytes(view[n * BLOCK :][:BLOCK]) for n in range(count)}
+        while done < len(content):
             number, skip = divmod(offset + done, BLOCK)
-            if number not in file.blocks and self._is_full():
+            if number not in blocks and len(blocks) >= most:
                 if not done:
                     raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
                 break
-            piece = view[done : done + BLOCK - skip]
-            old = file.blocks.get(number, bytes(BLOCK))
-            file.blocks[number] = old[:skip] + bytes(piece) + old[skip + len(piece) :]
+            piece = content[done : done + BLOCK - skip]
+            old = blocks.get(number, _HOLE)
+            blocks[number] = b"".join((old[:skip], piece, old[skip + len(piece) :]))
             done += len(piece)
         file.size, file.changed = max(file.size, offset + done), time.time()
         return done
@@ -169,13 +188,16 @@ class FaultyDisk:
     def punch(self, fd: int, offset: int, length: int, /) -> None:
         file = self._file(fd)
         file.changed = time.time()
-        for number in [n for n in file.blocks if offset - BLOCK < n * BLOCK < offset + length]:
+        span = range(offset // BLOCK, -(-(offset + length) // BLOCK))
+        few, many = sorted((span, file.blocks), key=len)
+        for number in list(filter(many.__contains__, few)):
             start = max(offset - number * BLOCK, 0)
             end = min(offset + length - number * BLOCK, BLOCK)
-            old = file.blocks[number]
-            file.blocks[number] = old[:start] + bytes(end - start) + old[end:]
             if end - start == BLOCK:
                 del file.blocks[number]
+            else:
+                old = file.blocks[number]
+                file.blocks[number] = old[:start] + bytes(end - start) + old[end:]
 
     @_locked
     def truncate(self, fd: int, size: int, /) -> None:
@@ -479,7 +501,7 @@ class FaultyDisk:
         if file.blocks.keys().isdisjoint(range(first, -(-end // BLOCK))):
             return bytes(end - offset)
         blocks = [file.blocks.get(n, _HOLE) for n in range(first, -(-end // BLOCK))]
-        if self._has_bad_sectors:
+        if self._has_bad_sectors and _Unreadable in map(type, blocks):
             # As Linux does, return what comes before a bad sector.
             blocks = list(itertools.takewhile(lambda b: not isinstance(b, _Unreadable), blocks))
             if not blocks:
@@ -509,9 +531,6 @@ class FaultyDisk:
             else:
                 result.append(node)
         return result
-
-    def _is_full(self) -> bool:
-        return self.is_short and self._used() + BLOCK > self.capacity
 
     def _used(self) -> int:
         return BLOCK * sum(len(file.blocks) for file in self._files(self._root))
