@@ -8,8 +8,11 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from fakes.drive import Drive, answer
 from sheepfs.core.errors import CorruptError
 from storaged.cold.pack_format import ShardHeader, decode_shard
+from storaged.engine.comparison import BLOCKS, packed_among
+from storaged.segments.store import OBJECTS, QUARANTINE
 from storaged.store import superblock
 from storaged.store.disk import FileDisk
 from storaged.store.entry import open_overlay
@@ -40,9 +43,12 @@ def _cluster(directory: Path) -> int:
 
 
 def named_packs(directories: Sequence[Path], part: str = "objects") -> set[int]:
-    """Return the packs that the headers of objects name."""
+    """Return the packs that objects, or the copies in quarantine, name."""
     packs: set[int] = set()
     cluster = _cluster(directories[0])
+    for drive in map(Drive, directories):
+        if drive.has_segments:
+            packs |= drive._look(lambda view: _packs_in(view, part))
     for path in files_in(directories, part):
         # It may be deleted or written just now.
         with suppress(FileNotFoundError, CorruptError), path.open("rb") as file:
@@ -50,6 +56,12 @@ def named_packs(directories: Sequence[Path], part: str = "objects") -> set[int]:
             if overlay := open_overlay(oid, decode_header(oid, cluster, meta)[1]):
                 packs.update(overlay.packed().values())
     return packs
+
+
+def _packs_in(view, part):
+    stats = answer(view.list, OBJECTS if part == "objects" else QUARANTINE, 1 << 30)
+    tables = (view.table_of(stat.name) for stat in stats if stat.packs)
+    return {pack for table in tables for pack in packed_among(table, BLOCKS).values()}
 
 
 def _read(cluster: int, path: Path) -> ShardHeader:
