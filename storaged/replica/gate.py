@@ -59,6 +59,7 @@ class Gate:
     `on_first_use` is called when a holder first uses this node as a `sync` member, in each epoch.
     `serving`: groups for which that has happened: requests of the newest epoch pass as `SYNC`.
     `on_refused_write` is called when only a group's mark in the map holds up a write.
+    `on_map` is called before a new map takes effect.
     """
 
     def __init__(self, node: int, incarnation: int) -> None:
@@ -67,10 +68,12 @@ class Gate:
         self.peering: dict[tuple[int, int], bool] = {}
         self.on_first_use: Callable[[tuple[int, int]], None] = lambda group: None
         self.on_refused_write: Callable[[tuple[int, int]], None] = lambda group: None
+        self.on_map: Callable[[], None] = lambda: None
         self.set_map(ClusterMap(0, ""))
 
     def set_map(self, cluster_map: ClusterMap) -> None:
         """Take a newer map."""
+        self.on_map()
         self.map = cluster_map
         self._epoch = cluster_map.epoch
         self.serving: set[tuple[int, int]] = set()

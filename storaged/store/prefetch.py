@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from sheepfs.core.errors import SheepError
-from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT
+from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.core.runs import runs
 from storaged.store.disk import Disk, prefetcher
 from storaged.store.entry import OpenFile
@@ -19,12 +19,7 @@ from storaged.store.format import SUMS
 from storaged.store.object_catalog import ObjectCatalog
 from storaged.store.open_files import OpenFiles
 from storaged.store.reader import HOLE, Reader
-
-_LEAST_AHEAD = 16
-"""Blocks that are read ahead once a stream is recognized."""
-_GROWTH = 3
-"""A stream is read ahead by this many times its length so far, up to the object's end."""
-_MOST_STREAMS = 1024
+from storaged.store.streams import Streams
 
 
 class Prefetcher:
@@ -37,8 +32,7 @@ class Prefetcher:
         self._catalog = catalog
         self._files = files
         self._reader = reader
-        self._streams: dict[int, tuple[int, int]] = {}
-        """Object -> the latest run of blocks that were fetched one after the other."""
+        self._streams = Streams()
 
     def start(self, ranges: Sequence[tuple[int, int, int]]) -> None:
         """Start reading each (oid, offset, length). Blocks to open files."""
@@ -54,24 +48,13 @@ class Prefetcher:
         try:
             file = entry.file or self._files.acquire(entry, wait=wait)
             first = offset // BLOCK_SIZE
-            self._fetch(file, first, self._ahead(oid, first, -(-(offset + length) // BLOCK_SIZE)))
+            end = self._streams.ahead(oid, first, -(-(offset + length) // BLOCK_SIZE))
+            self._fetch(file, first, end)
         except BlockingIOError:
             return False
         except (SheepError, OSError):
             pass
         return True
-
-    def _ahead(self, oid: int, first: int, end: int) -> int:
-        """Return up to which block to fetch, for a read of blocks that are not cached."""
-        begin, fetched = self._streams.get(oid, (0, 0))
-        if not begin < first <= fetched:
-            if len(self._streams) > _MOST_STREAMS:
-                self._streams.clear()
-            self._streams[oid] = first, end
-        elif end > fetched:
-            end = min(end + max(_LEAST_AHEAD, _GROWTH * (end - begin)), BLOCKS_PER_OBJECT)
-            self._streams[oid] = begin, end
-        return end
 
     def _fetch(self, file: OpenFile, first: int, end: int) -> None:
         overlay = file.overlay

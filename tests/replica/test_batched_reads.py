@@ -12,10 +12,11 @@ import trio
 from replication.test_cached_file import evict
 from replication.test_local_copies import counted
 
+from fakes.drive import Drive
 from fakes.static_cluster import StaticCluster, static_cluster
 from fakes.static_mount import LAYER, StaticMount, StaticRecord
 from fakes.waiting import wait_until
-from replica.test_cold_reads import make_cold
+from replica.test_cold_reads import make_cold, put_in_place
 from sheepfs import poller
 from sheepfs.callbacks import read_bytes
 from sheepfs.core.errors import SheepError
@@ -25,7 +26,8 @@ from sheepfs.kernels import block_reads
 from sheepfs.replication.local_copies import READS_BEFORE, LocalCopies
 from storaged.replica import batched_reads
 from storaged.replica.batched_reads import BatchedReads
-from storaged.store.prefetch import Prefetcher
+from storaged.store.format import block_sum
+from storaged.store.streams import Streams
 
 OID = data_object(LAYER, 0)
 BLOCKS = [bytes([n]) * BLOCK_SIZE for n in range(MAX_READS + 6)]
@@ -51,10 +53,12 @@ async def written(path: Path) -> AsyncIterator[tuple[StaticCluster, StaticMount]
             meter = partial(getattr, node.server.traffic, "read")
             reads = BatchedReads(node.replica, meter, cluster.nursery)
             node.server.handlers[Op.READS] = reads.handle
+            node.server.offer.pop("view", None)
         mount = StaticMount(cluster, StaticRecord())
         await mount.start()
         await mount.write(0, b"".join(BLOCKS))
         await mount.flush()
+        await put_in_place(*cluster.nodes.values())
         with trio.fail_after(30):
             yield cluster, mount
 
@@ -77,7 +81,16 @@ def source(cluster: StaticCluster, mount: StaticMount) -> Any:
     return cluster.nodes[link.node]
 
 
-@pytest.mark.parametrize("state", ["cached", "cold", "partly cold", "closed", "inherited"])
+@pytest.mark.parametrize(
+    "state",
+    [
+        "cached",
+        "cold",
+        "partly cold",
+        pytest.param("closed", marks=pytest.mark.files_engine),
+        "inherited",
+    ],
+)
 def test_blocks_that_are_read_together_share_frames(tmp_path: Path, run: Any, state: str) -> None:
     async def main() -> None:
         async with written(tmp_path) as (cluster, mount):
@@ -86,7 +99,7 @@ def test_blocks_that_are_read_together_share_frames(tmp_path: Path, run: Any, st
                 await mount.snapshot()
                 await mount.write(BLOCK_SIZE, BLOCKS[1])
             elif state != "cached":
-                evict(node.path / node.store.get(OID).path)
+                evict(node.path / Drive(node.path).spots(OID, 1)[0].path)
             if state == "closed":
                 node.store.directory.files.drop(node.store.get(OID))
             elif state == "partly cold":
@@ -107,7 +120,7 @@ def test_a_damaged_block_comes_from_another_member_and_is_repaired(
     async def main() -> None:
         async with written(tmp_path) as (cluster, mount):
             node = source(cluster, mount)
-            os.pwrite(node.store.get(OID).file.fd, b"x", 5 * BLOCK_SIZE)
+            Drive(node.path).rot(OID, 5)
             await read_together(mount, ALL)
             await wait_until(lambda: node.replica.counters.corrupt_blocks)
 
@@ -162,6 +175,7 @@ async def test_a_malformed_request_is_refused(tmp_path: Path, size: int) -> None
             await mount.router.links[1].call(Op.READS, bytes(size))
 
 
+@pytest.mark.files_engine
 @pytest.mark.parametrize("is_cold", [False, True])
 async def test_only_cached_reads_lead_to_local_reads(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_cold: bool
@@ -187,7 +201,7 @@ class HungRing:
         return self.never_readable
 
     def start(self, rows: bytes, out: bytearray, key: Any) -> int:
-        if block_reads.ROW.unpack_from(rows)[1] == ALL[0] * BLOCK_SIZE:
+        if block_reads.ROW.unpack_from(rows)[2] == block_sum(BLOCKS[-1]):
             out[:] = BLOCKS[-1]
             self.ended.append((key, 1))
         return 0
@@ -238,7 +252,13 @@ async def test_a_stream_has_its_next_objects_fetched_once(
             await mount.write(index * OBJECT_SIZE, b"a" * OBJECT_SIZE)
         await mount.flush()
         fetched: list[tuple[int, int, int]] = []
-        monkeypatch.setattr(Prefetcher, "start", lambda _, ranges: fetched.extend(ranges))
+
+        def ahead_of(_: Streams, oid: int, first: int, end: int) -> int:
+            fetched.append((oid, first * BLOCK_SIZE, (end - first) * BLOCK_SIZE))
+            return end
+
+        await put_in_place(*cluster.nodes.values())
+        monkeypatch.setattr(Streams, "ahead", ahead_of)
         for node in cluster.nodes.values():
             make_cold(node, monkeypatch)
         step = OBJECT_SIZE // 4

@@ -4,6 +4,7 @@ import pytest
 from replication.test_cached_file import evict
 from store.helpers import flush, open_store, put
 
+from fakes.drive import Drive
 from fakes.faulty_disk import FaultyDisk
 from fakes.static_cluster import static_cluster
 from fakes.waiting import wait_until
@@ -12,7 +13,8 @@ from sheepfs.core.errors import Status
 from sheepfs.core.geometry import BLOCKS_PER_OBJECT, OBJECT_SIZE, data_object, make_layer
 from sheepfs.core.wire import Op
 from sheepfs.net.link import next_request
-from storaged.replica.cold_reads import BATCH
+from storaged.engine.waiting import ask
+from storaged.replica.reads import BATCH
 from storaged.store.format import META_OFFSET, META_SIZE
 from storaged.store.prefetch import Prefetcher
 
@@ -31,6 +33,13 @@ async def read_together(router, blocks):
     return [found[place] for place in range(len(blocks))]
 
 
+async def put_in_place(*nodes):
+    """Wait until nodes read their blocks from files."""
+    for node in nodes:
+        if hasattr(node.store, "segments"):
+            await ask(node.store.segments.settle)
+
+
 def make_cold(node, monkeypatch):
     def cold(*_):
         raise BlockingIOError
@@ -44,6 +53,8 @@ async def test_reads_that_come_together_share_a_thread(tmp_path, monkeypatch):
         blocks = [bytes([n + 1]) * BLOCK for n in range(BATCH + 3)]
         await change(cluster, router, OID, b"".join(blocks), 0, V)
         node = cluster.nodes[1]
+        await put_in_place(node)
+        await read_together(router, [(OID, 0)])
         make_cold(node, monkeypatch)
         work, started = node.replica.local.disk, []
         start = work.start_read
@@ -54,17 +65,17 @@ async def test_reads_that_come_together_share_a_thread(tmp_path, monkeypatch):
         await wait_until(lambda: node.server.statistics()["held_bytes"] == 0)
 
 
-@pytest.mark.parametrize("offset", [0, META_OFFSET])
+@pytest.mark.parametrize("offset", [0, pytest.param(META_OFFSET, marks=pytest.mark.files_engine)])
 async def test_damage_fails_only_its_own_read(tmp_path, monkeypatch, offset):
     async with static_cluster(tmp_path, 3) as (cluster, router):
         for oid in (OID, OTHER):
             await change(cluster, router, oid, b"a" * BLOCK, 0, V)
         node = cluster.nodes[1]
-        node.store.directory.files.drop(node.store.get(OID))
-        path = node.path / node.store.get(OID).path
-        with path.open("r+b") as file:
-            file.seek(offset)
-            file.write(b"x")
+        await put_in_place(node)
+        spot = Drive(node.path).spots(OID)[0]
+        if offset:
+            node.store.directory.files.drop(node.store.get(OID))
+        Drive(node.path).flip(spot._replace(offset=spot.offset + offset))
         make_cold(node, monkeypatch)
         first, bad, last = await read_together(router, [(OTHER, 0), (OID, 0), (OTHER, 0)])
         assert first == last == (0, b"a" * BLOCK)
@@ -72,6 +83,7 @@ async def test_damage_fails_only_its_own_read(tmp_path, monkeypatch, offset):
         await wait_until(lambda: node.replica.counters.corrupt_blocks)
 
 
+@pytest.mark.files_engine
 async def test_a_closed_file_that_is_not_cached_is_read(tmp_path):
     async with static_cluster(tmp_path, 1) as (cluster, router):
         await change(cluster, router, OID, b"a" * BLOCK, 0, V)
