@@ -258,6 +258,7 @@ class Daemon:
             await parts.security.refresh()
             nursery.start_soon(parts.server.serve, listener)
             nursery.start_soon(parts.replica.run)
+            parts.replica.local.engine.start(nursery, parts.replica.pacer.turn)
             nursery.start_soon(parts.epochs.run)
             objects.directory.run = await nursery.start(announcer.run)
             parts.replica.gate.set_incarnation(objects.directory.run)

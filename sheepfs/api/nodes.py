@@ -42,7 +42,7 @@ SHARDS_SETTLE_S = 10.0
 _REPORTED = (
     *("leader", "objects", "used", "free", "total", "joining", "suspects"),
     *("corrupt_blocks", "repaired_blocks", "restored_objects", "pulled_objects", "pulled_bytes"),
-    *("recovery", "connections", "version", "disk_hangs_s"),
+    *("recovery", "connections", "version", "disk_hangs_s", "conversion"),
 )
 """The fields of `NodeStatus` that come from the node itself."""
 
@@ -67,6 +67,7 @@ class NodeStatus:
         joining: placement groups that it is resyncing.
         suspects: objects whose replicas are yet to be compared.
         device_class: `ssd` or `hdd`.
+        conversion: `files_left` and any `problem`, while it converts its object files.
     """
 
     node: int
@@ -96,6 +97,7 @@ class NodeStatus:
     version: str | None
     disk_hangs_s: float | None
     device_class: str = SSD
+    conversion: Mapping[str, Any] | None = None
 
 
 @dataclass(frozen=True, slots=True)

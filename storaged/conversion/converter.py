@@ -21,20 +21,20 @@ from sheepfs.core.errors import ObjectNotFoundError, SheepError, StaleObjectErro
 from sheepfs.core.geometry import OBJECT_SIZE, RETIRED, layer_of
 from sheepfs.core.stripes import is_pack
 from storaged.conversion import inventory
-from storaged.conversion.inventory import DAMAGED, END, STAGED, SUSPECT, OldFile, Role
+from storaged.conversion.inventory import END, STAGED, OldFile, Role
+from storaged.conversion.notes import ANY_VERSION, Note, forgetting
 from storaged.conversion.old_directory import Meta, OldDirectory
 from storaged.conversion.translation import Translation, staging
-from storaged.segments.rows import Delete, Row, Table
+from storaged.segments.rows import Delete, Row, Stat, Table
 from storaged.segments.store import SegmentStore
-from storaged.store.disk import DiskHealth, disk_error
+from storaged.store.disk import DiskHealth
 from storaged.store.entry import sibling
 from storaged.store.format import MAX_BASES
 
 AT_ONCE = 4
-_BORROW = 15 / 16
+BORROW = 15 / 16
 """Of the reserve, for a first use: as much as for any request, since all wait for it (I14).
 The background gets none: pages are not paid back, so it would use the reserve up."""
-_ANY_VERSION = 1 << 64
 _Result = TypeVar("_Result")
 
 
@@ -45,19 +45,19 @@ class Work(Protocol):
     async def write(self, work: Callable[..., _Result], *arguments: Any) -> _Result: ...
 
 
-class Listed(NamedTuple):
-    """An old object. One that the index vouches for may turn out a suspect when it is converted."""
+class Converted(NamedTuple):
+    """What a file has become. With a `note`, `stat` is that of its evidence."""
 
     name: int
-    version: int
-    lineage: int
-    is_suspect: bool = False
+    stat: Stat
+    note: Note | None
 
 
 class Converter:
     """For the event loop. Methods raise DiskError, or ShortageError: then try again later.
 
-    **Durability**: all is durable on return. **Cancellation**: a file that was begun is finished.
+    **Durability**: all is durable on return. **Cancellation**: as a crash, so only at a stop.
+    `on_converted` is called in the step in which a name stops being old.
     """
 
     def __init__(
@@ -67,6 +67,8 @@ class Converter:
         self._store, self._health, self._work = store, health, work
         self._locks: dict[int, trio.Lock] = defaultdict(trio.Lock)
         self._limit = trio.Semaphore(AT_ONCE)
+        self._file = old.files.named
+        self.on_converted: Callable[[Converted], None] = lambda converted: None
 
     def is_old(self, name: int) -> bool:
         """Return whether a name needs `convert` before the store may be asked about it."""
@@ -76,7 +78,7 @@ class Converter:
         """Convert an object or a copy in quarantine, if it is old."""
         async with self._turn(name):
             if file := self._file(name):
-                await self._convert(file, _BORROW)
+                await self._convert(file, BORROW)
 
     async def delete(self, name: int, prev: int) -> None:
         """Do as a `Delete` row, to an old object or a new one, without copying anything (I18)."""
@@ -84,7 +86,7 @@ class Converter:
             file = self._file(name)
             if file and (version := (await self._work.read(self._old.meta, file)).version) > prev:
                 raise StaleObjectError(f"{file.path} has version {version}", version)
-            await self._clear(name, _ANY_VERSION if file else prev)
+            await self._clear(name, ANY_VERSION if file else prev)
             await _ask(self._store.flush)
             if file and await self._is_base(file):
                 await self._work.write(
@@ -106,36 +108,11 @@ class Converter:
                     await self._convert(file)
             return True
         while left := await _ask(self._store.list, range(STAGED, END), 64):
-            await self._apply(Delete(each.name, _ANY_VERSION) for each in left)
+            await self._apply(Delete(each.name, ANY_VERSION) for each in left)
         await _ask(self._store.flush)
         for path in self._old.logs:
             await self._work.write(self._change, self._disk.unlink, path)
         return False
-
-    async def listing(self, group: tuple[int, int] | None) -> list[Listed]:
-        """List what is old in a pool's group, or in the quarantine. Then list the store.
-
-        An entry counts, instead of the store's, if its name `is_old` after both. If not, ask again.
-        """
-
-        def describe(name: int, file: OldFile) -> Listed:
-            if indexed := self._old.indexed(file):
-                return Listed(name, *indexed)
-            meta = self._old.meta(file)
-            return Listed(name, meta.version, meta.lineage, meta.is_suspect or not meta.is_whole)
-
-        files = inventory.files_in(self._disk, group)
-        try:
-            return await self._work.read(
-                lambda: sorted(describe(f.name, f) for f in files if f.name)
-            )
-        except FileNotFoundError:
-            return []
-        except OSError as error:
-            raise disk_error(error, "conversion") from error
-
-    def _file(self, name: int) -> OldFile | None:
-        return next((file for file in self._files.with_id(name) if file.name == name), None)
 
     def _has_relatives(self, file: OldFile) -> bool:
         return any(each.name and each != file for each in self._files.family(file.oid))
@@ -143,8 +120,7 @@ class Converter:
     @asynccontextmanager
     async def _turn(self, name: int) -> AsyncIterator[None]:
         async with self._locks[inventory.bucket_of(name)], self._limit:
-            with trio.CancelScope(shield=True):
-                yield
+            yield
 
     async def _convert(self, file: OldFile, borrow: float = 0) -> None:
         old, read, layer = self._old, self._work.read, layer_of(file.oid)
@@ -159,14 +135,19 @@ class Converter:
         if file.group and (table := await self._table(STAGED + file.oid)):
             staged[layer] = table
             meta = meta._replace(changed=table.stat.changed)  # The punch has changed the file's.
+        converted = None
         if name := file.name:
             own = {} if file.group and layer in staged else await read(old.blocks, file)
-            translate = Translation(file, meta, own, staged).rows
-            rows = await read(translate, name, lambda base: old.is_marked(sibling(file.oid, base)))
-            await self._clear(name, _ANY_VERSION)
+            rows = await read(Translation(file, meta, own, staged).rows, name)
+            await self._clear(name, ANY_VERSION)
             await self._apply(rows, borrow)
+            note = meta.note if meta.note.row(name) in rows else None
+            (stat,) = await _ask(self._store.stat, [note.evidence(name) if note else name])
+            if isinstance(stat, SheepError):
+                raise stat
+            converted = Converted(name, stat, note)
         await _ask(self._store.flush)
-        await self._remove(file)
+        await self._remove(file, converted)
 
     async def _bases(self, file: OldFile, meta: Meta) -> list[int]:
         """Return the layers that a file inherits from; if that is lost, the nearest older ones."""
@@ -213,19 +194,20 @@ class Converter:
             table = await _ask(self._store.table, name)
         return table
 
-    async def _remove(self, file: OldFile) -> None:
+    async def _remove(self, file: OldFile, converted: Converted | None = None) -> None:
         """Unlink a file; with its family's last heir go the retired and the staged bases."""
         is_last = not self._has_relatives(file)
         for each in dict.fromkeys([file, *(self._files.family(file.oid) if is_last else ())]):
             await self._work.write(self._change, self._disk.unlink, each.path)
             self._files.remove(each)
+            if converted and each == file:
+                self.on_converted(converted)
         if is_last:
             names = await _ask(self._store.family, file.oid)
-            await self._apply(Delete(name, _ANY_VERSION) for name in names if name >= STAGED)
+            await self._apply(Delete(name, ANY_VERSION) for name in names if STAGED <= name < END)
 
     async def _clear(self, name: int, prev: int) -> None:
-        others = (Delete(kind + name, _ANY_VERSION) for kind in (SUSPECT, DAMAGED))
-        await self._apply([Delete(name, prev), *others])
+        await self._apply([Delete(name, prev), *forgetting(name)])
 
     async def _apply(self, rows: Iterable[Row], borrow: float = 0) -> None:
         for row in rows:  # One by one: none may follow one that was refused.

@@ -24,6 +24,8 @@ from storaged.store.startup import stored_groups
 
 SUSPECT, DAMAGED, STAGED, END = (kind * HIDDEN for kind in range(1, 5))
 """Added to a name, they give that of a record which no request may see."""
+NOTED = END
+"""Likewise, for records without blocks (notes.py)."""
 _OBJECT = re.compile(r"[0-9a-f]{16}(\.base)?")
 _QUARANTINED = re.compile(r"[0-9a-f]{16}\.[0-9a-f]{16}\.\d+")
 Role = IntEnum("Role", "UNKNOWN LEAF BASE", start=0)
@@ -53,6 +55,11 @@ class OldFile(NamedTuple):
     @property
     def path(self) -> str:
         return f"{self.folder}/{format_oid(self.oid)}{self.suffix}"
+
+    @property
+    def kept_version(self) -> int:
+        """The version of a copy in quarantine, whatever has become of its header."""
+        return int(self.suffix[1:17], 16)
 
     @property
     def name(self) -> int | None:
@@ -94,9 +101,19 @@ class Inventory:
             oids[:], forms[:] = array("Q", by_age), array("I", their_forms)
             roles.extend(bytes(len(oids)))
             self.repeated.update(a for a, b in pairwise(oids) if a == b)
+        self._count = sum(len(oids) for oids, _, _ in self._buckets.values())
 
     def __len__(self) -> int:
-        return sum(len(oids) for oids, _, _ in self._buckets.values())
+        return self._count
+
+    def __iter__(self) -> Iterator[OldFile]:
+        for oids, forms, _ in self._buckets.values():
+            for oid, form in zip(oids, forms, strict=True):
+                yield OldFile(oid, *self._forms[form])
+
+    def named(self, name: int) -> OldFile | None:
+        """Return the file of an object or of a copy in quarantine."""
+        return next((file for _, file in self._find(name) if file.name == name), None)
 
     def first(self) -> OldFile | None:
         """Return the next file in an order that keeps families together."""
@@ -127,6 +144,7 @@ class Inventory:
         """Forget a file."""
         at, (oids, forms, roles) = self._position(file), self._buckets[bucket_of(file.oid)]
         del oids[at], forms[at], roles[at]
+        self._count -= 1
         if not oids:
             del self._buckets[bucket_of(file.oid)]
 

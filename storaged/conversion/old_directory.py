@@ -9,17 +9,20 @@ Always holds:
 from __future__ import annotations
 
 import struct
+from array import array
 from bisect import bisect_left
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from itertools import pairwise
+from itertools import islice, pairwise
 from typing import NamedTuple
 
 from xxhash import xxh3_64_intdigest
 
 from sheepfs.core.errors import CorruptError
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, OBJECT_SIZE, format_oid
+from sheepfs.core.stripes import is_pack
 from storaged.conversion.inventory import Inventory, OldFile
+from storaged.conversion.notes import Fact, Note
 from storaged.segments.rows import Block
 from storaged.store import format as old
 from storaged.store import intent_format, startup
@@ -31,10 +34,20 @@ from storaged.store.replay import Replay
 
 _MARKS, _CHANGES, _CLEAN, _RUNNING = "dirty.log", "tmp/changes", "index", "tmp/running.index"
 _INTENTS = intent_format.NAME, intent_format.SPENT, intent_format.UNLABELLED
-_INDEXED = struct.Struct("<QQI8x")
-"""Id, version and lineage."""
+_INDEXED = struct.Struct("<QQIH3xBH")
+"""Id, version, lineage, own blocks, state, and the number of bases."""
 _PLAIN = old.Sources(bytes(BLOCKS_PER_OBJECT), ())
 _ZEROS = bytes(256 << 10)
+
+
+class Indexed(NamedTuple):
+    """What the index says of an object."""
+
+    version: int
+    lineage: int
+    blocks: int
+    state: int
+    packs: tuple[int, ...]
 
 
 class Meta(NamedTuple):
@@ -47,6 +60,7 @@ class Meta(NamedTuple):
         is_outdated: it may lack flushed writes.
         is_stale: it surely does.
         changed: the time of change, if it is known.
+        blocks: its own, by the header.
     """
 
     version: int
@@ -59,6 +73,17 @@ class Meta(NamedTuple):
     is_outdated: bool
     is_stale: bool
     changed: int | None
+    blocks: int
+    note: Note
+
+    @property
+    def is_trusted(self) -> bool:
+        return self.is_whole and not self.is_suspect
+
+    @property
+    def packs(self) -> tuple[int, ...]:
+        numbers, layers = self.sources or _PLAIN
+        return tuple(sorted(filter(is_pack, {layers[n - 1] for n in set(numbers) if n})))
 
 
 class OldDirectory:
@@ -88,10 +113,12 @@ class OldDirectory:
             RecordLog(disk, _CHANGES, b"SHEEPCHG", "<Q"),
         )
         (marks, marks_lost), (changes, changes_lost) = (each.load() for each in logs)
-        self._index, self._changed = _read_index(disk, _CLEAN), set[int]()
-        replay = Replay(disk, self._cluster, 0 if self._index else log)
-        if not (self._index or changes_lost or any(each.was_torn for each in logs)):
-            self._index, self._changed = _read_index(disk, _RUNNING), {oid for (oid,) in changes}
+        self._index, self._changed = _Index(disk, _CLEAN), set[int]()
+        is_clean = self._index.is_valid
+        self.was_clean = is_clean and not marks_lost
+        replay = Replay(disk, self._cluster, 0 if is_clean else log)
+        if not (is_clean or changes_lost or any(each.was_torn for each in logs)):
+            self._index, self._changed = _Index(disk, _RUNNING), {oid for (oid,) in changes}
         self._marked = None if marks_lost else {oid for (oid,) in marks} | replay.objects.keys()
         # Also after a clean stop: a killed conversion may have unlinked a file, but not durably.
         startup.sync_leftovers(disk, self._marked)
@@ -120,37 +147,53 @@ class OldDirectory:
         """Return whether an object may have been in the middle of a change."""
         return self._marked is None or oid in self._marked
 
-    def indexed(self, file: OldFile) -> tuple[int, int] | None:
-        """Return version and lineage by the index, if that knows them."""
+    def indexed(self, file: OldFile) -> Indexed | None:
+        """Return what the index says of a file, if that still holds."""
         if file.suffix or self.is_marked(file.oid) or file.oid in self._changed:
             return None
-        index, offsets = self._index, range(0, len(self._index), _INDEXED.size)
-        at = bisect_left(offsets, (file.oid,), key=lambda at: _INDEXED.unpack_from(index, at))
-        found = _INDEXED.unpack_from(index, offsets[at]) if at < len(offsets) else (0, 0, 0)
-        return found[1:] if found[0] == file.oid and found[1] else None
+        return self._index.get(file.oid)
+
+    def at_last_stop(self) -> Iterator[tuple[int, int]]:
+        """Return id and version of each object that the old store had, if it stopped cleanly."""
+        records = self._index.records if self.was_clean else b""
+        return (fields[:2] for fields in _INDEXED.iter_unpack(records))
 
     def meta(self, file: OldFile) -> Meta:
         """Read a header and table, as far as they have survived."""
         oid, indexed = file.oid, self.indexed(file)
-        raw, changed = b"", None
+        raw, bad, changed = b"", list[int](), None
         if file.name:
-            raw, _, changed = self._read(file, old.META_SIZE, old.META_OFFSET)
-        table, sources, stamp = old.unchecked_table(raw), None, indexed or (0, 0)
-        is_whole = is_ahead = False
-        is_marked = not file.suffix and self.is_marked(oid)
+            raw, bad, changed = self._read(file, old.META_SIZE, old.META_OFFSET)
+        table, sources, stamp = old.unchecked_table(raw), None, indexed[:2] if indexed else (0, 0)
+        has_header = has_table = is_whole = is_ahead = False
+        is_marked, blocks = not file.suffix and self.is_marked(oid), 0
         with suppress(CorruptError):
             header = old.decode_first_sector(oid, self._cluster, raw)[0]
-            stamp = header.version, header.lineage
+            stamp, blocks, has_header = (header.version, header.lineage), header.blocks, True
             _, found, check = old.decode_header(oid, self._cluster, raw, strict=True)
             sources = found or _PLAIN
             # A copy that was being fetched or patched has a blank table, which means no zeros.
-            is_blank = not header.version or (is_marked and header.blocks and not any(table))
-            is_whole = xxh3_64_intdigest(raw[old.HEADER_SIZE :]) == check and not is_blank
-            is_ahead = is_marked and header.blocks != old.own_blocks(table, sources.sources)
-        expected = indexed or stamp
+            is_blank = not any(stamp) or (is_marked and blocks and not any(table))
+            has_table = xxh3_64_intdigest(raw[old.HEADER_SIZE :]) == check
+            is_whole = has_table and not is_blank
+            is_ahead = is_marked and blocks != old.own_blocks(table, sources.sources)
+        if not file.group:
+            stamp = file.kept_version, stamp[1]
+        expected = indexed[:2] if indexed else stamp
         is_stale = (is_marked and oid in self._stale) or stamp[0] < expected[0]
-        doubts = is_marked or stamp != expected, is_stale or (is_marked and self._lost_flushes)
-        return Meta(*stamp, table, sources, is_whole, is_ahead, *doubts, is_stale, changed)
+        is_suspect, lost_flushes = is_marked or stamp != expected, is_marked and self._lost_flushes
+        facts = {
+            Fact.SUSPECT: is_suspect,
+            Fact.TABLE: has_table if is_suspect else is_whole,
+            Fact.HOLES: is_whole and stamp[0] and not (is_stale or lost_flushes),
+            Fact.OWN_BLOCKS: blocks,
+            Fact.LOST_FLUSHES: lost_flushes,
+            Fact.LOST_SOURCES: not sources and (has_header or bad or any(table)),
+        }
+        named = self._stale.get(oid, 0) if is_marked else expected[0] * is_suspect
+        note = Note(Fact(sum(fact for fact, holds in facts.items() if holds)), named)
+        doubts = is_suspect, is_stale or lost_flushes, is_stale
+        return Meta(*stamp, table, sources, is_whole, is_ahead, *doubts, changed, blocks, note)
 
     def blocks(self, file: OldFile) -> dict[int, Block]:
         """Read all blocks of a file but zeros, with the checksums of what was found."""
@@ -181,21 +224,39 @@ class OldDirectory:
             if not (isinstance(failure, CorruptError) or isinstance(error, FileNotFoundError)):
                 raise failure from error
         count = len(data) // BLOCK_SIZE
-        cut = range(count, length // BLOCK_SIZE) if file.name else ()
+        # A file that was never flushed may end anywhere. Its peers judge its zeros.
+        may_be_short = changed is not None and not file.suffix and self.is_marked(file.oid)
+        cut = range(count, length // BLOCK_SIZE) if file.name and not may_be_short else ()
         return data[: count * BLOCK_SIZE], [*bad, *cut], changed
 
 
-def _read_index(disk: Disk, path: str) -> bytes:
-    """Return the records of an index by id; none if it is missing or damaged."""
-    data = memoryview((read_if_good(disk, path) or b"").ljust(24))
-    magic, count, check = struct.unpack_from("<8sQQ", data)
-    records = data[24:][: count * _INDEXED.size]
-    if (magic, check, count * _INDEXED.size) != (
-        b"SHEEPIDX",
-        xxh3_64_intdigest(data[24:]),
-        len(records),
-    ):
-        return b""
-    if any(a > b for a, b in pairwise(_INDEXED.iter_unpack(records))):
-        return b"".join(_INDEXED.pack(*each) for each in sorted(_INDEXED.iter_unpack(records)))
-    return bytes(records)
+class _Index:
+    """The records of an index by id; none if it is missing or damaged."""
+
+    def __init__(self, disk: Disk, path: str) -> None:
+        data = memoryview((read_if_good(disk, path) or b"").ljust(24))
+        magic, count, check = struct.unpack_from("<8sQQ", data)
+        body, size = data[24:], count * _INDEXED.size
+        is_intact = (magic, check) == (b"SHEEPIDX", xxh3_64_intdigest(body))
+        self.is_valid = is_intact and size <= len(body)
+        body = body if self.is_valid else body[:0]
+        self.records, self._oids = bytes(body[:size]), array("Q")
+        self._packs: dict[int, tuple[int, ...]] = {}
+        bases = (base for (base,) in struct.iter_unpack("<Q", body[size:]))
+        for oid, _, _, _, _, many in _INDEXED.iter_unpack(self.records):
+            self._oids.append(oid)
+            if many and (packs := tuple(filter(is_pack, islice(bases, many)))):
+                self._packs[oid] = packs
+        if any(a > b for a, b in pairwise(self._oids)):
+            ordered = sorted(_INDEXED.iter_unpack(self.records))
+            self.records = b"".join(_INDEXED.pack(*each) for each in ordered)
+            self._oids = array("Q", sorted(self._oids))
+
+    def get(self, oid: int) -> Indexed | None:
+        at = bisect_left(self._oids, oid)
+        if at == len(self._oids) or self._oids[at] != oid:
+            return None
+        offset = at * _INDEXED.size
+        _, version, lineage, blocks, state, _ = _INDEXED.unpack_from(self.records, offset)
+        packs = self._packs.get(oid, ())
+        return Indexed(version, lineage, blocks, state, packs) if version else None

@@ -9,14 +9,14 @@ Always holds:
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from itertools import compress
 from typing import TypeAlias
 
 from sheepfs.core.geometry import BLOCKS_PER_OBJECT, layer_of
 from sheepfs.core.stripes import is_pack
 from sheepfs.core.withheld import WITHHELD_HOLE, is_intact, withheld_sum
-from storaged.conversion.inventory import DAMAGED, SUSPECT, OldFile
+from storaged.conversion.inventory import DAMAGED, OldFile
 from storaged.conversion.old_directory import Meta
 from storaged.segments.rows import Block, Patch, Row, Table, Write
 from storaged.store.format import LOST_SUM, UNKNOWN_SUM
@@ -29,12 +29,17 @@ _UNSOUND = 1
 
 
 def staging(name: int, meta: Meta, own: Blocks) -> Patch:
-    """Return the row that keeps a base's data for its heirs, whose tables will judge it."""
-    is_trusted = meta.is_whole and not meta.is_suspect
+    """Return the row that keeps a base's data for its heirs, whose tables will judge it.
+
+    Its lineage says whether a crash may have taken writes from it that an heir was made of.
+    """
     for n, block in own.items():
-        if meta.is_stale or (is_trusted and not _fits(meta.table[n], block)):
+        if meta.is_stale or (meta.is_trusted and not _fits(meta.table[n], block)):
             own[n] = block._replace(source=_UNSOUND)
-    return Patch(name, 0, 0, 1, 0, own, meta.changed)
+    has_crashed = bool(meta.is_suspect or meta.lineage) and not meta.is_stale
+    if has_crashed and meta.is_trusted:
+        own = dict.fromkeys(compress(_ALL, meta.table), Block(None, UNKNOWN_SUM)) | own
+    return Patch(name, 0, 0, 1, has_crashed, own, meta.changed)
 
 
 class Translation:
@@ -44,25 +49,26 @@ class Translation:
         self._file, self._meta, self._own, self._staged = file, meta, own, staged
         self._layer = layer_of(file.oid)
 
-    def rows(self, name: int, is_marked: Callable[[int], bool]) -> list[Row]:
-        """Return rows for a store that has none of its records. `is_marked` takes a layer."""
+    def rows(self, name: int) -> list[Row]:
+        """Return rows for a store that has none of its records."""
         meta, table = self._meta, self._meta.table
-        if meta.is_whole and not meta.is_suspect:
+        if meta.is_trusted:
             good = {n: self._verified(n) for n in compress(_ALL, table)}
             blocks = {n: block or Block(None, table[n]) for n, block in good.items()}
             rows = self._record(name, blocks)
             if not self._file.group and None in good.values():  # It may have been a suspect.
-                rest = {n: block or self._found(n, is_marked) for n, block in good.items()}
+                rest = {n: block or self._found(n) for n, block in good.items()}
                 rest |= {n: Block(holder=name) for n, block in blocks.items() if block.data}
-                rows += self._record(DAMAGED + name, rest)
+                rows += [*self._record(DAMAGED + name, rest), meta.note.row(name)]
             return rows
-        found = {n: self._verified(n) or self._found(n, is_marked) for n in _ALL}
+        found = {n: self._verified(n) or self._found(n) for n in _ALL}
         for n, block in found.items() if meta.is_outdated else ():
             if block.checksum not in (UNKNOWN_SUM, WITHHELD_HOLE):
                 found[n] = block._replace(checksum=withheld_sum(block.checksum or 0))
         hole = 0 if meta.is_whole and not meta.is_outdated else UNKNOWN_SUM
-        rows = self._record((SUSPECT if meta.is_suspect else DAMAGED) + name, found)
-        return rows + self._record(name, {n: Block(None, table[n] or hole) for n in _ALL})
+        stored = {n: Block(None, table[n] or hole) for n in _ALL if table[n] or hole}
+        placeholder = Patch(name, 0, 0, meta.version, meta.lineage, stored, 0)
+        return [*self._record(meta.note.evidence(name), found), placeholder, meta.note.row(name)]
 
     def _base(self, n: int) -> int | None:
         sources = self._meta.sources
@@ -89,7 +95,7 @@ class Translation:
                 return Block(block.data, entry, block.source, block.holder)
         return None
 
-    def _found(self, n: int, is_marked: Callable[[int], bool]) -> Block:
+    def _found(self, n: int) -> Block:
         """Return an unverified block; it is damaged unless an interrupted write can explain it."""
         meta, base = self._meta, self._base(n)
         block = self._in(base, n)
@@ -99,9 +105,11 @@ class Translation:
             return _HOLE
         elif is_pack(base):
             return Block(None, UNKNOWN_SUM, base)
+        elif (staged := self._staged.get(base)) and staged.sources[n] != _UNSOUND:
+            is_torn = bool(block.checksum) and (meta.is_ahead or not meta.is_whole)
+            is_explained = is_torn or bool(staged.stat.lineage)
         else:
-            is_sound = bool(block.checksum) and self._staged[base].sources[n] != _UNSOUND
-            is_explained = is_sound and (meta.is_ahead or not meta.is_whole or is_marked(base))
+            is_explained = False
         is_lost = not is_explained or block.checksum in (UNKNOWN_SUM, LOST_SUM)
         return Block(None, UNKNOWN_SUM) if is_lost else block
 

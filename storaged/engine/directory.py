@@ -10,12 +10,11 @@ from __future__ import annotations
 import logging
 import time
 
-from sheepfs.core.errors import (
-    UsageError,
-)
 from sheepfs.core.geometry import (
     BLOCK_SIZE,
 )
+from storaged.conversion.beginning import create_beside
+from storaged.conversion.old_directory import OldDirectory
 from storaged.segments.sizes import Sizes
 from storaged.segments.store import SegmentStore, create
 from storaged.segments.tasks import Inline
@@ -32,6 +31,9 @@ class SegmentDirectory(Directory):
 
     segments: SegmentStore
     direct: DirectWriter | None = None
+    old: OldDirectory | None = None
+    """Its object files, until all are converted."""
+    is_store_new = False
 
     def _load(self, made: bool) -> None:
         disk = self.disk
@@ -45,19 +47,32 @@ class SegmentDirectory(Directory):
             self._tokens.load()
         reserve = self.space.reserve_bytes // BLOCK_SIZE
         sizes = Sizes.of_drive(disk.space().total)._replace(reserve=reserve)
+        self.ended = self.superblock.ended
         if not self.superblock.has_segments:
-            if disk.listdir("objects") or disk.listdir("quarantine"):
-                raise UsageError("the data directory has object files")
-            create(disk, sizes)
-            self._record(has_segments=True, ended=())
+            if made:
+                create(disk, sizes)
+            else:
+                create_beside(disk, sizes, self.space)
+            self._record(has_segments=True, is_converting=not made, ended=())
+            self.is_store_new = True
+        if self.superblock.is_converting:
+            self.old = OldDirectory(disk, self.superblock.cluster, self.superblock.log)
+            if self.is_store_new and not self.old.was_clean:
+                self.ended = ()  # With object files, only the index of a clean stop makes it true.
         self.direct = _direct_writer(disk)
         self.segments = SegmentStore(
             disk, self.health, Inline(), sizes, direct=self.direct, clock=time.time
         )
-        self.ended = self.superblock.ended
         self.was_clean = made or bool(self.ended)
-        if self.ended:
+        if self.superblock.ended:
             self._record(ended=())
+
+    def end_conversion(self) -> None:
+        """Record that no object file is left. Blocks. Raises NoSpaceError, DiskError."""
+        try:
+            self._record(is_converting=False, log=0)
+        except OSError as error:
+            raise self.health.refuse(error, superblock.NAME) from error
 
     def _stop_cleanly(self) -> None:
         self.segments.stop()

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+
+import trio
 
 from sheepfs.core.geometry import (
     BLOCKS_PER_OBJECT,
@@ -25,6 +27,9 @@ class Engine(ABC):
     They raise ObjectNotFoundError, RecoveringError for a suspect, CorruptError, ShortageError and
     DiskError. Those that need data raise PacksNeededError before they change anything.
     """
+
+    def start(self, nursery: trio.Nursery, turn: Callable[[int], Awaitable[None]]) -> None:  # noqa: B027
+        """Start its tasks, if it has any. `turn` waits until so many bytes may be copied."""
 
     @abstractmethod
     async def read(self, oid: int, offset: int, length: int) -> Sequence[Buffer]:

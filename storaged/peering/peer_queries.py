@@ -47,8 +47,7 @@ class PeerQueries:
         self._replica = replica
         self._gate = replica.gate
         self._notes = notes
-        self.vanished: dict[int, int] = {}
-        """Objects that were here at the last clean stop and have no file -> their versions."""
+        self.vanished = replica.store.directory.vanished
         self._listed: set[Group] = set()
         replica.resyncer.last_copy.before_pull = LateWitnesses(replica, notes).before_pull
 

@@ -25,7 +25,7 @@ from sheepfs.net.object_lists import PIECE
 from sheepfs.net.router import Router
 from storaged.engine.engine import Engine
 from storaged.engine.objects import SegmentObjects
-from storaged.engine.segment_engine import SegmentEngine
+from storaged.engine.opening import segment_engine
 from storaged.replica.damage import DAMAGED, MAX_PROBLEMS, OUTDATED, DamageRecord, Problem
 from storaged.replica.diskwork import DiskWork
 from storaged.replica.file_engine import FileEngine
@@ -130,7 +130,7 @@ class Local:
         self.disk = DiskWork(on_disk_error)
         self.gate = Gate(node, incarnation)
         self.engine: Engine = (
-            SegmentEngine(store, self.disk)
+            segment_engine(store, self.disk)
             if isinstance(store, SegmentObjects)
             else FileEngine(self.files, self.disk, lambda oid: self.gate.place_of(oid))
         )

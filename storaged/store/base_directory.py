@@ -46,6 +46,7 @@ class Directory(ABC):
         quarantined: how many objects were in quarantine when it was opened.
         indexed: object -> the version that index or log named, if its file has another.
         lost_flushes: unresolved suspects that may lack flushes, since the intent log was damaged.
+        vanished: objects that were here at the last clean stop and have no file -> their versions.
     """
 
     path: Path
@@ -79,6 +80,7 @@ class Directory(ABC):
         self.quarantined = 0
         self.indexed: dict[int, int] = {}
         self.lost_flushes: set[int] = set()
+        self.vanished: dict[int, int] = {}
 
     @classmethod
     def open(

@@ -63,6 +63,8 @@ class BaseStore(ABC):
     delete: Callable[[int], None]
     take_written: Callable[[], set[tuple[int, int]]]
     """Returns the groups that were written to since the last call."""
+    status: Callable[[], dict[str, object]] = dict
+    """Returns further fields for STATUS."""
 
     def __init__(self, directory: Directory) -> None:
         self.directory = directory

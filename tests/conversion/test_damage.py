@@ -91,8 +91,8 @@ async def test_a_suspect_serves_no_data_until_it_is_accepted(disk):
     disk.rot(PATH, 0)
     disk.kill()
     rig = Converting(disk)
-    assert await rig.converter.listing((3, 0)) == stamps
-    assert await rig.converter.listing((3, 1)) == []
+    metas = {file.oid: rig.old.meta(file) for file in rig.old.files}
+    assert [(name, *meta[:2], meta.is_suspect) for name, meta in metas.items()] == stamps
     assert rig.converter.is_old(HEIR)
     await rig.finish()
     assert not rig.converter.is_old(HEIR)

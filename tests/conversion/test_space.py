@@ -75,7 +75,11 @@ async def test_few_files_are_stored_twice_however_many_are_wanted_and_cancelled(
         for name in names * 2:
             nursery.start_soon(rig.converter.convert, name)
     assert 1 < max(twice) <= AT_ONCE
-    assert rig.store.usage().objects == len(twice) == len(names) - len(rig.old.files) < len(names)
+    assert len(twice) == len(names) - len(rig.old.files) < len(names)
+    await rig.finish()
+    assert max(twice) <= AT_ONCE
+    assert [rig.content(name) for name in names] == [{0: block(name)} for name in names]
+    assert rig.used() == len(names)
 
 
 async def test_a_full_drive_refuses_to_convert_but_deletes():

@@ -1,0 +1,1 @@
+"""The segment engine on a directory that has had object files (docs/internals/conversion.md)."""

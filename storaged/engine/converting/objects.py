@@ -1,0 +1,161 @@
+"""A node's objects while some are still files, or suspects from that time.
+
+Always holds:
+- Data is read and changed only in the segment store: a call on a file first has it converted.
+- Neither a deletion nor a look at a good table copies anything (I14, I18).
+- A file's deletion takes effect with `prepare`, in the step in which its caller has judged it.
+"""
+
+from __future__ import annotations
+
+import secrets
+from functools import partial
+from itertools import compress
+
+from sheepfs.core.errors import RetryableError, SheepError, ShortageError
+from storaged.conversion.old_directory import Meta
+from storaged.engine.comparison import BLOCKS
+from storaged.engine.converting.ledger import Ledger
+from storaged.engine.converting.worker import Turn, Worker
+from storaged.engine.directory import SegmentDirectory
+from storaged.engine.objects import SegmentObjects, kept_name
+from storaged.engine.sources import layout_of
+from storaged.segments import rows
+from storaged.segments.rows import Stat, Table
+from storaged.store.base_store import NotReadyError, PutAside, Retry, Usage
+from storaged.store.entry import StoredObject
+from storaged.store.format import SUMS, Sources, bitmap
+
+_NOTHING = (0,) * len(BLOCKS)
+
+
+class ConvertingObjects(SegmentObjects):
+    """What raises NotReadyError for a file needs `run`."""
+
+    def __init__(self, directory: SegmentDirectory, pg_count: int) -> None:
+        super().__init__(directory, pg_count)
+        self.ledger = ledger = Ledger(directory, pg_count)
+        self.unready = ledger
+        self.worker = Worker(directory, ledger)
+        self.status = self.worker.status
+        self._peeked: dict[int, Table] = {}
+        self._moving: dict[int, int] = {}
+        """Suspects on their way to quarantine -> their names there."""
+        self.segments.watch(lambda puts: self.mirror._follow(ledger.sift(puts)))
+
+    async def run(self, turn: Turn) -> None:
+        """Convert all, and then get out of the way."""
+        await self.worker.run(turn)
+        self.unready = ()
+        self.segments.watch(self.mirror._follow)
+
+    def ready(self, name: int) -> None:
+        """Raise NotReadyError if a name is old."""
+        if self.ledger.is_old(name):
+            raise NotReadyError(partial(self._prepare, name))
+
+    def _prepare(self, name: int, retry: Retry) -> None:
+        self.worker.submit(partial(self.worker.make_ready, name), retry)
+
+    def _prepare_read(self, name: int, retry: Retry) -> None:
+        def tried(error: SheepError | None) -> None:
+            # A reader asks another member, or again; NO_SPACE would be final.
+            retry(RetryableError(str(error)) if isinstance(error, ShortageError) else error)
+
+        self._prepare(name, tried)
+
+    def good(self, oid: int) -> StoredObject:
+        entry = super().good(oid)
+        if self.ledger.is_old(oid):
+            raise NotReadyError(partial(self._prepare_read, oid))
+        return entry
+
+    def outline(self, oid: int) -> Table:
+        """Return a good object's table, which for a file has no addresses."""
+        super().good(oid)
+        if not self.ledger.is_old(oid):
+            return self.table(oid)
+        if oid not in self._peeked:
+            raise NotReadyError(partial(self._peek, oid))
+        return self._peeked[oid]
+
+    def _peek(self, oid: int, retry: Retry) -> None:
+        async def read() -> None:
+            if (meta := await self.worker.meta(oid)) and meta.is_trusted:
+                self._peeked[oid] = _outline_of(oid, meta)
+            else:
+                await self.worker.make_ready(oid)
+
+        def use(error: SheepError | None) -> None:
+            retry(error)
+            self._peeked.pop(oid, None)
+
+        self.worker.submit(read, use)
+
+    def sums(self, oid: int) -> bytes:
+        return SUMS[len(BLOCKS)].pack(*self.outline(oid).checksums)
+
+    def extents(self, oid: int) -> bytes:
+        return bitmap(compress(BLOCKS, self.outline(oid).checksums))
+
+    def layout(self, oid: int) -> Sources:
+        return layout_of(self.outline(oid))
+
+    def write(self, row: rows.Write, *, early: bool = False) -> None:
+        self.ready(row.name)
+        base = row.parent or row.name
+        if row.parent > 0:
+            self.ready(base)
+        if base in self.ledger.notes:
+            raise self._catalog.refusal(base)
+        if row.name in self.ledger.notes:
+            stat = self.segments.now.table(row.name).stat
+            if stat.version >= row.version:  # Or the store would take the write for a retry.
+                self._change(rows.Patch(*stat[:3], 0, 0, {}, stat.changed))
+        super().write(row, early=early)
+
+    def delete(self, oid: int) -> None:
+        self._delete_old(oid)
+        super().delete(oid)
+
+    def remove_put_aside(self, item: PutAside) -> None:
+        self._delete_old(kept_name(item.oid, item.name))
+        super().remove_put_aside(item)
+
+    def _delete_old(self, name: int) -> None:
+        def prepare(retry: Retry) -> None:
+            self.ledger.doom(name)
+            self._prepare(name, retry)
+
+        if self.ledger.is_old(name):
+            raise NotReadyError(prepare)
+
+    def quarantine(self, oid: int) -> None:
+        self.ready(oid)
+        note, entry = self.ledger.notes.get(oid), self.get(oid)
+        if not (note and entry):
+            super().quarantine(oid)
+            return
+        # Each row may have to wait. All but the last can be repeated, and a start undoes them.
+        if (name := self._moving.get(oid)) is None:
+            self._change(note.row(name := rows.quarantined(oid, 1 + secrets.randbits(60))))
+            self._moving[oid] = name
+        self._change(rows.Write(note.evidence(name), 0, 0, entry.version, 1, note.evidence(oid)))
+        stat = self.segments.now.table(oid).stat
+        if stat.version != entry.version:
+            self._change(rows.Patch(*stat[:3], entry.version, entry.lineage, {}, stat.changed))
+        self._change(rows.Move(oid, entry.version, name))
+        self.ledger.notes[self._moving.pop(oid)] = note
+
+    def usage(self) -> Usage:
+        usage = super().usage()
+        return usage._replace(quarantined=usage.quarantined + len(self.ledger.kept))
+
+
+def _outline_of(oid: int, meta: Meta) -> Table:
+    assert meta.sources, "it is trusted"
+    layers = (0, *meta.sources.layers)
+    pairs = zip(meta.table, meta.sources.sources, strict=True)
+    sources = tuple([checksum and layers[n] for checksum, n in pairs])
+    stat = Stat(oid, meta.version, meta.lineage, meta.changed or 0, meta.blocks, meta.packs)
+    return Table(stat, _NOTHING, tuple(meta.table), sources)
