@@ -1,0 +1,105 @@
+"""Filling the catalog at a start, from summaries of the index, and keeping those recent.
+
+Always holds: a small or idle node writes no summaries (I16).
+"""
+
+from __future__ import annotations
+
+import struct
+from array import array
+from contextlib import closing, suppress
+from functools import partial
+
+import trio
+
+from sheepfs.core.errors import SheepError
+from sheepfs.core.geometry import pg_of, pool_of
+from storaged.segments.keys import HIDDEN, RECORD, SHELF, name_in
+from storaged.segments.listing import stat_of
+from storaged.segments.record import Record
+from storaged.segments.state import State
+from storaged.segments.summaries import Walk
+from storaged.store import shelves
+from storaged.store.disk import disk_error
+from storaged.store.entry import OK
+from storaged.store.object_catalog import ObjectCatalog
+
+LEAST_OBJECTS = 4096
+RENEW_EVERY_S = 900.0
+_REST = 9
+"""After a step of a renewal, pause for this multiple of the time that it took."""
+_FORMAT = 1
+_COUNTS = struct.Struct("<HH")
+"""Objects and copies in quarantine. Then follow ids, records, and pairs of an id and a pack."""
+_ID, _PAIR = struct.Struct("<Q"), struct.Struct("<QQ")
+
+
+class SavedCatalog:
+    """`pg_count`: the groups of each pool."""
+
+    def __init__(self, state: State, pg_count: int) -> None:
+        self._state = state
+        self._walk = partial(Walk, state, partial(_summarize, pg_count), _FORMAT << 32 | pg_count)
+        self._root = state.index.root
+        self._renewed_at: float | None = None
+
+    def load(self, catalog: ObjectCatalog) -> int:
+        """Fill an empty catalog before any row; return the copies in quarantine. Blocks."""
+        ids, records, pairs, quarantined = bytearray(), bytearray(), bytearray(), 0
+        try:
+            with closing(self._walk(renew=self._state.objects >= LEAST_OBJECTS)) as walk:
+                for twig in iter(walk.step, None):
+                    for summary in twig:
+                        count, others = _COUNTS.unpack_from(summary)
+                        middle = _COUNTS.size + count * _ID.size
+                        end = middle + count * shelves.RECORD.size
+                        ids += summary[_COUNTS.size : middle]
+                        records += summary[middle:end]
+                        pairs += summary[end:]
+                        quarantined += others
+        except OSError as error:
+            raise disk_error(error, "the index") from error
+        oids = array("Q", (oid for (oid,) in _ID.iter_unpack(ids)))
+        catalog.load(oids, records, _PAIR.iter_unpack(pairs))
+        return quarantined
+
+    def take_turn(self) -> bool:
+        """Return whether `renew` is due; then the caller runs it."""
+        now, state = trio.current_time(), self._state
+        if self._renewed_at is None:
+            self._renewed_at = now
+        is_late = now >= self._renewed_at + RENEW_EVERY_S
+        if not is_late or state.objects < LEAST_OBJECTS or state.index.root == self._root:
+            return False
+        self._renewed_at, self._root = float("inf"), state.index.root
+        return True
+
+    async def renew(self) -> None:
+        """Bring the summaries up to date, beside clients. A failure only slows the next start."""
+        walk = await trio.to_thread.run_sync(partial(self._walk, renew=True))
+        try:
+            with suppress(SheepError, OSError):
+                began = trio.current_time()
+                while await trio.to_thread.run_sync(walk.step) is not None:
+                    await trio.sleep(min(1, _REST * (trio.current_time() - began)))
+                    began = trio.current_time()
+        finally:
+            self._renewed_at = trio.current_time()
+            with trio.CancelScope(shield=True):
+                await trio.to_thread.run_sync(walk.close)
+
+
+def _summarize(pg_count: int, keys: list[bytes], values: list[bytes]) -> bytes:
+    ids, records, pairs, quarantined = [], [], [], 0
+    for key, value in zip(keys, values, strict=True):
+        if key[0] != RECORD or (oid := name_in(key)) >= HIDDEN:
+            break
+        if oid >= SHELF:
+            quarantined += 1
+            continue
+        stat = stat_of(Record(oid, value))
+        rest = pg_of(oid, pg_count), pool_of(oid), OK, len(stat.packs)
+        ids.append(_ID.pack(oid))
+        records.append(shelves.RECORD.pack(oid, stat.version, stat.lineage, stat.blocks, *rest))
+        pairs += [_PAIR.pack(oid, pack) for pack in stat.packs]
+    return b"".join((_COUNTS.pack(len(ids), quarantined), *ids, *records, *pairs))

@@ -1,0 +1,105 @@
+"""A start fills the catalog from summaries, and reads only the leaves that they lack."""
+
+import errno
+import random
+
+import pytest
+import trio
+
+from segments.rig import MEDIUM, Rig, block, oid
+from storaged.engine import saved_catalog
+from storaged.engine.saved_catalog import RENEW_EVERY_S, SavedCatalog
+from storaged.segments.rows import NOTHING, Block, Move, Patch, Write, quarantined
+from storaged.segments.store import OBJECTS, QUARANTINE
+from storaged.segments.summaries import NAME, Walk
+from storaged.store.disk import DiskHealth
+from storaged.store.object_catalog import ObjectCatalog
+from storaged.store.packed import UNKNOWN_PACK
+
+COUNT = 700
+
+
+@pytest.fixture
+def rig(monkeypatch):
+    monkeypatch.setattr(saved_catalog, "LEAST_OBJECTS", 100)
+    rig = Rig(MEDIUM)
+    rig.disk.mkdir("tmp")
+    rig.disk.fsync_dir("")
+    packed = {n: Block(None, 7, UNKNOWN_PACK + 1) for n in range(24)}
+    rig.apply(*(Patch(oid(1, n), 0, 0, 1, n, packed) for n in range(COUNT)))
+    rig.version = 1
+    rig.call("settle")
+    assert rig.state.index.root.height == 2
+    return rig
+
+
+def start(rig, pg_count=4):
+    """Check the catalog of a start; return how many leaves it read."""
+    rig.call("flush")
+    rig.restart()
+    catalog, saved = ObjectCatalog(DiskHealth(), 10), SavedCatalog(rig.state, pg_count)
+    walk = saved._walk(renew=True)
+    saved._walk = lambda renew: walk
+    assert saved.load(catalog) == len(rig.call("list", QUARANTINE, COUNT))
+    entries = [catalog.get(each) for oids in catalog.ids() for each in oids]
+    assert [(e.oid, e.version, e.lineage, e.blocks, e.bases) for e in entries] == [
+        (s.name, s.version, s.lineage, s.blocks, s.packs) for s in rig.call("list", OBJECTS, 9999)
+    ]
+    rig.disk.fsync_dir("")
+    return walk.leaves_read
+
+
+def test_only_changed_leaves_are_read(rig):
+    assert start(rig) > 100
+    assert start(rig) == 0
+    rig.write(oid(1, 5), 0, block(1))
+    rig.delete(oid(1, 300))
+    rig.apply(Move(oid(1, 600), 1, quarantined(oid(1, 600), 1)))
+    rig.apply(Write(oid(2), 0, block(2), 0, 9, NOTHING))
+    assert 4 <= start(rig) <= 8
+    for n in range(450):
+        rig.delete(oid(1, n))
+    assert start(rig) <= 3
+
+
+def test_summaries_that_are_damaged_or_for_other_groups_only_cost_reads(rig):
+    everything = start(rig)
+    rig.disk.rot(NAME, 100)
+    assert start(rig) == everything
+    rig.disk.make_unreadable(NAME, 0)
+    assert start(rig) == everything
+    assert start(rig, pg_count=8) == everything
+
+
+def test_a_full_drive_keeps_the_former_summaries(rig):
+    start(rig)
+    rig.disk.faults["pwrite"] = errno.ENOSPC
+    SavedCatalog(rig.state, 4).load(catalog := ObjectCatalog(DiskHealth(), 10))
+    rig.disk.faults.clear()
+    assert (len(catalog), rig.disk.listdir("tmp"), start(rig)) == (COUNT, [], 0)
+
+
+async def test_a_renewal_follows_checkpoints_that_reuse_its_pages(rig, autojump_clock, monkeypatch):
+    saved, learn, rounds = SavedCatalog(rig.state, 4), Walk._learn, [random.Random(1)] * 2
+
+    def change(rng):
+        for n in rng.sample(range(COUNT), 5):
+            rig.write(oid(1, n), 0, block(n + 1))
+        rig.call("settle")
+
+    def interrupted(walk, leaves, known):
+        if rounds:
+            change(rounds.pop())
+            for address in rig.state.tables.pool:
+                rig.state.files.write({address: block(0)})
+        learn(walk, leaves, known)
+
+    assert not saved.take_turn()
+    await trio.sleep(RENEW_EVERY_S)
+    assert not saved.take_turn(), "nothing has changed"
+    change(random.Random(2))
+    assert (saved.take_turn(), saved.take_turn()) == (True, False)
+    monkeypatch.setattr(Walk, "_learn", interrupted)
+    await saved.renew()
+    rig.disk.fsync_dir("")
+    assert start(rig) <= 10
