@@ -11,6 +11,7 @@ import os
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
+from functools import cached_property
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -84,16 +85,23 @@ class SegmentView(ReadOnlyStore):
             if address
         }
 
-    def logged(self, oid: int) -> dict[int, Spot]:
-        latest: dict[int, tuple[int, int]] = {}
+    @cached_property
+    def _appends(self) -> list[dict[int, Spot]]:
+        """For each, where it has the data of which address."""
+        found = []
         for _, payload, blocks in self.ring.replay(self.tail):
-            if payload:
-                latest.update(zip(Effects.decode(payload).logged, blocks, strict=True))
-        return {
-            block: Spot("log", latest[address][0] % self.ring.size * BLOCK)
-            for block, address in enumerate(self.table_of(oid).addresses)
-            if address in latest
-        }
+            spots = [Spot("log", position % self.ring.size * BLOCK) for position, _ in blocks]
+            addresses = Effects.decode(payload).logged if payload else ()
+            found.append(dict(zip(addresses, spots, strict=True)))
+        return found
+
+    def logged(self, oid: int) -> dict[int, Spot]:
+        latest = {address: spot for append in self._appends for address, spot in append.items()}
+        return {n: latest[at] for n, at in enumerate(self.table_of(oid).addresses) if at in latest}
+
+    def unconfirmed(self) -> set[Spot]:
+        """Return the data of the last append, where damage looks like a torn write."""
+        return set(self._appends[-1].values())
 
 
 class FileView:

@@ -19,10 +19,11 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from sim import ageing, family
+from sim import ageing, family, segment_stores
 from sim.packing import EXPECTED
 from sim.planted import ALL
 from sim.scenario import Outcome, Size, harsh, one_by_one, run
+from storaged.engine.opening import FILES, chosen_engine
 
 KINDS = {"": one_by_one, "h": harsh, "f": family.scenario, "a": ageing.scenario}
 """What stands in front of a seed's number -> what it does."""
@@ -48,7 +49,8 @@ def _run(size: Size, seed: str) -> Outcome:
     kind, number = _split(seed)
     if kind == "a":
         return run(int(number), replace(size, nodes=3, packs=False), KINDS[kind], ageing.prepare)
-    return run(int(number), replace(size, harsh=bool(kind)), KINDS[kind])
+    size = replace(size, harsh=bool(kind), draws_sizes=size.engine != FILES)
+    return run(int(number), size, KINDS[kind])
 
 
 def _outcomes(seeds: Sequence[str], size: Size, jobs: int) -> Iterator[Outcome]:
@@ -59,9 +61,9 @@ def _outcomes(seeds: Sequence[str], size: Size, jobs: int) -> Iterator[Outcome]:
         yield from pool.imap(partial(_run, size), seeds)
 
 
-def _is_untested(packing: Counter[str], seeds: int) -> bool:
-    print(", ".join(f"{packing[name]} {name}" for name in EXPECTED))
-    return seeds >= 5 and not all(packing[name] for name in EXPECTED)
+def _is_untested(seen: Counter[str], expected: Sequence[str], are_enough: bool) -> bool:
+    print(", ".join(f"{seen[name]} {name}" for name in expected))
+    return are_enough and not all(seen[name] for name in expected)
 
 
 def _arguments() -> argparse.Namespace:
@@ -77,6 +79,7 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument("--only", default="", metavar="FAULT,…", help="leave all others out")
     parser.add_argument("--writethrough", action="store_true", help="mounts without a write cache")
     parser.add_argument("--packing", action="store_true", help="data moves to cold pools and back")
+    parser.add_argument("--engine", default=chosen_engine(), choices=segment_stores.ENGINES)
     parser.add_argument("--first", action="store_true", help="end with the first seed that fails")
     parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1)
     parser.add_argument("--history", metavar="FILE", help="write the last seed's history there")
@@ -110,11 +113,12 @@ def main() -> int:
         only=_names(arguments.only),
         bug=arguments.bug,
         has_write_cache=not arguments.writethrough,
+        engine=arguments.engine,
         packs=arguments.packing,
         runs=arguments.runs,
     )
     seeds = [seed for text in arguments.seeds for seed in _seeds(text)]
-    failed, packing = [], Counter[str]()
+    failed, seen = [], Counter[str]()
     for seed, outcome in zip(seeds, _outcomes(seeds, size, arguments.jobs), strict=False):
         print(
             f"seed {seed}: {'FAILED' if outcome.problem else 'ok'},"
@@ -124,7 +128,7 @@ def main() -> int:
             sep="\n",
             flush=True,
         )
-        packing += outcome.packing
+        seen += outcome.packing + outcome.stores
         if outcome.problem:
             failed.append(seed)
             print("\n".join(outcome.history[-SHOWN:]))
@@ -134,8 +138,13 @@ def main() -> int:
         if arguments.history:
             Path(arguments.history).write_text("\n".join(outcome.history))
     if failed:
-        print(f"failed: {' '.join(failed)}; again: python -m sim {failed[0]}", file=sys.stderr)
-    return bool(failed) or (arguments.packing and _is_untested(packing, len(seeds)))
+        again = f"python -m sim {failed[0]} --engine {size.engine}"
+        print(f"failed: {' '.join(failed)}; again: {again}", file=sys.stderr)
+    is_untested = size.packs and _is_untested(seen, EXPECTED, len(seeds) >= 5)
+    if size.engine != FILES:
+        are_enough = sum(seed.startswith("h") for seed in seeds) >= 20 and not size.only
+        is_untested |= _is_untested(seen, segment_stores.EXPECTED, are_enough)
+    return int(bool(failed) or is_untested)
 
 
 if __name__ == "__main__":

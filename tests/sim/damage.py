@@ -5,9 +5,11 @@ from __future__ import annotations
 from itertools import chain
 from typing import NamedTuple
 
+from fakes.drive import Drive
 from fakes.faulty_disk import BLOCK, FaultyDisk
 from sheepfs.core.errors import CorruptError
-from sheepfs.core.geometry import BLOCKS_PER_OBJECT, RETIRED
+from sheepfs.core.geometry import BLOCKS_PER_OBJECT, RETIRED, format_oid
+from sim import segment_damage
 from sim.world import PORT, SimNode, World
 from storaged.store import superblock
 from storaged.store.format import (
@@ -21,7 +23,7 @@ from storaged.store.format import (
 
 
 class Spot(NamedTuple):
-    """A block of an object file on a node's disk."""
+    """A block of an object on a node's disk; the path is that of its file, if it has one."""
 
     node: SimNode
     path: str
@@ -38,6 +40,9 @@ def at_rest(world: World) -> Spot | None:
     nodes = {f"{node.name}:{PORT}": node for node in world.nodes}
     node = world.rng.choice(world.nodes)
     paths = [path for path in node.disk.paths("objects") if not path.endswith(RETIRED)]
+    if (drive := Drive(node.disk)).has_segments:
+        oids = sorted(drive.objects())
+        paths = ["objects/{}/{:04x}/".format(*found.place(oid)) + format_oid(oid) for oid in oids]
     for path in world.rng.sample(paths, len(paths)):
         _, copies, number, _ = path.split("/")
         group = found.pools[int(copies)][int(number, 16)]
@@ -53,6 +58,9 @@ def _flushed(disk: FaultyDisk, path: str) -> set[tuple[int, int]]:
     """Return number and checksum of the blocks in an object's own file that match its table."""
     block = superblock.read(disk)
     assert block is not None
+    if block.has_segments:
+        found = segment_damage.replicated(disk)
+        return {(n, value) for oid, n, value in found if path.endswith(format_oid(oid))}
     cluster = cluster_hash(block.cluster)
     try:
         fd = disk.open(path)

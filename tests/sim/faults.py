@@ -14,10 +14,11 @@ from functools import partial
 
 import trio
 
+from fakes.drive import Drive
 from fakes.faulty_disk import BLOCK, FaultyDisk
 from sheepfs.core.geometry import BLOCKS_PER_OBJECT as OBJECT_BLOCKS
 from sheepfs.core.records import RecoveryRecord
-from sim import damage
+from sim import damage, segment_damage
 from sim.clients import SimClient
 from sim.directories import copy_of, put_file, remove_file
 from sim.registers import Volume as Model
@@ -130,6 +131,7 @@ class Faults:
             self.say(f"kill {node.name}")
             with down(node):
                 await node.kill(power=False)
+                self._rot_spare_copies([node])
                 await trio.sleep(self._some_time())
 
     async def kill_node_within_a_call(self) -> None:
@@ -225,6 +227,8 @@ class Faults:
         """A node comes back without some of its object files, or without their content."""
 
         def lose_files(node: SimNode) -> None:
+            if Drive(node.disk).has_segments:
+                segment_damage.lose_some(node.disk, self.world.rng)
             for path in node.disk.paths("objects"):
                 if not path.startswith(ONLY_COPIES) and (chance := self.world.rng.random()) < 0.6:
                     if chance < 0.4:
@@ -383,7 +387,11 @@ class Faults:
     async def rot(self) -> None:
         """A bit of stored data flips."""
         rng = self.world.rng
-        if node := self._to_spoil():
+        self._rot_spare_copies(self.world.nodes)
+        if (node := self._to_spoil()) and Drive(node.disk).has_segments:
+            if found := list(segment_damage.replicated(node.disk)):
+                self._hit(node, *rng.choice(found)[:2])
+        elif node:
             objects = node.disk.paths("objects")
             path = rng.choice(objects) if objects else ""
             blocks = [n for n in node.disk.stored_blocks(path) if n < OBJECT_BLOCKS] if path else []
@@ -394,7 +402,23 @@ class Faults:
     def _rot_at_rest(self) -> None:
         if spot := damage.at_rest(self.world):
             self.world.spoiled = spot.node
-            self._flip(*spot)
+            if Drive(spot.node.disk).has_segments:
+                self._hit(spot.node, int(spot.path[-16:], 16), spot.block)
+            else:
+                self._flip(*spot)
+
+    def _hit(self, node: SimNode, oid: int, block: int) -> None:
+        what = segment_damage.hit(node.disk, Drive(node.disk).spots(oid, block), self.world.rng)
+        self.say(f"{what} of {node.name}: block {block} of {oid:016x}")
+
+    def _rot_spare_copies(self, nodes: Sequence[SimNode]) -> None:
+        """Damage one copy of what segment stores keep twice. That costs nothing, on any node."""
+        rng = self.world.rng
+        for node in nodes:
+            if Drive(node.disk).has_segments and rng.random() < 0.5:
+                part = rng.choice(segment_damage.KEPT_TWICE)
+                what = segment_damage.hit(node.disk, part(node.disk), rng)
+                self.say(f"{what} of {node.name}: its {part.__name__}")
 
     def _flip(self, node: SimNode, path: str, block: int) -> None:
         self.say(f"flip a bit of block {block} of {path} of {node.name}")

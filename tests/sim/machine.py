@@ -6,6 +6,7 @@ be paused or die, and latencies drawn by seed.
 
 from __future__ import annotations
 
+import errno
 import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -23,6 +24,7 @@ from sheepfs.core.geometry import OBJECT_SIZE
 from sheepfs.core.kv import Transaction
 from sheepfs.core.wire import Buffer
 from sim.network import SimHost
+from sim.segment_damage import BITMAP_BLOCKS
 from storaged.store.removed import is_removed
 
 HOST: ContextVar[SimHost | None] = ContextVar("HOST", default=None)
@@ -111,6 +113,7 @@ class ProcessDisk:
         spoil_next: what becomes of the next write of object data: "lost" or "misdirected", although
             it succeeds, ...
         may_spoil: ... provided that this says so then.
+        is_evicted: whether the next read of a segment store misses the page cache.
     """
 
     root = ""
@@ -137,6 +140,9 @@ class ProcessDisk:
         self.may_spoil: Callable[[], bool] = lambda: True
         self._objects: set[int] = set()
         """Descriptors of object files."""
+        self.is_evicted: Callable[[], bool] = lambda: False
+        self._segments: set[int] = set()
+        """Of segments, and of the first copies of table files."""
         self._on_death = on_death
         self._on_loss = on_loss
         self._on_wait = on_wait
@@ -164,17 +170,30 @@ class ProcessDisk:
         fd = self.disk.open(path, create=create, truncate=truncate)
         if path.startswith("objects/"):
             self._objects.add(fd)
+        elif path.startswith(("segments/", "tables/")) and not path.endswith(".second"):
+            self._segments.add(fd)
         return fd
+
+    def pread_nowait(self, fd: int, buffer: bytearray, offset: int, /) -> int:
+        """See Disk."""
+        self._before("pread_nowait")
+        if fd in self._segments and self.is_evicted():
+            raise BlockingIOError(errno.EAGAIN, "cold")
+        return self.disk.pread_nowait(fd, buffer, offset)
 
     def pwrite(self, fd: int, data: Buffer, offset: int, /) -> int:
         """See Disk."""
         self._before("pwrite")
         end = offset + len(data)
         is_data = fd in self._objects and not (offset % BLOCK or end % BLOCK) and end <= OBJECT_SIZE
+        astray = (offset + OBJECT_SIZE // 2) % OBJECT_SIZE
+        if self.spoil_next and fd in self._segments:
+            astray = BITMAP_BLOCKS * BLOCK
+            is_data = offset >= astray and any(data[:BLOCK])  # Zeros only allocate.
         if self.spoil_next and is_data and self.may_spoil():
             how, self.spoil_next = self.spoil_next, ""
             if how == "misdirected":
-                self.disk.pwrite(fd, data, (offset + OBJECT_SIZE // 2) % OBJECT_SIZE)
+                self.disk.pwrite(fd, data, astray)
             return len(data)
         return self.disk.pwrite(fd, data, offset)
 
@@ -201,7 +220,7 @@ def _passed_on(name: str) -> Callable[..., Any]:
 
 
 for _name in (
-    "pread", "pread_nowait", "punch", "truncate", "fdatasync", "drop_cache", "fsync_dir",
+    "pread", "punch", "truncate", "fdatasync", "drop_cache", "fsync_dir",
     "syncfs", "rename", "mkdir", "listdir", "space", "allocated", "activity",
     "lock", "write_out", "changed", "set_changed",
 ):  # fmt: skip

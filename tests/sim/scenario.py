@@ -18,7 +18,7 @@ import trio
 from sheepfs.callbacks import completion
 from sheepfs.cluster.connecting import join
 from sheepfs.volume import vdimap
-from sim import hangs
+from sim import hangs, segment_stores
 from sim.clients import OBJECT_SECTORS, Shelf, SimClient
 from sim.faults import Faults
 from sim.kernel import SimMount
@@ -32,6 +32,7 @@ from sim.tolerated import Tolerated
 from sim.verdict import check
 from sim.vm import Visitor, Vm
 from sim.world import CLUSTER, HistoryLog, ScrubWatch, World, determined
+from storaged.engine.opening import FILES, SEGMENTS
 
 LIMIT_S = 1000.0
 """Of simulated time."""
@@ -67,6 +68,8 @@ class Outcome:
     history: list[str]
     packing: Counter[str] = field(default_factory=Counter)
     """How often what happened to packs."""
+    stores: Counter[str] = field(default_factory=Counter)
+    """Likewise in segment stores."""
     report: list[str] = field(default_factory=list)
     """Figures to print."""
 
@@ -89,6 +92,10 @@ class Size:
     bug: str = ""
     """Name of a planted one."""
     has_write_cache: bool = True
+    engine: str = ""
+    """One of `segment_stores.ENGINES`; empty: as the environment says."""
+    draws_sizes: bool = False
+    """Segment stores may be too small for a full object."""
     packs: bool = False
     watches_scrubs: bool = True
     """Whether it fails if scrubbing finds what it should not."""
@@ -118,6 +125,10 @@ def run(
     if not size.harsh:
         # Each take-over would read the map in 1,024 requests, for disks that fill one page.
         del world.knobs[vdimap, "PAGES_PER_LOAD"]
+    is_mixed = size.engine == segment_stores.MIXED
+    world.engines = [FILES, SEGMENTS][:: 1 if seed % 2 else -1] if is_mixed else [size.engine]
+    if size.draws_sizes:
+        world.sizes, world.cold_share = segment_stores.drawn(seed)
     prepare(world)
     handlers = [HistoryLog(world.history), *[ScrubWatch(world)] * size.watches_scrubs]
     root = logging.getLogger()
@@ -150,6 +161,7 @@ def run(
         with (
             determined(world, seed),
             planted(size.bug),
+            segment_stores.counting(outcome.stores),
             packing.installed() if size.packs else nullcontext(),
         ):
             trio.run(main, clock=SimClock(world.network))

@@ -156,7 +156,7 @@ class SimNode:
         self._ended = trio.Event()
         self._options = Options(
             Path("/sim"), "etcd", CLUSTER, f"{self.name}:{PORT}", f"{self.name}:{PORT}",
-            self.name, 1.0, world.pg_count,
+            self.name, 1.0, world.pg_count, engine=world.engines[number % len(world.engines)],
         )  # fmt: skip
 
     def start(self) -> None:
@@ -170,6 +170,7 @@ class SimNode:
         self.process = ProcessDisk(
             self.disk, self._scope.cancel, lambda: self.world.pages_lost(), self._wait
         )
+        self.process.is_evicted = self.world.is_evicted
         machine = Machine(
             self.host,
             lambda _: self.world.etcd_client(self.host),
@@ -325,6 +326,10 @@ class World:
         """Disks that are older copies of their nodes' disks."""
         self.has_write_cache = True
         """False: mounts run as with `--cache writethrough`."""
+        self.engines: Sequence[str] = [""]
+        """Nodes take them in turn; empty: as the environment says."""
+        self.sizes, self.cold_share = SMALL_STORE, 0.0
+        self._cache_rng = random.Random(f"cache {seed}")
         self.harsh = harsh
         if not harsh:
             self.knobs = {knob: n for knob, n in self.knobs.items() if not knob[1].endswith("_S")}
@@ -333,6 +338,10 @@ class World:
         self.keys = Keys(CLUSTER)
         self._map: tuple[KeyValue | None, ClusterMap | None] = None, None
         """What `map` decoded last."""
+
+    def is_evicted(self) -> bool:
+        """Draw whether a read of a segment store misses the page cache."""
+        return self._cache_rng.random() < self.cold_share
 
     def leader(self) -> SimNode | None:
         """Return the node that leads the cluster."""
@@ -354,6 +363,8 @@ class World:
             knobs = {name: value for (_, name), value in self.knobs.items()}
             hints = "" if self.hints else ", new maps are not pushed"
             self.history.say("-", f"{knobs}, out after {self.out_after_s:g} s{hints}")
+            if self.sizes is not SMALL_STORE:
+                self.history.say("-", f"{self.engines}, {self.sizes}, {self.cold_share:.0%} cold")
             if self.scrub_every_s:
                 days = self.scrub_every_s / DAY_S
                 record = ScrubRecord(deep_days=days, light_days=days)
@@ -586,7 +597,7 @@ def determined(world: World, seed: int) -> Iterator[None]:
     if not world.hints:
         put(server.Server, "publish", lambda self, cluster_map: None)
     put(secrets, "token_hex", lambda size=16: rng.randbytes(size).hex())
-    put(Sizes, "of_drive", lambda _: SMALL_STORE)
+    put(Sizes, "of_drive", lambda _: world.sizes)
     put(secrets, "randbits", rng.getrandbits)
     put(uuid, "uuid4", made_up)
     put(link, "uuid4", made_up)
