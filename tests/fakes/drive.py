@@ -9,7 +9,7 @@ from __future__ import annotations
 import copy
 import os
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, contextmanager, suppress
 from functools import cached_property
 from pathlib import Path
@@ -20,8 +20,10 @@ from fakes.small_store import SMALL_STORE
 from sheepfs.core.errors import CorruptError, ObjectNotFoundError, SheepError
 from sheepfs.core.geometry import BLOCKS_PER_OBJECT
 from storaged.segments.effects import Effects
+from storaged.segments.files import TABLES
 from storaged.segments.keys import SHELF
-from storaged.segments.rows import Delete, Table
+from storaged.segments.record import PAGES
+from storaged.segments.rows import Delete, Row, Table
 from storaged.segments.store import OBJECTS, QUARANTINE, ReadOnlyStore, SegmentStore
 from storaged.segments.tasks import Inline
 from storaged.store import superblock
@@ -84,6 +86,16 @@ class SegmentView(ReadOnlyStore):
             for block, address in enumerate(addresses)
             if address
         }
+
+    def pages(self, oid: int) -> list[Spot]:
+        """Return the first copies of an object's pages of slots."""
+        state, span = self._state, self._state.files.span
+        record = answer(self._run, state.cache.one(state.record, oid))
+        found = (record.slot(state.cache, position)[0] - TABLES for position in PAGES)
+        return [Spot(f"tables/{at // span}", at % span * BLOCK) for at in found if at > 0]
+
+    def blocks(self, oid: int, numbers: Iterable[int]) -> list[bytes | SheepError]:
+        return answer(self.read, [(oid, n * BLOCK, BLOCK) for n in numbers])
 
     @cached_property
     def _appends(self) -> list[dict[int, Spot]]:
@@ -277,8 +289,12 @@ class Drive:
                     disk.unlink(path)
                     disk.fsync_dir(path.rpartition("/")[0])
                 return
-            disk.close(disk.lock(superblock.LOCK))
-            with closing(SegmentStore(disk, DiskHealth(), Inline(), SMALL_STORE)) as store:
-                rows = [Delete(oid, answer(store.table, oid).stat.version) for oid in oids]
-                assert not any(answer(store.apply, rows))
-                answer(store.settle)
+        self.apply(self._look(lambda view: [Delete(oid, view.version(oid)) for oid in oids]))
+
+    def apply(self, rows: list[Row]) -> None:
+        """Change a segment store that is not running."""
+        disk = self._where if isinstance(self._where, FaultyDisk) else FileDisk(Path(self._where))
+        disk.close(disk.lock(superblock.LOCK))
+        with closing(SegmentStore(disk, DiskHealth(), Inline(), SMALL_STORE)) as store:
+            assert not any(answer(store.apply, rows))
+            answer(store.settle)

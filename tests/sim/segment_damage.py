@@ -10,7 +10,7 @@ from random import Random
 from fakes.drive import Drive, Spot
 from fakes.faulty_disk import BLOCK, FaultyDisk
 from sheepfs.core.geometry import pool_of
-from sim.directories import put_file
+from sim.directories import lose_content, put_file
 
 BITMAP_BLOCKS = 4
 """At the head of each small file. The later half repeats the earlier."""
@@ -74,7 +74,7 @@ def lose_some(disk: FaultyDisk, rng: Random) -> None:
     oids = sorted({oid for oid, _, _ in replicated(disk)})
     fates = {oid: rng.random() for oid in oids}
     Drive(disk).lose(*(oid for oid in oids if fates[oid] < 0.3))
-    for (oid, _, _), spots in replicated(disk).items():
-        for path, offset in spots if fates.get(oid, 1) < 0.6 else ():
-            disk.replace_block(path, offset // BLOCK, bytes(BLOCK))
+    for oid in oids:
+        if 0.3 <= fates[oid] < 0.6:
+            lose_content(disk, oid)
     put_file(disk, "manifest", None)

@@ -1,4 +1,7 @@
-"""Stories in which all nodes crash, and the first one back has damage too."""
+"""Stories in which all nodes crash, and the first one back has damage too.
+
+They are about suspects and the intent log. For segments, see `test_segment_crashes.py`.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,7 @@ from storaged.scrub.scrubber import NOTE
 from storaged.space.compaction import Compaction
 from storaged.store import dirtylog, intent_format, replay, superblock
 
-pytestmark = slow
+pytestmark = [slow, pytest.mark.files_engine]
 BLOCK = 4096
 IDLE_S = 7
 

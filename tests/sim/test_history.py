@@ -10,6 +10,7 @@ import pytest
 import trio
 
 from e2e.soak import slow
+from fakes.drive import Drive
 from sheepfs.api.analysis.cluster_check import ClusterCheck
 from sheepfs.api.analysis.loss_assessment import waiting_groups
 from sheepfs.callbacks import OperationError, completion, read_bytes
@@ -20,7 +21,7 @@ from sheepfs.core.records import NodeWish, QuarantineRecord, RecoveryRecord
 from sheepfs.core.wire import Op
 from sheepfs.net.fencing import is_token_accepted
 from sheepfs.net.link import Link
-from sim.directories import copy_of, put_file
+from sim.directories import copy_of, roll_back
 from sim.enumeration.admin import Admin
 from sim.kernel import SimMount
 from sim.test_peering import (
@@ -34,6 +35,7 @@ from sim.test_peering import (
     content,
     end,
     health,
+    oldest,
     prepare,
     start,
 )
@@ -299,7 +301,7 @@ def test_a_voted_out_node_quarantines_what_is_newer_than_a_stale_suspect(late_s)
     async def story(world, cluster):
         before = await prepare(world, cluster)
         good, stale = world.nodes
-        path = min(stale.disk.paths("objects"))
+        oid = oldest(stale)
         await end([good], "stop")
         await trio.sleep(7)
         async with await opened(cluster) as volume:
@@ -307,10 +309,10 @@ def test_a_voted_out_node_quarantines_what_is_newer_than_a_stale_suspect(late_s)
             await write(volume, 4096, LATER * 256)  # Too large for the intent log.
             await completion(volume.flush)
         await end([stale])
-        put_file(stale.disk, path, before[stale])
+        roll_back(stale.disk, oid, before[stale])
         await start([stale], late_s)
         await start([good], 15)
-        assert any(path.split("/")[-1] in kept for kept in good.disk.paths("quarantine"))
+        assert oid in Drive(good.disk).quarantined()
         assert "diverged" in await health(cluster), "later holders prove that it was flushed"
 
     tell(story, groups=1, nodes=2, as_it_is=True)
@@ -320,13 +322,14 @@ async def overrule(world, cluster, late_s=0, written=0, disk="v.raw"):
     """Vote a node out; then the other one crashes after a write, and its first file is stale."""
     before = await prepare(world, cluster)
     good, stale = world.nodes
-    path = min(stale.disk.paths("objects"))
+    oid = oldest(stale)
     await change(cluster, "v.raw", 0, NEW)
     await end([good])
     await trio.sleep(70 if written else 7)
     await change(cluster, disk, written + 4096, LATER * 256)  # Too large for the intent log.
-    await end([stale])
-    put_file(stale.disk, path, before[stale])
+    # Segments have no suspects, so only a clean stop lets a flushed copy be overruled.
+    await end([stale], "stop" if Drive(stale.disk).has_segments and not written else "kill")
+    roll_back(stale.disk, oid, before[stale])
     await start([stale], late_s)
     await start([good], 15)
 
@@ -406,6 +409,7 @@ def test_too_many_overruled_copies_raise_the_alarm(monkeypatch):
 
 
 @pytest.mark.parametrize("late_s", [0, WAIT_S + 10])
+@pytest.mark.files_engine
 def test_unflushed_writes_that_only_a_voted_out_node_has_raise_no_alarm(late_s):
     async def story(world, cluster):
         await prepare(world, cluster)
@@ -438,7 +442,7 @@ def test_a_voted_out_node_keeps_what_is_newer_than_the_files_of_a_crashed_one(la
         await change(cluster, "v.raw", 4 * MIB, LATER)
         await trio.sleep(70)  # Until the first object's mark has expired.
         await end([stale])
-        put_file(stale.disk, min(stale.disk.paths("objects")), before[stale])
+        roll_back(stale.disk, oldest(stale), before[stale])
         await start([stale], late_s)
         await start([good], 15)
         assert "diverged" in await health(cluster)
@@ -460,12 +464,12 @@ def test_a_clone_that_read_a_stale_base_is_fenced():
     async def story(world, cluster):
         before = await prepare(world, cluster)
         stale, good = world.nodes
-        base = set(stale.disk.paths("objects")) & set(before[stale].paths("objects"))
+        base = oldest(stale)
         snapshot = await cluster.snapshot((await cluster.lookup("v.raw")).id, "s")
         clone = await cluster.clone(snapshot.id, "c.raw")
         await trio.sleep(70)  # Until no log has the base's writes.
         await end(world.nodes)
-        put_file(stale.disk, min(base), before[stale])
+        roll_back(stale.disk, base, before[stale])
         await start([stale], WAIT_S + 10)
         async with cluster.opened(clone.id) as volume:
             await volume.attach()
@@ -556,7 +560,7 @@ def test_a_down_node_is_waited_for_although_it_loses_its_place(drained_after_s):
         configure(world, "recovery", RecoveryRecord(peer_wait_s=30))
         await cluster.catalog.vdis.create("v.raw", 16 * MIB, 2)
         await change(cluster, "v.raw", 0, OLD)
-        stale, good = (node for node in world.nodes if node.disk.paths("objects"))
+        stale, good = (node for node in world.nodes if Drive(node.disk).objects())
         before = copy_of(stale.disk)
         await change(cluster, "v.raw", 0, NEW)
         numbers = world.map().pools[2][0].sync

@@ -24,7 +24,7 @@ from storaged.replica.local import Local
 from storaged.store import intent_format
 from storaged.store.unlogged import LAYER_BLOCKS
 
-pytestmark = slow
+pytestmark = [slow, pytest.mark.files_engine]
 
 
 async def go_on_without_the_last(world, cluster):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 import trio
 
 from e2e.soak import slow
@@ -12,7 +13,7 @@ from sim.test_peering import LATER, content, end, prepare, start
 from sim.test_stories import change, tell
 from storaged.replica.comparing import Comparing
 
-pytestmark = slow
+pytestmark = [slow, pytest.mark.files_engine]
 
 
 async def tables(cluster, path):

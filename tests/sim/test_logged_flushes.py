@@ -7,6 +7,7 @@ from functools import partial
 import pytest
 import trio
 
+from fakes.drive import Drive
 from sheepfs.callbacks import completion, read_bytes
 from sheepfs.core.errors import SheepError
 from sim.test_lost_writes import SIZE, cut_power, is_flushed
@@ -17,6 +18,9 @@ from storaged.store.replay import Replay
 
 def has_entries(node):
     """Return whether a start would replay anything."""
+    if (drive := Drive(node.disk)).has_segments:
+        with drive.view() as view:
+            return any(payload for _, payload, _ in view.ring.replay(view.tail))
     nonce = superblock.read(node.disk).log
     return bool(Replay(node.disk, 0, nonce).objects)
 
@@ -122,5 +126,6 @@ TOLD = {
 
 
 @pytest.mark.parametrize("bug", TOLD)
+@pytest.mark.files_engine
 def test_a_planted_bug_is_found_by_its_story(bug):
     assert_found(bug, TOLD[bug])

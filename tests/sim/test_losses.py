@@ -12,6 +12,7 @@ import trio
 from backups.in_memory import MemoryStore
 
 from e2e.soak import in_soak, slow
+from fakes.drive import Drive
 from sheepfs.api import nodes
 from sheepfs.api.analysis.health import assess
 from sheepfs.api.backups import restoring, sending
@@ -75,14 +76,17 @@ async def spoil(cold, kind, indexes=(0,)):
         return
 
     def destroy(node):
-        for path in node.disk.paths("objects"):
-            oid = int(path.rpartition("/")[2][:16], 16)
-            if is_map_object(oid) != kind.startswith("map") or index_of(oid) not in indexes:
-                continue
-            if kind.endswith("missing"):
-                remove_file(node.disk, path)
-            elif (block := int(kind == "rot")) in node.disk.blocks_of(path):
-                node.disk.rot(path, block * BLOCK_SIZE)
+        drive, block = Drive(node.disk), int(kind == "rot")
+        oids = [oid for oid in drive.objects() if is_map_object(oid) == kind.startswith("map")]
+        oids = [oid for oid in oids if index_of(oid) in indexes]
+        if kind.endswith("missing"):
+            drive.lose(*oids)
+            return
+        with drive.view() as view:
+            spots = {view.places(oid).get(block) for oid in oids} - {None}
+        for path, offset in spots:
+            if offset // BLOCK_SIZE in node.disk.blocks_of(path):
+                node.disk.rot(path, offset)
 
     await restart(cold, destroy)
 

@@ -10,6 +10,8 @@ from sim.world import down
 from storaged.store import dirtylog
 from storaged.store.format import META_OFFSET
 
+pytestmark = pytest.mark.files_engine
+
 
 @pytest.mark.parametrize("new", [b"b" * 4096, bytes(4096)], ids=["written", "discarded"])
 def test_stale_copies_do_not_overrule_one_that_lost_its_header(new):

@@ -117,5 +117,6 @@ TOLD: dict[str, Callable[[], None]] = {
 
 
 @pytest.mark.parametrize("bug", TOLD)
+@pytest.mark.files_engine
 def test_a_planted_bug_is_found_by_its_story(bug: str) -> None:
     assert_found(bug, TOLD[bug])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+from contextlib import suppress
 from functools import partial
 from unittest.mock import patch
 
@@ -10,15 +11,16 @@ import pytest
 import trio
 
 from e2e.soak import slow
+from fakes.drive import Drive
 from sheepfs.api.analysis.cluster_check import ClusterCheck
 from sheepfs.api.analysis.health import assess
 from sheepfs.callbacks import OperationError, completion, read_bytes
-from sheepfs.core.errors import CorruptError
+from sheepfs.core.errors import CorruptError, ObjectNotFoundError
 from sheepfs.core.kv import Delete, Put, Transaction
 from sheepfs.core.records import QuarantineRecord, RecoveryRecord, ScrubRecord
 from sheepfs.core.wire import Op
 from sheepfs.volume import flusher
-from sim.directories import copy_of, put_file, remove_file
+from sim.directories import copy_of, lose_content, put_file, roll_back
 from sim.machine import HOST
 from sim.test_stories import MIB, change, tell, write
 from storaged.peering.peering_notes import Notes
@@ -91,13 +93,19 @@ def spoil(node, before, loss):
     if loss == "snapshot":
         node.disk = before
         return
-    for path in node.disk.paths("objects"):
+    drive = Drive(node.disk)
+    for oid in sorted(drive.objects()):
         if loss == "truncated":
-            put_file(node.disk, path, None)
-        elif loss == "old files" and path in before.paths("objects"):
-            put_file(node.disk, path, before)
+            with suppress(ObjectNotFoundError):  # It went with the last append.
+                lose_content(node.disk, oid)
+        elif loss == "old files" and oid in Drive(before).objects():
+            roll_back(node.disk, oid, before)
         else:
-            remove_file(node.disk, path)
+            drive.lose(oid)
+
+
+def oldest(node):
+    return min(Drive(node.disk).objects())
 
 
 @pytest.mark.parametrize("loss", ["snapshot", "missing", "truncated", "old files"])
@@ -259,7 +267,7 @@ def test_a_copy_that_missed_writes_replaces_a_lost_one_only_on_request():
         await change(cluster, "v.raw", 0, LATER)
         await trio.sleep(1)
         await end([last])
-        remove_file(last.disk, min(last.disk.paths("objects")))
+        Drive(last.disk).lose(oldest(last))
         await start(world.nodes, 10)
         with pytest.raises(OperationError):
             await content(cluster)
@@ -332,6 +340,7 @@ def test_a_crash_right_after_the_first_flush_does_not_hide_that_histories_diverg
 
 
 @pytest.mark.parametrize("is_overlay", [False, True], ids=["plain", "overlay"])
+@pytest.mark.files_engine
 def test_a_power_cut_while_a_newer_copy_is_taken_brings_no_zeroed_block_back(
     is_overlay, monkeypatch
 ):
@@ -376,7 +385,7 @@ def test_an_old_file_under_a_current_index_does_not_overrule_a_late_node(restart
         configure(world, "recovery", RecoveryRecord(peer_wait_s=WAIT_S, out_after_s=2 * WAIT_S))
         good, stale = world.nodes
         await end(world.nodes, "stop in turn")
-        put_file(stale.disk, min(stale.disk.paths("objects")), before[stale])
+        roll_back(stale.disk, oldest(stale), before[stale])
         await start([stale], WAIT_S + 3)
         if restarts:
             with trio.move_on_after(3):
@@ -399,7 +408,7 @@ def test_a_node_that_was_given_up_is_not_overruled_by_an_older_directory():
         await cluster.catalog.vdis.create("v.raw", 16 * MIB, 2)
         await change(cluster, "v.raw", 0, OLD)
         await trio.sleep(1)
-        stale, good = (node for node in world.nodes if node.disk.paths("objects"))
+        stale, good = (node for node in world.nodes if Drive(node.disk).objects())
         before = copy_of(stale.disk)
         await change(cluster, "v.raw", 0, NEW)
         await end([good], "stop")
@@ -565,6 +574,7 @@ def test_a_read_goes_on_to_a_member_that_has_descriptors():
     tell(story, groups=1, as_it_is=True)
 
 
+@pytest.mark.files_engine
 def test_a_bad_header_that_only_background_work_meets_is_repaired(monkeypatch):
     stores, init = {}, ObjectStore.__init__
 

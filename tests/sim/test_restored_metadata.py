@@ -6,6 +6,7 @@ import pytest
 import trio
 
 from e2e.soak import slow
+from fakes.drive import Drive
 from sheepfs.api.analysis.restore_health import hold_lines, restore_stops
 from sheepfs.api.health import check_consistency
 from sheepfs.cluster.connecting import join
@@ -67,7 +68,11 @@ async def move_replicas_to_new_nodes(world, cold):
 
 
 def files(world, *parts):
-    paths = ((node.name, path) for node in world.nodes for path in node.disk.paths())
+    paths = [(node.name, path) for node in world.nodes for path in node.disk.paths()]
+    for node in world.nodes:
+        if (drive := Drive(node.disk)).has_segments:
+            paths += [(node.name, f"objects/{oid}") for oid in drive.objects()]
+            paths += [(node.name, f"quarantine/{oid}") for oid in drive.quarantined()]
     return {(name, path) for name, path in paths if path.startswith(parts)}
 
 

@@ -8,6 +8,7 @@ import pytest
 import trio
 
 from e2e.soak import slow
+from fakes.drive import Drive
 from sheepfs.api.analysis.cluster_check import ClusterCheck
 from sheepfs.callbacks import completion
 from sheepfs.core.geometry import MAP_ENTRIES_PER_OBJECT, OBJECT_SIZE, data_object, map_object
@@ -158,12 +159,12 @@ def test_data_stays_that_only_an_absent_newer_map_names(copies, is_frozen):
         await end(world.nodes)
         stale.disk = before[stale]
         others = [node for node in world.nodes if node.name not in hosts]
-        files = [set(node.disk.paths("objects")) for node in others]
+        files = [Drive(node.disk).objects() for node in others]
         await start([stale, *others], 2 * ENOUGH_S)
         for node, had in zip(others, files, strict=True):
             # Joining the stale node, it quarantines what that one lacks.
-            strays = len(node.disk.paths("quarantine")) if late else 0
-            assert len(had.difference(node.disk.paths("objects"))) == strays
+            strays = len(Drive(node.disk).quarantined()) if late else 0
+            assert len(had.difference(Drive(node.disk).objects())) == strays
         await start(late)
 
     tell(story, groups=4, as_it_is=True)

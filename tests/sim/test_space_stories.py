@@ -9,6 +9,7 @@ import pytest
 import trio
 
 from e2e.soak import slow
+from fakes.drive import Drive
 from fakes.faulty_disk import UNFILLED
 from sheepfs.callbacks import OperationError, completion
 from sheepfs.cluster.cluster import Cluster
@@ -58,9 +59,9 @@ def test_what_was_freed_while_a_node_was_down_is_freed_there_too(
         node.kept_down -= 1
         await world.wait_whole()
         await trio.sleep(30)
-        assert len(node.disk.paths("quarantine")) >= OBJECTS, "what is stray is kept for a while"
+        assert len(Drive(node.disk).quarantined()) >= OBJECTS, "what is stray is kept for a while"
         with trio.fail_after(300):
-            while node.disk.paths("quarantine"):
+            while Drive(node.disk).quarantined():
                 await trio.sleep(1)
 
     tell(story)
@@ -95,6 +96,7 @@ def test_what_is_deleted_while_a_node_catches_up_does_not_come_back() -> None:
                 await trio.sleep(1)
         await trio.sleep(10)
         assert not [path for each in world.nodes for path in each.disk.paths("objects")]
+        assert not any(Drive(each.disk).objects() for each in world.nodes)
 
     tell(story)
 

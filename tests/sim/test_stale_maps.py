@@ -9,6 +9,7 @@ import pytest
 import trio
 
 from e2e.soak import slow
+from fakes.drive import Drive
 from sheepfs.api.analysis.cluster_check import ClusterCheck
 from sheepfs.api.health import check_consistency
 from sheepfs.callbacks import completion, read_bytes
@@ -166,7 +167,7 @@ def test_a_hold_spares_deleted_disks_and_ends(node_is):
             await change(cluster, name, 0, OLD)
         for tag in "st":
             await cluster.snapshot("v.raw", tag)
-        late = next(node for node in world.nodes if node.disk.paths("objects"))
+        late = next(node for node in world.nodes if Drive(node.disk).objects())
         [number] = (n.id for n in world.map().nodes.values() if n.address.startswith(late.name))
 
         async def are_left(count):
@@ -271,6 +272,7 @@ def test_the_next_holder_sweeps_after_a_plain_outage_if_it_gets_an_answer(answer
     tell(story, groups=1, as_it_is=True)
 
 
+@pytest.mark.files_engine
 def test_a_repair_ends_the_hold_of_an_overruled_map_whose_file_is_gone(monkeypatch):
     async def story(world, cluster):
         record, late = await go_on_with_a_stale_map(world, cluster)

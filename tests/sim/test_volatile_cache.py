@@ -13,6 +13,7 @@ FINDER = 58
 
 
 @in_soak
+@pytest.mark.files_engine
 @pytest.mark.planted
 def test_a_seed_fails_with_syncfs_alone_and_passes_with_the_cache_flush():
     # Even seeds have the syncfs of XFS.

@@ -150,6 +150,7 @@ class SimNode:
         self.disk = FaultyDisk()
         self.process: ProcessDisk | None = None
         self.is_up = False
+        self.last_words = ""
         self.kept_down = 0
         """Faults that keep the service manager from starting it."""
         self._scope = trio.CancelScope()
@@ -192,6 +193,7 @@ class SimNode:
             with self._scope:
                 await daemon.run(lambda line: None)
         except (SheepError, KilledError, OSError) as error:
+            self.last_words = str(error)
             world.history.say(self.name, f"ended: {error!r}")
         except BaseExceptionGroup as group:
             _, other = group.split((SheepError, KilledError, OSError))

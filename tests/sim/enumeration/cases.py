@@ -9,8 +9,11 @@ from itertools import combinations, product
 from random import Random
 from typing import NamedTuple
 
-from sim.enumeration.layout import DAMAGES, Reach
+from sim.enumeration import layout, segment_layout
+from sim.enumeration.layout import Damage, Reach
+from storaged.engine.opening import FILES, SEGMENTS
 
+DAMAGES = {FILES: layout.DAMAGES, SEGMENTS: segment_layout.DAMAGES}
 COPIES = (3, 2, 1)
 VICTIMS = ("head", "tail")
 """The damaged node's place among its group's members: the first one decides much."""
@@ -36,10 +39,15 @@ FINDERS = {
     "take_a_truncated_file_for_holes": "1.head.truncated-objects.kill.together.none",
 }
 """A planted bug -> a case that finds it. These are always run."""
+SEGMENT_FINDERS = {
+    "take_the_first_manifest": "1.head.stale-manifest.kill.together.none",
+    "end_the_log_at_any_damage": "1.head.flip-log-confirmed.power.together.none",
+    "take_lost_slots_for_holes": "1.head.flip-slots.stop.together.none",
+}
 
 
 class Case(NamedTuple):
-    """One run. Its name is its fields, joined by dots."""
+    """One run. Its name is its fields but the engine, joined by dots."""
 
     copies: int
     victim: str
@@ -47,13 +55,18 @@ class Case(NamedTuple):
     ending: str
     order: str
     action: str
+    engine: str
 
     def __str__(self) -> str:
-        return ".".join(map(str, self))
+        return ".".join(map(str, self[:-1]))
+
+    @property
+    def harm(self) -> Damage:
+        return DAMAGES[self.engine][self.damage]
 
     @property
     def is_possible(self) -> bool:
-        damage = DAMAGES[self.damage]
+        damage = self.harm
         if self.ending == "live" and not damage.while_running:
             return False
         if self.ending == "stop" and damage.needs_crash:
@@ -68,50 +81,52 @@ class Case(NamedTuple):
 
 
 @cache
-def every_case() -> list[Case]:
-    rows = product(COPIES, VICTIMS, DAMAGES, OUTAGES, ACTIONS)
-    cases = (Case(*first, *outage, action) for *first, outage, action in rows)
+def every_case(engine: str) -> list[Case]:
+    rows = product(COPIES, VICTIMS, DAMAGES[engine], OUTAGES, ACTIONS)
+    cases = (Case(*first, *outage, action, engine) for *first, outage, action in rows)
     return [case for case in cases if case.is_possible]
 
 
-def _covering(*groups: tuple[str, ...], cheap_first: bool = False) -> list[Case]:
+def _covering(engine: str, *groups: tuple[str, ...], cheap_first: bool = False) -> list[Case]:
     """Choose few cases in which each group of fields takes all its combinations of values."""
-    left = Random(0).sample(every_case(), len(every_case()))
+    left = Random(0).sample(every_case(engine), len(every_case(engine)))
     if cheap_first:
         left.sort(key=lambda case: len(_COSTLY.intersection(case)))
     keys = {c: {(g, *(getattr(c, field) for field in g)) for g in groups} for c in left}
-    chosen = {_by_name()[name] for name in FINDERS.values()}
+    finders = FINDERS if engine == FILES else SEGMENT_FINDERS
+    chosen = {_by_name(engine)[name] for name in finders.values()}
     covered = {key for case in chosen for key in keys[case]}
     for least in range(len(groups), 0, -1):
         for case in left:
             if len(keys[case] - covered) >= least:
                 covered |= keys[case]
                 chosen.add(case)
-    return [case for case in every_case() if case in chosen]
+    return [case for case in every_case(engine) if case in chosen]
 
 
 @cache
-def whole() -> list[Case]:
+def whole(engine: str) -> list[Case]:
     """Every pair of values, and the triples that decide which copy counts."""
     return _covering(
-        *combinations(Case._fields, 2),
+        engine,
+        *combinations(Case._fields[:-1], 2),
         ("damage", "copies", "ending"),
         ("copies", "ending", "order"),
     )
 
 
-def sample() -> list[Case]:
+def sample(engine: str) -> list[Case]:
     """Every value."""
-    return _covering(*combinations(Case._fields, 1), cheap_first=True)
+    return _covering(engine, *combinations(Case._fields[:-1], 1), cheap_first=True)
 
 
-def matching(pattern: str, cases: Callable[[], list[Case]]) -> list[Case]:
+def matching(pattern: str, cases: Callable[[str], list[Case]], engine: str) -> list[Case]:
     """Return the case of a name, even if it is not among `cases`; or those that match a glob."""
-    if named := _by_name().get(pattern):
+    if named := _by_name(engine).get(pattern):
         return [named]
-    return [case for case in cases() if fnmatchcase(str(case), pattern)]
+    return [case for case in cases(engine) if fnmatchcase(str(case), pattern)]
 
 
 @cache
-def _by_name() -> dict[str, Case]:
-    return {str(case): case for case in every_case()}
+def _by_name(engine: str) -> dict[str, Case]:
+    return {str(case): case for case in every_case(engine)}

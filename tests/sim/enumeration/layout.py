@@ -1,4 +1,4 @@
-"""All that the enumeration knows of a data directory: how to damage one, and what it holds."""
+"""What a data directory holds, and how to damage one with object files."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from offline.rescuing import salvage_of
 
+from fakes.drive import Drive
 from fakes.faulty_disk import BLOCK, FaultyDisk
 from sheepfs.core.geometry import is_map_object
 from sim.directories import copy_of, put_file, remove_file
@@ -40,6 +41,7 @@ class Damage(NamedTuple):
         is_evident: files are gone, which a node can see without reading any.
         while_running: it can happen under a running daemon.
         needs_crash: it hits what only a crash leaves.
+        may_be_fatal: the daemon may refuse the directory, which the operator then empties.
         second: what happens to the disk of another node.
     """
 
@@ -50,6 +52,7 @@ class Damage(NamedTuple):
     is_evident: bool = False
     while_running: bool = False
     needs_crash: bool = False
+    may_be_fatal: bool = False
     second: Callable[[FaultyDisk, FaultyDisk], None] | None = None
 
 
@@ -190,7 +193,7 @@ DAMAGES = {
 
 
 def has_replicas(disk: FaultyDisk) -> bool:
-    return bool(_objects(disk))
+    return bool(Drive(disk).objects() if Drive(disk).has_segments else _objects(disk))
 
 
 def shards_on(disk: FaultyDisk) -> dict[tuple[int, int], bytes | None]:
@@ -207,6 +210,10 @@ def shards_on(disk: FaultyDisk) -> dict[tuple[int, int], bytes | None]:
 
 def blocks_on(disk: FaultyDisk, count: int) -> set[bytes]:
     """Return what a disk can supply by itself of the first blocks of all data objects."""
+    if Drive(disk).has_segments:
+        with Drive(disk).view() as view:
+            read = (block for oid in view.oids() for block in view.blocks(oid, range(count)))
+            return {bytes(block) for block in read if not isinstance(block, Exception)}
     salvage, found = salvage_of([disk]), set()
     for oid in map(_oid, _data(disk)):
         content = salvage.object(oid).content()

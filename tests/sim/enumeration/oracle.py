@@ -9,7 +9,8 @@ from functools import partial
 
 from sim.enumeration.cases import Case
 from sim.enumeration.guest import COLD, LOGGED, VM, Allowed, Place
-from sim.enumeration.layout import DAMAGES, TARGET, Reach
+from sim.enumeration.layout import TARGET, Reach
+from storaged.engine.opening import SEGMENTS
 
 
 def _anywhere(place: Place) -> bool:
@@ -18,7 +19,7 @@ def _anywhere(place: Place) -> bool:
 
 def _is_provably_stale(case: Case, place: Place) -> bool:
     """Return whether the index or the intent log names a later version than a stale file has."""
-    if case.damage == "stale-directory":
+    if case.damage in ("stale-directory", "stale-store"):
         return False  # Both went back with it.
     is_logged = any(place[:2] == commit[:2] for commit in LOGGED)
     return case.ending == "stop" or (case.damage == "stale-objects" and is_logged)
@@ -26,11 +27,13 @@ def _is_provably_stale(case: Case, place: Place) -> bool:
 
 def _without_witness(case: Case, allowed: Allowed) -> Allowed:
     """Add the exemptions that apply while the damaged node has the only copy."""
-    damage = DAMAGES[case.damage]
+    damage = case.harm
     if damage.is_rollback:
         return allowed._replace(outdated=_anywhere, if_accepted=partial(_is_provably_stale, case))
-    if case.damage == "flip-log-data" and case.ending == "power":
+    if case.damage == "flip-log-data" and (case.ending == "power" or case.engine == SEGMENTS):
         return allowed._replace(outdated=lambda place: place == LOGGED[-1])
+    if case.engine == SEGMENTS:
+        return allowed
     if case.damage == "missing-log":
         return allowed._replace(outdated=lambda place: place in LOGGED, if_accepted=_anywhere)
     if case.damage == "flip-data" and case.ending in ("kill", "power"):
@@ -40,7 +43,7 @@ def _without_witness(case: Case, allowed: Allowed) -> Allowed:
 
 def with_all_back(case: Case, *, is_final: bool = True) -> Allowed:
     """All nodes run, but for one that has died. `is_final`: the operator has given that one up."""
-    damage = DAMAGES[case.damage]
+    damage = case.harm
     good_copies = case.copies - 1 - (case.order == "peer-dies")
     reach = Reach.NOTHING if good_copies else Reach.ALL if case.order == "dies" else damage.reach
     lacks_shards = damage.hits_shards and (
@@ -55,7 +58,7 @@ def with_all_back(case: Case, *, is_final: bool = True) -> Allowed:
         )
 
     # Only the operator knows that a node is gone for good.
-    is_gone = case.order.endswith("dies") or case.damage == "empty-drive"
+    is_gone = case.order.endswith("dies") or case.damage == "empty-drive" or damage.may_be_fatal
     is_needed = reach is not Reach.NOTHING or lacks_shards or case.action.endswith("import")
     allowed = Allowed(is_lost, wait=is_gone and is_needed and not is_final)
     return allowed if good_copies else _without_witness(case, allowed)
@@ -66,13 +69,13 @@ def with_victim_alone(case: Case) -> Allowed:
 
 
 def without_victim(case: Case) -> Allowed:
-    lacks_shards = DAMAGES[case.damage].second is not None
+    lacks_shards = case.harm.second is not None
     return Allowed(lambda place: lacks_shards and place.disk == COLD, wait=lacks_shards)
 
 
 def after_ok_to_stop(case: Case) -> Allowed:
     """A good node is stopped. The cluster cannot have known of damage that nothing had read."""
     allowed = with_all_back(case)
-    if DAMAGES[case.damage].is_evident or case.damage == "none":
+    if case.harm.is_evident or case.damage == "none":
         return allowed
     return allowed._replace(error=_anywhere, wait=True)

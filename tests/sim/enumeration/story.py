@@ -12,6 +12,8 @@ from zlib import crc32
 
 import trio
 
+from fakes.faulty_disk import FaultyDisk
+from fakes.small_store import SMALL_STORE
 from sheepfs.api.cold_pools import create_pool
 from sheepfs.core.kv import Put, Transaction
 from sheepfs.core.records import RecoveryRecord
@@ -23,7 +25,6 @@ from sim.enumeration import layout, oracle
 from sim.enumeration.admin import Admin
 from sim.enumeration.cases import Case
 from sim.enumeration.guest import BLOCKS, COLD, SNAPSHOT, VM, ZEROS, Allowed, Guest, describe
-from sim.enumeration.layout import DAMAGES
 from sim.kernel import SimMount
 from sim.machine import SimEtcdServer
 from sim.packed_cluster import within
@@ -31,6 +32,7 @@ from sim.world import POLL_S, PORT, SimNode, World
 from storaged.cold import group_pass
 from storaged.replica import checkpoints, mark_expiry
 from storaged.scrub import agreement, selfcheck
+from storaged.segments import store
 
 PEER_WAIT_S = 4.0
 OUT_AFTER_S = 12.0
@@ -48,7 +50,9 @@ def run(case: Case, bug: str = "") -> scenario.Outcome:
 
     def prepare(world: World) -> None:
         world.pg_count, world.scrub_every_s = 1, 0.0
+        world.sizes = SMALL_STORE._replace(log=256, pool=256, delta=0)
         world.knobs = {
+            (store, "_CHECKPOINT_TICKS"): CHECKPOINT_S / store.TICK_S,
             (group_pass, "LEAST_BLOCKS"): BLOCKS // 2,
             (checkpoints, "LONGEST_S"): CHECKPOINT_S,
             (mark_expiry, "QUIET_S"): 0.4,
@@ -69,7 +73,9 @@ def run(case: Case, bug: str = "") -> scenario.Outcome:
                 for host in world.network.hosts.values():
                     host.die(silent=True)
 
-    size = scenario.Size(nodes=min(case.copies + 1, SHARDS), bug=bug, watches_scrubs=False)
+    size = scenario.Size(
+        nodes=min(case.copies + 1, SHARDS), bug=bug, engine=case.engine, watches_scrubs=False
+    )
     return scenario.run(crc32(str(case).encode()), size, main, prepare)
 
 
@@ -82,7 +88,7 @@ class Story:
     """
 
     def __init__(self, world: World, case: Case) -> None:
-        self.world, self.case, self.damage = world, case, DAMAGES[case.damage]
+        self.world, self.case, self.damage = world, case, case.harm
         self.admin = Admin(world)
         self.guest = Guest(SimMount(world, "mount"))
         self.dead: list[SimNode] = []
@@ -174,6 +180,15 @@ class Story:
         self.damage.apply(self.victim.disk, self.earlier)
         if self.damage.second:
             self.damage.second(self.peer.disk, self.earlier)
+        if self.damage.may_be_fatal:
+            self.world.nursery.start_soon(self._replace_if_refused)
+
+    async def _replace_if_refused(self) -> None:
+        """Give the damaged node an empty drive, once its daemon has ended with that advice."""
+        while self.victim.is_up or "replace the drive" not in self.victim.last_words:
+            await trio.sleep(POLL_S)
+        self._say(f"{self.victim.name} gets an empty drive")
+        self.victim.disk = FaultyDisk()
 
     async def _reboot_guest(self) -> None:
         self.guest.files.clear()
