@@ -4,94 +4,35 @@ Always holds:
 - Nothing is written, and no daemon has the directory open meanwhile: a shared lock keeps one away.
 - Damage is reported, never skipped: files without a good header, lost logs, directories that cannot
   be listed, unreadable blocks.
-- An inherited block is read from where the sources say, by the same rules as in reader.py.
 - A packed block is not in this directory's objects, so it is neither read nor damaged here.
-- Files are shown as the replay of the intent log would leave them.
+- During a conversion, an old file overrules its object's record, as it does for a daemon.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Self
 
 from sheepfs.core.errors import CorruptError, UsageError, WrongClusterError
-from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, format_oid
-from sheepfs.core.runs import runs
-from sheepfs.core.stripes import is_pack
+from storaged.offline.object_files import ObjectFiles
 from storaged.offline.readonly import ReadOnlyDisk
+from storaged.offline.segment_records import SegmentRecords
 from storaged.offline.shard_files import ShardFiles
-from storaged.store import intent_format, startup, superblock
-from storaged.store.dirtylog import DirtyLog
-from storaged.store.disk import DiskHealth, disk_error, read_around
-from storaged.store.entry import StoredObject, sibling
+from storaged.offline.stored_copy import StoredCopy as StoredCopy
+from storaged.store import startup, superblock
+from storaged.store.disk import DiskHealth, disk_error
 from storaged.store.format import (
-    META_OFFSET,
-    META_SIZE,
-    SUMS,
-    Sources,
     block_sum,
     cluster_hash,
-    decode_first_sector,
-    decode_header,
-    decode_meta,
-    unchecked_table,
 )
 from storaged.store.index import stopped_cleanly
-from storaged.store.replay import Replay
-from storaged.store.retired import open_base
 from storaged.store.superblock import Superblock
 from storaged.store.token_log import TokenLog
 
 _STEP = 256
 """Blocks read at once."""
-
-
-@dataclass(frozen=True, slots=True)
-class StoredCopy:
-    """One object file, according to its header and table.
-
-    Attributes:
-        blocks: allocated blocks in the file itself.
-        table: the checksum of each block, 0 for zeros; None if header or table is damaged.
-        sources: where inherited blocks lie; None if there are none, or that is unreadable.
-        suspect: marked dirty: data and table may not belong together.
-        problem: what is damaged; empty: header and table are good.
-        changed: when the file was changed last, in seconds since 1970.
-        unchecked: the table of a copy whose version is lost; empty for all others.
-        may_be_behind: the intent log is damaged, and may have had later flushes of it; or it
-            builds on flushes that the file lacks.
-        pg: its placement group, which is also the stripe of its packs (C4).
-        logged: the version that the intent log names, if the file is too old for it.
-    """
-
-    oid: int
-    path: str
-    version: int = 0
-    lineage: int = 0
-    blocks: int = 0
-    table: tuple[int, ...] | None = None
-    sources: Sources | None = None
-    suspect: bool = False
-    problem: str = ""
-    changed: float = 0.0
-    unchecked: tuple[int, ...] = ()
-    may_be_behind: bool = False
-    pg: int = 0
-    logged: int = 0
-
-    def packed(self) -> dict[int, int]:
-        """Return block -> pack, in order, for the blocks with data that lie in one."""
-        if self.sources is None:
-            return {}
-        packs = {n: name for n, name in enumerate(self.sources.layers, 1) if is_pack(name)}
-        return {
-            block: packs[source]
-            for block, source in enumerate(self.sources.sources if packs else ())
-            if source in packs and (self.table is None or self.table[block])
-        }
 
 
 class OfflineDirectory:
@@ -101,7 +42,7 @@ class OfflineDirectory:
         clean: the daemon's last stop was clean.
         marked: objects marked dirty. `marks_lost`: the log is damaged, any object may be.
         tokens: VDI -> highest fencing token. `tokens_lost`: that log is damaged.
-        quarantined: names of files in quarantine, in order.
+        quarantined: names of the copies in quarantine, in order.
         shards: its shards, which are mostly of other nodes' objects.
     """
 
@@ -110,26 +51,21 @@ class OfflineDirectory:
         self.path = path
         self.superblock = block
         self._disk = disk
-        self._cluster = cluster_hash(block.cluster)
-        self.shards = ShardFiles(path, disk, self._cluster)
-        self.clean = stopped_cleanly(disk)
-        self.marked, self.marks_lost = DirtyLog(disk, DiskHealth()).load()
-        replay = Replay(disk, self._cluster, block.log, is_rescue=True)
-        self._is_log_damaged = replay.is_damaged
-        self.marked |= replay.objects.keys()
-        marked = None if self.marks_lost else self.marked
-        self._redone = {redo.path: redo for redo in replay.redo(marked)}
-        self._stale = replay.stale
+        self.shards = ShardFiles(path, disk, cluster_hash(block.cluster))
         self.tokens, self.tokens_lost = TokenLog(disk, DiskHealth()).read()
         self.quarantined = sorted(disk.listdir("quarantine"))
-        self._places: dict[int, StoredObject] = {}
-        self._more: dict[int, list[StoredObject]] = {}
-        """Further files with the same id, which a crash may leave."""
-        for entry in startup.object_files(disk):
-            if entry.oid in self._places:
-                self._more.setdefault(entry.oid, []).append(entry)
-            else:
-                self._places[entry.oid] = entry
+        # The superblock may be borrowed from a node with the other engine.
+        has_tables = "tables" in disk.listdir("") and disk.listdir("tables")
+        self._records = SegmentRecords(disk) if block.has_segments or has_tables else None
+        self.clean = bool(block.ended) if self._records else stopped_cleanly(disk)
+        # The old logs go with the last file.
+        has_files = not self._records or next(startup.object_files(disk), None) is not None
+        self._files = files = ObjectFiles(disk, block) if has_files else None
+        self.marked, self.marks_lost = (files.marked, files.marks_lost) if files else (set(), False)
+        if self._records:
+            self.marked = {oid for oid in self.marked if files and oid in files}
+            self.marked |= self._records.suspects()
+            self.quarantined = self._records.quarantined(self.quarantined)
 
     @classmethod
     @contextmanager
@@ -166,52 +102,32 @@ class OfflineDirectory:
 
     @property
     def unlisted(self) -> dict[str, str]:
-        """Directories whose objects are not known, and why."""
-        return self._disk.unlisted
+        """Directories, and files of the segment store, that cannot be read in full, and why."""
+        return self._disk.unlisted | (self._records.damage if self._records else {})
 
     def oids(self) -> list[int]:
-        """Return the ids of all objects in order, by their files' names."""
-        return sorted(self._places)
+        """Return the ids of all objects in order."""
+        return sorted({oid for part in (self._files, self._records) if part for oid in part.oids()})
 
     def __contains__(self, oid: int) -> bool:
-        return oid in self._places
+        return bool(self.copies(oid))
 
     def copies(self, oid: int) -> list[StoredCopy]:
-        """Read the header and table of every file with this id; more than one is rare."""
-        first = self._places.get(oid)
-        entries = [] if first is None else [first, *self._more.get(oid, ())]
-        return [self._read(entry) for entry in entries]
+        """Read the header and table of every copy with this id; more than one is rare."""
+        if self._files and oid in self._files:
+            return self._files.copies(oid)
+        return self._records.copies(oid) if self._records else []
 
     def blocks(self, copy: StoredCopy, numbers: Iterable[int]) -> dict[int, memoryview]:
         """Read own or inherited blocks, unchecked; `numbers` must be sorted.
 
-        Leaves out packed ones, those of a base that is gone, and those that the disk refuses.
+        Leaves out packed ones, those whose file is gone, and those that the disk refuses.
         """
-        packed = copy.packed()
-        wanted = [number for number in numbers if number not in packed]
-        found: dict[int, memoryview] = {}
-        sources = bytes(BLOCKS_PER_OBJECT) if copy.sources is None else copy.sources.sources
-        # Neighbours from the same file have the same key.
-        keys = [sources[n] * 2 * BLOCKS_PER_OBJECT + n - i for i, n in enumerate(wanted)]
-        files: dict[int, int] = {}
-        try:
-            for start, end, _ in runs(keys):
-                source = sources[wanted[start]]
-                if source not in files:
-                    files[source] = self._open_source(copy, source)
-                fd = files[source]
-                if fd < 0:
-                    continue
-                for first in range(start, end, _STEP):
-                    count = min(_STEP, end - first)
-                    found.update(self._fetch(fd, wanted[first], count))
-                if redo := self._redone.get(_path_of(copy, source)):
-                    logged = redo.blocks.keys() & wanted[start:end]
-                    found.update((n, memoryview(redo.blocks[n])) for n in logged)
-        finally:
-            for fd in files.values():
-                self._disk.close_if_open(fd)
-        return found
+        files, records, wanted = self._files, self._records, list(numbers)
+        if not (files and copy.oid in files):
+            return records.blocks(copy, wanted) if records else {}
+        found = files.blocks(copy, wanted)
+        return records.with_staged(copy, wanted, found) if records else found
 
     def verify(self, copy: StoredCopy) -> list[int]:
         """Read all data of a copy whose table is good; return the blocks that do not match it."""
@@ -223,87 +139,6 @@ class OfflineDirectory:
             found = self.blocks(copy, part)
             bad += [i for i in part if i not in found or block_sum(found[i]) != table[i]]
         return bad
-
-    def _read(self, entry: StoredObject) -> StoredCopy:
-        oid, path = entry.oid, entry.path
-        version = lineage = blocks = 0
-        sources: Sources | None = None
-        table: tuple[int, ...] | None = None
-        problem = ""
-        changed = 0.0
-        meta = b""
-        suspect = self.marks_lost or oid in self.marked
-        try:
-            fd = self._disk.open(path)
-            try:
-                changed = self._disk.changed(fd)
-                meta, bad = read_around(self._disk, fd, META_SIZE, META_OFFSET)
-            finally:
-                self._disk.close(fd)
-            if path in self._redone:
-                meta = self._redone[path].meta
-            header = decode_first_sector(oid, self._cluster, meta)[0]
-            version, lineage, blocks = header.version, header.lineage, header.blocks
-            sources = decode_header(oid, self._cluster, meta, strict=True)[1]
-            table = SUMS[BLOCKS_PER_OBJECT].unpack(decode_meta(oid, self._cluster, meta)[1])
-        except CorruptError as error:
-            problem = str(error).partition(": ")[2] or str(error)
-            if bad:
-                problem = "cannot be read: a sector of its header or table is bad"
-        except OSError as error:
-            problem = f"cannot be read: {error.strerror or error}"
-        unchecked = () if version else unchecked_table(meta)
-        may_be_behind = oid in self._stale or (suspect and self._is_log_damaged)
-        if oid in self._stale and not (problem or self._is_log_damaged):
-            problem = f"lacks flushed writes that {intent_format.NAME} builds on"
-        if may_be_behind and not problem:
-            problem = f"may lack its last flushes: {intent_format.NAME} is damaged"
-        return StoredCopy(
-            oid,
-            path,
-            version,
-            lineage,
-            blocks,
-            table,
-            sources,
-            suspect,
-            problem,
-            changed,
-            unchecked,
-            may_be_behind,
-            entry.pg,
-            self._stale.get(oid, 0),
-        )
-
-    def _open_source(self, copy: StoredCopy, source: int) -> int:
-        """Open the file of a source number; -1 if it is not there or cannot be opened."""
-        try:
-            return open_base(self._disk, _path_of(copy, source))
-        except OSError:
-            return -1
-
-    def _fetch(self, fd: int, first: int, count: int) -> dict[int, memoryview]:
-        """Read neighbouring blocks; one by one if the disk refuses some of them."""
-        try:
-            data = self._disk.pread(fd, count * BLOCK_SIZE, first * BLOCK_SIZE)
-        except OSError:
-            if count == 1:
-                return {}
-            found: dict[int, memoryview] = {}
-            for number in range(first, first + count):
-                found.update(self._fetch(fd, number, 1))
-            return found
-        # A file that was cut short reads as zeros there, which match no checksum.
-        view = memoryview(data.ljust(count * BLOCK_SIZE, b"\0"))
-        return {first + i: view[i * BLOCK_SIZE : (i + 1) * BLOCK_SIZE] for i in range(count)}
-
-
-def _path_of(copy: StoredCopy, source: int) -> str:
-    """Return the file that a source number of a copy stands for."""
-    if not source or copy.sources is None:
-        return copy.path
-    base = format_oid(sibling(copy.oid, copy.sources.layers[source - 1]))
-    return copy.path[: -len(base)] + base
 
 
 def _lock(disk: ReadOnlyDisk, path: Path) -> int:

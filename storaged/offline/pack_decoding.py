@@ -20,7 +20,7 @@ class FoundPack:
         problems: one line for each shard that was found damaged.
     """
 
-    def __init__(self, directories: Iterable[ShardFiles], pg: int, id: int) -> None:
+    def __init__(self, directories: Iterable[ShardFiles], pg: int | None, id: int) -> None:
         """Read the headers of the shards."""
         self._id = id
         found = [(files, shard) for files in directories for shard in files.of_pack(pg, id)]

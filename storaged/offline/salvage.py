@@ -17,7 +17,8 @@ from sheepfs.core.withheld import is_intact, is_tagged, withholds
 from storaged.offline.assembly import Assembly, CandidateCopy, is_outdated, ranking
 from storaged.offline.offline_directory import OfflineDirectory, StoredCopy
 from storaged.offline.pack_decoding import FoundPack
-from storaged.store.format import ZERO_BLOCK, block_sum
+from storaged.offline.stored_copy import describe
+from storaged.store.format import UNKNOWN_SUM, ZERO_BLOCK, block_sum
 
 
 class LocatedCopy(NamedTuple):
@@ -38,7 +39,7 @@ class Salvaged:
         unverified: blocks in `blocks` that match no table: written after the last flush, or
             damaged, in a copy that is marked dirty.
         outdated: a newer copy is there, and its table is unreadable; or one that differs has
-            lost its version; or all of the newest may have lost flushes with their intent logs; or
+            lost its version; or all of the newest may have lost flushes with their logs; or
             a log names a later flush; or it has withheld blocks.
         version: of the copy that won; 0: there is no readable copy.
         changed: when that copy's file was changed last, in seconds since 1970.
@@ -76,7 +77,7 @@ class Salvage:
         self.directories = directories
 
     def oids(self) -> list[int]:
-        """Return the ids of all objects of which there is a file, in order."""
+        """Return the ids of all objects of which there is a copy, in order."""
         return sorted({oid for directory in self.directories for oid in directory.oids()})
 
     def object(self, oid: int) -> Salvaged:
@@ -86,12 +87,13 @@ class Salvage:
             for directory in self.directories
             for copy in directory.copies(oid)
         ]
-        candidates = [
-            CandidateCopy(p.copy.version, p.copy.lineage, p.copy.suspect, p.copy.table is not None)
-            for p in places
-        ]
-        # The header of a new object has the version of its first write, but not yet its blocks.
-        tables = [p.copy.table if p.copy.blocks or not p.copy.suspect else None for p in places]
+        is_known = any(p.copy.table and not p.copy.is_guessed for p in places)
+        candidates, tables = [], []
+        for _, copy in places:
+            is_readable = copy.table is not None and not (copy.is_guessed and is_known)
+            candidates.append(CandidateCopy(copy.version, copy.lineage, copy.suspect, is_readable))
+            # The header of a new object has the version of its first write, but not yet its blocks.
+            tables.append(copy.table if is_readable and (copy.blocks or not copy.suspect) else None)
         order = [places[number] for number in ranking(candidates, tables)]
         result = Salvaged(copies=len(places), outdated=is_outdated(candidates))
         result.problems = [_line(p, p.copy.problem) for p in places if p.copy.problem]
@@ -104,10 +106,11 @@ class Salvage:
         result.outdated |= all(copy.may_be_behind for copy in newest)
         result.outdated |= any(p.copy.logged > best.copy.version for p in places)
         result.version, result.changed = best.copy.version, best.copy.changed
-        self._assemble(order, best.copy.table or (), result)
+        table = _completed_table([p.copy for p in order], result)
+        self._assemble(order, table, result)
         result.outdated |= any(
             is_tagged(entry) and withholds(entry, block_sum(result.blocks.get(i, ZERO_BLOCK)))
-            for i, entry in enumerate(best.copy.table or ())
+            for i, entry in enumerate(table)
         )
         return result
 
@@ -176,8 +179,20 @@ class Salvage:
         return reasons
 
 
+def _completed_table(order: Sequence[StoredCopy], result: Salvaged) -> tuple[int, ...]:
+    """Return the winner's checksums; those that it has lost, from the next copy that has them."""
+    best, table = order[0], order[0].table or ()
+    for copy in order[1:]:
+        is_equal = copy.version == best.version and not copy.is_guessed
+        if UNKNOWN_SUM in table and copy.table and (is_equal or best.problem):
+            pairs = zip(table, copy.table, strict=True)
+            before, table = table, tuple(b if a == UNKNOWN_SUM else a for a, b in pairs)
+            result.outdated |= table != before and not is_equal
+    return table
+
+
 def _line(place: LocatedCopy, problem: str) -> str:
-    return f"{place.directory.path / place.copy.path}: {problem}"
+    return f"{describe(str(place.directory.path / place.copy.path), place.copy.oid)}: {problem}"
 
 
 def _blocks(numbers: Iterable[int]) -> str:

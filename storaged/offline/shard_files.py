@@ -7,8 +7,12 @@ Always holds:
 
 from __future__ import annotations
 
+from array import array
+from bisect import bisect_right
 from collections.abc import Iterator
 from contextlib import suppress
+from functools import cached_property
+from itertools import chain, groupby
 from pathlib import Path
 from typing import NamedTuple
 
@@ -41,20 +45,21 @@ class StoredShard(NamedTuple):
 
 
 class ShardFiles:
-    """Nothing is kept in memory: there may be millions. `cluster` is the hash of its id."""
+    """There may be millions, so at most their ids are in memory. `cluster`: the hash of its id."""
 
     def __init__(self, path: Path, disk: Disk, cluster: int) -> None:
         self._path = path
         self._disk = disk
         self._cluster = cluster
 
-    def names(self) -> Iterator[ShardName]:
-        """Yield the names of all shards, stripe by stripe."""
-        if _ROOT not in self._disk.listdir(""):
+    def names(self, prefix: str = "") -> Iterator[ShardName]:
+        """Yield the names of all shards, stripe by stripe; with `PREFIX`, those in quarantine."""
+        root = prefix + _ROOT
+        if root not in self._disk.listdir(""):
             return
-        for pool in sorted(self._disk.listdir(_ROOT)):
-            for pg in sorted(self._disk.listdir(f"{_ROOT}/{pool}")) if pool.isdecimal() else ():
-                for file in sorted(self._disk.listdir(f"{_ROOT}/{pool}/{pg}")):
+        for pool in sorted(self._disk.listdir(root)):
+            for pg in sorted(self._disk.listdir(f"{root}/{pool}")) if pool.isdecimal() else ():
+                for file in sorted(self._disk.listdir(f"{root}/{pool}/{pg}")):
                     pack, _, slot = file.partition(".")
                     try:
                         name = ShardName(int(pg, 16), int(pack, 16), int(slot))
@@ -64,10 +69,20 @@ class ShardFiles:
                     if is_shard and name.path == f"{_ROOT}/{pool}/{pg}/{file}":
                         yield name
 
-    def of_pack(self, pg: int, pack: int) -> list[StoredShard]:
+    def of_pack(self, pg: int | None, pack: int) -> list[StoredShard]:
         """Return the shards of a pack that are here; a node that changed slots has several."""
-        found = (self.shard(ShardName(pg, pack, slot)) for slot in _SLOTS)
+        stripes = self._stripes_with(pack) if pg is None else {pg}
+        found = (self.shard(ShardName(each, pack, slot)) for each in stripes for slot in _SLOTS)
         return [shard for shard in found if shard is not None]
+
+    def _stripes_with(self, pack: int) -> set[int]:
+        """Search the stripes: only etcd knows how many groups there are."""
+        return {pg for pg, ids in self._packs if ids[bisect_right(ids, pack) - 1] == pack}
+
+    @cached_property
+    def _packs(self) -> list[tuple[int, array[int]]]:
+        stripes = groupby(chain(self.names(), self.names(PREFIX)), lambda name: name.pg)
+        return [(pg, array("Q", sorted(name.pack for name in names))) for pg, names in stripes]
 
     def shard(self, name: ShardName) -> StoredShard | None:
         """Read a shard's header; None if there is no such file."""

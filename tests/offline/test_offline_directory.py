@@ -14,6 +14,7 @@ import pytest
 from store import test_intent_log as intents
 from store.helpers import CLUSTER, copy, flush, get, put
 
+from offline.engines import ENGINES, node_at, spoil
 from sheepctl.__main__ import main
 from sheepfs.core.errors import CorruptError, SheepError, UsageError, WrongClusterError
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, data_object, format_oid, make_layer
@@ -41,15 +42,23 @@ def store_at(path: Path, clean: bool = True) -> Iterator[ObjectStore]:
         store.close(clean=clean)
 
 
+BOTH = pytest.mark.parametrize("engine", ENGINES)
+
+
 @pytest.fixture
-def place(tmp_path: Path) -> Path:
+def engine() -> str:
+    """Without `BOTH`, a test is about object files; test_damaged_store.py has the counterparts."""
+    return "files"
+
+
+@pytest.fixture
+def place(tmp_path: Path, engine: str) -> Path:
     """A cleanly stopped directory with one object."""
     path = tmp_path / "disk"
-    with store_at(path) as store:
-        store.directory.set_node_id(7)
-        store.directory.set_token(3, 99)
-        put(store, OID, 0, DATA, create=True, pg=1)
-        flush(store)
+    with node_at(path, engine) as node:
+        node.directory.set_node_id(7)
+        node.directory.set_token(3, 99)
+        node.write(OID, 0, DATA, 1)
     return path
 
 
@@ -72,7 +81,8 @@ def salvage(*paths: Path, oid: int = OID) -> Salvaged:
         return Salvage([one, two]).object(oid)
 
 
-def test_a_directory_tells_whose_it_is_and_how_it_was_left(place: Path) -> None:
+@BOTH
+def test_a_directory_tells_whose_it_is_and_how_it_was_left(place: Path, engine: str) -> None:
     with OfflineDirectory.open(place) as directory:
         assert (directory.superblock.cluster, directory.superblock.node) == (CLUSTER, 7)
         assert directory.clean
@@ -80,13 +90,14 @@ def test_a_directory_tells_whose_it_is_and_how_it_was_left(place: Path) -> None:
         assert directory.oids() == [OID]
         (found,) = directory.copies(OID)
         assert directory.verify(found) == []
-    with store_at(place, clean=False) as store:
-        put(store, OID, 0, b"x")
+    with node_at(place, clean=False) as node:
+        node.write(OID, 0, b"x", 2)
     with OfflineDirectory.open(place) as directory:
         assert not directory.clean
-        assert directory.marked == {OID}
+        assert directory.marked == ({OID} if engine == "files" else set())
 
 
+@BOTH
 def test_looking_changes_nothing_not_even_a_time(place: Path) -> None:
     paths = [place, *place.rglob("*")]
 
@@ -105,19 +116,21 @@ def test_looking_changes_nothing_not_even_a_time(place: Path) -> None:
             for found in directory.copies(oid):
                 directory.verify(found)
     assert state() == before
-    with store_at(place) as store:
-        assert store.directory.was_clean
+    with node_at(place) as node:
+        assert node.directory.was_clean
 
 
+@BOTH
 def test_a_directory_in_use_is_refused_and_a_daemon_is_kept_away(place: Path) -> None:
-    with store_at(place), pytest.raises(UsageError, match="a storage daemon runs there"):
+    with node_at(place), pytest.raises(UsageError, match="a storage daemon runs there"):
         OfflineDirectory.open(place).__enter__()
     with OfflineDirectory.open(place), OfflineDirectory.open(place), pytest.raises(UsageError):
-        ObjectStore(DataDirectory.open(place))
-    with store_at(place) as store:
-        assert store.directory.was_clean
+        node_at(place).__enter__()
+    with node_at(place) as node:
+        assert node.directory.was_clean
 
 
+@BOTH
 def test_a_copy_without_a_lock_file_is_read_and_gets_none(place: Path) -> None:
     (place / "lock").unlink()
     with OfflineDirectory.open(place) as directory:
@@ -125,6 +138,7 @@ def test_a_copy_without_a_lock_file_is_read_and_gets_none(place: Path) -> None:
     assert not (place / "lock").exists()
 
 
+@BOTH
 def test_what_is_no_data_directory_is_refused_with_a_reason(place: Path, tmp_path: Path) -> None:
     def refusal(path: Path, kind: type[SheepError]) -> str:
         with pytest.raises(kind) as caught, OfflineDirectory.open(path):
@@ -148,14 +162,19 @@ def test_what_is_no_data_directory_is_refused_with_a_reason(place: Path, tmp_pat
     assert "damaged" in refusal(place, CorruptError)
 
 
-def test_a_lost_superblock_can_be_borrowed_from_another_node(place: Path, tmp_path: Path) -> None:
-    other = twin(tmp_path, "other", DATA, 5)
+@pytest.mark.parametrize("lender", ENGINES)
+@BOTH
+def test_a_lost_superblock_can_be_borrowed_from_another_node(
+    place: Path, tmp_path: Path, lender: str
+) -> None:
+    other = twin(tmp_path, "other", DATA, 5, lender)
     (place / "sheepfs.json").write_bytes((other / "sheepfs.json").read_bytes())
     assert salvage(place).content()[: len(DATA)] == DATA
 
 
+@BOTH
 def test_a_flipped_bit_is_found_and_only_its_block_is_lost(place: Path) -> None:
-    change(file_of(place), 5 * BLOCK_SIZE + 1, b"\0")
+    spoil(place, OID, 5)
     with OfflineDirectory.open(place) as directory:
         (found,) = directory.copies(OID)
         assert directory.verify(found) == [5]
@@ -258,20 +277,17 @@ def test_unreadable_sources_of_an_overlay_leave_no_copy(tmp_path: Path) -> None:
 # -- several directories --------------------------------------------------------------------
 
 
-def twin(tmp_path: Path, name: str, data: bytes, version: int, clean: bool = True) -> Path:
-    path = tmp_path / name
-    with store_at(path, clean) as store:
-        store.mark([OID])
-        store.write(OID, 0, data, version, create=True, pool=3, pg=1)
-        flush(store)
+def twin(tmp_path: Path, name: str, data: bytes, version: int, engine: str = "files") -> Path:
+    with node_at(path := tmp_path / name, engine) as node:
+        node.write(OID, 0, data, version)
     return path
 
 
-def test_each_block_is_taken_from_a_copy_that_has_it(tmp_path: Path) -> None:
-    one, two = (twin(tmp_path, name, DATA, 5) for name in ("one", "two"))
-    change(file_of(one), 0, b"\xee")
-    change(file_of(one), 4 * BLOCK_SIZE, b"\xee")
-    change(file_of(two), 5 * BLOCK_SIZE, b"\xee")
+@BOTH
+def test_each_block_is_taken_from_a_copy_that_has_it(tmp_path: Path, engine: str) -> None:
+    one, two = twin(tmp_path, "one", DATA, 5, engine), twin(tmp_path, "two", DATA, 5)
+    spoil(one, OID, 0, 4)
+    spoil(two, OID, 5)
     result = salvage(one, two)
     assert result.lost == []
     assert result.content() == DATA.ljust(OBJECT_SIZE, b"\0")
@@ -279,10 +295,13 @@ def test_each_block_is_taken_from_a_copy_that_has_it(tmp_path: Path) -> None:
     assert salvage(one, two).lost == [4]
 
 
-def test_the_newest_copy_wins_and_an_older_one_gives_only_equal_blocks(tmp_path: Path) -> None:
+@BOTH
+def test_the_newest_copy_wins_and_an_older_one_gives_only_equal_blocks(
+    tmp_path: Path, engine: str
+) -> None:
     new = bytearray(DATA)
     new[BLOCK_SIZE : 2 * BLOCK_SIZE] = b"n" * BLOCK_SIZE
-    one, two = twin(tmp_path, "one", DATA, 5), twin(tmp_path, "two", bytes(new), 6)
+    one, two = twin(tmp_path, "one", DATA, 5, engine), twin(tmp_path, "two", bytes(new), 6)
     assert salvage(one, two).content()[: len(new)] == new
     change(file_of(two), 0, b"\xee" * 3 * BLOCK_SIZE)
     result = salvage(one, two)

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from offline.engines import ENGINES, node_at, place_of_block, spoil
 
 from sheepctl.__main__ import main
 from sheepctl.commands import rescue as sheepctl_rescue
@@ -32,8 +33,6 @@ from sheepfs.core.records import (
 )
 from storaged.offline.offline_directory import OfflineDirectory
 from storaged.offline.salvage import Salvage
-from storaged.store.directory import DataDirectory
-from storaged.store.objects import ObjectStore
 
 CLUSTER = "c" * 32
 MAP = make_layer(4, 1, 3)
@@ -45,13 +44,16 @@ OWNERS = {0: FROZEN, 1: OPEN, 3: FROZEN, 5: OPEN}
 CONTENT = {index: bytes([index + 1]) * (3 * BLOCK_SIZE + 10) for index in OWNERS}
 
 
-def make(path: Path, objects: dict[int, bytes]) -> None:
-    store = ObjectStore(DataDirectory.open(path, cluster=CLUSTER, create=True))
-    store.directory.set_node_id(1)
-    for number, (oid, data) in enumerate(objects.items(), 1):
-        store.mark([oid])
-        store.write(oid, 0, data, (3 << 40) + number, create=True, pool=3, pg=oid % 4)
-    store.close()
+def make(path: Path, engine: str, objects: dict[int, bytes]) -> None:
+    with node_at(path, engine, cluster=CLUSTER) as node:
+        node.directory.set_node_id(1)
+        for number, (oid, data) in enumerate(objects.items(), 1):
+            node.write(oid, 0, data, (3 << 40) + number)
+
+
+def set_token(path: Path, token: int) -> None:
+    with node_at(path, cluster=CLUSTER) as node:
+        node.directory.set_token(7, token)
 
 
 def page(owners: dict[int, int]) -> bytes:
@@ -80,23 +82,32 @@ class Place:
     def rescue(self, what: str, *more: str | Path) -> tuple[int, Any]:
         return self.json("rescue", what, "--out", self.out, "--force", "--data", *self.disks, *more)
 
-    def files(self, oid: int) -> list[Path]:
-        return [f for disk in self.disks for f in disk.glob(f"objects/*/*/{format_oid(oid)}")]
+    def lose(self, oid: int, *disks: Path) -> None:
+        for disk in disks or self.disks:
+            with node_at(disk, cluster=CLUSTER) as node:
+                node.store.delete(oid)
 
-    def lose(self, oid: int) -> None:
-        for file in self.files(oid):
-            file.unlink()
+
+EITHER = pytest.mark.parametrize("engines", [ENGINES, ENGINES[::-1]], ids=ENGINES)
+ALL = pytest.mark.parametrize(
+    "engines", [*zip(ENGINES, ENGINES, strict=True), ENGINES], ids="+".join
+)
 
 
 @pytest.fixture
-def place(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Place:
+def engines() -> tuple[str, str]:
+    return ENGINES[::-1]
+
+
+@pytest.fixture
+def place(tmp_path: Path, capsys: pytest.CaptureFixture[str], engines: tuple[str, str]) -> Place:
     """Two disks with a VDI and a snapshot, each object on both, and an export."""
     snapshot = {index: layer for index, layer in OWNERS.items() if layer == FROZEN}
     objects = {data_object(layer, index): CONTENT[index] for index, layer in OWNERS.items()}
     objects |= {map_object(MAP, 0): page(OWNERS), map_object(SNAPSHOT_MAP, 0): page(snapshot)}
     disks = [tmp_path / "one", tmp_path / "two"]
-    for disk in disks:
-        make(disk, objects)
+    for disk, engine in zip(disks, engines, strict=True):
+        make(disk, engine, objects)
     keys = {
         "config": ClusterConfig(CLUSTER).encode(),
         "counters/layer": b"6",
@@ -121,6 +132,7 @@ def image(owners: dict[int, int], size: int) -> bytes:
 # -- rescue ---------------------------------------------------------------------------------
 
 
+@ALL
 def test_a_vdi_is_rebuilt_by_its_name_and_a_snapshot_too(place: Place) -> None:
     code, report = place.rescue("vm1", "--metadata", place.export)
     assert (code, report["whole"], report["name"]) == (0, True, "vm1.raw")
@@ -138,6 +150,7 @@ def test_without_metadata_a_map_is_rebuilt_by_its_number(place: Place, number: s
     assert place.out.read_bytes() == image(OWNERS, 6 * OBJECT_SIZE)
 
 
+@ALL
 def test_the_list_shows_each_map_with_its_names_and_size(place: Place) -> None:
     code, rows = place.json("rescue", "--list", "--data", *place.disks)
     assert code == 0
@@ -153,11 +166,11 @@ def test_the_list_shows_each_map_with_its_names_and_size(place: Place) -> None:
     assert "vm1@daily.raw" in out
 
 
+@ALL
 def test_what_no_directory_has_is_a_hole_and_is_listed(place: Place) -> None:
     place.lose(data_object(FROZEN, 3))
-    for file in place.files(data_object(OPEN, 5)):
-        with file.open("r+b") as opened:
-            opened.write(b"\xee")
+    for disk in place.disks:
+        spoil(disk, data_object(OPEN, 5), 0)
     code, report = place.rescue("vm1", "--metadata", place.export)
     assert code == 1
     assert [(r["start"], r["end"]) for r in report["missing"]] == [
@@ -175,15 +188,20 @@ def test_what_no_directory_has_is_a_hole_and_is_listed(place: Place) -> None:
     assert "holes in the file" in out
 
 
-def test_one_good_copy_of_each_object_is_enough(place: Place) -> None:
+@ALL
+def test_one_good_copy_of_each_object_is_enough(place: Place, engines: tuple[str, str]) -> None:
     for number, index in enumerate(OWNERS):
-        place.files(data_object(OWNERS[index], index))[number % 2].unlink()
-    place.files(map_object(MAP, 0))[0].write_bytes(b"torn")
+        place.lose(data_object(OWNERS[index], index), place.disks[number % 2])
+    if engines[0] == "files":
+        place_of_block(place.disks[0], map_object(MAP, 0), 0)[0].write_bytes(b"torn")
+    else:
+        spoil(place.disks[0], map_object(MAP, 0), 0)
     code, report = place.rescue("vm1", "--metadata", place.export)
     assert (code, report["missing"], len(report["problems"])) == (0, [], 1)
     assert place.out.read_bytes() == image(OWNERS, SIZE)
 
 
+@ALL
 def test_a_lost_map_is_told_when_the_metadata_says_that_there_is_one(place: Place) -> None:
     place.lose(map_object(MAP, 0))
     code, report = place.rescue("vm1", "--metadata", place.export)
@@ -199,11 +217,8 @@ def test_a_lost_map_is_told_when_the_metadata_says_that_there_is_one(place: Plac
 def test_a_map_page_that_cannot_be_one_is_never_believed(place: Place) -> None:
     stranger = make_layer(4, 2, 3)
     for disk in place.disks:
-        store = ObjectStore(DataDirectory.open(disk, cluster=CLUSTER))
-        oid = map_object(MAP, 0)
-        store.mark([oid])
-        store.write(oid, 0, page({1: stranger}), 9 << 40)
-        store.close()
+        with node_at(disk, cluster=CLUSTER) as node:
+            node.write(map_object(MAP, 0), 0, page({1: stranger}), 9 << 40)
     code, report = place.rescue("vm1", "--metadata", place.export)
     assert code == 1
     assert [(r["start"], r["end"]) for r in report["missing"]] == [(0, SIZE)]
@@ -283,7 +298,7 @@ def test_bad_requests_get_a_reason(
     real = {
         "ONE": place.disks[0],
         "EXPORT": place.export,
-        "OBJECT": place.files(map_object(MAP, 0))[0],
+        "OBJECT": place_of_block(place.disks[1], map_object(MAP, 0), 0)[0],
     }
     found, _, err = place.sheepctl("rescue", *(real.get(word, word) for word in words))
     assert (found, err.count("\n")) == (code, 1)
@@ -326,6 +341,7 @@ def test_an_export_from_before_a_cold_pool_is_refused(place: Place) -> None:
     assert "cold pools were created later (id 129)" in refusal(place)
 
 
+@EITHER
 def test_an_export_is_refused_only_if_it_is_older_than_the_data(place: Place) -> None:
     def vm1(size: int, maps: int) -> bytes:
         return VdiRecord(7, size, 3, OPEN, MAP, FROZEN, maps=maps).encode()
@@ -334,21 +350,15 @@ def test_an_export_is_refused_only_if_it_is_older_than_the_data(place: Place) ->
     assert "were made later" in refusal(place, **{"counters/layer": b"5"})
     assert "for the first time" in refusal(place, **{"vdis/vm1.raw": vm1(SIZE, 0)})
     assert "vm1.raw grew" in refusal(place, **{"vdis/vm1.raw": vm1(5 * OBJECT_SIZE, 1)})
-    store = ObjectStore(DataDirectory.open(place.disks[0]))
-    store.directory.set_token(7, 9)
-    store.close()
+    set_token(place.disks[0], 9)
     assert refusal(place) == ""
-    store = ObjectStore(DataDirectory.open(place.disks[0]))
-    store.directory.set_token(7, 10)
-    store.close()
+    set_token(place.disks[0], 10)
     assert "attached later (id 7)" in refusal(place)
     assert refusal(place, fencing=FencingRecord(1 << 40, 1).encode()) == ""
 
 
 def test_import_asks_the_directories_before_it_asks_etcd(place: Place) -> None:
-    make_older = ObjectStore(DataDirectory.open(place.disks[1]))
-    make_older.directory.set_token(7, 10)
-    make_older.close()
+    set_token(place.disks[1], 10)
     code, _, err = place.sheepctl(
         "--etcd", "127.0.0.1:1", "metadata", "import", place.export, "--data", *place.disks
     )
@@ -359,6 +369,7 @@ def test_import_asks_the_directories_before_it_asks_etcd(place: Place) -> None:
 # -- inspect --------------------------------------------------------------------------------
 
 
+@EITHER
 def test_inspect_counts_the_objects_of_each_layer(place: Place) -> None:
     code, facts = place.json("inspect", place.disks[0])
     assert (code, facts["cluster"], facts["node"], facts["clean"]) == (0, CLUSTER, 1, True)
@@ -374,22 +385,24 @@ def test_inspect_counts_the_objects_of_each_layer(place: Place) -> None:
     assert hex(OPEN) in out
 
 
+@EITHER
 def test_verify_names_each_damaged_block(place: Place) -> None:
     assert place.sheepctl("inspect", place.disks[0], "--verify")[0] == 0
-    file = place.files(data_object(OPEN, 1))[0]
-    with file.open("r+b") as opened:
-        opened.seek(2 * BLOCK_SIZE)
-        opened.write(b"\xee")
+    spoil(place.disks[0], oid := data_object(OPEN, 1), 2)
+    file = where = place_of_block(place.disks[0], oid, 2)[0]
+    if file.parent.name == "segments":
+        file, where = file.parent, f"{file.parent}: object {format_oid(oid)}"
     assert place.sheepctl("inspect", place.disks[0])[0] == 0
     code, facts = place.json("inspect", place.disks[0], "--verify")
     (damage,) = facts["damaged"]
     assert (code, damage["path"], damage["blocks"]) == (1, str(file), [2])
     code, out, _ = place.sheepctl("inspect", place.disks[0], "--verify")
     assert code == 1
-    assert f"{file}: blocks do not match their checksums: 2" in out
+    assert f"{where}: blocks do not match their checksums: 2" in out
     assert place.sheepctl("inspect", place.disks[1], "--verify")[0] == 0
 
 
+@EITHER
 def test_the_list_is_sorted_and_valid_json(place: Place) -> None:
     code, rows = place.json("inspect", place.disks[0], "--list")
     names = [row["object"] for row in rows]
@@ -399,6 +412,7 @@ def test_the_list_is_sorted_and_valid_json(place: Place) -> None:
     assert [line.split()[0] for line in out.splitlines()] == names
 
 
+@EITHER
 def test_one_object_is_shown_and_dumped(place: Place, tmp_path: Path) -> None:
     oid = format_oid(data_object(OPEN, 1))
     code, facts = place.json("inspect", place.disks[0], "--object", oid)

@@ -31,6 +31,7 @@ from sheepfs.core.stripes import is_pack
 from storaged.offline.offline_directory import OfflineDirectory, StoredCopy
 from storaged.offline.salvage import Salvage, Salvaged
 from storaged.offline.shard_files import StoredShard
+from storaged.offline.stored_copy import describe
 
 
 @dataclass
@@ -47,7 +48,7 @@ class _Layer:
     packed_bytes: int = 0
 
     def count(self, copy: StoredCopy) -> None:
-        """Count one more object file."""
+        """Count one more copy."""
         self.maps += is_map_object(copy.oid)
         self.data += not is_map_object(copy.oid)
         self.bytes += copy.blocks * BLOCK_SIZE
@@ -133,7 +134,7 @@ def _walk(
                 layer = layer_of(oid)
                 known = layers.setdefault(layer, _Layer(layer, tag_of(layer), copies_of(layer)))
                 known.count(copy)
-                blocks = directory.verify(copy) if verify and not copy.problem else []
+                blocks = directory.verify(copy) if verify and copy.table else []
                 problem = copy.problem or "blocks do not match their checksums" * bool(blocks)
                 if problem:
                     damage.append(
@@ -188,12 +189,12 @@ def _print_summary(facts: dict[str, Any]) -> None:
             ("marked dirty", marks),
             ("fencing tokens", tokens),
             ("quarantine", len(facts["quarantined"])),
-            ("objects", f"{facts['objects']}, {format_size(facts['bytes'])} in their own files"),
+            ("objects", f"{facts['objects']}, {format_size(facts['bytes'])} of their own"),
             *_cold_facts(facts),
         ]
     )
     for path, why in facts["unlisted"].items():
-        print(printable(f"cannot be listed: {path}: {why}"))
+        print(printable(f"cannot be read: {path}: {why}"))
     if facts["layers"]:
         print()
         print_table(
@@ -216,8 +217,9 @@ def _print_damage(facts: dict[str, Any]) -> None:
     for one in facts["damaged"]:
         blocks = ", ".join(_runs(one["blocks"]))
         note = " (marked dirty: perhaps only written after the last flush)"
+        where = describe(one["path"], int(one["object"], 16))
         print(
-            printable(f"damaged: {one['path']}: {one['problem']}" + (blocks and f": {blocks}"))
+            printable(f"damaged: {where}: {one['problem']}" + (blocks and f": {blocks}"))
             + (note if one["suspect"] and blocks else "")
         )
     for one in facts["damaged_shards"]:
@@ -318,6 +320,7 @@ def _show(directory: OfflineDirectory, oid: int, as_json: bool) -> int:
                 "data": len(whole.blocks) * BLOCK_SIZE,
                 "lost": lost,
                 "undecoded": list(whole.undecoded),
+                "outdated": whole.outdated,
                 "unverified": whole.unverified,
                 "problems": whole.problems,
             }
@@ -358,6 +361,8 @@ def _tell(whole: Salvaged, say: Callable[[str], None]) -> None:
         say(f"lost blocks: {', '.join(_runs(lost))}")
     for reason, count in Counter(whole.undecoded.values()).items():
         say(f"packed blocks that this directory alone does not give: {count} ({reason})")
+    if whole.outdated:
+        say("outdated: it may lack flushed writes")
     if whole.unverified:
         runs = ", ".join(_runs(whole.unverified))
         say(f"blocks that match no checksum, taken as they are: {runs}")
@@ -379,9 +384,10 @@ async def _dump(directory: OfflineDirectory, oid: int, arguments: Namespace) -> 
                 "version": whole.version,
                 "lost": whole.lost,
                 "undecoded": list(whole.undecoded),
+                "outdated": whole.outdated,
                 "unverified": whole.unverified,
             }
         )
     else:
         _tell(whole, complain)
-    return int(bool(whole.lost or whole.unverified))
+    return int(bool(whole.lost or whole.unverified or whole.outdated))

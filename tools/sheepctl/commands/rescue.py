@@ -39,7 +39,7 @@ async def rescue(arguments: Namespace) -> int:
         layers = map_layers(salvage)
         for directory in directories:
             for where, why in directory.unlisted.items():
-                say(f"{directory.path / where} cannot be listed: {why}")
+                say(f"{directory.path / where} cannot be read: {why}")
         if arguments.list:
             return _list(salvage, layers, named, arguments.json)
         chosen = _choose(what, layers, named)

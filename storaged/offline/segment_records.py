@@ -1,0 +1,156 @@
+"""The objects in the segment store of a data directory whose daemon is not running.
+
+Always holds:
+- With a whole log, a block that does not match its checksum is damaged. Without one, a private
+  block may have been overwritten by a lost row, so every copy is a suspect.
+- The conversion's hidden records are no objects: they give their data to the copies they stand for.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import Counter, defaultdict
+from collections.abc import Sequence
+from contextlib import suppress
+
+from sheepfs.core.geometry import BLOCKS_PER_OBJECT, format_oid, layer_of
+from sheepfs.core.stripes import is_pack
+from sheepfs.core.withheld import is_intact, is_tagged
+from storaged.conversion.inventory import DAMAGED, STAGED, SUSPECT, quarantine_name
+from storaged.offline.damaged_store import DamagedStore
+from storaged.offline.stored_copy import StoredCopy
+from storaged.segments.keys import HIDDEN, SHELF
+from storaged.segments.record import LOST_SLOT, Record, Slot
+from storaged.store.disk import Disk
+from storaged.store.entry import sibling
+from storaged.store.format import MAX_BASES, UNKNOWN_SUM, ZERO_BLOCK, Sources, block_sum
+
+_BLOCK_BITS = (1 << BLOCKS_PER_OBJECT) - 1
+
+
+class SegmentRecords:
+    """`damage`: the store's files that cannot be read in full, and why."""
+
+    def __init__(self, disk: Disk) -> None:
+        self._store = DamagedStore(disk)
+        self.damage = self._store.damage
+
+    def oids(self) -> list[int]:
+        """Return the ids of all objects in order."""
+        return self._names(0, SHELF)
+
+    def suspects(self) -> set[int]:
+        """Return the objects that were marked dirty before their conversion, and still are."""
+        return {name - SUSPECT for name in self._names(SUSPECT, SUSPECT + SHELF)}
+
+    def quarantined(self, files: Sequence[str]) -> list[str]:
+        """Return the names of the copies in quarantine, with those of old `files`, in order."""
+        names, found = set(self._names(SHELF, HIDDEN)), list(files)
+        for file in files:
+            with suppress(ValueError):
+                names.discard(quarantine_name(file))
+        for record in filter(None, map(self._store.record, names)):
+            number, oid = divmod(record.name, SHELF)
+            found.append(f"{format_oid(oid)}.{record.version:016x}.{number}")
+        return sorted(found)
+
+    def copies(self, oid: int) -> list[StoredCopy]:
+        """Return an object's copy, if there is one."""
+        if not (found := self._find(oid)):
+            return []
+        store, (record, slots) = self._store, found
+        is_guessed, kind = oid in store.guessed, record.name - oid
+        problem, is_behind = "", store.may_be_behind or is_guessed
+        if is_guessed:
+            problem = "may be outdated: its part of the index is lost"
+        elif is_behind:
+            problem = "may lack its last flushes: the log is damaged"
+        elif kind == DAMAGED:
+            problem = "its header or table was damaged before the conversion"
+        elif LOST_SLOT in slots:
+            problem = f"the checksums of {slots.count(LOST_SLOT)} blocks are lost"
+        if kind == SUSPECT and any(is_tagged(slot[1]) for slot in store.slots(record)):
+            is_behind = True
+        is_guessed |= kind == DAMAGED
+        copy = StoredCopy(
+            oid,
+            "segments",
+            record.version,
+            record.lineage,
+            blocks=((record.private | record.shared) & _BLOCK_BITS).bit_count(),
+            table=tuple([slot[1] for slot in slots]),
+            sources=_sources(oid, slots),
+            # The addresses of a guessed record may be another disk's by now.
+            suspect=(kind == SUSPECT or store.may_be_behind) and not is_guessed,
+            problem=problem,
+            changed=float(record.changed),
+            may_be_behind=is_behind or is_guessed,
+            is_guessed=is_guessed,
+        )
+        return [copy]
+
+    def blocks(self, copy: StoredCopy, numbers: Sequence[int]) -> dict[int, memoryview]:
+        """Read blocks, unchecked, but for those that no lost write can have changed."""
+        if not (found := self._find(copy.oid)):
+            return {}
+        record, slots = found
+        blocks = self._store.read({n: slots[n] for n in numbers})
+        if not copy.suspect or record.name != copy.oid:
+            return blocks
+        return {
+            n: data
+            for n, data in blocks.items()
+            if record.private >> n & 1 or is_intact(slots[n][1], block_sum(data))
+        }
+
+    def with_staged(
+        self, copy: StoredCopy, numbers: Sequence[int], found: dict[int, memoryview]
+    ) -> dict[int, memoryview]:
+        """Complete the blocks `found` for an old file with those that a conversion has moved."""
+        # A hole in a file may be a block whose staged record is lost.
+        found = {n: data for n, data in found.items() if bytes(data) != ZERO_BLOCK}
+        sources, layers = copy.sources or Sources(bytes(BLOCKS_PER_OBJECT), ())
+        lacking = defaultdict(list)
+        for n in numbers:
+            if n not in found:
+                lacking[layers[sources[n] - 1] if sources[n] else layer_of(copy.oid)].append(n)
+        for layer, some in lacking.items():
+            record = not is_pack(layer) and self._store.record(STAGED + sibling(copy.oid, layer))
+            if record:
+                slots = self._store.slots(record)
+                staged = self._store.read({n: slots[n] for n in some})
+                found |= {n: data for n, data in staged.items() if block_sum(data) == slots[n][1]}
+        return found
+
+    def _names(self, start: int, end: int) -> list[int]:
+        names = self._store.names
+        return names[bisect_left(names, start) : bisect_left(names, end)]
+
+    def _find(self, oid: int) -> tuple[Record, list[Slot]] | None:
+        """Return the record with an object's data, and its slots with the flushed checksums."""
+        store = self._store
+        if not (own := store.record(oid)):
+            return None
+        slots = store.slots(own)
+        hidden = store.record(SUSPECT + oid) or store.record(DAMAGED + oid)
+        # A crash may leave the hidden record of an object that has been resolved.
+        if not hidden or hidden.version != own.version or any(s[0] or s[2] for s in slots):
+            return own, slots
+        for n, (address, found, source) in enumerate(store.slots(hidden)):
+            flushed = slots[n][1]
+            slots[n] = (
+                address,
+                found if flushed == UNKNOWN_SUM and is_tagged(found) else flushed,
+                source,
+            )
+        return hidden, slots
+
+
+def _sources(oid: int, slots: Sequence[Slot]) -> Sources | None:
+    """Return all packs, and as many of the most used layers as there is room for."""
+    sources = [slot[2] for slot in slots]
+    uses = Counter(sources)
+    del uses[0], uses[layer_of(oid)]
+    names = sorted(uses, key=lambda name: (not is_pack(name), -uses[name]))[:MAX_BASES]
+    numbers = {name: number for number, name in enumerate(names, 1)}
+    return Sources(bytes([numbers.get(s, 0) for s in sources]), tuple(names)) if names else None
