@@ -106,15 +106,14 @@ class SegmentRecords:
     def with_staged(
         self, copy: StoredCopy, numbers: Sequence[int], found: dict[int, memoryview]
     ) -> dict[int, memoryview]:
-        """Complete the blocks `found` for an old file with those that a conversion has moved."""
+        """Replace the blocks `found` in old files, which may be half punched, by staged ones."""
         # A hole in a file may be a block whose staged record is lost.
         found = {n: data for n, data in found.items() if bytes(data) != ZERO_BLOCK}
         sources, layers = copy.sources or Sources(bytes(BLOCKS_PER_OBJECT), ())
-        lacking = defaultdict(list)
+        by_layer = defaultdict(list)
         for n in numbers:
-            if n not in found:
-                lacking[layers[sources[n] - 1] if sources[n] else layer_of(copy.oid)].append(n)
-        for layer, some in lacking.items():
+            by_layer[layers[sources[n] - 1] if sources[n] else layer_of(copy.oid)].append(n)
+        for layer, some in by_layer.items():
             record = not is_pack(layer) and self._store.record(STAGED + sibling(copy.oid, layer))
             if record:
                 slots = self._store.slots(record)
@@ -134,7 +133,7 @@ class SegmentRecords:
         slots = store.slots(own)
         hidden = store.record(SUSPECT + oid) or store.record(DAMAGED + oid)
         # A crash may leave the hidden record of an object that has been resolved.
-        if not hidden or hidden.version != own.version or any(s[0] or s[2] for s in slots):
+        if not hidden or hidden.version != own.version or any(s[0] or is_pack(s[2]) for s in slots):
             return own, slots
         for n, (address, found, source) in enumerate(store.slots(hidden)):
             flushed = slots[n][1]

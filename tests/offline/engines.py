@@ -38,7 +38,7 @@ class Node:
         getattr(self.store.segments, operation)(*arguments, (replies := []).append)
         while not replies:
             poll = select.poll()
-            poll.register(self.directory.direct.fd, select.POLLIN)
+            poll.register(self.directory.direct, select.POLLIN)
             assert poll.poll(60_000)
             self.store.segments.hear()
         return checked(*replies)
