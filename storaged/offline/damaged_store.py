@@ -78,9 +78,10 @@ class DamagedStore:
             stored.update(enumerate(_split(self._files.read(start, end - start)), start))
         found = {}
         for number, (address, checksum, _) in slots.items():
-            data = self._logged.get(address)
-            if not data or not is_intact(checksum, block_sum(data)):
-                data = stored.get(address, ZERO_BLOCK)
+            data = stored.get(address, ZERO_BLOCK)
+            # An append that is lost may have put newer data in place.
+            if address in self._logged and not is_intact(checksum, block_sum(data)):
+                data = self._logged[address]
             if data != ZERO_BLOCK:  # Zeros are never stored, so these stand for a loss.
                 found[number] = memoryview(data)
         return found

@@ -32,6 +32,7 @@ class Node:
         with mock.patch.object(Sizes, "of_drive", return_value=_SMALL):
             self.store = open_store(path, cluster, 4, engine=engine, disk=disk)
         self.directory = self.store.directory
+        self.directory.run = 1
         self.has_segments = self.directory.superblock.has_segments
 
     def call(self, operation, *arguments):
