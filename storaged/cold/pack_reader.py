@@ -85,6 +85,13 @@ class PackReader:
         """One pack at a time is decoded by page: it takes all its shards in memory."""
         self._decoded: tuple[float, Salvage, PageDecoder | None] | None = None
         self._waited: tuple[float, str] = (-WAITED_S, "")
+        self._hurried: dict[int, float] = {}
+
+    def hurry(self, packs: Sequence[int]) -> None:
+        """Let fetches that begin now ask all shards at once: a batch has waited for one already."""
+        now = trio.current_time()
+        self._hurried = {pack: until for pack, until in self._hurried.items() if until > now}
+        self._hurried |= dict.fromkeys(packs, now + HEDGE_S)
 
     def waits(self) -> list[str]:
         """Say why packed blocks cannot be read (I12)."""
@@ -224,9 +231,10 @@ class PackReader:
         slots = [n for n in range(len(stripe.slots)) if n not in search.found]
         own = [n for n in slots if stripe.slots[n].holder == self._gate.node and search.needed == 1]
         best = own[0] if own else search.span.slot if search.span.slot in slots else slots[0]
-        with trio.move_on_after(HEDGE_S):
-            await self._ask(search, stripe, best)
-            slots.remove(best)
+        if search.pack not in self._hurried or self._hurried[search.pack] < trio.current_time():
+            with trio.move_on_after(HEDGE_S):
+                await self._ask(search, stripe, best)
+                slots.remove(best)
 
         async def ask(slot: int) -> None:
             await self._ask(search, stripe, slot)

@@ -36,6 +36,7 @@ class ShardClient:
 
     def __init__(self, local: Local, own: ShardServer) -> None:
         self.cluster = own.cluster
+        self.own_blocks = own.blocks
         self._gate = local.gate
         self._peers = local.peers
         self._own = own

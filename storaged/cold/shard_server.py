@@ -41,6 +41,7 @@ from sheepfs.core.wire import (
     Op,
 )
 from storaged.cold.pack_format import CHUNK_SIZE, CHUNKS, decode_header, pool_of_pack
+from storaged.cold.shard_blocks import ShardBlocks
 from storaged.cold.shards import ShardName, ShardStore
 from storaged.cold.slices import IN_LOOP, NO_DATA, Slice, Span
 from storaged.replica.damage import SHARD
@@ -83,6 +84,8 @@ class ShardServer:
         self.handlers: dict[int, Handler] = dict.fromkeys(
             (Op.SHARD_PUT, Op.SHARD_READ, Op.SHARD_LIST, Op.SHARD_DROP, Op.SHARD_HINT), self._handle
         )
+        self.blocks = ShardBlocks(self.store, self._disk)
+        self.handlers[Op.SHARD_BLOCKS] = self.blocks.handle
 
     async def put(
         self, name: ShardName, data: bytes, epoch: int, frees: int = Frees.NOTHING

@@ -1,4 +1,4 @@
-"""A node's shard files: `packs/<pool>/<pg>/<id>.<slot>`. All methods but `cached_slice` block.
+"""A node's shard files: `packs/<pool>/<pg>/<id>.<slot>`. All methods but `cached_…` block.
 
 Always holds:
 - A shard is checked before it is stored, and appears whole and durable or not at all (C1).
@@ -14,12 +14,12 @@ from __future__ import annotations
 import re
 import threading
 from collections import OrderedDict, deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import count
-from typing import NamedTuple
+from typing import NamedTuple, TypeAlias
 
 from sheepfs.core.errors import CorruptError, ObjectNotFoundError, UsageError
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
@@ -31,13 +31,14 @@ from storaged.cold.pack_format import (
     pool_of_pack,
 )
 from storaged.cold.shard_quarantine import PREFIX, ShardQuarantine
-from storaged.cold.slices import NO_DATA, Slice, Span
+from storaged.cold.slices import NO_DATA, BlockPlace, Slice, Span, block_in, place_of_block
 from storaged.store.disk import (
     Disk,
     DiskHealth,
     closed_on_error,
     fits,
     make_directory,
+    prefetcher,
     read_around,
     read_error,
     write_all,
@@ -47,6 +48,8 @@ from storaged.store.retired import opened
 
 KEPT_OPEN = 128
 """Shards that were read last, with their headers of about 60 KiB each in memory."""
+_AT_ONCE = 8
+"""Blocks that one thread has the drive read together: each may take a descriptor."""
 _STRIPE_NAME = re.compile(r"[0-9a-f]{4}")
 _FILE_NAME = re.compile(r"([89a-f][0-9a-f]{15})\.([0-9]|10)")
 
@@ -72,6 +75,10 @@ class ShardName(NamedTuple):
     def path(self) -> str:
         """Below the data directory."""
         return f"{self.directory}/{self.pack:016x}.{self.slot}"
+
+
+BlockName: TypeAlias = tuple[int, int, int, int]
+"""The fields of a `ShardName`, and the number of a block in its pack."""
 
 
 def directory_of(pool: int, pg: int) -> str:
@@ -113,7 +120,7 @@ class ShardStore:
         self._counts: dict[tuple[int, int], int] = {}
         """How many files each stripe should have, once it was listed; guarded by `_names`."""
         self._surprises: deque[tuple[tuple[int, int], bool]] = deque()
-        self._open: OrderedDict[ShardName, _OpenShard] = OrderedDict()
+        self._open: OrderedDict[tuple[int, int, int], _OpenShard] = OrderedDict()
         self._open_lock = threading.Lock()
         self._removals = 0
         """A file that was opened before a removal may have lost its name, and is not kept."""
@@ -304,21 +311,78 @@ class ShardStore:
         removals = self._removals
         with self._reading(name):
             shard = self._open.get(name) if span.slot != NO_DATA else None
-            if shard is None:
-                fd = self._open_file(name)
-                with closed_on_error(self._disk, fd):
-                    data = self._read(fd, MAX_HEADER_SIZE, 0)
-                    shard = _OpenShard(
-                        fd, decode_header(self._cluster, *name[1:], data), self._disk
-                    )
+            shard = shard or self._load(name, self._open_file(name))
             found = _slice_of(shard.header, span, partial(self._read, shard.fd))
+        if span.slot != NO_DATA:
+            self._keep(name, shard, removals)
+        return found
+
+    def _load(self, name: ShardName, fd: int) -> _OpenShard:
+        with closed_on_error(self._disk, fd):
+            data = self._read(fd, MAX_HEADER_SIZE, 0)
+            return _OpenShard(fd, decode_header(self._cluster, *name[1:], data), self._disk)
+
+    def _keep(self, name: ShardName, shard: _OpenShard, removals: int) -> None:
         with self._open_lock:
-            if span.slot != NO_DATA and removals == self._removals:
+            if removals == self._removals:
                 self._open[name] = shard
                 self._open.move_to_end(name)
                 if len(self._open) > KEPT_OPEN:
                     self._open.popitem(last=False)
+
+    def blocks(self, rows: Mapping[int, BlockName]) -> dict[int, bytes]:
+        """Return those blocks that are good, in order; `slice` tells why others are not."""
+        self._health.check()
+        found, items = {}, list(rows.items())
+        for first in range(0, len(items), _AT_ONCE):
+            some = items[first : first + _AT_ONCE]
+            shards = self._open_all({ShardName(*row[:3]) for _, row in some})
+            places: list[tuple[int, int, BlockPlace]] = []
+            for key, row in some:
+                if (shard := shards.get(row[:3])) and (at := place_of_block(shard.header, row[3])):
+                    places.append((key, shard.fd, at))
+            for _, fd, place in places[1:]:
+                self._prefetch(fd, *place[:2])
+            for key, fd, place in places:
+                with suppress(OSError):
+                    if block := block_in(self._disk.pread(fd, *place[:2]), place):
+                        found[key] = block
         return found
+
+    def _open_all(self, names: set[ShardName]) -> dict[tuple[int, int, int], _OpenShard]:
+        """Open the shards that can be; the drive reads all their headers at once."""
+        removals, fds = self._removals, {}
+        shards: dict[tuple[int, int, int], _OpenShard] = {}
+        for name in sorted(names):
+            if shard := self._open.get(name):
+                shards[name] = shard
+            else:
+                with suppress(OSError):
+                    fds[name] = self._disk.open(name.path)
+        for fd in list(fds.values())[1:]:
+            self._prefetch(fd, MAX_HEADER_SIZE, 0)
+        for name, fd in fds.items():
+            with suppress(OSError, CorruptError):
+                shards[name] = self._load(name, fd)
+                self._keep(name, shards[name], removals)
+        return shards
+
+    def _prefetch(self, fd: int, length: int, offset: int) -> None:
+        with suppress(OSError):
+            prefetcher(self._disk)(fd, length, offset)
+
+    def cached_block(self, row: BlockName) -> bytes | None:
+        """Return a good block, if that needs no disk."""
+        shard = self._open.get(name := row[:3])
+        if not shard or self._health.failed or not (place := place_of_block(shard.header, row[3])):
+            return None
+        stored = bytearray(place[0])
+        try:
+            self._open.move_to_end(name)
+            size = self._disk.pread_nowait(shard.fd, stored, place[1])
+        except (KeyError, OSError):
+            return None
+        return block_in(stored, place) if size == len(stored) else None
 
     def cached_slice(self, name: ShardName, span: Span) -> Slice | None:
         """Like `slice`, if that needs no disk. Who asks for no data wants to know what it has."""

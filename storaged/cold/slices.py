@@ -8,12 +8,16 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Mapping
-from typing import NamedTuple
+from typing import NamedTuple, TypeAlias
+
+from xxhash import xxh3_64_intdigest
 
 from sheepfs.core.errors import CorruptError, ProtocolError
+from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT
 from sheepfs.core.stripes import Code
+from sheepfs.core.zstd import zstd_module
 from storaged.cold.galois import Multiply
-from storaged.cold.pack_format import CHUNK_BLOCKS, CHUNKS, Pack
+from storaged.cold.pack_format import CHUNK_BLOCKS, CHUNKS, Pack, ShardHeader
 from storaged.cold.packing import unpack_chunk
 from storaged.cold.reed_solomon import derive
 
@@ -22,6 +26,9 @@ NO_DATA = 255
 IN_LOOP = 65
 """Spans of up to so many chunks, as any read of 1 MiB has, are handled in the event loop: threads
 would take longer."""
+BlockPlace: TypeAlias = tuple[int, int, int, int]
+"""Length and offset in a shard's file, where the block ends in what that decompresses to (0: it
+is the block), and its checksum."""
 
 
 class Span(NamedTuple):
@@ -95,3 +102,29 @@ def blocks_in(code: Code, span: Span, found: Slice) -> dict[int, bytes]:
         except CorruptError:
             continue
     return blocks
+
+
+def place_of_block(header: ShardHeader, block: int) -> BlockPlace | None:
+    """Return where a block lies if this is its data shard; None if the pack lacks it."""
+    pack, chunk = header.pack, block // CHUNK_BLOCKS
+    if block >= BLOCKS_PER_OBJECT or not (checksum := pack.sums[block]):
+        return None
+    k, length, within = pack.code.data, pack.lengths[chunk], block % CHUNK_BLOCKS
+    offset = pack.header_size(header.slot) + sum(pack.lengths[chunk % k : chunk : k])
+    sums = pack.sums[block - within : block - within + CHUNK_BLOCKS]
+    start = (within - sums[:within].count(0)) * BLOCK_SIZE
+    if length < (CHUNK_BLOCKS - sums.count(0)) * BLOCK_SIZE:
+        return length, offset, start + BLOCK_SIZE, checksum
+    return BLOCK_SIZE, offset + start, 0, checksum
+
+
+def block_in(stored: bytes | bytearray, place: BlockPlace) -> bytes | None:
+    """Return the block in the bytes of its place, if it has its checksum."""
+    _, _, end, checksum = place
+    if end:
+        zstd = zstd_module()
+        try:
+            stored = zstd.ZstdDecompressor().decompress(stored, max_length=end)[-BLOCK_SIZE:]
+        except zstd.ZstdError:
+            return None
+    return bytes(stored) if xxh3_64_intdigest(stored) == checksum else None

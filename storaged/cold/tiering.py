@@ -27,6 +27,7 @@ from sheepfs.core.wire import Op
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.tasks import sleep_about
 from storaged.cold.adoption import Adoption
+from storaged.cold.block_reader import BlockReader
 from storaged.cold.census import Census, Group
 from storaged.cold.group_pass import PRESSED_AFTER_S, GroupPass
 from storaged.cold.pack_reader import PackReader
@@ -109,6 +110,9 @@ class Tiering:
             Op.CENSUS: self.census.handle,
         }
         replica.local.packs.fetch = self.reader.fetch
+        replica.local.packs.start_blocks = BlockReader(
+            replica, client.own_blocks, self.reader
+        ).start
         replica.local.damage.on_pack = self._pack_damaged
         self._replica = replica
         self._pressure = Pressure(replica)

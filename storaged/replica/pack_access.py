@@ -29,6 +29,14 @@ FETCHES = 4
 
 Fetch = Callable[[int, Needs], Awaitable[Sequence[Fetched]]]
 """Takes the number of a placement group. Raises RetryableError: the shards are out of reach."""
+PackedRow = tuple[int, int, int, int, int]
+"""The caller's number for a block, its placement group, pack, number in that, and checksum."""
+BlocksDone = Callable[[dict[int, Buffer], list[int]], None]
+"""Gets verified blocks, which are valid during the call, and the rows that need `read_range`."""
+
+
+def _hand_back(rows: Sequence[PackedRow], done: BlocksDone) -> None:
+    done({}, [row[0] for row in rows])
 
 
 async def _no_cold_pools(pg: int, needs: Needs) -> Sequence[Fetched]:
@@ -40,11 +48,13 @@ class PackAccess:
 
     Attributes:
         fetch: set by whoever can read shards.
+        start_blocks: likewise. It reads up to 64 blocks, and reports each in one call of `done`.
         begun, under_way: group -> how often `arriving` was entered, and is not left yet.
     """
 
     def __init__(self, store: BaseStore, engine: Engine, gate: Gate, damage: DamageRecord) -> None:
         self.fetch: Fetch = _no_cold_pools
+        self.start_blocks: Callable[[Sequence[PackedRow], BlocksDone], None] = _hand_back
         self.begun = Counter[tuple[int, int]]()
         self.under_way = Counter[tuple[int, int]]()
         self._store = store

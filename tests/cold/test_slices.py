@@ -7,8 +7,16 @@ import pytest
 from cold.samples import MIXED, opened, packed
 from sheepfs.core.errors import ProtocolError
 from storaged.cold import galois
-from storaged.cold.pack_format import CHUNK_BLOCKS, CHUNKS
-from storaged.cold.slices import NO_DATA, Slice, Span, blocks_in, reconstruct
+from storaged.cold.pack_format import CHUNK_BLOCKS, CHUNKS, decode_header
+from storaged.cold.slices import (
+    NO_DATA,
+    Slice,
+    Span,
+    block_in,
+    blocks_in,
+    place_of_block,
+    reconstruct,
+)
 
 
 def slices(pack, payloads, span):
@@ -54,3 +62,17 @@ def test_checksums_come_without_data():
 def test_a_short_reply_is_refused():
     with pytest.raises(ProtocolError):
         Slice.decode(Span(0, 0, 1), bytes(33))
+
+
+@pytest.mark.parametrize("code", ["1+2", "2+1", "3+2"])
+def test_a_single_block_is_read_from_its_data_shard_alone(code):
+    files = packed(code=code)
+    pack, found = opened(files)[0], {}
+    headers = [decode_header(pack.origin.cluster, pack.id, *each) for each in enumerate(files)]
+    for number in range(1030):
+        slot = number // CHUNK_BLOCKS % pack.code.data if pack.code.data > 1 else number % 2
+        if place := place_of_block(headers[slot], number):
+            stored = files[slot][place[1] :][: place[0]]
+            found[number] = block_in(stored, place)
+            assert block_in(bytes([stored[0] ^ 1]) + stored[1:], place) is None
+    assert found == MIXED
