@@ -5,23 +5,22 @@ Always holds: the catalog changes in the same step as the index, whoever makes t
 
 from __future__ import annotations
 
+import struct
+
 import trio
 
 from sheepfs.core.errors import (
     SheepError,
 )
-from sheepfs.core.geometry import (
-    pg_of,
-    pool_of,
-)
+from sheepfs.core.geometry import BLOCKS_PER_OBJECT
 from storaged.engine.directory import SegmentDirectory
-from storaged.segments.keys import FAMILY, HIDDEN, RECORD, SHELF, name_in
-from storaged.segments.listing import stat_of
-from storaged.segments.record import Record
+from storaged.segments.keys import FAMILY, HIDDEN, KEY, RECORD, SHELF
+from storaged.segments.record import HEAD
 from storaged.segments.rows import Stat
-from storaged.store.entry import StoredObject
 
 _PIECE = 4096
+_MASK_BYTES = BLOCKS_PER_OBJECT // 8
+"""The part of a mask that is about blocks."""
 
 
 class Mirror:
@@ -41,37 +40,34 @@ class Mirror:
         self._next = 0
         while self._next < HIDDEN:
             directory.segments.list(range(self._next, HIDDEN), _PIECE, self._load)
-        self.written.clear()
         directory.segments.watch(self._follow)
 
     def _load(self, found: list[Stat] | SheepError) -> None:
         if isinstance(found, SheepError):
             raise found
         self._next = found[-1].name + 1 if found else HIDDEN
-        for stat in found:
-            if stat.name < SHELF:
-                self._take(stat)
-            else:
-                self.quarantined += 1
+        objects = [(*stat[:3], stat.blocks, stat.packs) for stat in found if stat.name < SHELF]
+        self._catalog.update(objects, self._pg_count)
+        self.quarantined += len(found) - len(objects)
 
     def _follow(self, puts: dict[bytes, bytes]) -> None:
         self.changed.set()
+        objects = []
         for key, value in puts.items():
-            if key[0] == FAMILY and SHELF <= name_in(key) < HIDDEN:
-                self.quarantined += 1 if value else -1
-            elif key[0] == RECORD and (name := name_in(key)) < SHELF:
-                if value:
-                    self._take(stat_of(Record(name, value)))
-                elif entry := self._catalog.get(name):
-                    self._catalog.remove(entry)
-
-    def _take(self, stat: Stat) -> None:
-        catalog, oid = self._catalog, stat.name
-        if (entry := catalog.get(oid)) is None:
-            catalog.add(entry := StoredObject(oid, pool_of(oid), pg_of(oid, self._pg_count)))
-        if entry.version != stat.version:
-            self.written.add((entry.pool, entry.pg))
-        entry.version, entry.lineage = stat.version, stat.lineage
-        catalog.grow(entry, stat.blocks - entry.blocks)
-        if entry.bases != stat.packs:
-            catalog.set_bases(entry, stat.packs)
+            kind, _, shelf, oid = KEY.unpack(key)
+            if kind != RECORD or shelf:
+                if kind == FAMILY and 0 < shelf < HIDDEN // SHELF:
+                    self.quarantined += 1 if value else -1
+            elif value:
+                # What `stat_of` tells, without the cost of a `Record`.
+                low, high, lineage, _, private, shared, size = HEAD.unpack_from(value)
+                at = HEAD.size + private
+                owned = value[HEAD.size : at][:_MASK_BYTES]
+                if shared:
+                    owned += value[at : at + shared][:_MASK_BYTES]
+                packs = struct.unpack_from(f"<{size // 8}Q", value, at + shared) if size else ()
+                blocks = int.from_bytes(owned).bit_count()
+                objects.append((oid, high << 64 | low, lineage, blocks, packs))
+            elif entry := self._catalog.get(oid):
+                self._catalog.remove(entry)
+        self.written |= self._catalog.update(objects, self._pg_count)

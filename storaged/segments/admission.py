@@ -1,62 +1,188 @@
-"""Batches of rows, from their arrival until each row is accepted or refused.
+"""Rows, from their arrival until each is accepted or refused.
+
+There is one queue. `apply` puts rows in it. `change` is for a caller with checks of its own, which
+must hold at the moment of acceptance: its row takes effect within the call, or only a trial of it
+waits in the queue, and the caller repeats the call when that has ended.
 
 Always holds:
-- Rows are decided in the order of their arrival (S3): one that waits holds up the later ones.
+- The queue is decided in the order of arrival (S3). `change` overtakes rows that wait for a page,
+  but not one that waits for room.
+- After a trial, the same call succeeds or is refused for good, so a caller cannot loop.
 - A row is refused for lack of space only after the pools have got all that they can.
 - A row borrows just what it lacks, while it holds up the others: none of them gets the reserve.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Any, TypeAlias
+from itertools import takewhile
+from typing import Any, NamedTuple, TypeAlias
 
 from sheepfs.core.errors import NoSpaceError, SheepError
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
+from storaged.segments import plain_writes
 from storaged.segments.cache import ColdError, Loaded
 from storaged.segments.checkpoints import Checkpoints
 from storaged.segments.draft import Draft, NoBlocksError
 from storaged.segments.journal import BacklogError, Journal
-from storaged.segments.rows import Write
+from storaged.segments.listing import table_of
+from storaged.segments.planning import PLANS
+from storaged.segments.rows import Patch, Row, Table, Write
 from storaged.segments.state import State
-from storaged.segments.tasks import Task
+from storaged.segments.tasks import Reply, Task
+from storaged.store.base_store import NotReadyError, Retry
 
 _MOST_ROWS = 64
 _Plans: TypeAlias = Mapping[type, Callable[[Draft, Any], None]]
 
 
+class _Trials(NamedTuple):
+    """A batch that grows while it waits, so that the pages of its rows are read together."""
+
+    rows: list[Row]
+    retries: deque[Retry]
+    borrow: float
+
+
 class Admission:
-    """The queue in front of the journal."""
+    """The door to the journal."""
 
     def __init__(self, state: State, journal: Journal, checkpoints: Checkpoints) -> None:
         self._state = state
         self._journal = journal
         self._checkpoints = checkpoints
         self.arrived = self.decided = 0
-        """Counts of batches."""
-        self.is_short = False
-        """A row waits for room in the log or a pool, which no later one may take from it."""
+        """Counts of batches in the queue."""
         self._decided = partial(getattr, self, "decided")
+        self._is_short = False
+        """A row waits for room in the log or a pool, which no later one may take from it."""
+        self._trials = _Trials([], deque(), 0)
+        self._at_hand: Loaded = {}
+        """During a retry: what was loaded for it. That is unverified, and soon outdated."""
+        self._ready: dict[int, SheepError | None] = {}
+        """During a retry: the name whose next row has waited, and how its trial ended."""
+
+    # -- at once or not at all --------------------------------------------------------------
+
+    def write(self, rows: Iterable[plain_writes.Fields]) -> int:
+        """Accept writes until one is unusual, or would wait or be refused; return how many."""
+        state = self._state
+        if self._is_short or state.files.health.failed:
+            return 0
+        state.cache.at_hand = self._at_hand
+        try:
+            count = plain_writes.plan(draft := Draft(state), rows)
+            self._journal.accept(draft)
+        except (ColdError, BacklogError, SheepError):
+            return 0
+        return count
+
+    def change(self, row: Row, borrow: float = 0) -> None:
+        """Accept a row, or raise why not. Only a `Write`'s buffer is free after NotReadyError."""
+        state, has_waited = self._state, row.name in self._ready
+        refusal = self._ready.pop(row.name, None)
+        if type(row) is Write and self.write((row,)):
+            return
+        state.files.health.check()
+        if not (has_waited or self._journal.takes_large()) and self._is_large(row):
+            raise NotReadyError(partial(self._after, self._journal.until_large, row.name))
+        state.cache.at_hand = self._at_hand
+        try:
+            if not self._is_short:
+                PLANS[type(row)](draft := Draft(state), row)
+                self._journal.accept(draft)
+                return
+        except (ColdError, BacklogError):
+            pass
+        except NoSpaceError:
+            if isinstance(refusal, NoSpaceError):
+                raise
+        if type(row) is Write and not isinstance(row.data, int):
+            row = row._replace(data=bytes(row.data))
+        raise NotReadyError(partial(self._try, row, borrow))
+
+    def table(self, name: int) -> Table:
+        """Return where an object's blocks are, and their checksums. Raises NotReadyError."""
+        state = self._state
+        state.files.health.check()
+        state.cache.at_hand = self._at_hand
+        try:
+            return table_of(state, name)
+        except ColdError:
+            raise NotReadyError(partial(self._after, partial(self._load, name), name)) from None
+
+    def after_queue(self, reply: Reply[None]) -> None:
+        """Reply when the rows that are in the queue now have left it."""
+        self._state.tasks.run(self._until_decided(), reply)
+
+    def _is_large(self, row: Row) -> bool:
+        large = self._state.sizes.large
+        if type(row) is Write and not isinstance(row.data, int):
+            return len(row.data) >= large * BLOCK_SIZE
+        return type(row) is Patch and len(row.blocks) >= large
+
+    def _load(self, name: int) -> Task[Loaded]:
+        loaded: Loaded = {}
+        yield from self._state.cache.each(partial(table_of, self._state), [name], loaded)
+        return loaded
+
+    def _after(self, wait: Callable[[], Task[Loaded | None]], name: int, retry: Retry) -> None:
+        def ended(result: Loaded | SheepError | None) -> None:
+            if isinstance(result, SheepError):
+                retry(result)
+            else:
+                self._retry(retry, name, result or {}, None)
+
+        self._state.tasks.run(wait(), ended)
+
+    def _try(self, row: Row, borrow: float, retry: Retry) -> None:
+        rows, retries, share = self._trials
+        if retries and share == borrow and len(rows) < _MOST_ROWS:
+            rows.append(row)
+            retries.append(retry)
+            return
+        rows, retries, _ = self._trials = _Trials([row], deque([retry]), borrow)
+
+        def ended(result: object) -> None:
+            rows.clear()
+            while retries and isinstance(result, SheepError):
+                retries.popleft()(result)
+
+        self._state.tasks.run(self.apply(rows, PLANS, borrow, retries), ended)
+
+    def _retry(self, retry: Retry, name: int, loaded: Loaded, refusal: SheepError | None) -> None:
+        self._at_hand, self._ready = loaded, {name: refusal}
+        try:
+            retry(None)
+        finally:
+            self._at_hand, self._ready = {}, {}
+
+    # -- the queue --------------------------------------------------------------------------
 
     def apply(
-        self, rows: Sequence[Any], plans: _Plans, borrow: float = 0, is_trial: bool = False
+        self,
+        rows: Sequence[Any],
+        plans: _Plans,
+        borrow: float = 0,
+        retries: deque[Retry] | None = None,
     ) -> Task[list[SheepError | None]]:
-        """Return for each row why it was refused, or None. A trial accepts none."""
+        """Return for each row why it was refused, or None. With `retries`, rows are trials."""
         state, turn = self._state, self.arrived
         self.arrived += 1
         results: list[SheepError | None] = []
         loaded: Loaded = {}
-        has_made_room, borrower, most = False, -1, _MOST_ROWS
+        has_made_room, borrower = False, -1
         try:
             if self.decided < turn:
                 # Or else the drive would get the reads of all that wait one after the other.
                 yield from state.cache.each(self._look_up, rows[:_MOST_ROWS], loaded)
                 yield self._decided, turn
-            while ahead := rows[len(results) : len(results) + _MOST_ROWS]:
-                state.cache.at_hand = loaded
+            while ahead := rows[(done := len(results)) : done + _MOST_ROWS]:
+                self._is_short = False
                 try:
-                    results += [None] * self._accept_some(ahead[:most], plans, is_trial)
+                    results += [None] * self._accept_some(ahead, plans, loaded, bool(retries))
                     has_made_room = False
                 except ColdError:
                     # A trial of the next rows finds their pages, so that all are read together.
@@ -64,22 +190,20 @@ class Admission:
                         lambda row: plans[type(row)](Draft(state), row), ahead, loaded
                     )
                 except BacklogError:
-                    self.is_short = True
+                    self._is_short = True
                     yield from self._journal.relief()
                 except SheepError as error:
-                    if most > 1:
-                        most = 1  # To find the row that it is about.
-                    elif isinstance(error, NoSpaceError) and not has_made_room:
-                        self.is_short = True
+                    if isinstance(error, NoSpaceError) and not has_made_room:
+                        self._is_short = has_made_room = True
                         yield from self._checkpoints.make_room()
-                        has_made_room = True
-                    elif isinstance(error, NoBlocksError) and borrow and borrower < len(results):
+                    elif isinstance(error, NoBlocksError) and borrow and borrower < done:
+                        self._is_short, borrower = True, done
                         yield from self._checkpoints.lend(error.count, borrow)
-                        borrower = len(results)
                     else:
                         results.append(error)
+                if retries and len(results) > done:
+                    self._retry(retries.popleft(), ahead[0].name, loaded, results[-1])
         finally:
-            self.is_short = False
             self.decided += 1
         return results
 
@@ -88,27 +212,25 @@ class Admission:
             record = self._state.record(row.parent if row.parent > 0 else row.name)
             record.slot(self._state.cache, row.offset % OBJECT_SIZE // BLOCK_SIZE)
 
-    def _accept_some(self, rows: Sequence[Any], plans: _Plans, is_trial: bool) -> int:
-        """Accept the first rows, all or none; return how many.
+    def _accept_some(
+        self, rows: Sequence[Any], plans: _Plans, loaded: Loaded, is_trial: bool
+    ) -> int:
+        """Accept the first rows; return how many. Raises what the first waits or is refused for."""
+        if not is_trial and (count := self.write(takewhile(lambda row: type(row) is Write, rows))):
+            return count
+        self._state.cache.at_hand = loaded
+        plans[type(rows[0])](draft := Draft(self._state), rows[0])
+        if is_trial:
+            self._journal.measure(draft)
+        else:
+            self._journal.accept(draft)
+        return 1
 
-        The rows of a draft do not see each other. So only writes share one, each to an object of
-        its own and without a parent.
-        """
-        draft = Draft(self._state)
-        names: set[int] = set()
-        for row in rows:
-            is_full = len(draft.logged) + len(draft.bypassing) >= self._state.sizes.append
-            if is_full or type(row) is not Write or row.parent > 0 or row.name in names:
-                break
-            plans[Write](draft, row)
-            names.add(row.name)
-        if not names:
-            plans[type(rows[0])](draft, rows[0])
-        self._journal.accept(draft, is_trial)
-        return len(names) or 1
+    def _until_decided(self) -> Task[None]:
+        if self.decided < (turn := self.arrived):
+            yield self._decided, turn
 
     def flush(self) -> Task[None]:
         """Wait until all rows that have arrived are refused or durable."""
-        if self.decided < (turn := self.arrived):
-            yield self._decided, turn
+        yield from self._until_decided()
         yield from self._journal.flush()

@@ -14,9 +14,9 @@ from sheepfs.core.segment_view import SLOT as REFERENCE
 from storaged.segments.cache import ColdError
 from storaged.segments.keys import KEY, RECORD, SHELF
 from storaged.segments.record import (
-    _HEAD,
     EMPTY_PAGE,
     FIRST_PAGE,
+    HEAD,
     LOST_PAGE,
     PAGE_SLOTS,
     SLOT,
@@ -29,7 +29,7 @@ _SIZE = SLOT.size
 
 def slots_in(value: bytes) -> bytes:
     """Return the `PLACED_SLOT`s of a record."""
-    return value[_HEAD.size + sum(_HEAD.unpack_from(value)[-3:]) :]
+    return value[HEAD.size + sum(HEAD.unpack_from(value)[-3:]) :]
 
 
 def blocks(state: State, wanted: Mapping[int, tuple[int, int]]) -> dict[int, Slot]:

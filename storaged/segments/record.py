@@ -34,9 +34,9 @@ EMPTY_PAGE = bytes(BLOCK_SIZE)
 LOST_SLOT = 0, UNKNOWN_SUM, 0
 LOST_PAGE = (SLOT.pack(*LOST_SLOT) * PAGE_SLOTS).ljust(BLOCK_SIZE, b"\0")
 MOST_PACKS = 255
-_HEAD = struct.Struct("<QIIQBBH")
+HEAD = struct.Struct("<QIIQBBH")
 """Version (low, high), lineage, time of change, and the bytes of both masks and of the packs."""
-_NEW = bytes(_HEAD.size)
+NEW = bytes(HEAD.size)
 
 
 class Record:
@@ -44,13 +44,13 @@ class Record:
 
     __slots__ = ("changed", "lineage", "name", "packs", "private", "shared", "slots", "version")
 
-    def __init__(self, name: int, value: bytes = _NEW) -> None:
-        low, high, lineage, changed, private, shared, packs = _HEAD.unpack_from(value)
+    def __init__(self, name: int, value: bytes = NEW) -> None:
+        low, high, lineage, changed, private, shared, packs = HEAD.unpack_from(value)
         self.name = name
         self.version: int = high << 64 | low
         self.lineage: int = lineage
         self.changed: int = changed
-        at = _HEAD.size
+        at = HEAD.size
         self.private = int.from_bytes(value[at : (at := at + private)], "little")
         self.shared = int.from_bytes(value[at : (at := at + shared)], "little")
         self.packs = value[at : (at := at + packs)]
@@ -63,7 +63,7 @@ class Record:
         shared = self.shared.to_bytes((self.shared.bit_length() + 7) // 8, "little")
         high, low = divmod(self.version, 1 << 64)
         lengths = len(private), len(shared), len(self.packs)
-        head = _HEAD.pack(low, high, self.lineage, self.changed, *lengths)
+        head = HEAD.pack(low, high, self.lineage, self.changed, *lengths)
         slots = starmap(PLACED_SLOT.pack, self.slots.items())
         return b"".join((head, private, shared, self.packs, *slots))
 

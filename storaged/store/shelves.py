@@ -19,6 +19,7 @@ from sheepfs.core.wire import Buffer
 
 RECORD = struct.Struct("<QQIHHBBH")
 """oid, version, lineage, blocks, pg, pool, state, number of bases."""
+_VERSIONED = struct.Struct("<QQIH")
 _SHELF_BITS = 12
 
 
@@ -78,6 +79,15 @@ class Shelves:
             shelf.oids.insert(at, oid)
             self.count += 1
         shelf.records[start:end] = RECORD.pack(oid, *fields)
+
+    def advance(self, oid: int, version: int, lineage: int, blocks: int) -> tuple[int, ...] | None:
+        """Change these fields of an object's record, if it has one; return all former ones."""
+        if shelf := self._shelf(oid):
+            at = bisect_left(shelf.oids, oid, 0, len(shelf.oids) - 1) * RECORD.size
+            if (old := RECORD.unpack_from(shelf.records, at))[0] == oid:
+                _VERSIONED.pack_into(shelf.records, at, oid, version, lineage, blocks)
+                return old
+        return None
 
     def remove(self, oid: int) -> None:
         """Remove the record of an object that is there."""

@@ -84,7 +84,7 @@ def test_large_writes_that_wait_share_their_syncs():
     for n in range(16):
         rig.write(oid(1, n), 0, block(1) * 8, NOTHING)
     rig.call("flush")
-    assert rig.disk.calls.count("fdatasync") == 4
+    assert rig.disk.calls.count("fdatasync") == 3
 
 
 def thin_out(rig, name, blocks, step):

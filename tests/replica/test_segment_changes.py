@@ -1,0 +1,132 @@
+"""Frames of writes and flushes, at a node with the segment store."""
+
+from contextlib import asynccontextmanager
+from unittest.mock import Mock
+
+import pytest
+from segments.rig import block, oid
+
+from fakes.static_cluster import PG_COUNT, Credulous, static_cluster
+from fakes.waiting import wait_until
+from sheepfs import poller
+from sheepfs.core.errors import Status, UsageError
+from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, pg_of
+from sheepfs.core.wire import FLAG_BEHIND, FLAG_CREATE, FLAG_EARLY, Op, encode, prepare_writes
+from sheepfs.net.link import next_request
+from storaged.engine.waiting import ask
+
+pytestmark = pytest.mark.segments_engine
+
+
+class Holder:
+    def __init__(self, cluster, router):
+        self.node, self.link, self.statuses = cluster.nodes[1], router.links[1], {}
+        self.node.replica.fences.tokens[1] = 2
+
+    def request(self):
+        self.statuses[request := next_request()] = None
+        self.link.pending[request] = lambda _, got, __: self.statuses.update({request: got.status})
+        return request
+
+    def write(self, *rows):
+        frame = next_request()
+        writes = [
+            (encode(0, Op.WRITE, self.request(), **row), block(row["version"])) for row in rows
+        ]
+        self.link.connection.send_prepared(*prepare_writes(frame, writes))
+
+    def flush(self):
+        self.link.connection.send(Op.FLUSH, self.request(), flags=FLAG_BEHIND, vdi=1, token=2)
+
+    async def answers(self):
+        await wait_until(lambda: None not in self.statuses.values())
+        return [self.statuses.pop(request) for request in list(self.statuses)]
+
+
+def row(name, prev, **changes):
+    flags = FLAG_EARLY if prev else FLAG_EARLY | FLAG_CREATE
+    holder = {"flags": flags, "epoch": 1, "vdi": 1, "token": 2}
+    place = {"oid": name, "pool": 3, "pg": pg_of(name, PG_COUNT), "span": BLOCK_SIZE}
+    return holder | place | {"prev": prev, "version": prev + 1} | changes
+
+
+@asynccontextmanager
+async def holder_of(path):
+    async with static_cluster(path, nodes=1) as (cluster, router):
+        holder = Holder(cluster, router)
+        holder.write(*[row(oid(1, index), 0) for index in range(8)])
+        assert not any(await holder.answers())
+        yield holder
+
+
+async def test_creations_holes_and_overwrites_need_no_request_and_show_in_lists(tmp_path):
+    async with holder_of(tmp_path) as holder:
+        name, store = oid(2), holder.node.store
+        del holder.node.replica.handlers[Op.WRITE]
+        store.take_written()
+        for first in (0, 30):
+            holder.write(
+                *[row(name, n, offset=n % 40 * BLOCK_SIZE) for n in range(first, first + 30)]
+            )
+        assert not any(await holder.answers())
+        assert store.take_written() == {group := (3, pg_of(name, PG_COUNT))}
+        assert store.list(*group)[-1] == (name, 60, 0, False, False, 40 * BLOCK_SIZE)
+        assert store.usage().used_by_objects == 48 * BLOCK_SIZE
+        wanted = b"".join(map(block, [*range(41, 61), *range(21, 41)]))
+        assert await ask(store.segments.read, [(name, 0, len(wanted))]) == [wanted]
+
+
+async def test_each_write_of_a_frame_is_checked_like_any_other(tmp_path, monkeypatch):
+    monkeypatch.setattr(Credulous, "last_layer", 2)
+    monkeypatch.setattr(Credulous, "check_layer", Mock(side_effect=UsageError("not issued")))
+    refusals = [
+        (row(oid(1), 1, token=0), Status.BAD_REQUEST),
+        (row(oid(1), 1, token=1), Status.FENCED),
+        (row(oid(1), 1, epoch=0), Status.STALE_EPOCH),
+        (row(oid(1), 1, epoch=9), Status.BUSY),
+        (row(oid(1), 1, pg=999), Status.BAD_REQUEST),
+        (row(oid(1), 1, offset=OBJECT_SIZE), Status.BAD_REQUEST),
+        (row(oid(1), 5), Status.STALE_OBJECT),
+        (row(oid(2), 0, flags=FLAG_EARLY), Status.STALE_OBJECT),
+        (row(oid(2), 0, pg=pg_of(oid(2), PG_COUNT) ^ 1), Status.BAD_REQUEST),
+        (row(oid(3), 0), UsageError.status),
+    ]
+    async with holder_of(tmp_path) as holder:
+        for index, (bad, status) in enumerate(refusals, 10):
+            holder.write(bad)
+            holder.write(row(oid(1, index), 0), bad, row(oid(1, index), 1))
+            assert await holder.answers() == [status, Status.OK, status, Status.OK]
+
+
+async def test_a_flush_waits_for_cold_rows_but_not_for_a_held_object(tmp_path):
+    async with holder_of(tmp_path) as holder:
+        segments = holder.node.store.segments
+        await ask(segments.settle)
+        segments._state.cache.pages.clear()
+        segments._state.files.read_cached = cold = Mock(return_value=b"")
+        holder.write(row(oid(1), 1), row(oid(1, 1), 1), row(oid(1), 2))
+        holder.flush()
+        assert await holder.answers() == [Status.OK] * 4
+        assert cold.called
+        assert not segments._journal._open.puts
+        async with holder.node.replica.requests.holding(oid(1)):
+            holder.write(row(oid(1), 3), row(oid(1, 1), 2))
+            holder.flush()
+            await wait_until(lambda: Status.BUSY in holder.statuses.values())
+            assert holder.node.store.get(oid(1)).version == 3
+        assert await holder.answers() == [Status.OK, Status.OK, Status.BUSY]
+
+
+def test_the_flushes_of_one_round_share_an_append(tmp_path):
+    async def main():
+        async with holder_of(tmp_path) as holder:
+            await ask(holder.node.store.segments.settle)
+            ring = holder.node.store.segments._journal._ring
+            ring.encode = Mock(wraps=ring.encode)
+            for index in range(3):
+                holder.write(row(oid(1, index), 1))
+                holder.flush()
+            assert not any(await holder.answers())
+            assert len(ring.encode.call_args_list[0].args[2]) == 3
+
+    poller.run(main)
