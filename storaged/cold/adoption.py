@@ -7,8 +7,7 @@ Always holds:
   are gone. So all shards must be seen first.
 - Heirs adopt before their base, so that they need no copy of its blocks, and an adoption that is
   interrupted is simply repeated.
-- Each state is a valid one (C3). A crash just before the punch leaves the blocks allocated, until
-  the object is adopted again or deleted.
+- Each state is a valid one (C3).
 """
 
 from __future__ import annotations
@@ -18,28 +17,25 @@ from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from itertools import chain
-from typing import cast
 
 import trio
 
 from sheepfs.core.errors import (
-    CorruptError,
     NoSpaceError,
     RecoveringError,
     RetryableError,
 )
-from sheepfs.core.geometry import BLOCKS_PER_OBJECT, describe_oid
+from sheepfs.core.geometry import BLOCKS_PER_OBJECT
 from sheepfs.core.room import NEARLY_FULL
 from sheepfs.core.stripes import is_pack
 from sheepfs.core.wire import FLAG_PACKS, Buffer, Header, Op
 from storaged.cold.pack_reader import PackReader
 from storaged.replica.layouts import Layout
-from storaged.replica.rebaser import Check
 from storaged.replica.replica import Replica
+from storaged.replica.sharing import Check
 from storaged.server import Client
 from storaged.store.entry import Place, sibling
 from storaged.store.format import SUMS, UNKNOWN_SUM
-from storaged.store.objects import ObjectStore
 from storaged.store.packed import PackLostError
 from storaged.store.patch import Difference, Patch, PatchBuilder
 
@@ -54,7 +50,7 @@ class Adoption:
     def __init__(self, replica: Replica, reader: PackReader) -> None:
         self.reader = reader
         self._local = replica.local
-        self._store = cast(ObjectStore, replica.store)
+        self._store = replica.store
         self._gate = replica.gate
         self._requests = replica.requests
         self._trust = replica.trust
@@ -80,37 +76,20 @@ class Adoption:
         return await self._local.engine.places(oid)
 
     async def adopt(self, oid: int, wanted: Places, check: Check) -> None:
-        """Move those of an object's blocks that have the wanted checksums, and free their space.
-
-        Durability: all of it, on return. Ordering: each object is held while it is changed.
-        """
-        store = self._store
-        bases = await self._local.disk.read(store.rebasing.bases_of, oid, wanted)
-        # A retired base adopts nothing itself, so all its heirs follow the first one.
-        retired = set(store.retired.among(set(bases.values())))
-        moves = {i: (bases[i] if bases[i] in retired else oid, new) for i, new in wanted.items()}
-        heirs = {
-            heir for base in {old for old, _ in moves.values()} for heir in store.dependents(base)
-        }
-        for heir in sorted(heirs - {oid}):
-            try:
-                await self._rebaser.follow(heir, moves, check)
-            except (RetryableError, CorruptError) as error:
-                log.info("%s does not follow its base's blocks: %s", describe_oid(heir), error)
-        async with self._requests.holding(oid):
-            changed = await self._rebaser.rebase(oid, wanted, check)
-            await self._rebaser.shed(oid)
-            store.rebasing.keep_age(oid, changed)
+        """See `BlockSharing.adopt`."""
+        await self._rebaser.adopt(oid, wanted, check)
 
     async def unpack_to_bases(self, oid: int, wanted: Places, check: Check) -> None:
-        """Unpack the blocks that are wanted in retired bases, where other objects share them."""
-        store, disk = self._store, self._local.disk
-        for base in store.retired.among(sorted({place.base for place in wanted.values()})):
+        """Unpack the blocks that are wanted in deleted bases, where other objects share them."""
+        bases = {place.base for place in wanted.values()}
+        for base in sorted(
+            each for each in bases if not is_pack(each) and not self._store.has(each)
+        ):
             needs = await self._to_unpack(oid, {i for i in wanted if wanted[i].base == base})
             async with self._local.packs.fetched(oid, needs), self._requests.holding(oid):
                 # What was written meanwhile must reach no other object.
-                now = await disk.read(store.rebasing.bases_of, oid, chain(*needs.values()))
-                blocks = {i for i in now if is_pack(now[i])}
+                now = await self.places(oid)
+                blocks = {i for i in chain(*needs.values()) if i in now and is_pack(now[i].base)}
                 patch = await trio.to_thread.run_sync(_patch_of, *await self.copy_out(oid, blocks))
                 data = {i: block for i, block in patch.content().items() if block}
                 await self._rebaser.move_to_base(oid, base, data, check)

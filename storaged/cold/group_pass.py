@@ -18,7 +18,7 @@ from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field, replace
 from math import inf
-from typing import TypeVar, cast
+from typing import TypeVar
 
 import trio
 
@@ -33,7 +33,6 @@ from sheepfs.core.errors import (
     ShortageError,
 )
 from sheepfs.core.geometry import (
-    BLOCK_SIZE,
     copies_of,
     describe_oid,
     is_map_object,
@@ -55,7 +54,6 @@ from storaged.cold.shard_server import Frees
 from storaged.replica.damage import LOST_PACK
 from storaged.replica.replica import Replica
 from storaged.store.entry import ObjectInfo, sibling
-from storaged.store.objects import ObjectStore
 from storaged.store.packed import PackLostError
 
 log = logging.getLogger(__name__)
@@ -117,7 +115,8 @@ class GroupPass:
         is_urgent: bool,
     ) -> None:
         self._replica = replica
-        self._store = cast(ObjectStore, replica.store)
+        self._store = replica.store
+        self._sharing = replica.rebaser
         self._policies = policies
         self._packer = packer
         self._adoption = adoption
@@ -199,9 +198,8 @@ class GroupPass:
 
     async def _tend_object(self, info: ObjectInfo) -> None:
         """Pack an object's own blocks and those charged to it, if they are many and old enough."""
-        oid, entry = info.oid, self._store.get(info.oid)
-        charged = self._store.retired.charged_to(oid)
-        if entry is None or not (entry.blocks or charged):
+        oid = info.oid
+        if not self._sharing.most_charged(oid):
             return
         policy = await self._policies.of_layer(layer_of(oid))
         if policy is not None and policy.pool == NO_POOL:
@@ -209,13 +207,10 @@ class GroupPass:
         for node, theirs in self._theirs.items():
             if theirs.get(oid, set()).difference(self._store.packs_of(oid)):
                 await self._learn(node, oid)
-        if policy is None or not (charged or entry.blocks >= LEAST_BLOCKS):
+        if policy is None or self._sharing.most_charged(oid) < LEAST_BLOCKS:
             return
         if await self._is_due(policy, oid):
-            places = await self._adoption.places(oid)
-            own = [i for i, place in places.items() if not place.base or place.base in charged]
-            # Even a few blocks of a large base: its other heirs have their turn after this one.
-            size = max(len(own), self._store.retired.bytes_charged_to(oid) // BLOCK_SIZE)
+            own, size = await self._sharing.charged(oid)
             if own and size >= LEAST_BLOCKS:
                 await self._pack({oid: own}, policy.pool, Frees.COPIES)
 
@@ -236,9 +231,7 @@ class GroupPass:
         """Adopt a member's packs for the blocks that are not packed here."""
         with self._adoption.learning(oid) as check:
             packed = (await self._adoption.layout_at(node, oid)).packed()
-            mine = await self._adoption.places(oid)
-            bases = {0, *self._store.retired.charged_to(oid)}
-            own = {i: place.checksum for i, place in mine.items() if place.base in bases}
+            own, _ = await self._sharing.charged(oid)
             if wanted := {i: p for i, p in packed.items() if own.get(i) == p.checksum}:
                 await self._adoption.adopt(oid, wanted, check)
 
@@ -287,7 +280,7 @@ class GroupPass:
         layer = layer_of(oid)
         for serial in reversed(range(serial_of(layer))):
             base = sibling(oid, make_layer(serial, tag_of(layer), copies_of(layer)))
-            is_used = self._store.has(base) or self._store.dependents(base)
+            is_used = self._store.has(base) or await self._sharing.has_heirs(base)
             if not is_used and await self._policies.is_gone(layer_of(base)):
                 return base
         return 0
@@ -320,7 +313,7 @@ class GroupPass:
             return False
         if policy.after_s > PRESSED_AFTER_S and self._packer.is_pressed:
             policy = replace(policy, after_s=PRESSED_AFTER_S)
-        times = await self._replica.local.disk.read(self._store.rebasing.changed_at, oids)
+        times = await self._sharing.changed_at(oids)
         due = policy.due(max(times.values(), default=time.time()))
         if due > time.time():
             self._outcome.due = min(self._outcome.due, due)

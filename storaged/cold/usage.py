@@ -11,13 +11,12 @@ from __future__ import annotations
 import json
 import os
 import time
-from collections import Counter
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from math import inf
 from pathlib import Path
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 
 import trio
 
@@ -30,15 +29,13 @@ from sheepfs.core.errors import (
     UsageError,
 )
 from sheepfs.core.wire import Buffer, Header
-from sheepfs.net.pack_usage import PAGE, ObjectUse, PackSize, Remains, StripeUse
+from sheepfs.net.pack_usage import PAGE, PackSize, Remains, StripeUse
 from storaged.cold.pack_format import pool_of_pack
 from storaged.cold.shard_server import ShardServer
 from storaged.cold.shards import ShardName
 from storaged.replica.replica import Replica
 from storaged.server import Client
-from storaged.store.objects import ObjectStore
 from storaged.store.packed import UNKNOWN_PACK
-from storaged.store.put_aside import named_packs
 
 STRIPES_AT_ONCE = 32
 SAMPLE = 4
@@ -67,7 +64,7 @@ class PackUsage:
 
     def __init__(self, replica: Replica, server: ShardServer) -> None:
         self._replica = replica
-        self._store = cast(ObjectStore, replica.store)
+        self._store = replica.store
         self._server = server
         self._shards = server.store
         self._root = replica.store.directory.disk.root
@@ -125,26 +122,29 @@ class PackUsage:
             raise UsageError(f"not a question for PACK_USAGE: {error}") from error
         self._replica.requests.answer(client, header, self._reply, page)
 
-    def _page_for(self, question: dict[str, Any]) -> Callable[[], object]:
+    def _page_for(self, question: dict[str, Any]) -> Callable[[], Awaitable[object]]:
+        in_thread = trio.to_thread.run_sync
         match question["what"]:
             case "objects":
                 layers = {int(layer) for layer in question["layers"]}
-                return partial(self._objects, layers, int(question["after"]))
+                return partial(self._replica.rebaser.uses, layers, int(question["after"]), PAGE)
             case "packs":
-                return partial(self._packs, _shard_names(question))
+                return partial(in_thread, self._packs, _shard_names(question))
             case "stripes":
                 number, first = int(question["pool"]), max(0, int(question["first"]))
                 pool = self._replica.gate.map.cold.get(number)
                 groups = range(first, len(pool.stripes) if pool else 0)
-                return partial(self._stripes, number, groups[:STRIPES_AT_ONCE])
+                return partial(in_thread, self._stripes, number, groups[:STRIPES_AT_ONCE])
             case "pools":
-                return self._pools
+                return partial(in_thread, self._pools)
             case "remains":
                 return partial(self._remains, int(question["pool"]), int(question["epoch"]))
         raise ValueError("it asks for objects, packs, stripes, pools or remains")
 
-    async def _reply(self, client: Client, header: Header, page: Callable[[], object]) -> None:
-        client.reply(header, await trio.to_thread.run_sync(lambda: json.dumps(page()).encode()))
+    async def _reply(
+        self, client: Client, header: Header, page: Callable[[], Awaitable[object]]
+    ) -> None:
+        client.reply(header, (await trio.to_thread.run_sync(json.dumps, await page())).encode())
 
     async def _verify(
         self, client: Client, header: Header, names: list[ShardName], is_deep: bool
@@ -156,28 +156,6 @@ class PackUsage:
                 await self._server.verify(name, is_deep)
                 good.append(PackSize(name.pack, 0, 0))
         client.reply_json(header, good)
-
-    def _objects(self, layers: Collection[int], after: int) -> list[ObjectUse]:
-        found = self._store.inventory(layers, after, PAGE)
-        times = self._store.rebasing.changed_at([oid for oid, _, own, _ in found if own])
-        return [
-            self._counted(ObjectUse(oid, version, own, data, times.get(oid, 0.0), {}))
-            for oid, version, own, data in found
-        ]
-
-    def _counted(self, use: ObjectUse) -> ObjectUse:
-        """Add what lies in each pack."""
-        if not self._store.directory.catalog.bases(use.oid):
-            return use
-        packs = set(self._store.packs_of(use.oid)) - {UNKNOWN_PACK}
-        use = use._replace(packed=dict.fromkeys(packs, 0))
-        try:
-            places = self._store.rebasing.places(use.oid).values()
-        except SheepError as error:
-            in_doubt = bool(packs) and isinstance(error, RetryableError)
-            return use._replace(is_counted=False, in_doubt=in_doubt)
-        blocks = Counter(place.base for place in places)
-        return use._replace(data=len(places), packed={pack: blocks[pack] for pack in packs})
 
     def _packs(self, names: Sequence[ShardName]) -> list[PackSize]:
         found = []
@@ -199,20 +177,22 @@ class PackUsage:
             found.append(StripeUse(pg, tally.shards, tally.size, blocks))
         return found
 
-    def _remains(self, pool: int, epoch: int) -> list[Remains]:
+    async def _remains(self, pool: int, epoch: int) -> list[Remains]:
         gate, catalog = self._replica.gate, self._store.directory.catalog
         if not gate.is_known or gate.map.epoch < epoch or pool not in gate.map.cold:
             raise RetryableError(f"node {gate.node} has another map")
-        named = sum(
+        in_catalog = (
             pool_of_pack(pack) == pool and pack != UNKNOWN_PACK
             for copies, groups in gate.map.pools.items()
             for pg in range(len(groups))
             for pack in catalog.packs_of_group(copies, pg)
         )
+        named = await trio.to_thread.run_sync(lambda: sum(in_catalog))
         # After the catalog: objects move from there to here. Their shards' nodes may be down.
-        quarantined = named_packs(self._store, lambda _: True)
+        quarantined = await self._replica.local.engine.kept_packs(lambda _: True)
         named += sum(pool_of_pack(pack) == pool for pack in quarantined)
-        return [Remains(named, sum(1 for _ in self._shards.of_pool(pool)))]
+        shards = await trio.to_thread.run_sync(lambda: sum(1 for _ in self._shards.of_pool(pool)))
+        return [Remains(named, shards)]
 
     def _pools(self) -> list[int]:
         """Return the pools that ever had a shard here, whether the map knows them or not."""

@@ -1,67 +1,146 @@
-"""Applying a resync's patch to the segment store.
+"""Applying a resync's patch to the segment store, and moving blocks to relatives and packs.
 
-Always holds: blocks, version and lineage change in one row, so no crash leaves half a patch.
+Always holds:
+- Blocks, version and lineage change in one row, so no crash leaves half a patch.
+- A block is shared, or rewritten for all that share it, only on the word of its origin. What a
+  client wrote to one object reaches no other, whatever its checksum.
+- A relative's block is read before it stands in for data, and is repaired if it is bad.
 """
 
 from __future__ import annotations
 
-from sheepfs.core.errors import (
-    RetryableError,
-)
-from sheepfs.core.geometry import (
-    BLOCK_SIZE,
-    BLOCKS_PER_OBJECT,
-    format_oid,
-)
+from collections.abc import Callable, Mapping, Sequence
+from typing import TypeAlias
+
+from sheepfs.core.errors import ObjectNotFoundError, RetryableError, StaleObjectError
+from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, format_oid, is_map_object, layer_of
+from sheepfs.core.stripes import is_pack
 from sheepfs.core.withheld import WITHHELD_HOLE, is_intact, withholds
 from storaged.engine.objects import SegmentObjects
+from storaged.engine.waiting import ask, when_ready
 from storaged.segments import rows
-from storaged.segments.rows import Block, Stat, Table
-from storaged.store.format import (
-    SUMS,
-    UNKNOWN_SUM,
-    block_sum,
-)
+from storaged.segments.kin import Found, Sought
+from storaged.segments.record import Slot
+from storaged.segments.rows import Block, Contents, Stat, Table
+from storaged.store.entry import sibling
+from storaged.store.format import SUMS, UNKNOWN_SUM, block_sum
 from storaged.store.patch import Patch
 
+Blocks: TypeAlias = dict[int, Block]
+Floor: TypeAlias = Callable[[], int]
+"""Returns what `SpaceGuard.check` takes, in the step in which the row is made; or raises."""
 _NOTHING = (0,) * BLOCKS_PER_OBJECT
 
 
-def apply_patch(store: SegmentObjects, oid: int, patch: Patch, floor: int) -> None:
-    """Change or create an object. Raises NotReadyError, NoSpaceError, DiskError."""
+async def apply_patch(store: SegmentObjects, oid: int, patch: Patch, floor: Floor) -> None:
+    """Change or create a held object. Raises RetryableError, NoSpaceError, DiskError."""
     absent = Table(Stat(oid, 0, 0, 0, 0, ()), _NOTHING, _NOTHING, _NOTHING)
-    stat, addresses, checksums, _ = table = store.table(oid) if store.has(oid) else absent
-    blocks = _blocks(table, patch)
-    borrow = max(0, -floor) / max(1, store.directory.space.reserve_bytes)
-    change = store.segments.now.change
-    if (stat.version, stat.lineage) == (patch.version, patch.lineage):
-        mended = {n: b.data for n, b in blocks.items() if b.data and b.checksum == checksums[n]}
-        if mended := {n: data for n, data in mended.items() if addresses[n]}:
-            change(rows.Repair(oid, stat.version, mended), borrow)  # For its heirs too (I18).
-            blocks = {n: block for n, block in blocks.items() if n not in mended}
-    growth = sum(bool(b.data) - bool(addresses[n]) for n, b in blocks.items() if not b.holder)
-    if growth > 0:
-        store.check_room(growth * BLOCK_SIZE, floor)
-    stamps = stat.version, stat.lineage, patch.version, patch.lineage
-    change(rows.Patch(oid, *stamps, blocks), borrow)
+    table = await when_ready(lambda: store.table(oid) if store.has(oid) else absent)
+    blocks, unsent = _blocks(table, patch)
+    if mended := {n: b.data for n, b in blocks.items() if b.data and _is_repair(table, n, b)}:
+        await _change(store, rows.Repair(oid, table.stat.version, mended))
+        blocks = {n: block for n, block in blocks.items() if n not in mended}
+    shared, like = await from_relatives(store, oid, blocks)
+    if not patch.damaged and unsent.difference(shared):
+        raise _changed(oid)
+    stamps = table.stat.version, table.stat.lineage, patch.version, patch.lineage
+    await put(store, rows.Patch(oid, *stamps, blocks | shared, like=like), floor)
     store.good(oid).damaged = patch.damaged
 
 
-def _blocks(table: Table, patch: Patch) -> dict[int, Block]:
-    blocks, content, oid = {}, patch.content(), table.stat.name
+async def put(store: SegmentObjects, row: rows.Patch, floor: Floor) -> None:
+    """Have a row for a held object accepted, if what it adds leaves the floor alone."""
+    has = (await ask(store.segments.kin.holdings, [row.name])).get(row.name)
+    replaced = sum(1 << n for n, block in row.blocks.items() if block.holder != row.name)
+    freed = (replaced & has.private).bit_count() if has else 0
+    await _change(store, row, floor, sum(bool(b.data) for b in row.blocks.values()) - freed)
+    store.segments.kin.note(row.name)
+
+
+async def _change(store: SegmentObjects, row: rows.Row, floor: Floor = int, grows: int = 0) -> None:
+    def attempt() -> None:
+        least, reserve = floor(), max(1, store.directory.space.reserve_bytes)
+        if grows > 0:
+            store.check_room(grows * BLOCK_SIZE, least)
+        store.segments.now.change(row, max(0, -least) / reserve)
+
+    try:
+        await when_ready(attempt)
+    except (ObjectNotFoundError, StaleObjectError) as error:  # It may be about a relative.
+        raise _changed(row.name) from error
+
+
+async def find(store: SegmentObjects, oid: int, sought: Sought) -> Found:
+    """Return the relatives that store some blocks."""
+    for origin in {origin for origin, _ in sought.values()} if store.unready else ():
+        if not is_pack(origin) and (entry := store.get(sibling(oid, origin))) and not entry.suspect:
+            await when_ready(lambda base: store.has(base) and store.good(base), entry.oid)
+    return await ask(store.segments.kin.find, oid, sought, store.unready)
+
+
+async def read_held(store: SegmentObjects, holder: int, slots: Mapping[int, Slot]) -> Contents:
+    """Read what `find` has found. Raises RetryableError if it is no longer there."""
+    try:
+        read = await ask(store.segments.contents, holder, lambda _: slots)
+    except ObjectNotFoundError as error:
+        raise _changed(holder) from error
+    _, addresses, checksums, sources = read.table
+    if any((addresses[n], checksums[n], sources[n]) != slot for n, slot in slots.items()):
+        raise _changed(holder)
+    return read
+
+
+async def from_relatives(
+    store: SegmentObjects, oid: int, blocks: Blocks
+) -> tuple[Blocks, tuple[int, ...]]:
+    """Return the blocks that relatives have from the same source, as shared ones; and `like`."""
+    sought = {n: (b.source, b.checksum) for n, b in blocks.items() if b.source and b.checksum}
+    if not sought:
+        return {}, ()
+    (held, like), shared = await find(store, oid, sought), {}
+    for holder, slots in held.items():
+        shared |= {n: Block(None, sought[n][1], 0, holder, slot) for n, slot in slots.items()}
+        if sent := {n: bytes(data) for n in slots if (data := blocks[n].data)}:
+            read = await read_held(store, holder, {n: slots[n] for n in sent})
+            bad = {n: sent[n] for n in sent if not is_intact(slots[n][1], read.found[n])}
+            if bad:
+                await _change(store, rows.Repair(holder, read.table.stat.version, bad))
+            for n in (n for n in sent if n not in bad and read.data[n] != sent[n]):
+                del shared[n]
+    return shared, like
+
+
+def _is_repair(table: Table, n: int, block: Block) -> bool:
+    """Return whether data is that of a stored block: one of its own, or inherited by both."""
+    oid, layer = table.stat.name, layer_of(table.stat.name)
+    is_same = table.sources[n] == layer or block.source not in (0, layer) or is_map_object(oid)
+    return is_same and bool(table.addresses[n]) and block.checksum == table.checksums[n]
+
+
+def _blocks(table: Table, patch: Patch) -> tuple[Blocks, set[int]]:
+    """Return the blocks that change, and those of them whose data only a relative can have."""
+    blocks, unsent, content, oid = {}, set(), patch.content(), table.stat.name
+    origins: Sequence[int] = patch.origins or _NOTHING
+    packs = set(filter(is_pack, set(origins)))
     for n, entry in enumerate(SUMS[BLOCKS_PER_OBJECT].unpack(patch.table)):
         old = table.checksums[n]
         if n in content:
             data = content[n]
             # A later piece may have called it damaged.
             is_void = data and patch.damaged and not is_intact(entry, block_sum(data))
-            blocks[n] = Block(None if is_void else data, entry)
+            blocks[n] = Block(None if is_void else data, entry, origins[n])
         elif entry == old:
             continue
         elif entry and old and (withholds(entry, old) or withholds(old, entry)):
             blocks[n] = Block(checksum=entry, holder=oid)
-        elif patch.damaged or entry in (0, WITHHELD_HOLE, UNKNOWN_SUM):
+        elif entry in (0, WITHHELD_HOLE, UNKNOWN_SUM):
             blocks[n] = Block(checksum=entry)
         else:
-            raise RetryableError(f"object {format_oid(oid)} has changed since it was compared")
-    return blocks
+            blocks[n] = Block(None, entry, origins[n])
+            if origins[n] not in packs:
+                unsent.add(n)
+    return blocks, unsent
+
+
+def _changed(oid: int) -> RetryableError:
+    return RetryableError(f"object {format_oid(oid)} or a relative changed since it was compared")

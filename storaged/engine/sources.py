@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Callable, Sequence
+from itertools import filterfalse
 
 from sheepfs.core.geometry import (
     is_map_object,
@@ -17,6 +19,8 @@ from storaged.store.format import (
     Sources,
 )
 
+_FEW_BLOCKS = 8
+
 
 def places_of(table: Table) -> dict[int, Place]:
     """Return for each block with data its pack, or the object that it was written to, or 0."""
@@ -29,12 +33,36 @@ def places_of(table: Table) -> dict[int, Place]:
     }
 
 
-def layout_of(table: Table) -> Sources:
-    """Return all packs, and as many of the most used layers as a layout has room for."""
+def origins_of(table: Table) -> Sequence[int]:
+    """Return each block's layer or pack, if `layout_of` has no room for them all."""
     uses = _foreign(table)
-    names = sorted(uses, key=lambda name: (not is_pack(name), -uses[name]))[:MAX_BASES]
-    numbers = {name: number for number, name in enumerate(names, 1)}
-    return Sources(bytes([numbers.get(source, 0) for source in table.sources]), tuple(names))
+    return [name if name in uses else 0 for name in table.sources] if len(uses) > MAX_BASES else ()
+
+
+def layout_of(table: Table, is_here: Callable[[int], bool]) -> Sources:
+    """Return the packs, and for each other inherited block a layer that has or had it."""
+    uses, oid = _foreign(table), table.stat.name % SHELF
+    names = {name: name for name in uses}
+    if len(uses) > MAX_BASES:
+        names |= _stand_ins(uses, lambda layer: is_here(base_named(oid, layer)))
+    kept = sorted(set(names.values()), key=lambda name: (not is_pack(name), name))[:MAX_BASES]
+    numbers = {name: number for number, name in enumerate(kept, 1)}
+    sources = [numbers.get(names.get(source, 0), 0) for source in table.sources]
+    return Sources(bytes(sources), tuple(kept))
+
+
+def _stand_ins(uses: Counter[int], is_here: Callable[[int], bool]) -> dict[int, int]:
+    """Return layer -> a younger one, through which the object has inherited its blocks.
+
+    That is the youngest one that is here. Later ones are grouped by ranges of ids, so that
+    relatives choose alike.
+    """
+    small = sorted(name for name in uses if uses[name] <= _FEW_BLOCKS and not is_pack(name))
+    parent = next(filter(is_here, sorted(filterfalse(is_pack, uses), reverse=True)), 0)
+    room, shift = max(1, MAX_BASES - 1 - len(uses) + len(small)), 0
+    while len(last := {name >> shift: name for name in small if name > parent}) > room:
+        shift += 1
+    return {name: last[name >> shift] if name > parent else parent for name in small}
 
 
 def _foreign(table: Table) -> Counter[int]:

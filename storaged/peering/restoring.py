@@ -29,13 +29,12 @@ from sheepfs.monitoring.logs import fields
 from storaged.engine.waiting import when_ready
 from storaged.peering.divergence import Divergence
 from storaged.peering.peering_notes import Notes
-from storaged.replica.layouts import Layout, decode_layout
+from storaged.replica.layouts import Layout
 from storaged.replica.replica import Replica
 from storaged.server import Client, json_object
 from storaged.store.base_store import PutAside
 from storaged.store.format import (
     EMPTY_TABLE,
-    Sources,
 )
 from storaged.store.patch import Patch, PatchBuilder
 from storaged.store.startup import quarantined
@@ -61,7 +60,7 @@ class Restoring:
         request = json_object(payload)
         answer = self._replica.requests.answer
         try:
-            if what := next((key for key in ("read", "layout") if key in request), ""):
+            if what := next((key for key in ("read", "origins", "layout") if key in request), ""):
                 answer(client, header, self._send, what, str(request[what]))
             elif "restore" in request:
                 copies = [(int(node), str(name)) for node, name in request["restore"]]
@@ -99,20 +98,27 @@ class Restoring:
         client.reply(header, await self._ask(self._local.gate.node, what, name))
 
     async def _ask(self, node: int, what: str, name: str) -> bytes:
-        """Return a file in a node's quarantine as the reply to a PULL ("read"), or its "layout"."""
+        """Return a file in a node's quarantine as the reply to a PULL ("read"), or its "layout".
+
+        "origins" is the layout with those. An earlier release ignores that key.
+        """
         item = quarantined(name)
         if item is None:
             raise UsageError("not the name of a file in quarantine")
         if node == self._local.gate.node:
             return await self._local.packs.read(self._read, *item, what, name)
-        peers, request = self._local.peers, json.dumps({what: name}).encode()
+        keys = (what, "layout") if what == "origins" else (what,)
+        peers, request = self._local.peers, json.dumps(dict.fromkeys(keys, name)).encode()
         return (await peers.ask(peers.link(node), Op.QUARANTINE, item[0], request))[1]
 
     async def _read(self, oid: int, version: int, what: str, name: str) -> bytes:
         engine, notes = self._local.engine, self._notes
         kept = notes.diverged.get((oid, version)) or notes.overruled.get((oid, version))
-        if what == "layout":
-            return Layout(await engine.kept_layout(oid, name)).encode(with_packs=False)
+        if what != "read":
+            origins = await engine.kept_origins(oid, name) if what == "origins" else ()
+            return Layout(await engine.kept_layout(oid, name), b"", origins).encode(
+                with_packs=False
+            )
         was_suspect = kept is not None and kept.was_suspect
         return (await engine.kept_content(oid, name, was_suspect)).encode()
 
@@ -125,8 +131,8 @@ class Restoring:
         patch, node, name = await self._best(header, copies)
         await self._end_standbys((header.pool, header.pg))
 
-        async def sources() -> Sources:
-            return decode_layout(await self._ask(node, "layout", name))
+        async def sources() -> Layout:
+            return Layout.decode(await self._ask(node, "origins", name))
 
         async with replica.requests.holding(oid):
             replica.gate.check_sync(header)

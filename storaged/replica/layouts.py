@@ -7,6 +7,7 @@ object's own file, where they fail their checksums.
 from __future__ import annotations
 
 import struct
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from sheepfs.core.errors import ProtocolError
@@ -17,13 +18,22 @@ from storaged.store.entry import Place
 from storaged.store.format import SUMS, TABLE_SIZE, Sources
 
 _COUNT = struct.Struct("<H")
+_ORIGINS = struct.Struct(f"<H{BLOCKS_PER_OBJECT}Q")
 
 
 class Layout(NamedTuple):
-    """A peer's copy; `table` is empty unless it names packs."""
+    """A peer's copy; `table` is empty unless it names packs.
+
+    `origins` has each block's layer or pack, if they are more than `sources` can name.
+    """
 
     sources: Sources
     table: bytes = b""
+    origins: Sequence[int] = ()
+
+    def names(self) -> Sequence[int]:
+        """Return the layer or pack of each block; 0 for its own, and for holes."""
+        return self.origins or list(map((0, *self.sources.layers).__getitem__, self.sources[0]))
 
     def packed(self) -> dict[int, Place]:
         """Return the blocks that lie in packs."""
@@ -36,6 +46,11 @@ class Layout(NamedTuple):
 
     def encode(self, *, with_packs: bool) -> bytes:
         """Return the bytes of a reply."""
+        origins = [name if with_packs or not is_pack(name) else 0 for name in self.origins]
+        tail = _ORIGINS.pack(len(origins), *origins) if origins else b""
+        return self._without_origins(with_packs) + tail
+
+    def _without_origins(self, with_packs: bool) -> bytes:
         sources, layers = self.sources
         if not any(map(is_pack, layers)):
             return encode_layout(self.sources)
@@ -48,11 +63,19 @@ class Layout(NamedTuple):
     @classmethod
     def decode(cls, body: Buffer) -> Layout:
         """Read a reply (ProtocolError)."""
-        end = len(body) - TABLE_SIZE if len(body) > TABLE_SIZE else len(body)
-        found = cls(decode_layout(body[:end]), bytes(body[end:]))
-        if any(map(is_pack, found.sources.layers)) != bool(found.table):
+        end = _COUNT.size + 8 * int.from_bytes(body[: _COUNT.size], "little") + BLOCKS_PER_OBJECT
+        sources, rest = decode_layout(body[:end]), bytes(body[end:])
+        size = TABLE_SIZE if any(map(is_pack, sources.layers)) else 0
+        if len(rest) not in (size, size + _ORIGINS.size):
             raise ProtocolError("a layout has a table exactly if it names packs")
+        found = cls(sources, rest[:size], _ORIGINS.unpack(rest[size:])[1:] if rest[size:] else ())
+        if found.origins and _packs(found) != _packs(cls(sources)):
+            raise ProtocolError("a layout whose origins are other packs than its sources")
         return found
+
+
+def _packs(layout: Layout) -> dict[int, int]:
+    return {n: name for n, name in enumerate(layout.names()) if is_pack(name)}
 
 
 def encode_layout(layout: Sources) -> bytes:

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 
 import trio
 
@@ -29,8 +29,7 @@ from sheepfs.core.errors import (
     UsageError,
 )
 from sheepfs.core.geometry import describe_oid
-from sheepfs.core.stripes import is_pack
-from sheepfs.core.wire import FLAG_PACKS, FLAG_SALVAGE, Header, Op
+from sheepfs.core.wire import FLAG_ORIGINS, FLAG_PACKS, FLAG_SALVAGE, Header, Op
 from sheepfs.core.withheld import TAG
 from sheepfs.monitoring.logs import fields
 from sheepfs.net.link import Link
@@ -42,11 +41,10 @@ from storaged.replica.layouts import Layout
 from storaged.replica.layouts import decode_layout as decode_layout
 from storaged.replica.layouts import encode_layout as encode_layout
 from storaged.replica.local import PATIENCE_S, RETRY_DELAY_S, Local
-from storaged.replica.rebaser import Rebaser
 from storaged.replica.requests import Requests
-from storaged.store.entry import CORRUPT, Place, StoredObject, base_named
-from storaged.store.format import EMPTY_TABLE, Sources, SourcesLostError
-from storaged.store.objects import ObjectStore
+from storaged.replica.sharing import BlockSharing
+from storaged.store.entry import CORRUPT, Place, StoredObject
+from storaged.store.format import EMPTY_TABLE, SourcesLostError
 from storaged.store.patch import Patch, PatchBuilder
 
 log = logging.getLogger(__name__)
@@ -68,7 +66,7 @@ class Resyncer:
     `on_rollback` is awaited before an object goes on with an older version than index or log named.
     """
 
-    def __init__(self, local: Local, requests: Requests, rebaser: Rebaser) -> None:
+    def __init__(self, local: Local, requests: Requests, rebaser: BlockSharing) -> None:
         self.asking: set[int] = set()
         self.on_rollback: Callable[[int, int], Awaitable[None]] | None = None
         self.last_copy = LastCopy(local)
@@ -206,9 +204,10 @@ class Resyncer:
         local.counters.restored_objects += 1
         return patch
 
-    async def sources_at(self, node: int, oid: int) -> Sources:
+    async def sources_at(self, node: int, oid: int) -> Layout:
         """Return what any node's copy inherits from objects. Raises as `Link.call`."""
-        return decode_layout((await self._peers.ask(self._peers.link(node), Op.ADOPT, oid))[1])
+        _, body = await self._peers.ask(self._peers.link(node), Op.ADOPT, oid, flags=FLAG_ORIGINS)
+        return Layout.decode(body)
 
     async def _undo_rollback(self, own: StoredObject) -> bool:
         """Fetch the version that index or log name, if the file is older; return whether it did.
@@ -340,7 +339,7 @@ class Transfer:
     """
 
     def __init__(
-        self, local: Local, requests: Requests, rebaser: Rebaser, link: Link, oid: int
+        self, local: Local, requests: Requests, rebaser: BlockSharing, link: Link, oid: int
     ) -> None:
         self.oid = oid
         self.link = link
@@ -353,6 +352,8 @@ class Transfer:
         self._changed = local.gate.group_of(oid).changed
         self._made: StoredObject | None = None
         """The object here, if `share_blocks` made it."""
+        self._first: Layout | None = None
+        """The peer's layout, if `begin` has counted on it for an absent object."""
 
     async def share_blocks(self) -> None:
         """Create an absent object from the blocks that it shares with local objects.
@@ -365,38 +366,19 @@ class Transfer:
                 self._local.packs.arriving(self._local.gate.place_of(self.oid)),
                 suppress(ObjectNotFoundError),
             ):
-                await self._inherit(await self._layout())
+                if await self._rebaser.make_placeholder(self.oid, self._layout):
+                    self._made = self._store.get(self.oid)
 
     async def _layout(self) -> Layout:
-        _, body = await self._peers.ask(self.link, Op.LAYOUT, self.oid, flags=FLAG_PACKS)
+        flags = FLAG_PACKS | FLAG_ORIGINS
+        _, body = await self._peers.ask(self.link, Op.LAYOUT, self.oid, flags=flags)
         return Layout.decode(body)
 
-    async def _sources(self) -> Sources:
-        return (await self._layout()).sources
-
-    async def _inherit(self, layout: Layout) -> None:
-        oid, store, disk = self.oid, self._store, self._local.disk
-        if not isinstance(store, ObjectStore):
-            return
-        # A layout may name layer 0, which does not exist, and so has no group (lost_sources.py).
-        parents = [base_named(oid, n) for n in layout.sources.layers if n and not is_pack(n)]
-        equal = {each for each in parents if not store.get(each) or self._local.is_in_sync(each)}
-        if not (equal or layout.table) or store.get(oid) is not None:
-            return
-        copy = await disk.read(store.compose, oid, layout.sources, equal, layout.table)
-        if copy.overlay is None:
-            return
-        await disk.write(store.mark, [oid])
-        # One that is being trimmed may lose blocks after they were compared.
-        while held := list(filter(self._requests.is_held, store.retired.among(copy.overlay.bases))):
-            await self._requests.until_free(held[0])
-        pool, pg = self._local.gate.place_of(oid)
-        store.inherit(oid, copy, pool=pool, pg=pg, floor=self._local.resync_floor(pool, pg, oid))
-        self._made = store.get(oid)
-
     async def begin(self) -> None:
-        """Read the checksums of the local copy, if there is one."""
+        """Read the checksums of the local copy, or of what relatives and packs have of it."""
         if self._store.get(self.oid) is None:
+            digests, self._first = await self._rebaser.at_hand(self.oid, self._layout)
+            self._builder = PatchBuilder(digests)
             return
         packed: dict[int, Place] = {}
         if self._store.packs_of(self.oid):
@@ -434,14 +416,26 @@ class Transfer:
             RecoveringError: the peer lacks a change that this node has acknowledged.
             ShortageError, DiskError: as `Local.patch`.
         """
+        arriving = self._local.packs.arriving(self._local.gate.place_of(self.oid))
+        with arriving if self._learns_packs else nullcontext():
+            await self._finish(header, exact)
+
+    @property
+    def _learns_packs(self) -> bool:
+        return bool(self._first and self._first.table)
+
+    def _check_group(self) -> None:
+        has_packs = self._learns_packs or self._store.packs_of(self.oid)
+        if has_packs and self._local.gate.group_of(self.oid).changed != self._changed:
+            raise RecoveringError("the group changed meanwhile")
+
+    async def _finish(self, header: Header, exact: bool) -> None:
         oid, local = self.oid, self._local
         join = local.joins.of(oid)
         patch = self._builder.patch(header.version, header.span)
-        filled = await self._fill_bases(patch)
+        written = await self._rebaser.shared_patch(oid, patch, self._layout, self._first)
         own = self._store.get(oid)
         is_good = own is not None and not own.suspect and local.is_in_sync(oid)
-        if self._store.packs_of(oid) and local.gate.group_of(oid).changed != self._changed:
-            raise RecoveringError("the group changed meanwhile")
         if not exact:
             # Never go back: the peer has yet to get a write that this node acknowledged.
             needed = own.version if own is not None and is_good else 0
@@ -449,9 +443,8 @@ class Transfer:
                 raise RecoveringError(
                     f"node {self.link.node} lacks a change of {describe_oid(oid)}"
                 )
-        written = patch.without(filled) if filled else patch
         was_suspect = own is not None and own.suspect and own is not self._made
-        await local.patch(oid, written)
+        await local.patch(oid, written, check=self._check_group)
         join.resynced(oid)
         local.counters.pulled_objects += 1
         local.counters.pulled_bytes += patch.size
@@ -459,28 +452,7 @@ class Transfer:
             local.counters.repaired_blocks += len(patch.differs)
         if was_suspect and written.size:
             # A power cut may have taken its sources, and then it has arrived whole (I18).
-            await self._rebaser.share(oid, written, self._sources)
-
-    async def _fill_bases(self, patch: Patch) -> set[int]:
-        """Write inherited blocks of a patch where all heirs find them (I18); return these."""
-        if not isinstance(self._store, ObjectStore):
-            return set()
-        own, shared, disk = self._store.get(self.oid), self._store.shared, self._local.disk
-        if own is None or not own.bases or not patch.size:
-            return set()
-        if not (lacking := await disk.read(shared.lacking, self.oid, patch)):
-            return set()
-        # Asked after the pull: what a client has written meanwhile must reach no other heir.
-        theirs, content = (await self._sources()).sources, patch.content()
-        group = own.pool, own.pg
-        floor = self._local.resync_floor(*group, self.oid)
-        filled: set[int] = set()
-        for base in sorted(set(lacking.values())):
-            inherited = (i for i in lacking if lacking[i] == base and theirs[i])
-            if blocks := {i: data for i in inherited if (data := content[i])}:
-                async with self._requests.holding(base):
-                    filled |= await disk.read(shared.fill, base, group, blocks, floor)
-        return filled
+            await self._rebaser.share(oid, written, self._layout)
 
     async def remove_here(self) -> None:
         """Put the object here out of the way: the peer, a sync member, does not have it."""

@@ -10,6 +10,7 @@ Always holds:
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from itertools import starmap
@@ -41,9 +42,12 @@ class _Bequest(NamedTuple):
 
 
 class Sweeper:
-    """Settles what owners have dropped."""
+    """Settles what owners have dropped. `on_bequest` is told of each heir."""
 
-    def __init__(self, state: State, admission: Admission) -> None:
+    def __init__(
+        self, state: State, admission: Admission, on_bequest: Callable[[int], None]
+    ) -> None:
+        self._on_bequest = on_bequest
         self._state = state
         self._admission = admission
         self.is_running = False
@@ -136,6 +140,7 @@ class Sweeper:
                 else:
                     record.private |= 1 << block[0]
             draft.puts[record_key(row.heir)] = record.encode()
+            self._on_bequest(row.heir)
         left = set(RETIRED_BLOCK.iter_unpack(state.index.get(row.key))).difference(blocks)
         draft.puts[row.key] = b"".join(starmap(RETIRED_BLOCK.pack, sorted(left)))
         draft.has_retired = len(blocks) < len(row.blocks)

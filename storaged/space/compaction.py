@@ -19,6 +19,7 @@ import trio
 from sheepfs.core.errors import CorruptError, NoSpaceError, RetryableError, SheepError
 from sheepfs.core.geometry import BLOCK_SIZE, describe_oid, layer_of
 from sheepfs.core.runs import ranges
+from storaged.replica.rebaser import Rebaser
 from storaged.replica.replica import Replica
 from storaged.space.merge_plan import least_to_merge, plan_merge
 from storaged.store.entry import Place
@@ -50,6 +51,7 @@ class Compaction:
         self._retired = replica.local.files.retired
         self._disk = replica.local.disk
         self._requests = replica.requests
+        self._rebaser = Rebaser(replica.local, replica.requests, replica.durability)
         self._wanted = trio.Event()
         self._freed_bytes = 0
         """Since it last had nothing to merge, less what it has copied."""
@@ -173,7 +175,7 @@ class Compaction:
             if self._store.has(oid):
                 await self._disk.write(self._shared.remove, oid, group)
                 if self._store.packs_of(oid):
-                    await self._replica.rebaser.shed(oid)
+                    await self._rebaser.shed(oid)
 
     # -- merging ----------------------------------------------------------------------------
 
@@ -226,9 +228,9 @@ class Compaction:
         """Wait for an heir that is busy: while it stays behind, the blocks are stored twice."""
         for _ in range(FOLLOW_TRIES - 1):
             with suppress(RetryableError):
-                return await self._replica.rebaser.follow(heir, moves)
+                return await self._rebaser.follow(heir, moves)
             await trio.sleep(GATHER_S)
-        await self._replica.rebaser.follow(heir, moves)
+        await self._rebaser.follow(heir, moves)
 
     def _take_over(self, oid: int, blocks: Mapping[int, int]) -> dict[int, Place]:
         """Give a held object its own copy of blocks; return where they were. Blocks."""

@@ -60,6 +60,8 @@ class Patch(NamedTuple):
         overwritten: those of `differs` that are known to hold data before.
         unrepaired: damaged blocks of a suspect, with the checksums that they keep.
         has_withheld: the source named withheld blocks.
+        origins: for the segment store, the layer that wrote each block, or the pack of one that
+            is not sent; empty if they are not known.
     """
 
     version: int
@@ -71,6 +73,7 @@ class Patch(NamedTuple):
     overwritten: frozenset[int] = frozenset()
     unrepaired: tuple[tuple[int, int], ...] = ()
     has_withheld: bool = False
+    origins: Sequence[int] = ()
 
     @property
     def blocks(self) -> int:

@@ -1,0 +1,240 @@
+"""Shared and packed blocks in the segment store.
+
+Always holds:
+- A new copy does not exist until it is whole: what it shares is only left out of the pull.
+- Origins and packs are taken from a layout that is later than the pull. So what a client wrote
+  meanwhile reaches no other heir, and a pack's name arrives in one short step (C4).
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+
+from sheepfs.core.errors import CorruptError, ObjectNotFoundError, RetryableError, SheepError
+from sheepfs.core.geometry import BLOCKS_PER_OBJECT, describe_oid, is_map_object, layer_of
+from sheepfs.core.stripes import is_pack
+from sheepfs.core.wire import Buffer
+from sheepfs.core.withheld import WITHHELD_HOLE, is_intact
+from sheepfs.net.pack_usage import ObjectUse
+from sheepfs.turns import Turn
+from storaged.engine import patching
+from storaged.engine.comparison import BLOCKS, packed_among
+from storaged.engine.objects import SegmentObjects
+from storaged.engine.patching import Blocks
+from storaged.engine.waiting import ask, when_ready
+from storaged.replica.durability import Flushing
+from storaged.replica.layouts import Layout
+from storaged.replica.local import Local
+from storaged.replica.requests import Requests
+from storaged.replica.sharing import AskLayout, BlockSharing, Check, MakeWay, uncounted
+from storaged.segments import rows
+from storaged.segments.kin import Holdings, positions
+from storaged.segments.rows import Block, Table
+from storaged.store.entry import Place, sibling
+from storaged.store.format import EMPTY_TABLE, SUMS
+from storaged.store.packed import UNKNOWN_PACK
+from storaged.store.patch import Patch
+
+log = logging.getLogger(__name__)
+
+_ALL = SUMS[BLOCKS_PER_OBJECT]
+
+
+class SegmentSharing(BlockSharing):
+    """A block that moves changes only slots; the sweeper frees what nothing names any more."""
+
+    def __init__(self, local: Local, requests: Requests, durability: Flushing) -> None:
+        super().__init__(local, requests, durability)
+        assert isinstance(local.store, SegmentObjects)
+        self._store = local.store
+        self._kin = local.store.segments.kin
+
+    # -- resync -----------------------------------------------------------------------------
+
+    async def at_hand(self, oid: int, layout: AskLayout) -> tuple[bytes, Layout | None]:
+        if (first := await _if_any(oid, layout)) is None:
+            return EMPTY_TABLE, None
+        sums = {n: place.checksum for n, place in first.packed().items()}
+        sought = {n: (name, 0) for n, name in enumerate(first.names()) if name and n not in sums}
+        held = (await patching.find(self._store, oid, sought)).held if sought else {}
+        for holder, slots in held.items():
+            read = await patching.read_held(self._store, holder, slots)
+            sums |= {n: found for n, found in read.found.items() if is_intact(slots[n][1], found)}
+        return _ALL.pack(*[sums.get(n, 0) for n in BLOCKS]), first
+
+    async def shared_patch(
+        self, oid: int, patch: Patch, layout: AskLayout, first: Layout | None
+    ) -> Patch:
+        if first is None:
+            last = await _if_any(oid, layout) if patch.size else None
+            return patch._replace(origins=_origins(oid, last)) if last else patch
+        last = await layout() if first.sources.layers else first
+        origins, packed, table = _origins(oid, last), last.packed(), _ALL.unpack(patch.table)
+        for n, name in enumerate(first.names()):
+            if not name or n in patch.differs:
+                continue
+            if not is_pack(name) or name in last.sources.layers:
+                origins[n] = name
+            elif n in packed and packed[n].checksum == table[n]:
+                origins[n] = packed[n].base
+            else:
+                raise RetryableError(f"{describe_oid(oid)} was unpacked while it was copied")
+        if first.table:
+            await self._allow_packs()
+        return patch._replace(origins=origins)
+
+    async def share(
+        self, oid: int, patch: Patch, layout: AskLayout, make_way: MakeWay | None = None
+    ) -> None:
+        try:
+            if (theirs := await _if_any(oid, layout)) is None:
+                return
+            origins, table = _origins(oid, theirs), await self._table(oid)
+            sent = {n: data for n, data in patch.content().items() if data and table.addresses[n]}
+            blocks = {n: Block(data, table.checksums[n], origins[n]) for n, data in sent.items()}
+            shared, like = await patching.from_relatives(self._store, oid, blocks)
+            renamed = (n for n in blocks if table.sources[n] == layer_of(oid) != origins[n])
+            if moved := {n: Block(source=origins[n], holder=oid) for n in renamed} | shared:
+                await self._put(table, moved, like)
+        except SheepError as error:
+            self._store.health.check()
+            log.info("%s keeps its own copy of shared blocks: %s", describe_oid(oid), error)
+
+    # -- packing ----------------------------------------------------------------------------
+
+    def most_charged(self, oid: int) -> int:
+        return entry.blocks if (entry := self._store.get(oid)) else 0
+
+    async def charged(self, oid: int) -> tuple[dict[int, int], int]:
+        table, blocks = await self._table(oid), positions((await self._holdings(oid)).owned)
+        own = {n: table.checksums[n] for n in blocks if table.addresses[n]}
+        return own, len(own)
+
+    async def changed_at(self, oids: Sequence[int]) -> Mapping[int, float]:
+        found = await ask(self._kin.holdings, oids)
+        return {oid: each.changed for oid, each in found.items()}
+
+    async def adopt(self, oid: int, wanted: Mapping[int, Place], check: Check) -> None:
+        store, table, has = self._store, await self._table(oid), await self._holdings(oid)
+        if moves := _to_packs(table, wanted):
+            await self._allow_packs()
+        # What it inherits from a base that is here goes when that base adopts.
+        bases = {source for source in set(table.sources) if store.has(sibling(oid, source))}
+        bases.discard(layer_of(oid))
+        addresses = {
+            n: table.addresses[n]
+            for n in moves
+            if table.addresses[n] and not has.private >> n & 1
+            if has.owned >> n & 1 or table.sources[n] not in bases
+        }
+        turn = Turn()
+        for heir in await ask(self._kin.sharers, oid, addresses) if addresses else ():
+            await turn.give_way()
+            try:
+                with suppress(ObjectNotFoundError):
+                    await self._rebase(heir, wanted, check, addresses)
+            except (RetryableError, CorruptError) as error:
+                log.info("%s does not follow its base's blocks: %s", describe_oid(heir), error)
+        await self._rebase(oid, wanted, check)
+        await self._flush_objects(oid)
+
+    async def _rebase(
+        self,
+        oid: int,
+        wanted: Mapping[int, Place],
+        check: Check,
+        addresses: Mapping[int, int] | None = None,
+    ) -> None:
+        """Move blocks to packs, and packed ones to relatives; or only those at some addresses."""
+        async with self._requests.holding(oid):
+            table = await self._table(oid)
+            if addresses is not None:
+                wanted = {n: wanted[n] for n in addresses if table.addresses[n] == addresses[n]}
+            moves = _to_packs(table, wanted)
+            unpacked = {
+                n: Block(None, table.checksums[n], layer_of(wanted[n].base))
+                for n in packed_among(table, wanted)
+                if not is_pack(wanted[n].base) and self._store.has(wanted[n].base)
+            }
+            shared, like = await patching.from_relatives(self._store, oid, moves | unpacked)
+            await self._put(table, moves | shared, like, check)
+
+    async def move_to_base(
+        self, oid: int, base: int, blocks: Mapping[int, Buffer], check: Check
+    ) -> set[int]:
+        table, origin = await self._table(oid), layer_of(base)
+        own = {n: Block(data, table.checksums[n], origin) for n, data in blocks.items()}
+        # Or else two heirs that unpack at once would both find nothing to share.
+        async with self._requests.holding(base):
+            shared, like = await patching.from_relatives(self._store, oid, own)
+            await self._put(table, own | shared, like, check)
+        await self._flush_objects(oid)
+        return set(blocks)
+
+    async def has_heirs(self, base: int) -> bool:
+        sought = dict.fromkeys(BLOCKS, (layer_of(base), 0))
+        return bool((await patching.find(self._store, base, sought)).held)
+
+    async def uses(self, layers: Collection[int], after: int, count: int) -> list[ObjectUse]:
+        found, turn = await self._local.engine.inventory(layers, after, count, True), Turn()
+        times, uses = await self.changed_at([oid for oid, _, own, _ in found if own]), []
+        for oid, version, own, data in found:
+            await turn.give_way()
+            packs = dict.fromkeys(set(self._store.packs_of(oid)) - {UNKNOWN_PACK}, 0)
+            use = ObjectUse(oid, version, own, data, times.get(oid, 0.0), packs)
+            try:
+                sources = (await self._table(oid)).sources if packs else ()
+                uses.append(use._replace(packed={pack: sources.count(pack) for pack in packs}))
+            except SheepError as error:
+                uses.append(uncounted(use, error))
+        return uses
+
+    # -- parts ------------------------------------------------------------------------------
+
+    async def _table(self, oid: int) -> Table:
+        return await when_ready(self._store.table, oid)
+
+    async def _holdings(self, oid: int) -> Holdings:
+        return (await ask(self._kin.holdings, [oid])).get(oid, Holdings(0, 0, 0, 0))
+
+    async def _allow_packs(self) -> None:
+        if not self._store.directory.superblock.has_packs:
+            await self._local.disk.write(self._store.directory.allow_packs)
+
+    async def _put(
+        self, table: Table, blocks: Blocks, like: tuple[int, ...], check: Check = lambda: None
+    ) -> None:
+        oid, version, lineage, *_ = table.stat
+        row = rows.Patch(oid, version, lineage, version, lineage, blocks, like=like)
+        await patching.put(self._store, row, partial(_checked_floor, check))
+
+
+def _checked_floor(check: Check) -> int:
+    check()
+    return 0
+
+
+async def _if_any(oid: int, layout: AskLayout) -> Layout | None:
+    """Return the layout of a data object; PULL tells why there is none."""
+    with suppress(ObjectNotFoundError, CorruptError):
+        return None if is_map_object(oid) else await layout()
+    return None
+
+
+def _origins(oid: int, layout: Layout) -> list[int]:
+    """Return the layer that each block stems from, if its data is sent."""
+    own, packs = layer_of(oid), set(filter(is_pack, layout.sources.layers))
+    return [own if not name or name in packs else name for name in layout.names()]
+
+
+def _to_packs(table: Table, wanted: Mapping[int, Place]) -> Blocks:
+    packs = set(filter(is_pack, {place.base for place in wanted.values()}))
+    return {
+        n: Block(None, checksum, base)
+        for n, (base, checksum) in wanted.items()
+        if base in packs and table.sources[n] != base
+        if table.checksums[n] == checksum not in (0, WITHHELD_HOLE)
+    }
