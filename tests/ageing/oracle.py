@@ -88,12 +88,14 @@ class Oracle:
         """
         site = self._site
         site.say(f"deleting {what}")
+        if lag_s := max(usage.lag_s for usage in site.usage().values()):
+            await self._wait_quiet(lag_s)
         before = site.usage()
         async with site.peaks() as peaks:
             with self.costing("deletion"):
                 yield
                 await until("reclaim does not end", self._is_reclaimed)
-                await self._wait_quiet(QUIET_S)
+                await self._wait_quiet(max(QUIET_S, lag_s))
             if pack_bytes:
                 await self._wait_quiet(PACKING_S)
         for node, peak in peaks.items():

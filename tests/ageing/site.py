@@ -13,10 +13,11 @@ from sheepfs.api.client import Client
 
 
 class Usage(NamedTuple):
-    """What a drive holds, as `du` and `find` see it."""
+    """What a drive holds, as `du` and `find` see it; a change shows within `lag_s`."""
 
     bytes: int
     files: int
+    lag_s: float = 0.0
 
 
 class File(Protocol):

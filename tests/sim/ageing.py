@@ -32,6 +32,7 @@ from sim.scenario import Outcome, Size
 from sim.world import CLUSTER, PORT, World, down
 from storaged import presence, reports
 from storaged.cold import policies
+from storaged.segments import kin, store
 from storaged.store import dirtylog, index, intent_log, open_files, prefetch, token_log
 
 MONDAY = datetime(2024, 1, 1, tzinfo=UTC)
@@ -51,6 +52,8 @@ LIMITS = {
     (presence, "REMEMBERED"): 16,
     (reports, "MAX_VDIS"): 1,
     (policies, "REMEMBERED"): 32,
+    (kin, "REMEMBERED"): 32,
+    (store, "_CHECKPOINT_TICKS"): 2,
 }
 """What grows up to a limit gets one that it reaches in the first weeks."""
 EXEMPT = (
@@ -134,6 +137,7 @@ class SimSite:
 def prepare(world: World) -> None:
     """Choose the product's defaults, but for `LIMITS`, in place of what the seed has drawn."""
     world.pg_count, world.scrub_every_s, world.out_after_s = 2, 0.0, 600.0
+    world.sizes = world.sizes._replace(cache=32)
     world.knobs = {
         **LIMITS,
         (worlds, "FaultyDisk"): meters.MeteredDisk,

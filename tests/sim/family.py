@@ -9,10 +9,10 @@ killed half-way. At last all is deleted, and nothing may be left of it.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from pathlib import Path
 
 import trio
 
+from fakes.drive import Drive
 from sheepfs.cluster.connecting import join
 from sheepfs.cluster.holder_requests import delete_vdi
 from sheepfs.core.errors import HeldElsewhereError, SheepError, UnreachableError
@@ -23,10 +23,7 @@ from sim.machine import HOST
 from sim.operations import Operations, State
 from sim.scenario import Outcome, Size
 from sim.world import CLUSTER, DEADLINE_S, POLL_S, SimNode, World
-from storaged.store.directory import DataDirectory
-from storaged.store.objects import ObjectStore
 
-DATA_DIR = Path("/sim")
 MOST_FILES = 12
 ENOUGH_S = 300.0
 """Of simulated time: a node that was killed often may be held out for as long afterwards."""
@@ -86,12 +83,7 @@ class Family(Operations):
         for node in self.world.nodes:
             node.kept_down += 1
             await node.kill(power=False)
-            left = [
-                oid
-                for oid, *_ in ObjectStore(DataDirectory.open(DATA_DIR, disk=node.disk)).inventory(
-                    None
-                )
-            ]
+            left = Drive(node.disk).objects()
             assert not left, f"all is deleted, and {node.name} has {list(map(describe_oid, left))}"
 
     def _goes_on(self) -> bool:

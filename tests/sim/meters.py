@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import copy
 import gc
 import sys
 from array import array
 from collections import Counter, deque
 from types import ModuleType
+
+from ageing.drives import STORE, with_store
+from ageing.site import Usage
 
 from fakes.faulty_disk import BLOCK, FaultyDisk
 from sheepfs.core.wire import REPLY, Op
@@ -25,13 +29,21 @@ class MeteredDisk(FaultyDisk):
     def usage(self):
         """Return its bytes and files. One that is unlinked counts until it is closed."""
         files = {*self._files(self._root), *self._fds.values()}
-        return BLOCK * sum(len(file.blocks) for file in files), len(files)
+        usage = Usage(BLOCK * sum(len(file.blocks) for file in files), len(files))
+        if not self.exists("tables/0"):
+            return usage
+        unmetered = copy.copy(self)
+        unmetered.calls = []
+        found = (self._parent(path) for path in self.paths() if path.startswith(STORE))
+        blocks = sum(len(directory.names[name].blocks) for directory, name in found)
+        return with_store(usage, unmetered, blocks * BLOCK)
 
     def pwrite(self, fd, data, offset, /):
         blocks = self._file(fd).blocks
         before = len(blocks)
         done = super().pwrite(fd, data, offset)
-        if self.peak_bytes is not None and len(blocks) > before:
+        may_grow = len(blocks) > before or self._file(fd) is self._root.names.get("manifest")
+        if self.peak_bytes is not None and may_grow:
             self.peak_bytes = max(self.peak_bytes, self.usage()[0])
         return done
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+import os
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import replace
-from functools import partial
 from random import Random
 
 import pytest
@@ -21,9 +21,11 @@ from sheepfs.tasks import plain_errors
 from sim.machine import HOST
 from sim.network import SimClock
 from sim.packing import POOLS, Packing
+from sim.stored_blocks import data_blocks
 from sim.test_stories import MIB, change
 from sim.world import CLUSTER, POLL_S, SimNode, World, determined, down
 from storaged.cold import group_pass
+from storaged.engine.objects import SegmentObjects
 
 POOL = POOLS[0]
 GROUP = (3, 0)
@@ -31,6 +33,8 @@ GROUP = (3, 0)
 DISK = "v.raw"
 BLOCKS = 16
 OUT_AFTER_S = 5.0
+ENGINES = os.environ.get("SHEEPFS_STORY_ENGINES", "").split(",")
+"""Such as files,segments; an empty one is that of SHEEPFS_ENGINE."""
 
 
 def noise(seed, blocks=1):
@@ -147,8 +151,12 @@ class PackedCluster(Packing):
         return set(self.at(node).replica.store.directory.catalog.packs_of_group(*GROUP))
 
     def hot_blocks(self, node):
-        """Count the blocks of data in the files of a node's data objects."""
-        paths = (self.at(node).replica.store.get(oid).path for oid in self.objects(node))
+        """Count the blocks of data that a node stores for its data objects."""
+        if isinstance(store := self.at(node).replica.store, SegmentObjects):
+            if store.segments._state.may_have_retired or store.segments._sweeper.is_running:
+                return len(data_blocks(node.disk))  # Slow, but it sees blocks without an owner.
+            return sum(store.get(oid).blocks for oid in self.objects(node))
+        paths = (store.get(oid).path for oid in self.objects(node))
         return sum(n < 4 * MIB // BLOCK_SIZE for p in paths for n in node.disk.blocks_of(p))
 
     def cold_blocks(self):
@@ -173,7 +181,7 @@ class PackedCluster(Packing):
         content = self.content[DISK]
         for node in self.members:
             replica, (oid,) = self.at(node).replica, self.objects(node)
-            read = partial(replica.store.read, wait=True)
+            read = replica.local.engine.read
             try:
                 pieces = await self.on(node, replica.local.packs.read, read, oid, 0, len(content))
             except SheepError as error:
@@ -227,15 +235,17 @@ def within(seconds, what):
     assert not scope.cancelled_caught, f"{what} takes over {seconds:g} s"
 
 
-def with_packs(story, code="2+1", nodes=3, zones=""):
+def with_packs(story, code="2+1", nodes=3, zones="", engines=()):
     """Run a story, with the oracles of `Packing`, on a cluster that has one VDI with data.
 
     Args:
         zones: a letter for each node; by default each is a zone of its own.
+        engines: the nodes take them in turn; by default, `ENGINES`.
     """
     world = World(0, nodes=nodes, harsh=False)
     world.pg_count, world.scrub_every_s = 1, 0.0
     world.knobs.clear()
+    world.engines = engines or ENGINES
     cold = PackedCluster(world, code)
     start = SimNode.start
 

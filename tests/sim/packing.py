@@ -1,13 +1,13 @@
 """Packing beside any seed: cold pools, policies that change, and what must hold for packs.
 
 The oracles look at what a power cut may leave of the fake disks: C2 at a pack's first adoption, C3
-at each punch, and C5 at each drop.
+at each punch of an object file, and C5 at each drop. With segments, C3 is S4 and S5.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from itertools import combinations
 from random import Random
 
@@ -16,14 +16,14 @@ import trio
 from offline.rescuing import salvage_of
 
 from sheepfs.core.cold_records import NO_POOL, ColdPolicy, ColdPoolRecord, PackingRecord
-from sheepfs.core.errors import CorruptError
-from sheepfs.core.geometry import BLOCKS_PER_OBJECT, RETIRED, index_of, object_path
+from sheepfs.core.geometry import RETIRED, index_of
 from sheepfs.core.kv import Put, Transaction
 from sheepfs.core.records import NodeWish
 from sheepfs.core.stripe_placement import is_writable, nodes_in
 from sheepfs.core.stripes import is_pack
 from sheepfs.core.wire import Op
 from sim.machine import HOST
+from sim.stored_blocks import all_packs, headers, packs_of_group
 from sim.world import DEADLINE_S, PORT
 from storaged import daemon
 from storaged.cold import galois, group_pass, tiering
@@ -31,38 +31,16 @@ from storaged.cold.pack_format import CHUNKS, copies_of_pack, decode_shard, pool
 from storaged.cold.packing import rebuild, unpack
 from storaged.cold.shard_server import ShardServer
 from storaged.cold.shards import ShardName
+from storaged.engine import patching
 from storaged.replica.packed_requests import PackedRequests
 from storaged.store.disk import read_if_good
-from storaged.store.entry import open_overlay
-from storaged.store.format import META_SIZE, cluster_hash, decode_header
+from storaged.store.format import cluster_hash
 from storaged.store.packed import Fetched
 from storaged.store.rebasing import Rebasing
 
 POOLS = (129, 130)
 EXPECTED = ("packs", "repacked", "unpacked", "degraded_reads", "partial_writes", "dropped")
 """A run of many seeds that had none of one of these has not tested it."""
-
-
-def headers(disk, path, cluster):
-    """Return the overlays that a power cut may leave of an object file; None for a plain one."""
-    oid, found = int(path.rpartition("/")[2][:16], 16), []
-    for block in filter(None, disk.after_power_cut(path, BLOCKS_PER_OBJECT)):
-        with suppress(CorruptError):
-            sources = decode_header(oid, cluster, block.ljust(META_SIZE, b"\0"))[1]
-            found.append(open_overlay(oid, sources))
-    return found
-
-
-def packs_named_in(disk, directory, cluster):
-    with suppress(FileNotFoundError):
-        return {
-            pack
-            for name in disk.names_after_power_cut(directory)
-            if not name.endswith(RETIRED)
-            for overlay in filter(None, headers(disk, f"{directory}/{name}", cluster))
-            for pack in overlay.packed().values()
-        }
-    return set()
 
 
 class Packing:
@@ -142,6 +120,7 @@ class Packing:
             patch.setattr(tiering, "LONGEST_RETRY_S", 10.0)
             for owner, name, oracle in (
                 (Rebasing, "rebase", self._adopting),
+                (patching, "put", self._putting),
                 (Rebasing, "shed", self._shedding),
                 (ShardServer, "drop", self._dropping),
                 (PackedRequests, "fetch_first", self._fetching),
@@ -161,7 +140,14 @@ class Packing:
 
     def _adopting(self, call, rebasing, oid, *_):
         call()
-        entry = rebasing._catalog.get(oid)
+        self._check_new_packs(rebasing._catalog.get(oid))
+
+    async def _putting(self, call, store, row, *_):
+        await call()
+        if entry := store.directory.catalog.get(row.name):
+            self._check_new_packs(entry)
+
+    def _check_new_packs(self, entry):
         for pack in set(filter(is_pack, entry.bases)) - self._ever:
             self._ever.add(pack)
             self.adopted[pack] = entry.pg
@@ -199,9 +185,9 @@ class Packing:
         for pg, pack in {name[:2] for name in names}:
             self.adopted.pop(pack, None)
             copies = copies_of_pack(pack)
-            directory = object_path(0, copies, pg).rpartition("/")[0]
-            for node in filter(None, map(self.node_of, self.world.map().pools[copies][pg].sync)):
-                named = packs_named_in(node.disk, directory, self.cluster)
+            groups = self.world.map().pools[copies]
+            for node in filter(None, map(self.node_of, groups[pg].sync)):
+                named = packs_of_group(node.disk, self.cluster, copies, pg, len(groups))
                 if node.is_up and (services := self.services.get(node.name)):
                     named.update(
                         services.replica.store.directory.catalog.packs_of_group(copies, pg)
@@ -243,13 +229,7 @@ class Packing:
 
     def named(self):
         """Return the packs that any node's objects name, those in quarantine too."""
-        return {
-            pack
-            for node in self.world.nodes
-            for directory in {path.rpartition("/")[0] for path in node.disk.paths()}
-            if directory.startswith(("objects/", "quarantine"))
-            for pack in packs_named_in(node.disk, directory, self.cluster)
-        }
+        return set().union(*(all_packs(node.disk, self.cluster) for node in self.world.nodes))
 
     def decoded(self, pg, pack):
         """Return all of a pack, having checked that any k of its shards give each other one."""

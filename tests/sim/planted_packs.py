@@ -28,8 +28,11 @@ from storaged.cold.shard_search import ShardSearch
 from storaged.cold.shards import ShardStore
 from storaged.leader import cold_decision
 from storaged.recovery.recovery import Recovery
+from storaged.replica import segment_sharing
 from storaged.replica.comparing import Comparing
 from storaged.replica.rebaser import Rebaser
+from storaged.replica.segment_sharing import SegmentSharing
+from storaged.segments import planning
 from storaged.store import rebasing
 from storaged.store.doubts import Doubter
 from storaged.store.packed import Fetched
@@ -101,6 +104,7 @@ def wrong_parity_unchecked(put):
 def adopt_other_version(put):
     """A block moves into a pack although it was written since the pack was made."""
     edit(put, Rebasing, "rebase", "sums[block] == place.checksum != 0", "sums[block]")
+    edit(put, segment_sharing, "_to_packs", "table.checksums[n] == checksum", "checksum")
 
 
 @bug
@@ -119,7 +123,8 @@ def base_and_sources_in_one_write(put):
 @bug
 def heir_forgotten_at_punch(put):
     """Heirs do not adopt. Second guard: they get copies of what is punched."""
-    edit(put, Adoption, "adopt", "sorted(heirs - {oid})", "()")
+    edit(put, Rebaser, "adopt", "sorted(heirs - {oid})", "()")
+    edit(put, SegmentSharing, "adopt", "if addresses else", "if False else")
     edit(put, Rebasing, "shed", "self._sharing.before_change(entry, blocks)", "pass")
 
 
@@ -217,6 +222,8 @@ def partial_write_filled_with_zeros(put):
 
     put(Writer, "_need_edges", lambda *_: None)
     put(Writer, "_widened", widened)
+    old = "record.slot(state.cache, block)"
+    edit(put, planning, "_widened", old, f"{old} if {old}[0] else (0, 0, 0)")
 
 
 @bug

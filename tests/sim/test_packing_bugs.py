@@ -9,6 +9,7 @@ from sim import test_packing_races as races
 from sim import test_packing_stories as stories
 from sim.planted import planted
 from sim.planted_packs import IN_PACKS
+from storaged.engine.opening import SEGMENTS, chosen_engine
 
 pytestmark = pytest.mark.usefixtures("final_drops")
 
@@ -94,11 +95,24 @@ TOLD = {
     ),
 }
 """Bug -> its story, and how that fails."""
+WITH_SEGMENTS = {
+    "adopt_other_version": "has wrong bytes",
+    "heir_forgotten_at_punch": "the image is packed takes over",
+}
+IN_FILES = (
+    "punch_before_header",
+    "base_and_sources_in_one_write",
+    "suspect_accepted_without_shards",
+)
+"""Bugs in headers and suspects, which only object files have."""
+BUGS = [pytest.param(bug, marks=[pytest.mark.files_engine] * (bug in IN_FILES)) for bug in IN_PACKS]
 
 
 @slow
-@pytest.mark.parametrize("bug", IN_PACKS)
+@pytest.mark.parametrize("bug", BUGS)
 def test_a_planted_bug_is_found_by_its_story(bug):
     story, reason = TOLD[bug]
+    if chosen_engine() == SEGMENTS:
+        reason = WITH_SEGMENTS.get(bug, reason)
     with planted(bug), pytest.raises(AssertionError, match=reason):
         story()

@@ -15,7 +15,6 @@ from sim.directories import copy_of, remove_file
 from sim.packed_cluster import BLOCKS, DISK, POOL, noise, told
 from sim.world import down
 from storaged.store.format import META_OFFSET
-from storaged.store.objects import ObjectStore
 
 pytestmark = pytest.mark.usefixtures("final_drops")
 
@@ -42,6 +41,7 @@ async def lose_shards(world, killed=()):
             remove_file(node.disk, path)
 
 
+@pytest.mark.files_engine
 @told()
 async def test_a_copy_with_a_lost_pack_keeps_its_blocks_if_the_other_has_no_header(world, cold):
     oid = await unpack_at(cold, whole := cold.members[0])
@@ -55,6 +55,7 @@ async def test_a_copy_with_a_lost_pack_keeps_its_blocks_if_the_other_has_no_head
         assert await read_bytes(volume, HOT, BLOCK_SIZE) == noise(1)
 
 
+@pytest.mark.files_engine
 @told()
 async def test_a_copy_with_a_lost_pack_does_not_take_a_suspects_newer_version(world, cold):
     oid = await unpack_at(cold, whole := cold.members[0])
@@ -98,7 +99,7 @@ async def test_a_node_that_is_too_full_to_quarantine_such_a_copy_still_serves(wo
         raise NoSpaceError("its header finds no room")
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(ObjectStore, "quarantine", quarantine)
+        patch.setattr(type(cold.at(stale).replica.store), "quarantine", quarantine)
         with down(*others):
             with down(stale):
                 for node in world.nodes:

@@ -89,6 +89,7 @@ def torn(old, new):
     return [b"".join(sectors) for sectors in product(*choices)]
 
 
+@pytest.mark.files_engine
 @told()
 async def test_however_a_header_is_torn_during_an_adoption_it_says_where_each_block_is(world, cold):
     write_meta, named = OpenFiles.write_meta, []

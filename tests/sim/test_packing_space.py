@@ -8,11 +8,12 @@ import pytest
 import trio
 
 from e2e.soak import slow
+from fakes.drive import Drive
 from sheepfs.core.cold_records import NO_POOL, ColdPolicy
 from sheepfs.core.errors import UsageError
 from sheepfs.core.geometry import BLOCK_SIZE, layer_of
 from sheepfs.core.wire import Op
-from sim.directories import copy_of, remove_file
+from sim.directories import copy_of
 from sim.packed_cluster import BLOCKS, DISK, POOL, noise, told, with_packs, within
 from sim.promises import QUIET
 from sim.world import down
@@ -76,7 +77,10 @@ async def test_an_object_that_takes_writes_becomes_no_base_of_other_disks(world,
         await cold.set_policy(NO_POOL, name)
     await cold.until("all is unpacked", lambda: not any(map(cold.packs_at, cold.members)))
     for member in cold.members:
-        assert not any(map(cold.at(member).replica.store.dependents, cold.objects(member)))
+        engine, oids = cold.at(member).replica.local.engine, cold.objects(member)
+        for oid in oids:
+            places = await cold.on(member, engine.places, oid)
+            assert {place.base for place in places.values()}.isdisjoint(oids)
     await cold.check_reads()
 
 
@@ -113,12 +117,12 @@ async def test_a_node_that_has_lost_its_slot_keeps_no_shard_of_a_dropped_pack(wo
 async def test_a_pack_stays_for_nodes_that_a_group_went_on_without(world, cold):
     await cold.pack()
     packs, (first, *others) = cold.stored(), cold.members
-    path = cold.at(first).replica.store.get(cold.objects(first)[0]).path
+    oid = cold.objects(first)[0]
     with down(*others):
         with down(first):
             for node in (*others, first):
                 await node.stop()
-            remove_file(first.disk, path)
+            Drive(first.disk).lose(oid)
         await trio.sleep(60)
         assert (cold.group.away, cold.group.lost) == ((), 0)
         assert "may still use them" in str([cold.at(n).tiering.status() for n in cold.members])
@@ -209,5 +213,5 @@ async def test_an_unreadable_copy_is_not_counted_as_empty(world, cold):
         (OK, (BLOCKS, True, False)),
     ):
         catalog.judge(catalog.get(oid), state)
-        use = daemon.pack_usage._objects([layer_of(oid)], oid - 1)[0]
+        (use,) = await cold.on(node, daemon.replica.rebaser.uses, [layer_of(oid)], oid - 1, 1)
         assert (sum(use.packed.values()), use.is_counted, use.in_doubt) == expected

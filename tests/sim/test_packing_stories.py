@@ -9,6 +9,7 @@ from random import Random
 import pytest
 import trio
 
+from fakes.drive import Drive
 from sheepfs.api.analysis.cluster_check import ClusterCheck
 from sheepfs.callbacks import OperationError, read_bytes
 from sheepfs.core.cold_records import NO_POOL
@@ -19,6 +20,7 @@ from sheepfs.core.wire import Op
 from sim.directories import copy_of, remove_file
 from sim.packed_cluster import BLOCKS, DISK, noise, told, within
 from sim.promises import QUIET
+from sim.stored_blocks import data_blocks, has_segments
 from sim.world import down
 from storaged.cold.pack_format import CHUNK_BLOCKS
 from storaged.cold.shard_server import ShardServer
@@ -108,7 +110,7 @@ async def test_the_last_copy_that_crashes_while_no_shard_answers_loses_nothing(w
         await cold.until_given_up()
         with suppress(RetryableError):  # As for any request, though mounts send none to one member.
             await cold.on(last, cold.at(last).replica.trust.resolve, *cold.objects(last))
-        assert stop.is_reached
+        assert stop.is_reached != has_segments(last.disk), "only a suspect needs its packs"
     await world.wait_whole()
     await cold.check_reads()
     await cold.check_copies()
@@ -169,8 +171,7 @@ async def test_a_member_gets_packed_objects_without_any_shard_being_read(world, 
     with pytest.MonkeyPatch.context() as patch:
         reads = [count_calls(patch, ShardServer, name) for name in ("slice", "read")]
         async with cold.without(node):
-            for path in node.disk.paths("objects"):
-                remove_file(node.disk, path)
+            Drive(node.disk).lose(*Drive(node.disk).objects())
         await world.wait_whole()
     assert reads == [[], []]
     assert (cold.hot_blocks(node), cold.packs_at(node)) == (1, cold.stored())
@@ -244,7 +245,7 @@ async def test_a_copy_in_quarantine_keeps_its_pack_and_can_be_restored(world, co
     cold.set_packing()
     await cold.until("no object names it", lambda: not any(map(cold.packs_at, cold.members)))
     await cold.take_census(cold.members[0])
-    assert good.disk.paths("quarantine")
+    assert Drive(good.disk).quarantined()
     assert len(cold.stored()) == 1
     await cold.check_reads()
     assert await ClusterCheck(cold.mount).restore("quarantined")
@@ -321,6 +322,7 @@ async def test_nothing_is_left_when_all_is_deleted(world, cold):
         return [path for path in paths if path.startswith(("objects", "packs", "quarantine"))]
 
     await cold.until("no file is left", lambda: not files())
+    assert not any(Drive(node.disk).objects() or data_blocks(node.disk) for node in world.nodes)
 
 
 @told()

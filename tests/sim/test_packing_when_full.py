@@ -7,6 +7,7 @@ from sheepfs.callbacks import completion
 from sheepfs.core.cold_records import ColdPolicy
 from sheepfs.core.geometry import BLOCK_SIZE
 from sim.packed_cluster import DISK, POOL, noise, told, with_packs, within
+from storaged.store.patch import Difference, PatchBuilder
 
 RESERVE = 1 << 30
 BLOCKS = 128
@@ -99,9 +100,13 @@ async def test_a_pack_that_saves_nothing_gets_none_of_the_reserve(world, cold):
 @told()
 async def test_a_discard_works_though_a_full_member_is_a_block_behind(world, cold):
     for node in cold.members[:2]:  # A dead mount's last write, which the third refused.
-        store, (oid,) = cold.at(node).replica.store, cold.objects(node)
-        store.mark([oid])
-        store.write(oid, 1 << 20, noise(9), store.get(oid).version + 1)
+        local, (oid,) = cold.at(node).replica.local, cold.objects(node)
+        builder, own = (
+            PatchBuilder(await cold.on(node, local.engine.sums, oid)),
+            local.store.get(oid),
+        )
+        builder.add(Difference(0, 0, [256], [], {}, [noise(9)]).encode())
+        await cold.on(node, local.patch, oid, builder.patch(own.version + 1, own.lineage))
     fill(world.nodes, RESERVE // 8)  # Repacking has borrowed all that it may.
     with within(10, "the discard"):
         await discard(cold, 8)

@@ -12,6 +12,7 @@ import pytest
 import trio
 
 from e2e.soak import slow
+from fakes.drive import Drive
 from sheepfs.api.analysis.cluster_check import ClusterCheck
 from sheepfs.callbacks import completion
 from sheepfs.core.cold_records import NO_POOL
@@ -21,11 +22,12 @@ from sheepfs.core.names import split_name
 from sheepfs.core.records import QuarantineRecord
 from sim.directories import copy_of
 from sim.packed_cluster import BLOCKS, DISK, POOL, noise, told, with_packs
+from sim.stored_blocks import data_blocks
 from sim.world import down
+from storaged.engine.waiting import when_ready
 from storaged.recovery.recovery import Recovery
 from storaged.replica.rebaser import Rebaser
 from storaged.store.rebasing import Rebasing
-from storaged.store.reserve import SpaceGuard
 
 pytestmark = slow
 
@@ -74,13 +76,12 @@ class Family:
             await self.write(number, name)
 
     def found(self, node):
-        """Yield path, number and content of each block of a guest on a node's disk."""
+        """Yield place, number and content of each block of a guest on a node's disk."""
         disk = node.disk
-        for path in disk.paths("objects") + disk.paths("quarantine"):
-            fd = disk.open(path)
-            for number in disk.blocks_of(path):
-                if (block := disk.pread(fd, BLOCK_SIZE, number * BLOCK_SIZE)) in self.written:
-                    yield path, number, block
+        for spot, number in data_blocks(disk).items():
+            fd = disk.open(spot.path)
+            if (block := disk.pread(fd, BLOCK_SIZE, spot.offset)) in self.written:
+                yield spot, number, block
             disk.close(fd)
 
     def stored(self, node):
@@ -103,9 +104,9 @@ class Family:
     async def check(self):
         await self.cold.check_reads()
         for node in self.nodes:
-            store = self.cold.at(node).replica.store
+            engine = self.cold.at(node).replica.local.engine
             for oid in self.cold.objects(node):
-                assert store.check(oid).is_good, node.name
+                assert (await self.cold.on(node, engine.check, oid)).is_good, node.name
 
 
 async def clones_of_a_deleted_template(cold):
@@ -129,6 +130,8 @@ async def test_retention_keeps_each_block_once_in_few_files(world, cold):
         assert len(world.nodes[0].disk.paths("objects")) <= files + 6
     await family.delete(*reversed(cold.content))
     await cold.until("all is gone", lambda: not any(n.disk.paths("objects") for n in world.nodes))
+    await family.until_stored_once()
+    assert not any(Drive(node.disk).objects() for node in world.nodes)
 
 
 @told()
@@ -179,13 +182,16 @@ async def test_a_recovery_counts_retired_bases_and_leaves_room_beside_them(world
         await node.replace_disk()
     await trio.sleep(20)
     assert cold.at(node).recovery.progress.status(0)["bytes_left"] >= len(family.live) * BLOCK_SIZE
-    space, floors = cold.at(node).replica.store.directory.space, set()
+    store, floors = cold.at(node).replica.store, set()
+    space = store.directory.space
+    owner, name = (store, "check_room") if Drive(node.disk).has_segments else (space, "check")
+    real = getattr(owner, name)
 
     def check(need_bytes, floor=0):
         floors.update([floor] if need_bytes else [])
-        return SpaceGuard.check(space, need_bytes, floor)
+        return real(need_bytes, floor)
 
-    space.check = check
+    setattr(owner, name, check)
     cold.set_recovery()
     await world.wait_whole()
     assert floors == {space.recovery_floor} != {0}
@@ -220,10 +226,15 @@ def test_one_repair_serves_all_clones(is_deleted, is_gone):
         await family.clone()
         await family.delete(*[DISK] * is_deleted)
         await trio.sleep(2)
-        path = next(path for path, number, _ in family.found(node) if number == 9)
+        spot = next(spot for spot, number, _ in family.found(node) if number == 9)
         with down(node):
             await node.stop()
-            node.disk.unlink(path) if is_gone else node.disk.rot(path, 9 * BLOCK_SIZE)
+            if not is_gone:
+                node.disk.rot(*spot)
+            elif Drive(node.disk).has_segments:
+                Drive(node.disk).lose(min(Drive(node.disk).objects()))  # The blocks' owner.
+            else:
+                node.disk.unlink(spot.path)
         await trio.sleep(5)
         await world.wait_whole()
         for oid in reversed(cold.objects(cold.members[0])):
@@ -239,7 +250,8 @@ async def test_what_is_restored_from_quarantine_is_shared_again(world, cold):
     for node in world.nodes:
         store = cold.at(node).replica.store
         for oid in cold.objects(node):
-            (store.quarantine if node is world.nodes[0] else store.delete)(oid)
+            remove = store.quarantine if node is world.nodes[0] else store.delete
+            await cold.on(node, when_ready, remove, oid)
     await trio.sleep(10)
     assert len(await ClusterCheck(cold.mount).restore()) == len(CLONES)
     await family.until_stored_once(200)
@@ -272,7 +284,7 @@ async def start_first_with(world, cold, stale, old):
     assert cold.at(stale).replica.counters.restored_objects
 
 
-@pytest.mark.parametrize("is_busy", [False, True])
+@pytest.mark.parametrize("is_busy", [False, pytest.param(True, marks=pytest.mark.files_engine)])
 def test_an_old_directory_that_starts_first_shares_what_it_adopts(is_busy, monkeypatch):
     rebase = Rebasing.rebase
 
@@ -324,6 +336,7 @@ async def test_a_template_is_packed_though_its_oldest_clone_has_overwritten_most
     await cold.until("it is packed", lambda: all(len(family.stored(n)) <= 4 for n in world.nodes))
 
 
+@pytest.mark.files_engine
 @told()
 async def test_a_merge_waits_for_an_heir_that_is_busy(world, cold):
     family, follow, errors = Family(cold), Rebaser.follow, [RecoveringError("busy")]
