@@ -125,6 +125,10 @@ class Engine(ABC):
     async def kept_layout(self, oid: int, name: str) -> Sources:
         """Like `layout`, for a copy in quarantine."""
 
+    async def kept_origins(self, oid: int, name: str) -> Sequence[int]:
+        """Like `BaseStore.origins`, for a copy in quarantine."""
+        return ()
+
     @abstractmethod
     async def kept_packs(self, is_wanted: Callable[[int], bool]) -> set[int]:
         """Return the packs that copies of some objects name outside of the catalog."""

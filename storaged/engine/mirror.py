@@ -60,7 +60,7 @@ class Mirror:
                     self.quarantined += 1 if value else -1
             elif value:
                 # What `stat_of` tells, without the cost of a `Record`.
-                low, high, lineage, _, private, shared, size = HEAD.unpack_from(value)
+                low, high, lineage, _, private, shared, size, _ = HEAD.unpack_from(value)
                 at = HEAD.size + private
                 owned = value[HEAD.size : at][:_MASK_BYTES]
                 if shared:

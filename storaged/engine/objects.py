@@ -6,7 +6,7 @@ Always holds: a crash leaves no suspects. Each object is whole, at the version t
 from __future__ import annotations
 
 import secrets
-from collections.abc import Container
+from collections.abc import Container, Sequence
 from dataclasses import replace
 from itertools import compress
 
@@ -21,8 +21,9 @@ from sheepfs.core.geometry import (
 from sheepfs.core.room import Room
 from storaged.engine.directory import SegmentDirectory
 from storaged.engine.mirror import Mirror
-from storaged.engine.sources import layout_of
+from storaged.engine.sources import layout_of, origins_of
 from storaged.segments import rows
+from storaged.segments.keys import SHELF
 from storaged.segments.rows import Table
 from storaged.store.base_store import BaseStore, PutAside, Usage
 from storaged.store.entry import StoredObject
@@ -52,6 +53,7 @@ class SegmentObjects(BaseStore):
         self.packed = self.segments.packed
         self.mirror = Mirror(directory, pg_count)
         self._change = self.segments.now.change
+        self.segments.kin.on_bequest = self._note_bequest
 
     def good(self, oid: int) -> StoredObject:
         """Return an object that the segment store may be asked about, or raise why not."""
@@ -69,7 +71,14 @@ class SegmentObjects(BaseStore):
         return bitmap(compress(range(BLOCKS_PER_OBJECT), self.table(oid).checksums))
 
     def layout(self, oid: int) -> Sources:
-        return layout_of(self.table(oid))
+        return layout_of(self.table(oid), self.has)
+
+    def origins(self, oid: int) -> Sequence[int]:
+        return () if oid in self.unready else origins_of(self.table(oid))
+
+    def _note_bequest(self, name: int) -> None:
+        if name < SHELF and (entry := self._catalog.get(name)):
+            self.mirror.written.add((entry.pool, entry.pg))  # It may pack these blocks now.
 
     def note_damage(self, oid: int, error: SheepError) -> None:
         """Let lists show that a copy is damaged, if an error says so."""
@@ -92,6 +101,7 @@ class SegmentObjects(BaseStore):
         if entry := self.get(oid):
             name = rows.quarantined(oid, 1 + secrets.randbits(60))
             self._change(rows.Move(oid, entry.version, name))
+            self.segments.kin.note(name)
 
     def remove_put_aside(self, item: PutAside) -> None:
         self._change(rows.Delete(kept_name(item.oid, item.name), item.version))

@@ -16,6 +16,7 @@ from sheepfs.core.errors import (
 from sheepfs.core.geometry import (
     BLOCK_SIZE,
     BLOCKS_PER_OBJECT,
+    OBJECT_SIZE,
     format_oid,
     layer_of,
 )
@@ -27,7 +28,7 @@ from storaged.engine.comparison import BLOCKS
 from storaged.engine.engine import Engine
 from storaged.engine.objects import SegmentObjects, kept_name
 from storaged.engine.patching import apply_patch
-from storaged.engine.sources import layout_of, places_of
+from storaged.engine.sources import layout_of, origins_of, places_of
 from storaged.engine.waiting import ask, when_ready
 from storaged.segments.keys import HIDDEN, SHELF
 from storaged.segments.rows import Contents, Table
@@ -140,7 +141,7 @@ class SegmentEngine(Engine):
     async def patch(
         self, oid: int, patch: Patch, floor: Callable[[], int], data_first: bool
     ) -> None:
-        await when_ready(lambda: apply_patch(self._store, oid, patch, floor()))
+        await apply_patch(self._store, oid, patch, floor)
 
     async def inventory(
         self, layers: Collection[int] | None, after: int, count: int, charges: bool
@@ -149,13 +150,19 @@ class SegmentEngine(Engine):
         catalog, turn = self._store.directory.catalog, Turn()
         for oids in catalog.ids(after):
             wanted = (oid for oid in oids if layers is None or layer_of(oid) in layers)
-            for info in catalog.infos(wanted, count - len(found)):
+            infos, unready = catalog.infos(wanted, count - len(found)), self._store.unready
+            # Of an object that owns all its blocks, the catalog tells enough.
+            asked = [i.oid for i in infos if not charges or i.allocated < OBJECT_SIZE]
+            masks = await ask(self._segments.kin.holdings, asked) if asked else {}
+            for info in infos:
                 own = data = info.allocated // BLOCK_SIZE
-                if own < BLOCKS_PER_OBJECT:
+                if info.oid in unready and own < BLOCKS_PER_OBJECT:
                     with suppress(SheepError):
                         data = int.from_bytes(await self.extents(info.oid)).bit_count()
+                elif info.oid not in unready and (has := masks.get(info.oid)):
+                    own = (has.owned if charges else has.owned & ~has.inherited).bit_count()
+                    data = (has.owned | has.inherited).bit_count()
                 found.append((info.oid, info.version, own, data))
-                await turn.give_way()
             if len(found) == count:
                 break
             await turn.give_way()
@@ -178,6 +185,11 @@ class SegmentEngine(Engine):
 
     async def kept_layout(self, oid: int, name: str) -> Sources:
         return layout_of(await ask(self._segments.table, kept_name(oid, name)))
+
+    async def kept_origins(self, oid: int, name: str) -> Sequence[int]:
+        if (kept := kept_name(oid, name)) in self._store.unready:
+            return ()
+        return origins_of(await ask(self._segments.table, kept))
 
     async def kept_packs(self, is_wanted: Callable[[int], bool]) -> set[int]:
         packs, start = set[int](), SHELF

@@ -39,7 +39,7 @@ def origins_of(table: Table) -> Sequence[int]:
     return [name if name in uses else 0 for name in table.sources] if len(uses) > MAX_BASES else ()
 
 
-def layout_of(table: Table, is_here: Callable[[int], bool]) -> Sources:
+def layout_of(table: Table, is_here: Callable[[int], bool] = lambda _: False) -> Sources:
     """Return the packs, and for each other inherited block a layer that has or had it."""
     uses, oid = _foreign(table), table.stat.name % SHELF
     names = {name: name for name in uses}

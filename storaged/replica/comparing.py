@@ -11,9 +11,19 @@ from xxhash import xxh3_128_hexdigest
 
 from sheepfs.core.errors import SheepError, Status
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, describe_oid
-from sheepfs.core.wire import FLAG_FORWARD, FLAG_PACKS, FLAG_SALVAGE, FLAG_YIELD, Buffer, Header, Op
+from sheepfs.core.wire import (
+    FLAG_FORWARD,
+    FLAG_ORIGINS,
+    FLAG_PACKS,
+    FLAG_SALVAGE,
+    FLAG_YIELD,
+    Buffer,
+    Header,
+    Op,
+)
 from sheepfs.core.withheld import seems_withheld
 from sheepfs.turns import Turn
+from storaged.engine.waiting import when_ready
 from storaged.replica.fences import Fences
 from storaged.replica.gate import Refusal, check_token
 from storaged.replica.layouts import Layout
@@ -114,7 +124,8 @@ class Comparing:
             self._requests.after(client, header, payload, self._local.load, oid)
         else:
             if header.op == Op.LAYOUT:
-                layout = Layout(self._store.layout(oid), self._store.sums(oid))
+                origins = self._store.origins(oid) if header.flags & FLAG_ORIGINS else ()
+                layout = Layout(self._store.layout(oid), self._store.sums(oid), origins)
                 body = layout.encode(with_packs=bool(header.flags & FLAG_PACKS))
             else:
                 body = self._store.sums(oid) if header.op == Op.SUMS else self._store.extents(oid)
@@ -191,6 +202,8 @@ class Comparing:
                 await self._export(client, header, hashes)
             else:
                 layout = Layout(await self._local.engine.layout(oid))
+                if header.flags & FLAG_ORIGINS:
+                    layout = layout._replace(origins=await when_ready(self._store.origins, oid))
                 client.reply(header, layout.encode(with_packs=False))
 
     def vouch(self, client: Client, header: Header, payload: Buffer) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from functools import partial
 
 import trio
 import trio.lowlevel
@@ -18,6 +17,7 @@ from sheepfs.core.errors import (
     SheepError,
     UnreachableError,
 )
+from sheepfs.core.stripes import is_pack
 from sheepfs.core.wire import Buffer, Header
 from sheepfs.core.withheld import TAG, seems_withheld
 from sheepfs.net.link import Link
@@ -227,18 +227,32 @@ class Local:
             return space.urgent_floor  # Until it is, no discard can make room.
         return space.recovery_floor if self.joins.is_current(join) and not join.is_complete else 0
 
-    async def patch(self, oid: int, patch: Patch, *, data_first: bool = False) -> None:
+    async def patch(
+        self,
+        oid: int,
+        patch: Patch,
+        *,
+        data_first: bool = False,
+        check: Callable[[], None] = lambda: None,
+    ) -> None:
         """Change a held object. Cancellation: it is a suspect. Raises NoSpaceError, DiskError.
 
         `data_first`: no crash leaves the new version with old blocks. For a copy that may be
-        accepted as it is afterwards.
+        accepted as it is afterwards. `check` may raise, in the step in which the change begins.
         """
         store = self.store
         # A source does not name the blocks that both have in the same pack.
-        withholds = patch.has_withheld or (seems_withheld(patch.table) and store.packs_of(oid))
+        withholds = patch.has_withheld or (
+            seems_withheld(patch.table)
+            and (store.packs_of(oid) or any(map(is_pack, patch.origins)))
+        )
         if withholds:
             await self.disk.write(store.directory.allow_withheld)
-        floor = partial(self.resync_floor, *self.gate.place_of(oid), oid)
+
+        def floor() -> int:
+            check()
+            return self.resync_floor(*self.gate.place_of(oid), oid)
+
         await self.engine.patch(oid, patch, floor, data_first)
         store.directory.forget_loss(oid)
         if TAG not in patch.table:

@@ -72,12 +72,18 @@ class Kin:
         self._run = state.tasks.run
         self._families: OrderedDict[int, _Family] = OrderedDict()
         self._remembered = 0
+        self.on_bequest: Callable[[int], None] = lambda name: None
 
     def note(self, name: int) -> None:
         """Learn that a record may have come to own blocks of others, or to name a pack."""
         if family := self._families.get(place_of(name)):
             family.unseen.add(name)
             self._count(family, 1)
+
+    def bequeathed(self, name: int) -> None:
+        """Learn that the sweeper gives blocks to a record."""
+        self.note(name)
+        self.on_bequest(name)
 
     def holdings(self, names: Sequence[int], reply: Reply[dict[int, Holdings]]) -> None:
         """Tell what objects have."""

@@ -11,20 +11,19 @@ from collections import deque
 from math import gcd
 
 from sheepfs.core.errors import ObjectNotFoundError, SheepError
-from sheepfs.core.geometry import BLOCKS_PER_OBJECT, pg_of
+from sheepfs.core.geometry import pg_of
 from storaged.segments.keys import BUCKETS, GROUP, KEY, SHELF, family_range, name_in, record_key
-from storaged.segments.record import Record
+from storaged.segments.record import BLOCK_BITS, Record
 from storaged.segments.rows import Stat, Table
 from storaged.segments.state import State
 from storaged.segments.tasks import Task
 
 _STEP = 256
-_BLOCK_BITS = (1 << BLOCKS_PER_OBJECT) - 1
 
 
 def stat_of(record: Record) -> Stat:
     """Return what callers know of a record."""
-    blocks = ((record.private | record.shared) & _BLOCK_BITS).bit_count()
+    blocks = ((record.private | record.shared) & BLOCK_BITS).bit_count()
     packs = struct.unpack(f"<{len(record.packs) // 8}Q", record.packs)
     return Stat(record.name, record.version, record.lineage, record.changed, blocks, packs)
 

@@ -29,7 +29,7 @@ _SIZE = SLOT.size
 
 def slots_in(value: bytes) -> bytes:
     """Return the `PLACED_SLOT`s of a record."""
-    return value[HEAD.size + sum(HEAD.unpack_from(value)[-3:]) :]
+    return value[HEAD.size + sum(HEAD.unpack_from(value)[-4:]) :]
 
 
 def blocks(state: State, wanted: Mapping[int, tuple[int, int]]) -> dict[int, Slot]:

@@ -27,7 +27,9 @@ from sheepfs.core.withheld import is_intact
 from storaged.segments import reading
 from storaged.segments.draft import Draft
 from storaged.segments.keys import KEY, RECORD, SHELF, record_key
-from storaged.segments.record import MOST_PACKS, SLOT, Record
+from storaged.segments.kin import share_pages
+from storaged.segments.listing import stat_of
+from storaged.segments.record import BLOCK_BITS, LOST_SLOT, MOST_PACKS, SLOT, Record, Slot
 from storaged.segments.rows import NOTHING, Block, Delete, Move, Patch, Repair, Write
 from storaged.segments.state import State
 from storaged.store.format import block_sum
@@ -59,6 +61,8 @@ def _write(draft: Draft, row: Write) -> None:
             checksum = block_sum(new := view[at : at + BLOCK_SIZE].tobytes())
             blocks[block] = new if checksum else None, checksum, layer
     draft.store(record, blocks)
+    if offset < end:
+        record.inherited &= ~(-1 << first) | -1 << -(-end // BLOCK_SIZE)
     record.version, record.changed = version, int(state.clock())
     draft.save(record)
 
@@ -70,6 +74,7 @@ def _begin_anew(draft: Draft, row: Write, old: Record | None) -> Record:
         parent = _at_version(draft.state, row.parent, row.prev)
         draft.lend(parent, row.name)
         record.slots, record.packs = parent.slots, parent.packs
+        record.inherited = (parent.inherited | parent.shared) & BLOCK_BITS
     if old:
         draft.drop_all(old)
     else:
@@ -109,16 +114,36 @@ def _patch(draft: Draft, row: Patch) -> None:
     for holder, blocks in held.items():
         _share(draft, record, holder, blocks)
     draft.store(record, own)
-    packs = sorted(filter(is_pack, {source for _, _, source in record.table(state.cache)}))
-    if len(packs) > MOST_PACKS:
-        raise UsageError(f"object {format_oid(row.name)} would name over {MOST_PACKS} packs")
-    record.packs = struct.pack(f"<{len(packs)}Q", *packs)
+    _summarize(record, table := record.table(state.cache))
+    for name in row.like:
+        if name != row.name and (other := _drafted(draft, name)):
+            _check_relative(row.name, name)
+            share_pages(draft, record, table, other)
     if row.changed is not None:
         record.changed = max(0, row.changed)
     elif record.version != row.version:
         record.changed = int(state.clock())
     record.version, record.lineage = row.version, row.lineage
     draft.save(record)
+
+
+def _summarize(record: Record, table: list[Slot]) -> None:
+    """Work out a record's `packs` and `inherited` anew."""
+    packs = set(filter(is_pack, {source for _, _, source in table}))
+    if LOST_SLOT in table:  # The page may become readable again.
+        packs.update(stat_of(record).packs)
+    if len(packs) > MOST_PACKS:
+        raise UsageError(f"object {format_oid(record.name)} would name over {MOST_PACKS} packs")
+    record.packs = struct.pack(f"<{len(packs)}Q", *sorted(packs))
+    layer, backwards = layer_of(record.name), table[::-1]
+    filled = int("".join(["1" if slot[1] else "0" for slot in backwards]), 2)
+    written = int("".join(["1" if slot[2] == layer else "0" for slot in backwards]), 2)
+    record.inherited = filled & ~(written & (record.private | record.shared))
+
+
+def _drafted(draft: Draft, name: int) -> Record | None:
+    value = draft.puts.get(record_key(name))
+    return Record(name, value) if value else _find(draft.state, name)
 
 
 def _share(draft: Draft, record: Record, name: int, blocks: Mapping[int, Block]) -> None:
@@ -133,6 +158,8 @@ def _share(draft: Draft, record: Record, name: int, blocks: Mapping[int, Block])
     for number, (address, checksum, source) in slots.items():
         wanted = blocks[number].checksum
         wanted = checksum if wanted is None else wanted
+        if blocks[number].expected not in (None, slots[number]):
+            raise _stale(name, holder)
         if not (is_intact(wanted, checksum) or is_intact(checksum, wanted)):
             raise _stale(name, holder)
         if address:

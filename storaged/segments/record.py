@@ -8,6 +8,8 @@ owned, shared and freed just as a block is, and a copy of an object is a copy of
 Always holds:
 - `private` and `shared` have a bit for each position whose address this record owns (S4). Other
   records may name a shared address, at the same position; none names a private one.
+- `inherited` has a bit for each block but holes and those that its own layer stored in it. So
+  counting blocks needs no page.
 - A page never changes. A slot in it means nothing to a record whose delta has that position.
 - The blocks of a lost page are damaged, never holes (I3).
 """
@@ -33,19 +35,30 @@ PAGES = range(FIRST_PAGE, FIRST_PAGE + -(-BLOCKS_PER_OBJECT // PAGE_SLOTS))
 EMPTY_PAGE = bytes(BLOCK_SIZE)
 LOST_SLOT = 0, UNKNOWN_SUM, 0
 LOST_PAGE = (SLOT.pack(*LOST_SLOT) * PAGE_SLOTS).ljust(BLOCK_SIZE, b"\0")
+BLOCK_BITS = (1 << BLOCKS_PER_OBJECT) - 1
 MOST_PACKS = 255
-HEAD = struct.Struct("<QIIQBBH")
-"""Version (low, high), lineage, time of change, and the bytes of both masks and of the packs."""
+HEAD = struct.Struct("<QIIQBBHB")
+"""Version (low, high), lineage, time of change, and the bytes of the next four parts."""
 NEW = bytes(HEAD.size)
 
 
 class Record:
     """A decoded record; changing it changes nothing else. Methods with a cache raise ColdError."""
 
-    __slots__ = ("changed", "lineage", "name", "packs", "private", "shared", "slots", "version")
+    __slots__ = (
+        "changed",
+        "inherited",
+        "lineage",
+        "name",
+        "packs",
+        "private",
+        "shared",
+        "slots",
+        "version",
+    )
 
     def __init__(self, name: int, value: bytes = NEW) -> None:
-        low, high, lineage, changed, private, shared, packs = HEAD.unpack_from(value)
+        low, high, lineage, changed, private, shared, packs, inherited = HEAD.unpack_from(value)
         self.name = name
         self.version: int = high << 64 | low
         self.lineage: int = lineage
@@ -55,17 +68,19 @@ class Record:
         self.shared = int.from_bytes(value[at : (at := at + shared)], "little")
         self.packs = value[at : (at := at + packs)]
         """The ids of at least all packs that its slots name, 8 bytes each."""
+        self.inherited = int.from_bytes(value[at : (at := at + inherited)], "little")
         self.slots: dict[int, bytes] = dict(PLACED_SLOT.iter_unpack(value[at:]))
 
     def encode(self) -> bytes:
         """Return its value in the index."""
         private = self.private.to_bytes((self.private.bit_length() + 7) // 8, "little")
         shared = self.shared.to_bytes((self.shared.bit_length() + 7) // 8, "little")
+        inherited = self.inherited.to_bytes((self.inherited.bit_length() + 7) // 8, "little")
         high, low = divmod(self.version, 1 << 64)
-        lengths = len(private), len(shared), len(self.packs)
+        lengths = len(private), len(shared), len(self.packs), len(inherited)
         head = HEAD.pack(low, high, self.lineage, self.changed, *lengths)
         slots = starmap(PLACED_SLOT.pack, self.slots.items())
-        return b"".join((head, private, shared, self.packs, *slots))
+        return b"".join((head, private, shared, self.packs, inherited, *slots))
 
     def slot(self, cache: Cache, position: int) -> Slot:
         """Return the slot of a block or page."""

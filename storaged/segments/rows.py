@@ -49,19 +49,21 @@ class Block(NamedTuple):
         checksum: its table entry, which may withhold it; None: that of `data` or the holder's.
         source: its pack, or the layer that wrote it; 0: the holder's source, or this layer.
         holder: a relative whose block it shares, or the object itself, to keep the data.
+        expected: if given, the holder's address, checksum and source; or else the row is stale.
     """
 
     data: Buffer | None = None
     checksum: int | None = None
     source: int = 0
     holder: int = 0
+    expected: tuple[int, int, int] | None = None
 
 
 class Patch(NamedTuple):
     """Replace blocks, version and lineage at once: to resync, rebase, pack, unpack or withhold.
 
     It creates an absent object. `changed` is its time of change; without it, that stays if the
-    version does.
+    version does. It shares pages of slots with the relatives in `like`, where that saves room.
     """
 
     name: int
@@ -71,6 +73,7 @@ class Patch(NamedTuple):
     lineage: int
     blocks: Mapping[int, Block]
     changed: int | None = None
+    like: tuple[int, ...] = ()
 
 
 class Repair(NamedTuple):

@@ -131,6 +131,10 @@ class BaseStore(ABC):
         """Return whether the loop may ask for an object's table."""
         return True
 
+    def origins(self, oid: int) -> Sequence[int]:
+        """Return each block's layer or pack, if `layout` has no room for them all."""
+        return ()
+
     def can_be_copied(self, oid: int) -> bool:
         """Return whether the loop may try to copy a good object."""
         return True
