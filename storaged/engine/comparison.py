@@ -101,7 +101,9 @@ def vouch(read: Contents, asked: Doubts, packed: PackedBlocks) -> Difference:
     """Return the doubted blocks that this copy can vouch for, and the checksums of the rest."""
     stat = read.table.stat
     tables = [_ALL.unpack(table) for table in (asked.flushed, *asked.found)]
-    if stat.lineage == asked.lineage and stat.version >= asked.version:
+    # A later write may never have been flushed. Only a suspect takes it, and a new lineage too.
+    is_as_good = stat.version == asked.version or (asked.found and stat.version > asked.version)
+    if stat.lineage == asked.lineage and is_as_good:
         tables.append(read.table.checksums)
     # Two drives also agree if both lack the same flushed writes.
     is_behind = asked.is_behind(stat.version)

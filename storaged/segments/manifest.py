@@ -1,7 +1,7 @@
 """The manifests: two copies of the root of the last checkpoint.
 
 Always holds:
-- One copy is overwritten only while the other is durable and good; the first is never the older.
+- One copy is overwritten only while the other is durable and good.
 - Their room is allocated when the store is created.
 """
 
@@ -68,7 +68,8 @@ class Manifests:
         """Return the later one, and complete the other. Raises CorruptError, WrongClusterError."""
         self._files.drop_caches()
         copies = [self._read(fd) for fd in self._fds]
-        manifest = copies[0] or copies[1]
+        # The drive may have lost a write to either.
+        manifest = max(filter(None, copies), key=lambda copy: copy.tail, default=None)
         if manifest is None:
             raise CorruptError("both manifests are damaged")
         for fd, copy in zip(self._fds, copies, strict=True):

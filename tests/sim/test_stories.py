@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import errno
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 
@@ -40,6 +40,7 @@ def tell(
     nodes: int = 3,
     *,
     as_it_is: bool = False,
+    engines: Sequence[str] = ("",),
 ) -> None:
     """Run a story with one mount and so many groups (0: some) and nodes.
 
@@ -48,6 +49,7 @@ def tell(
     """
     world = World(0, nodes=nodes)
     world.pg_count = groups or world.pg_count
+    world.engines = engines
     if as_it_is:
         world.knobs.clear()
     world.knobs[dirtylog, "MAX_MARKS"] = 1

@@ -157,7 +157,7 @@ class SimNode:
         self._ended = trio.Event()
         self._options = Options(
             Path("/sim"), "etcd", CLUSTER, f"{self.name}:{PORT}", f"{self.name}:{PORT}",
-            self.name, 1.0, world.pg_count, engine=world.engines[number % len(world.engines)],
+            self.name, 1.0, world.pg_count, engine=world.engines[(number - 1) % len(world.engines)],
         )  # fmt: skip
 
     def start(self) -> None:

@@ -1,0 +1,227 @@
+"""Stories in which nodes with segment stores crash, and each keeps other rows."""
+
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+from unittest.mock import patch
+
+import pytest
+import trio
+
+from e2e.soak import in_soak, slow
+from fakes.drive import Drive
+from sheepfs.api.analysis.cluster_check import ClusterCheck
+from sheepfs.callbacks import completion, read_bytes
+from sheepfs.core.errors import SheepError
+from sheepfs.core.wire import Op
+from sim import test_ending_together, test_logged_flushes, test_lost_writes
+from sim.directories import copy_of
+from sim.test_history import opened
+from sim.test_lost_writes import cut_power
+from sim.test_peering import (
+    LATER,
+    NEW,
+    OLD,
+    WAIT_S,
+    assert_well,
+    content,
+    end,
+    health,
+    oldest,
+    prepare,
+    start,
+)
+from sim.test_stories import MIB, assert_found, change, tell, write
+from storaged.recovery.recovery import Recovery
+
+pytestmark = [slow, pytest.mark.segments_engine]
+CHECKPOINT_S = 7
+ENGINES = ["files", "segments"], ["segments", "files"]
+
+
+@asynccontextmanager
+async def losing(cluster):
+    """Hold the disk; its holder may learn of a loss."""
+    with suppress(SheepError):
+        async with await opened(cluster) as volume:
+            await volume.attach()
+            yield volume
+
+
+async def log_only_at(node, world, volume):
+    """Write without a flush, and kill all nodes once one has logged that."""
+    with world.threads.hanging(*(other.name for other in world.nodes if other is not node)):
+        await write(volume, 0, LATER)
+        await trio.sleep(0.5)
+        for each in world.nodes:
+            each.process.alive = False
+            each.kept_down += 1
+    async with trio.open_nursery() as nursery:
+        for each in world.nodes:
+            nursery.start_soon(partial(each.kill, power=False))
+
+
+@pytest.mark.parametrize(("first_has", "idle_s"), [("segments", CHECKPOINT_S), ("files", 0)])
+def test_unflushed_writes_that_only_a_late_node_has_logged_raise_no_alarm(first_has, idle_s):
+    async def story(world, cluster):
+        await prepare(world, cluster)
+        first, late = world.nodes
+        async with losing(cluster) as volume:
+            await write(volume, 0, NEW)
+            await completion(volume.flush)
+            await trio.sleep(idle_s)
+            await log_only_at(late, world, volume)
+            assert Drive(late.disk).version(oldest(late)) > Drive(first.disk).version(oldest(late))
+            await start([first], WAIT_S + 10)
+        await change(cluster, "v.raw", 4 * MIB, OLD)
+        before = await content(cluster)
+        await start([late])
+        await assert_well(world, cluster, before)
+        assert not Drive(late.disk).quarantined()
+
+    tell(story, groups=1, nodes=2, as_it_is=True, engines=[first_has, "segments"])
+
+
+@pytest.mark.parametrize("flushed_after_s", [0, 1])
+def test_a_flush_that_only_a_late_node_has_logged_raises_the_alarm(flushed_after_s):
+    async def story(world, cluster):
+        await prepare(world, cluster)
+        stale, late = world.nodes
+        before = copy_of(stale.disk)
+        async with losing(cluster) as volume:
+            await write(volume, 0, LATER)
+            await trio.sleep(flushed_after_s)
+            await completion(volume.flush)
+            await log_only_at(late, world, volume)
+            stale.disk = before
+            await start([stale], WAIT_S + 10)
+        await change(cluster, "v.raw", 4 * MIB, OLD)
+        await start([late], 10)
+        assert "diverged" in await health(cluster)
+        await ClusterCheck(cluster).restore()
+        await assert_well(world, cluster, [LATER, OLD, NEW])
+
+    tell(story, groups=1, nodes=2, as_it_is=True)
+
+
+def test_a_version_that_was_flushed_after_its_replay_is_not_given_up():
+    async def story(world, cluster):
+        await prepare(world, cluster)
+        stale, good = world.nodes
+        async with losing(cluster) as volume:
+            await log_only_at(good, world, volume)
+            before = copy_of(stale.disk)
+            await start(world.nodes)
+            await world.wait_whole()
+        await change(cluster, "v.raw", 4 * MIB, NEW)
+        assert (await content(cluster))[0] == LATER
+        good.host.pause()
+        await trio.sleep(20)
+        await end([stale])
+        stale.disk = before
+        await start([stale], WAIT_S + 10)
+        await change(cluster, "v.raw", 8 * MIB, OLD)
+        good.host.resume()
+        await world.wait_whole()
+        assert oldest(good) in Drive(good.disk).quarantined()
+
+    tell(story, groups=1, nodes=2, as_it_is=True)
+
+
+@pytest.mark.parametrize("engines", ENGINES, ids="+".join)
+def test_both_engines_agree_on_versions_lineages_and_tables(engines):
+    async def assert_equal(world, cluster):
+        for oid in Drive(world.nodes[0].disk).objects():
+            where, found = cluster.router.map.address(oid), set()
+            for link in list(cluster.router.links.values()):
+                header, table = await link.call(Op.SUMS, b"", timeout_s=5, **where)
+                found.add((header.version, header.span, bytes(table)))
+            assert len(found) == 1
+
+    async def story(world, cluster):
+        await prepare(world, cluster)
+        async with losing(cluster) as volume:
+            await write(volume, 0, LATER * 8)
+            await end(world.nodes)
+            await start(world.nodes[:1])
+            await start(world.nodes[1:])
+            await world.wait_whole()
+        await assert_equal(world, cluster)
+        await cluster.snapshot("v.raw", "s")
+        for place in range(4):
+            await change(cluster, "v.raw", place * 4 * MIB + 512, LATER)
+        await assert_equal(world, cluster)
+
+    tell(story, groups=1, nodes=2, as_it_is=True, engines=engines)
+
+
+def test_a_bad_block_is_not_repaired_with_a_write_that_the_group_went_on_without():
+    async def story(world, cluster):
+        await prepare(world, cluster)
+        first, late = world.nodes
+        async with losing(cluster) as volume:
+            await log_only_at(late, world, volume)
+            await start([first], WAIT_S + 10)
+        await change(cluster, "v.raw", 4 * MIB, OLD)
+        assert (await content(cluster))[0] == NEW
+        Drive(first.disk).rot(oldest(first), 0)
+        with patch.object(Recovery, "_resync_group", lambda *_: trio.sleep_forever()):
+            await start([late])
+            with suppress(SheepError):
+                assert (await content(cluster))[0] == NEW
+
+    tell(story, groups=1, nodes=2, as_it_is=True)
+
+
+@pytest.mark.parametrize(("blocks", "idle_s"), [(32, 0), (32, CHECKPOINT_S), (256, 0)])
+def test_a_flush_survives_a_power_cut(blocks, idle_s):
+    async def story(world, cluster):
+        await cluster.catalog.vdis.create("v.raw", 4 * MIB, 1)
+        await change(cluster, "v.raw", 0, OLD * blocks)
+        await trio.sleep(CHECKPOINT_S)
+        async with await opened(cluster) as volume:
+            await write(volume, 0, NEW * blocks)
+            await completion(volume.flush)
+            await trio.sleep(idle_s)
+            await cut_power(world)
+            assert set(await read_bytes(volume, 0, blocks * len(NEW))) == set(NEW)
+
+    tell(story, groups=1, nodes=1, as_it_is=True)
+
+
+def test_a_stop_keeps_unflushed_writes():
+    async def story(world, cluster):
+        await prepare(world, cluster)
+        async with await opened(cluster) as volume:
+            await write(volume, 0, LATER)
+            await world.nodes[0].stop()
+            await completion(volume.flush)
+        assert (await content(cluster))[0] == LATER
+
+    with patch("storaged.replica.segment_flushing.TICK_S", 60):
+        tell(story, groups=1, nodes=1, as_it_is=True)
+
+
+TOLD = {
+    "leave_flushes_to_the_tick": partial(test_a_flush_survives_a_power_cut, 32, 0),
+    "log_a_row_before_its_data": partial(test_a_flush_survives_a_power_cut, 256, 0),
+    "checkpoint_without_the_data": partial(test_a_flush_survives_a_power_cut, 32, CHECKPOINT_S),
+    "stop_without_logging": test_a_stop_keeps_unflushed_writes,
+    "remember_a_clean_stop": test_lost_writes.test_a_flush_fails_after_a_power_cut_of_all_nodes,
+    "retry_failed_sync": test_logged_flushes.test_a_flush_fails_when_no_log_can_be_synced,
+    "take_all_rows_for_flushed": partial(
+        test_unflushed_writes_that_only_a_late_node_has_logged_raise_no_alarm, "segments", 0
+    ),
+    "take_no_rows_for_flushed": partial(
+        test_a_flush_that_only_a_late_node_has_logged_raises_the_alarm, 1
+    ),
+    "vouch_with_a_later_write": (
+        test_a_bad_block_is_not_repaired_with_a_write_that_the_group_went_on_without
+    ),
+}
+"""Planted bugs that stories find."""
+
+
+@in_soak
+@pytest.mark.parametrize("bug", TOLD)
+def test_a_planted_bug_is_found_by_its_story(bug):
+    assert_found(bug, TOLD[bug])
