@@ -7,7 +7,7 @@ Always holds:
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from xxhash import xxh3_64_intdigest
 
@@ -19,6 +19,7 @@ from storaged.segments.record import EMPTY_PAGE, LOST_PAGE, SLOT, spilled
 from storaged.segments.ring import Ring
 from storaged.segments.sizes import Sizes
 from storaged.segments.state import State
+from storaged.segments.unflushed import Unflushed
 from storaged.store.disk import make_directory
 
 FOLDERS = ("segments", "tables")
@@ -43,7 +44,9 @@ def recover(
     files, sizes = state.files, state.sizes
     for folder in FOLDERS:  # A killed run may have left names that are not durable.
         files.health.sync(files.disk.fsync_dir, folder)
-    tail, is_confirmed, blocks = replay(state, ring, tail)
+    unflushed = Unflushed(state.index)
+    tail, is_confirmed, blocks = replay(state, ring, tail, unflushed.follow)
+    state.unflushed = unflushed.versions(state.cache, files)
     if not is_confirmed:
         tail = ring.write(tail, ring.encode(tail))
     unsynced: set[int] = set()
@@ -62,16 +65,18 @@ def recover(
     return tail, head
 
 
-def replay(state: State, ring: Ring, tail: int) -> tuple[int, bool, Iterator[tuple[int, bytes]]]:
+def replay(state: State, ring: Ring, tail: int, follow: Callable[[Effects], None] = lambda _: None) -> tuple[int, bool, Iterator[tuple[int, bytes]]]:
     """Apply the log in memory; return its end, whether it is confirmed, and its data by address."""
     state.files.drop_caches()
     latest: dict[int, tuple[int, int]] = {}
     is_confirmed = False
     for end, payload, blocks in ring.replay(tail):
-        tail, is_confirmed = end, not payload
+        tail, is_confirmed = end, True
         if payload:
             effects = Effects.decode(payload)
             latest.update(zip(effects.logged, blocks, strict=True))
+            is_confirmed = not effects.puts
+            follow(effects)
             _redo(state, effects)
     # Only the last data of each block: if that is damaged in the log, it may well be in place.
     found = ((at, data) for at, block in sorted(latest.items()) if (data := ring.block(*block)))
