@@ -9,7 +9,10 @@ from __future__ import annotations
 
 import logging
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 
+from sheepfs.core.errors import CorruptError, DiskError
 from sheepfs.core.geometry import (
     BLOCK_SIZE,
 )
@@ -60,9 +63,12 @@ class SegmentDirectory(Directory):
             if self.is_store_new and not self.old.was_clean:
                 self.ended = ()  # With object files, only the index of a clean stop makes it true.
         self.direct = _direct_writer(disk)
-        self.segments = SegmentStore(
-            disk, self.health, Inline(), sizes, direct=self.direct, clock=time.time
-        )
+        with reading_the_store():
+            self.segments = SegmentStore(
+                disk, self.health, Inline(), sizes, direct=self.direct, clock=time.time
+            )
+        if not self.old:  # A conversion's rows bring what was flushed long ago.
+            self.unflushed = self.segments.unflushed
         self.was_clean = made or bool(self.ended)
         if self.superblock.ended:
             self._record(ended=())
@@ -86,6 +92,18 @@ class SegmentDirectory(Directory):
             self.direct.close()
         if hasattr(self, "segments"):
             self.segments.close()
+
+
+@contextmanager
+def reading_the_store() -> Iterator[None]:
+    """Make lost parts a DiskError that says what to do: no restart brings them back."""
+    try:
+        yield
+    except (CorruptError, DiskError) as error:
+        raise DiskError(
+            f"the segment store cannot be opened ({error}): replace the drive. If it has the only"
+            " copy of anything, keep it for sheepctl rescue"
+        ) from error
 
 
 def _direct_writer(disk: Disk) -> DirectWriter | None:

@@ -14,7 +14,7 @@ from storaged.engine.converting.engine import ConvertingEngine
 from storaged.engine.converting.ledger import stored_notes
 from storaged.engine.converting.objects import ConvertingObjects
 from storaged.engine.converting.worker import DiskWork
-from storaged.engine.directory import SegmentDirectory
+from storaged.engine.directory import SegmentDirectory, reading_the_store
 from storaged.engine.objects import SegmentObjects
 from storaged.engine.segment_engine import SegmentEngine
 from storaged.store.base_store import BaseStore
@@ -67,9 +67,10 @@ def open_store(
         if isinstance(directory, DataDirectory):
             return ObjectStore(directory)
         assert isinstance(directory, SegmentDirectory)
-        if directory.old or any(stored_notes(directory)):
-            return ConvertingObjects(directory, pg_count)
-        return SegmentObjects(directory, pg_count)
+        with reading_the_store():
+            if directory.old or any(stored_notes(directory)):
+                return ConvertingObjects(directory, pg_count)
+            return SegmentObjects(directory, pg_count)
     except BaseException:
         directory.close(clean=False)
         raise

@@ -3,6 +3,7 @@
 Always holds:
 - Before a node takes a change of a group, resyncs it or frees it, its copies are compared with the
   baseline that the group left for it. Those that the group lacked go to quarantine, as *diverged*.
+  A higher version that no flush has covered does not count: any crash may take that (I2).
 - They are reported, and no node's quarantine expires, until the group has them, no map names them,
   or an operator gives them up (I4).
 - Higher versions of a node that was behind are merely *overruled* if unflushed writes explain them.
@@ -78,6 +79,7 @@ class Divergence:
         self._published: set[int] | None = None
         """The maps that etcd knows to be kept here; None: unknown."""
         self._compared = 0
+        self._served_at_start = dict(notes.served)
 
     async def examine(self, source: Link, groups: Collection[Group]) -> Collection[Group]:
         """Apply the baselines of a `sync` member; return those groups that it is not peering.
@@ -157,8 +159,13 @@ class Divergence:
         replica = self._replica
         await self._queries.forget_missing(group)
         kept, higher = {}, []
+        # Once the group has served with them, somebody may rely on them.
+        is_unused = self._notes.served.get(group) == self._served_at_start.get(group)
+        unflushed = replica.store.directory.unflushed if is_unused else {}
         for copy in await replica.local.list_group(*group):
             had = baseline.versions.get(copy.oid)
+            if had and had >= unflushed.get((copy.oid, copy.version), copy.version):
+                continue
             # A copy without a header (0) waits for this one to vouch for its blocks.
             if copy.version and (had is None or (0 < had < copy.version and not was_behind)):
                 kept[copy.oid, copy.version] = Kept(had is not None, copy.suspect)

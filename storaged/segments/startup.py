@@ -65,7 +65,9 @@ def recover(
     return tail, head
 
 
-def replay(state: State, ring: Ring, tail: int, follow: Callable[[Effects], None] = lambda _: None) -> tuple[int, bool, Iterator[tuple[int, bytes]]]:
+def replay(
+    state: State, ring: Ring, tail: int, follow: Callable[[Effects], None] = lambda _: None
+) -> tuple[int, bool, Iterator[tuple[int, bytes]]]:
     """Apply the log in memory; return its end, whether it is confirmed, and its data by address."""
     state.files.drop_caches()
     latest: dict[int, tuple[int, int]] = {}

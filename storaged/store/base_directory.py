@@ -46,6 +46,8 @@ class Directory(ABC):
         quarantined: how many objects were in quarantine when it was opened.
         indexed: object -> the version that index or log named, if its file has another.
         lost_flushes: unresolved suspects that may lack flushes, since the intent log was damaged.
+        unflushed: (object, version) that a crash has left and no flush had covered -> the version
+            at its last flush. An object file names only that one.
         vanished: objects that were here at the last clean stop and have no file -> their versions.
     """
 
@@ -80,6 +82,7 @@ class Directory(ABC):
         self.quarantined = 0
         self.indexed: dict[int, int] = {}
         self.lost_flushes: set[int] = set()
+        self.unflushed: dict[tuple[int, int], int] = {}
         self.vanished: dict[int, int] = {}
 
     @classmethod

@@ -13,7 +13,7 @@ from sheepfs.api.analysis.cluster_check import ClusterCheck
 from sheepfs.callbacks import completion, read_bytes
 from sheepfs.core.errors import SheepError
 from sheepfs.core.wire import Op
-from sim import test_ending_together, test_logged_flushes, test_lost_writes
+from sim import test_logged_flushes, test_lost_writes
 from sim.directories import copy_of
 from sim.test_history import opened
 from sim.test_lost_writes import cut_power
