@@ -33,10 +33,10 @@ FIBMAP = 1
 BLOCK = 4096
 
 
-def sectors_of(path: Path, step: int = 1) -> list[int]:
-    """Return the device's first sector of every `step`-th block of a file, without its holes."""
+def sectors_of(path: Path, *chosen: int) -> list[int]:
+    """Return the device's first sector of some blocks of a file, or of all, without its holes."""
     with path.open("rb") as file:
-        blocks = range(0, -(-os.fstat(file.fileno()).st_size // BLOCK), step)
+        blocks = chosen or range(-(-os.fstat(file.fileno()).st_size // BLOCK))
         found = (struct.unpack("i", fcntl.ioctl(file, FIBMAP, struct.pack("i", n))) for n in blocks)
         return [place * BLOCK // 512 for (place,) in found if place]
 

@@ -15,6 +15,8 @@ import trio
 
 from e2e import pack_files
 from e2e.mounted_cluster import Mounted, QuickCluster, missing_for_mount, run
+from e2e.stored_copies import object_space
+from fakes.drive import Drive
 from sheepctl.quickstart.processes import wait_for
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.geometry import BLOCK_SIZE
@@ -115,24 +117,29 @@ def packed_site(
 class Scales:
     """Weighs the data directories of a cluster that has no disk yet.
 
-    A ratio is their `du`, less that of the empty cluster and the intent logs, by a size.
+    A ratio is their `du`, less that of the empty cluster and the logs and pools, by a size.
     """
 
     def __init__(self, site: PackedSite) -> None:
         self._site = site
         site.ask("node quarantine --keep 0")
-        self._empty = self._du("--exclude=intent.log")
+        self._empty = self._in_use()
 
     def _du(self, *options):
         # It complains of files that vanish meanwhile, and still counts the others.
         output = run("du", "-scB1", *options, *self._site.directories, check=False)
         return int(output.splitlines()[-1].split()[0])
 
+    def _in_use(self):
+        stores = [each for each in self._site.directories if Drive(each).has_segments]
+        rest = self._du("--exclude=intent.log", "--exclude=segments", "--exclude=tables")
+        return rest + sum(map(object_space, stores))
+
     def expect(self, what, size, most):
         self._site.wait_tidy()
 
         def ratio():
-            return (self._du("--exclude=intent.log") - self._empty) / size
+            return (self._in_use() - self._empty) / size
 
         try:
             wait_for(lambda: ratio() <= most, WAIT_S, f"{what} to take {most} times its size")
@@ -165,6 +172,8 @@ class Scales:
         site.ask(f"vdi delete {name} --now")
         parts = "objects", "packs", "quarantine", "quarantine.packs"
         wait_for(lambda: not pack_files.files_in(site.directories, *parts), WAIT_S, "all to go")
+        drives = list(map(Drive, site.directories))
+        wait_for(lambda: not any(d.objects() or d.quarantined() for d in drives), WAIT_S, "objects")
 
 
 def digest(data):

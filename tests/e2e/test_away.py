@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -13,7 +12,9 @@ import pytest
 from e2e.load import longest_wait_s, verify_saved_state, verifying
 from e2e.mounted_cluster import Mounted, QuickCluster, missing_for_mount
 from e2e.soak import in_soak, slow
+from e2e.stored_copies import copies_in, new_data
 from sheepctl.quickstart.processes import wait_for
+from sheepfs.core.geometry import index_of
 
 pytestmark = slow
 
@@ -87,6 +88,7 @@ def test_fio_sees_no_error_while_a_daemon_is_killed_and_restarted(
 def test_a_node_that_was_away_gets_what_changed_and_nothing_else(five: Mounted, soak: bool) -> None:
     cluster, number = five.cluster, 2
     path = five.create("calm", f"{OBJECTS * 4}M")
+    before = copies_in(cluster)
     fd = os.open(path, os.O_RDWR)
     try:
         for index in range(OBJECTS):
@@ -103,22 +105,14 @@ def test_a_node_that_was_away_gets_what_changed_and_nothing_else(five: Mounted, 
         five.wait_healthy()
     finally:
         os.close(fd)
-    files = [
-        file
-        for files in five.object_files().values()
-        for file in files
-        if file.is_relative_to(cluster.node_directory(number))
-    ]
-    changed = sum(has_mark(file) for file in files)
-    assert 0 < changed < len(files)
+    copies = [copy for each in copies_in(cluster).values() for copy in each if copy.node == number]
+    ours = [copy for each in new_data(cluster, before) for copy in each if copy.node == number]
+    changed = [copy for copy in ours if not index_of(copy.oid) % 2]
+    assert 0 < len(changed) < len(copies)
+    for copy in changed:
+        copy.wait_for(MARK, PLACE)
     # What had been written just before the kill is compared too, and found equal.
-    assert row_of(five, number)["pulled_bytes"] == changed * BLOCK
-
-
-def has_mark(file: Path) -> bool:
-    with file.open("rb") as data:
-        data.seek(PLACE)
-        return data.read(BLOCK) == MARK
+    assert row_of(five, number)["pulled_bytes"] == len(changed) * BLOCK
 
 
 @in_soak

@@ -9,8 +9,9 @@ from typing import Any
 
 import pytest
 
-from e2e.mounted_cluster import Mounted, object_bytes, run
+from e2e.mounted_cluster import Mounted, run
 from e2e.soak import slow
+from e2e.stored_copies import Copy, copies_in, new_data
 from e2e.test_monitoring import metrics
 from fakes.waiting import DEADLINE_S
 from sheepctl.quickstart.processes import wait_for
@@ -24,16 +25,17 @@ PATTERN = (bytes(range(1, 251)) * 16778)[:OBJECT_SIZE]
 
 
 @pytest.fixture
-def victim(mounted: Mounted, request: pytest.FixtureRequest) -> tuple[Path, Path]:
-    """A flushed VDI of one object, and the replica file that it is read from."""
-    before = set(mounted.object_files())
+def victim(mounted: Mounted, request: pytest.FixtureRequest) -> tuple[Path, Copy]:
+    """A flushed VDI of one object, and the replica that it is read from."""
+    before = copies_in(mounted.cluster)
     name = f"damage{abs(hash(request.node.name)) % 10**8}"
     path = mounted.create(name, "4M")
     path.write_bytes(PATTERN)
     run("sync", path)
-    new = {oid: files for oid, files in mounted.object_files().items() if oid not in before}
-    (files,) = [f for f in new.values() if object_bytes(f[0]) == PATTERN]
-    assert len(files) == 3
+    (copies,) = new_data(mounted.cluster, before)
+    assert len(copies) == 3
+    for copy in copies:
+        copy.wait_for(PATTERN)
     served = read_bytes_of_nodes(mounted)
     assert path.read_bytes() == PATTERN
     wait_for(
@@ -42,8 +44,7 @@ def victim(mounted: Mounted, request: pytest.FixtureRequest) -> tuple[Path, Path
         "the metrics to count the read",
     )
     now = read_bytes_of_nodes(mounted)
-    source = mounted.cluster.node_directory(max(now, key=lambda node: now[node] - served[node]))
-    return path, next(file for file in files if file.is_relative_to(source))
+    return path, max(copies, key=lambda copy: now[copy.node] - served[copy.node])
 
 
 def read_bytes_of_nodes(mounted: Mounted) -> dict[int, float]:
@@ -57,31 +58,28 @@ def repaired(mounted: Mounted) -> int:
     return int(mounted.status()["repaired_blocks"])
 
 
-def test_object_files_of_all_nodes_are_equal_byte_for_byte_after_a_flush(mounted: Mounted) -> None:
-    before = set(mounted.object_files())
+def test_objects_of_all_nodes_are_equal_byte_for_byte_after_a_flush(mounted: Mounted) -> None:
+    before = copies_in(mounted.cluster)
     path = mounted.create("equal", "64M")
     run("dd", "if=/dev/urandom", f"of={path}", "bs=1M", "count=24", "conv=fsync,notrunc")
     mounted.assert_replicas_agree("equal")
-    for oid, files in mounted.object_files().items():
-        assert oid in before or len({object_bytes(file) for file in files}) == 1
+    new = [copies for oid, copies in copies_in(mounted.cluster).items() if oid not in before]
+    assert len(new) == 6 + 1
+    wait_for(
+        lambda: all(len({copy.content() for copy in copies}) == 1 for copies in new),
+        DEADLINE_S,
+        "equal bytes in place",
+    )
 
 
 def test_a_flipped_byte_in_one_replica_is_never_read_and_is_repaired(
-    mounted: Mounted, victim: tuple[Path, Path]
+    mounted: Mounted, victim: tuple[Path, Copy]
 ) -> None:
     path, replica = victim
     before = repaired(mounted)
-    with replica.open("r+b") as file:
-        file.seek(1_000_000)
-        byte = file.read(1)
-        file.seek(1_000_000)
-        file.write(bytes([byte[0] ^ 0x40]))
+    replica.drive.rot(replica.oid, 244)
     assert path.read_bytes() == PATTERN
-    wait_for(
-        lambda: object_bytes(replica) == PATTERN,
-        DEADLINE_S,
-        "the flipped byte to be repaired",
-    )
+    replica.wait_for(PATTERN)
     wait_for(lambda: repaired(mounted) > before, 30, "status to count the repair")
     assert mounted.status()["corrupt_blocks"] > 0
     logs = "".join(node.log.read_text() for node in mounted.cluster.nodes.values())
@@ -89,24 +87,23 @@ def test_a_flipped_byte_in_one_replica_is_never_read_and_is_repaired(
     mounted.assert_replicas_agree(path.stem)
 
 
-def test_a_deleted_object_file_is_never_read_as_zeros_and_is_restored(
-    mounted: Mounted, victim: tuple[Path, Path]
+def test_a_lost_object_is_never_read_as_zeros_and_is_restored(
+    mounted: Mounted, victim: tuple[Path, Copy]
 ) -> None:
     path, replica = victim
-    number = next(
-        n
-        for n in mounted.cluster.nodes
-        if replica.is_relative_to(mounted.cluster.node_directory(n))
-    )
-    replica.unlink()
-    # A daemon keeps files open: what it lost it only sees after a restart.
-    mounted.cluster.nodes[number].stop()
-    mounted.cluster.start_node(number)
+    has_segments = replica.drive.has_segments
+    if not has_segments:
+        # A daemon keeps files open: what it lost it only sees after a restart.
+        replica.drive.lose(replica.oid)
+    mounted.cluster.nodes[replica.node].stop()
+    if has_segments:
+        replica.drive.lose(replica.oid)
+    mounted.cluster.start_node(replica.node)
     mounted.wait_healthy()
     assert path.read_bytes() == PATTERN
-    wait_for(replica.exists, DEADLINE_S, "the object file to be back")
+    wait_for(lambda: replica.oid in replica.drive.objects(), DEADLINE_S, "the object to be back")
     mounted.assert_replicas_agree(path.stem)
-    assert object_bytes(replica) == PATTERN
+    replica.wait_for(PATTERN)
     assert mounted.status()["restored_objects"] > 0
 
 
@@ -117,31 +114,15 @@ def scrub_status(mounted: Mounted) -> dict[str, Any]:
     return content
 
 
-def flip(file: Path, offset: int) -> None:
-    with file.open("r+b") as opened:
-        opened.seek(offset)
-        byte = opened.read(1)
-        opened.seek(offset)
-        opened.write(bytes([byte[0] ^ 0x40]))
-
-
 def test_damage_is_found_without_being_read_and_repaired_or_named(mounted: Mounted) -> None:
-    before = set(mounted.object_files())
+    before = copies_in(mounted.cluster)
     path = mounted.create("scrubbed", "12M")
     path.write_bytes(PATTERN * 3)
     run("sync", path)
-    objects = {
-        oid: files
-        for oid, files in mounted.object_files().items()
-        if oid not in before and object_bytes(files[0]) == PATTERN
-    }
-    assert len(objects) == 3
-    victims = list(objects.values())
-    for files in victims[:2]:
-        flip(files[1], 1_000_000)
-    last_oid, everywhere = list(objects.items())[2]
-    for replica in everywhere:
-        flip(replica, 2 * BLOCK + 5)
+    first, second, everywhere = new_data(mounted.cluster, before)
+    for copy in first[1], second[1], *everywhere:
+        copy.wait_for(PATTERN)
+        copy.drive.rot(copy.oid, 2 if copy in everywhere else 244)
     mounted.cluster.sheepctl("scrub", "set", "--rate", "200M")
     mounted.cluster.sheepctl("scrub", "start")
 
@@ -151,10 +132,10 @@ def test_damage_is_found_without_being_read_and_repaired_or_named(mounted: Mount
         return repaired == 2 and all(node["unrepairable"] == 1 for node in nodes)
 
     wait_for(settled, 60, "scrubbing to repair two objects and name one")
-    for files in victims[:2]:
-        assert all(object_bytes(file) == PATTERN for file in files)
+    for copy in first + second:
+        copy.wait_for(PATTERN)
     (item,) = scrub_status(mounted)["unrepairable"]
-    assert item["oid"] == int(last_oid, 16)
+    assert item["oid"] == everywhere[0].oid
     (user,) = item["used_by"]
     index = item["oid"] & 0xFFFFFFF
     offset = index * OBJECT_SIZE + 2 * BLOCK

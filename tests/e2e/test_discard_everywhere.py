@@ -16,6 +16,7 @@ import pytest
 from e2e import slow_disk
 from e2e.mounted_cluster import Mounted, QuickCluster, missing_for_mount, running
 from e2e.soak import slow
+from e2e.stored_copies import copies_in
 from e2e.test_full_disk import discard
 from sheepctl.quickstart.processes import wait_for
 from sheepfs.core.geometry import OBJECT_SIZE
@@ -96,7 +97,7 @@ def test_a_vm_writes_on_while_another_one_discards_its_disk(
             quiet_s, before = max(writer.waits_s), len(writer.waits_s)
             discard(fd, 0, count * OBJECT_SIZE)
             os.fsync(fd)
-            wait_for(lambda: len(mounted.object_files()) < 20, 120, "the objects to go")
+            wait_for(lambda: len(copies_in(mounted.cluster)) < 20, 120, "the objects to go")
             writer.wait_for_more()
     finally:
         os.close(fd)

@@ -14,9 +14,11 @@ from pathlib import Path
 import pytest
 
 from e2e.failing_disk import BLOCK, FailingDisk, missing, sectors_of
-from e2e.mounted_cluster import Mounted, QuickCluster, missing_for_mount, object_bytes, run
+from e2e.mounted_cluster import Mounted, QuickCluster, missing_for_mount, run
 from e2e.soak import always_or_in_soak, in_soak, slow
 from e2e.stamped_writer import Writer, check
+from e2e.stored_copies import Copy, copies_in, new_data
+from fakes.drive import Drive
 from fakes.waiting import DEADLINE_S
 from sheepctl.quickstart.processes import wait_for
 from sheepfs.core.geometry import OBJECT_SIZE
@@ -162,6 +164,14 @@ def read_all(path: Path) -> tuple[bytes, float]:
     return b"".join(pieces), longest_s
 
 
+def sectors_in(copy: Copy, step: int) -> list[int]:
+    """Return the first sector of every `step`-th block, and of an object file's header."""
+    spots = [spot for block, spot in copy.places().items() if not block % step]
+    if not copy.drive.has_segments:
+        spots.append(spots[0]._replace(offset=OBJECT_SIZE))
+    return [each for path, at in spots for each in sectors_of(copy.directory / path, at // BLOCK)]
+
+
 def until_fsyncs(writer: Writer, count: int) -> None:
     before = writer.fsyncs()
     wait_for(lambda: writer.fsyncs() >= before + count, 30, f"{count} more fsyncs")
@@ -242,7 +252,7 @@ def test_what_a_disk_cannot_read_is_served_from_others_and_written_anew(
 ) -> None:
     data = random.Random(1).randbytes(16 * MIB)
     root = site.disk.path / "data"
-    before = set(root.glob("objects/*/*/*"))
+    before = Drive(root).objects()
     path = site.mounted.create("read", "16M")
     daemon = site.cluster.nodes[VICTIM]
     with path.open("r+b") as held:
@@ -251,9 +261,10 @@ def test_what_a_disk_cannot_read_is_served_from_others_and_written_anew(
         os.fsync(held.fileno())
         site.mounted.wait_healthy()
         # Not the file system's own blocks: without them it cannot write, once they leave the cache.
-        objects = set(root.glob("objects/*/*/*")) - before
-        sectors = [sector for file in objects for sector in sectors_of(file, PIECE // BLOCK)]
-        for name in "dirty.log", "tmp/changes", "tokens.log":
+        copies = [Copy(VICTIM, root, oid) for oid in Drive(root).objects() - before]
+        sectors = [sector for copy in copies for sector in sectors_in(copy, PIECE // BLOCK)]
+        logs = () if Drive(root).has_segments else ("dirty.log", "tmp/changes")
+        for name in *logs, "tokens.log":
             # The link keeps other files off the bad sectors if the daemon replaces this one.
             link = site.disk.path / Path(name).name
             link.hardlink_to(root / name)
@@ -312,36 +323,34 @@ def test_what_a_failed_sync_left_in_memory_only_comes_from_others_when_the_daemo
     site: Site,
 ) -> None:
     mounted = site.mounted
-    before = set(mounted.object_files())
+    before = copies_in(site.cluster)
     old, new = (random.Random(seed).randbytes(OBJECT_SIZE) for seed in (1, 2))
     path = mounted.create("lost", "4M")
-    expected = old[:MIB] + new[MIB:]
     with ExitStack() as stack:
         fd = stack.enter_context(path.open("r+b", buffering=0)).fileno()
         os.pwrite(fd, old, 0)
         os.fsync(fd)
-        (files,) = (
-            files
-            for oid, files in mounted.object_files().items()
-            if oid not in before and old == object_bytes(files[0])
-        )
+        (copies,) = new_data(site.cluster, before)
+        (victim,) = (copy for copy in copies if copy.node == VICTIM)
+        victim.wait_for(old)
+        # What is overwritten in place: too little to get new blocks, or too much for an intent log.
+        length = PIECE if victim.drive.has_segments else 3 * MIB
+        expected = new[:length] + old[length:]
         # Pages whose write-back failed count as clean: the kernel may drop them at any time.
-        for file in files:
-            copy = stack.enter_context(file.open("rb")).fileno()
-            flags = mmap.MAP_SHARED | MAP_LOCKED
-            stack.enter_context(mmap.mmap(copy, OBJECT_SIZE, flags, mmap.PROT_READ))
-        # Nothing else is to be written: what fails is the data.
+        name, offset = victim.places()[0]
+        locked = stack.enter_context((victim.directory / name).open("rb")).fileno()
+        flags = mmap.MAP_SHARED | MAP_LOCKED
+        stack.enter_context(mmap.mmap(locked, length, flags, mmap.PROT_READ, offset=offset))
         run("sync", "--file-system", site.disk.path)
-        # Too much for the intent log: the sync that fails is that of the object's file.
-        os.pwrite(fd, new[MIB:], MIB)
-        site.disk.fail("write", once=True)
+        site.disk.fail("write", sectors=sectors_of(victim.directory / name, offset // BLOCK))
+        os.pwrite(fd, new[:length], 0)
         os.fsync(fd)
         site.wait_left()
         site.disk.fail()
-        assert [object_bytes(file) == expected for file in files] == [True] * 3, "it is in memory"
+        assert [copy.content() == expected for copy in copies] == [True] * 3, "it is in memory"
     site.start_again()
     mounted.wait_healthy()
     site.disk.forget()
-    assert [object_bytes(file) == expected for file in files] == [True] * 3
+    assert [copy.content() == expected for copy in copies] == [True] * 3
     site.wait_restored("lost")
     assert path.read_bytes() == expected

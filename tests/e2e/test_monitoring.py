@@ -19,8 +19,9 @@ import pytest
 import trio
 from prometheus_client.parser import text_string_to_metric_families
 
-from e2e.mounted_cluster import Mounted, object_bytes
+from e2e.mounted_cluster import Mounted
 from e2e.soak import slow
+from e2e.stored_copies import Copy
 from fakes.waiting import DEADLINE_S
 from sheepctl.quickstart.processes import wait_for
 from sheepfs import __version__
@@ -163,16 +164,15 @@ def test_locate_names_the_file_that_has_the_byte(mounted: Mounted) -> None:
         )
         return found
 
-    def bytes_there(place: dict[str, Any]) -> set[bytes]:
-        files = [mounted.cluster.node_directory(n) / place["path"] for n in (1, 2, 3)]
-        return {object_bytes(file)[MIB : MIB + 10] for file in files}
-
     write(b"here it is")
     place = locate("found", "9M")
     assert (place["index"], place["within"], place["hole"]) == (2, MIB, False)
     assert sorted(member["node"] for member in place["members"]) == [1, 2, 3]
     assert len({member["version"] for member in place["members"]}) == 1
-    assert bytes_there(place) == {b"here it is"}
+    for node in 1, 2, 3:
+        copy = Copy(node, mounted.cluster.node_directory(node), int(place["oid"], 16))
+        copy.wait_for(b"here it is", MIB)
+        assert copy.drive.has_segments or copy.places()[0].path == place["path"]
     hole = locate("found", "40M")
     assert (hole["hole"], hole["oid"], hole["members"]) == (True, None, [])
     beyond = mounted.cluster.sheepctl("object", "locate", "found", "64M", check=False)

@@ -14,6 +14,8 @@ import pytest
 
 from e2e.mounted_cluster import Mounted, QuickCluster, missing_for_mount, run
 from e2e.soak import slow
+from e2e.stored_copies import copies_in
+from fakes.drive import Drive
 from fakes.waiting import DEADLINE_S
 from sheepctl.quickstart.processes import wait_for
 from sheepfs.core.geometry import OBJECT_SIZE, is_map_object
@@ -123,14 +125,8 @@ def test_a_node_is_drained_under_writes_removed_and_never_comes_back(
 
 def pair_without_the_map(mounted: Mounted) -> tuple[int, int]:
     """Return two nodes that alone have some data objects, but not the map."""
-    where = {
-        int(oid, 16): tuple(
-            n
-            for n in mounted.cluster.nodes
-            if any(file.is_relative_to(mounted.cluster.node_directory(n)) for file in files)
-        )
-        for oid, files in mounted.object_files().items()
-    }
+    found = copies_in(mounted.cluster)
+    where = {oid: tuple(copy.node for copy in copies) for oid, copies in found.items()}
     maps = {nodes for oid, nodes in where.items() if is_map_object(oid)}
     return max(pair for oid, pair in where.items() if not is_map_object(oid) and pair not in maps)  # type: ignore[return-value]
 
@@ -203,4 +199,4 @@ def test_what_is_lost_with_its_nodes_is_an_error_and_all_else_is_there(
     mounted.cluster.start_node(away)
     mounted.wait_healthy()
     assert bad_objects(path, objects) == bad
-    assert any((mounted.cluster.node_directory(away) / "quarantine").iterdir())
+    wait_for(Drive(mounted.cluster.node_directory(away)).quarantined, 30, "copies in quarantine")

@@ -13,6 +13,7 @@ from e2e import pack_files
 from e2e.mounted_cluster import run
 from e2e.packed_site import MIB, WAIT_S, digest, packed_site
 from e2e.soak import in_soak
+from fakes.drive import Drive
 from fakes.etcd_process import EtcdProcess
 from sheepctl.quickstart.processes import wait_for
 
@@ -115,7 +116,7 @@ def test_back_up_inspect_rebuild_and_restore_from_an_outdated_export(site, tmp_p
     lose_etcd(site)
     first = site.directories[0]
     assert "shards" in site.ask("inspect --verify", first).stdout
-    oids = [path.name for path in pack_files.files_in([first], "objects") if not path.suffix]
+    oids = [f"{oid:016x}" for oid in sorted(Drive(first).objects())]
     assert oids[0] in site.ask("inspect --list", first).stdout
     site.ask("inspect --object", oids[0], first)
     dump = site.ask("inspect --dump", oids[0], "--out", tmp_path / "dump", first, check=False)

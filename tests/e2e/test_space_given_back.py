@@ -9,6 +9,7 @@ from random import Random
 
 from e2e.mounted_cluster import Mounted
 from e2e.soak import in_soak
+from fakes.drive import Drive
 from sheepctl.quickstart.processes import wait_for
 from sheepfs.core.geometry import OBJECT_SIZE
 
@@ -18,8 +19,8 @@ DEADLINE_S = 30.0
 
 
 def objects(mounted: Mounted, number: int) -> int:
-    """Count a node's object files."""
-    return len(list((mounted.cluster.node_directory(number) / "objects").glob("*/*/*")))
+    """Count a node's objects."""
+    return len(Drive(mounted.cluster.node_directory(number)).objects())
 
 
 def test_a_node_that_was_away_does_not_bring_deleted_objects_back(mounted: Mounted) -> None:

@@ -5,8 +5,10 @@ import pytest
 import sheepfs
 from e2e.mounted_cluster import QuickCluster
 from e2e.soak import slow
+from e2e.stored_copies import copies_in, object_space
 from e2e.test_cold_commands import MIB, Site, noise, write
 from sheepctl.quickstart.processes import wait_for
+from sheepfs.core.geometry import pool_of
 
 pytestmark = slow
 
@@ -47,11 +49,7 @@ def stored(site):
 
 
 def on_drives(site):
-    try:
-        files = site.cluster.directory.glob("*/objects/**/*")
-        return sum(file.stat().st_blocks * 512 for file in files if file.is_file())
-    except FileNotFoundError:
-        return on_drives(site)
+    return sum(object_space(site.cluster.node_directory(n)) for n in site.cluster.nodes)
 
 
 def assert_frees(site, item, promised):
@@ -129,7 +127,7 @@ def test_packing_changes_no_figure(site):
 def test_what_cannot_be_measured_is_not_shown_as_zero(site):
     site.disk("away", noise(1, MIB), copies=1).snapshot("a")
     cluster = site.cluster
-    holder = next(n for n in cluster.nodes if any(cluster.node_directory(n).glob("objects/1/*/*")))
+    holder = next(each[0].node for oid, each in copies_in(cluster).items() if pool_of(oid) == 1)
     cluster.nodes[holder].kill()
     done = site.run("snapshot list away --space")
     head, _, row = done.stdout.splitlines()

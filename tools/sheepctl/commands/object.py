@@ -109,7 +109,7 @@ def _print(found: dict[str, Any]) -> None:
             ("layer", f"{found['layer']:#x}"),
             ("pool", f"{found['pool']} copies"),
             ("group", f"{found['pg']}, members as of epoch {found['changed']}"),
-            ("file", f"{found['path']} in each member's data directory"),
+            ("file", f"{found['path']} on each member without a segment store"),
         ]
     )
     print()
