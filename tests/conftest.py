@@ -21,6 +21,8 @@ from storaged.replica import local
 if TYPE_CHECKING:
     from fakes.s3_server import S3Server
 
+ENGINES = "files", "segments"
+
 pytest_plugins = [
     f"harness.{name}" for name in ("prerequisites", "reporting", "selection", "stalls")
 ]
@@ -56,13 +58,29 @@ def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo) -> None:
         item.session.shouldstop = "Ctrl-C"
 
 
+def _pinned_engine(node):
+    return next((each for each in ENGINES if node.get_closest_marker(f"{each}_engine")), None)
+
+
+def pytest_generate_tests(metafunc):
+    test = metafunc.definition
+    if test.get_closest_marker("both_engines") and not _pinned_engine(test):
+        metafunc.parametrize("_marked_engine", ENGINES, indirect=True)
+
+
 @pytest.fixture(autouse=True)
 def _marked_engine(request):
     with pytest.MonkeyPatch.context() as patch:
-        for engine in "files", "segments":
-            if request.node.get_closest_marker(f"{engine}_engine"):
-                patch.setenv("SHEEPFS_ENGINE", engine)
+        if engine := _pinned_engine(request.node) or getattr(request, "param", None):
+            patch.setenv("SHEEPFS_ENGINE", engine)
         yield
+
+
+@pytest.fixture
+def only_flushes_sync(monkeypatch):
+    """Have a segment store log nothing by the clock, and call `fdatasync` for each append."""
+    monkeypatch.setattr("storaged.replica.segment_flushing.TICK_S", 3600)
+    monkeypatch.setattr("storaged.engine.directory._direct_writer", lambda disk: None)
 
 
 @pytest.fixture(autouse=True)

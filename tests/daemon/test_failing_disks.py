@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -43,7 +44,7 @@ async def test_a_node_does_not_leave_because_of_the_disk_of_a_peer_that_it_learn
     monkeypatch.setattr(resync, "PATIENCE_S", 0.1)
     async with holding(tmp_path) as (cluster, router, holder):
         await holder.create(OID, b"a" * BLOCK)
-        cluster.nodes[2].store.difference = failed
+        cluster.nodes[2].replica.local.engine.difference = failed
         link = router.link(1)
         assert link is not None
         with pytest.raises(RetryableError, match="node 2 leaves: Input/output error"):
@@ -58,7 +59,8 @@ async def test_a_read_that_a_disk_refuses_is_served_by_another_node(tmp_path: Pa
     async with holding(tmp_path) as (cluster, _, holder):
         await holder.create(OID, b"a" * BLOCK)
         for number in (1, 2):
-            cluster.nodes[number].store.read = failed
+            cluster.nodes[number].store.health.fail(OSError(errno.EIO, "lost"), "test")
+            cluster.nodes[number].clean = False
         for _turn in range(3):
             assert await holder.read(OID) == b"a" * BLOCK
         assert on_disk(cluster, 3) == b"a" * BLOCK

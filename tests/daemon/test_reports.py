@@ -55,6 +55,7 @@ async def test_a_write_counts_once_on_each_of_its_nodes_and_a_read_on_one(
         assert sum(n.read.bytes for n in nodes) >= 12 * 4096
 
 
+@pytest.mark.usefixtures("only_flushes_sync")
 async def test_what_waits_for_the_disk_is_timed_from_its_receipt(tmp_path: Path) -> None:
     async with static_cluster(tmp_path) as (cluster, _):
         mount = StaticMount(cluster, StaticRecord())

@@ -36,8 +36,7 @@ def fill(nodes: list[StaticNode], pg: int | None = None) -> None:
     oids = [oid for oid in every if pg in (None, pg_of(oid, PG_COUNT))][:COUNT]
     for node in nodes:
         for oid in oids:
-            node.store.mark([oid])
-            node.store.write(oid, 0, b"a" * 4096, 5, create=True, pool=2, pg=pg_of(oid, PG_COUNT))
+            node.probe.write(oid, 0, b"a" * 4096, 5, create=True)
 
 
 async def turns_during(
@@ -58,8 +57,8 @@ async def turns_during(
     def slowly(oid: int) -> None:
         nonlocal taken
         time.sleep(slow_s)
-        taken += 1
         delete(oid)
+        taken += 1
 
     async def other() -> None:
         while True:
@@ -124,6 +123,7 @@ async def test_what_nobody_else_has_any_more_gives_others_their_turn(
         assert ran >= OFTEN if slow else not ran
 
 
+@pytest.mark.files_engine
 async def test_nobody_waits_until_the_space_of_deleted_objects_is_free(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -191,6 +191,7 @@ async def test_requests_that_came_together_give_others_their_turn(tmp_path: Path
     assert len(seen - {0, count}) >= count // 20
 
 
+@pytest.mark.files_engine
 async def test_vdis_that_flush_at_the_same_time_do_not_wait_for_what_others_wrote(
     tmp_path: Path,
 ) -> None:

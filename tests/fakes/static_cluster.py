@@ -15,6 +15,7 @@ from uuid import uuid4
 import trio
 
 from fakes.small_store import SMALL_STORE
+from fakes.store_probe import probe_of
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
 from sheepfs.core.errors import SheepError
 from sheepfs.core.geometry import MAX_SERIAL
@@ -69,9 +70,23 @@ class StaticNode:
         self.incarnation += 1
         await self.cluster.nursery.start(self._run)
 
-    async def _run(self, task_status: trio.TaskStatus[None]) -> None:
+    def _open(self) -> None:
         with patch.object(Sizes, "of_drive", lambda _: SMALL_STORE):
             self.store = open_store(self.path, self.cluster.uuid, PG_COUNT, reserve_bytes=0)
+        self.probe = probe_of(self.store, PG_COUNT)
+
+    @asynccontextmanager
+    async def at_rest(self) -> AsyncIterator[None]:
+        """Open the store of a stopped node for `probe`."""
+        await self._ended.wait()
+        self._open()
+        try:
+            yield
+        finally:
+            self.store.close(clean=True)
+
+    async def _run(self, task_status: trio.TaskStatus[None]) -> None:
+        self._open()
         with trio.CancelScope() as self.scope:
             async with trio.open_nursery() as nursery:
                 self.router = Router(self.cluster.uuid, self.cluster.fetch, self.node)

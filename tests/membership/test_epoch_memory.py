@@ -12,7 +12,9 @@ import pytest
 import trio
 from trio.testing import MockClock
 
+from fakes.drive import Drive
 from fakes.memory_etcd import FakeEtcd, FakeServer
+from fakes.store_probe import probe_of
 from fakes.waiting import DEADLINE_S, wait_until
 from sheepctl.commandline.parser import build_parser
 from sheepctl.commands.vdi import vdi_create
@@ -20,16 +22,16 @@ from sheepfs.api import session as cluster_session
 from sheepfs.cluster.connecting import join
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import DiskError, NoSpaceError, ProtocolError, SheepError, UsageError
-from sheepfs.core.geometry import data_object, format_oid, pg_of
+from sheepfs.core.geometry import data_object
 from sheepfs.core.keys import Keys
 from sheepfs.core.kv import Put, Transaction
 from sheepfs.core.records import LayerRecord, VdiRecord
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.transfer import accept, propose_acceptance
 from storaged.daemon import Daemon, Machine, Options
+from storaged.engine.opening import open_store
 from storaged.membership.epoch_memory import EpochMemory, refuse_restored
 from storaged.store.directory import DataDirectory
-from storaged.store.objects import ObjectStore
 
 KEYS = Keys("test")
 MESSAGE = "sheepctl metadata accept"
@@ -185,16 +187,14 @@ class OneNode:
     def remembered(self) -> int:
         return int(json.loads((self.path / "sheepfs.json").read_text())["epoch"])
 
-    async def write_to_new_vdi(self) -> tuple[VdiRecord, Path]:
-        """Make a VDI and an object of it while the daemon does not run; give record and file."""
+    async def write_to_new_vdi(self) -> tuple[VdiRecord, int]:
+        """Make a VDI and an object of it while the daemon does not run; give record and id."""
         made = await Catalog(self.server.client(), KEYS).vdis.create("late.raw", 1 << 30, copies=1)
-        store = ObjectStore(DataDirectory.open(self.path))
+        store = open_store(self.path, DataDirectory.cluster_of(self.path), 4)
         oid = data_object(made.layer, 0)
-        store.mark([oid])
-        store.write(oid, 0, b"x", 1, create=True, pool=1, pg=pg_of(oid, 4))
+        probe_of(store, 4).write(oid, 0, b"x", 1, create=True)
         store.close()
-        (file,) = self.path.glob(f"objects/*/*/{format_oid(oid)}")
-        return made, file
+        return made, oid
 
     async def refused(self) -> str:
         with pytest.raises(BaseExceptionGroup) as caught:
@@ -299,7 +299,7 @@ async def test_nothing_is_freed_while_etcd_does_not_know_the_newest_layer(tmp_pa
     node = OneNode(tmp_path / "disk")
     await node.start_and_leave()
     older = node.server.save()
-    made, file = await node.write_to_new_vdi()
+    made, oid = await node.write_to_new_vdi()
     epoch = node.epoch()
     async with node.running():
         await wait_until(lambda: node.epoch() > epoch)
@@ -311,9 +311,9 @@ async def test_nothing_is_freed_while_etcd_does_not_know_the_newest_layer(tmp_pa
         await put(etcd, KEYS.layer(made.layer), LayerRecord(made.id, made.family, 1e9).encode())
         await put(etcd, KEYS.reclaim_family(made.family), b"")
         await trio.sleep(1.5)
-        assert file.exists()
+        assert oid in Drive(node.path).objects()
         assert KEYS.reclaim_family(made.family) in node.server.keys
         # What the check keeps from happening.
         await put(etcd, KEYS.counter("layer"), b"1000")
         await put(etcd, KEYS.reclaim_family(made.family), b"")
-        await wait_until(lambda: not file.exists())
+        await wait_until(lambda: oid not in Drive(node.path).objects())

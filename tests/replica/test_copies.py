@@ -95,7 +95,7 @@ async def holding(path: Path) -> AsyncIterator[tuple[StaticCluster, Holder]]:
 
 
 def on_disk(node: StaticNode, oid: int, length: int = 4 * BLOCK) -> bytes:
-    return b"".join(node.store.read(oid, 0, length, wait=True) or ())
+    return node.probe.read(oid, 0, length)
 
 
 def own_bytes(node: StaticNode, oid: int) -> int:
@@ -171,6 +171,7 @@ async def test_senseless_copies_are_refused(tmp_path: Path) -> None:
             await holder.call(Op.DELETE, OID, node=1, **{**good, "body": BASE.pack(OLD)})
 
 
+@pytest.mark.files_engine
 async def test_a_suspect_base_is_resolved_first(tmp_path: Path) -> None:
     async with holding(tmp_path) as (cluster, holder):
         await holder.create(BASE_OID, b"a" * BLOCK, V + 1)
@@ -361,6 +362,7 @@ def test_objects_are_pulled_after_what_they_may_be_made_of() -> None:
     ("method", "error"),
     [("read", DiskError("Input/output error")), ("write", NoSpaceError("the disk is full"))],
 )
+@pytest.mark.files_engine
 async def test_a_map_is_copied_as_a_whole_or_not_at_all(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, method: str, error: SheepError
 ) -> None:

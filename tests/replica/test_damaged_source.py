@@ -9,6 +9,7 @@ import trio
 
 from fakes.bad_sectors import BadSectors
 from fakes.static_cluster import StaticCluster, static_cluster
+from fakes.store_probe import spoil_file
 from fakes.waiting import DEADLINE_S, wait_until
 from sheepfs.core.errors import CorruptError
 from sheepfs.core.geometry import data_object, make_layer, pg_of
@@ -39,17 +40,8 @@ async def change(
             await link.call(Op.FLUSH, b"", **fields)
 
 
-def spoil(cluster: StaticCluster, node: int, offset: int) -> None:
-    path = next(cluster.nodes[node].path.glob(f"objects/*/*/{OID:016x}"))
-    with path.open("r+b") as file:
-        file.seek(offset)
-        file.write(b"\xaa")
-
-
 def read(cluster: StaticCluster, node: int, oid: int, block: int) -> bytes:
-    pieces = cluster.nodes[node].store.read(oid, block * BLOCK, BLOCK, wait=True)
-    assert pieces is not None
-    return b"".join(pieces)
+    return cluster.nodes[node].probe.read(oid, block * BLOCK)
 
 
 async def repair(cluster: StaticCluster, node: int) -> None:
@@ -74,7 +66,7 @@ async def test_a_damaged_block_of_the_last_copy_is_handed_over_as_damaged(tmp_pa
     async with static_cluster(tmp_path, 3) as (cluster, router):
         cluster.nodes[2].stop()
         await lone(cluster, router)
-        spoil(cluster, 1, 3 * BLOCK + 7)
+        await cluster.nodes[1].probe.spoil(OID, 3 * BLOCK + 7)
         await cluster.nodes[3].start()
         cluster.publish([1], [3])
         await wait_until(lambda: joined(cluster, 3))
@@ -98,6 +90,7 @@ async def test_a_bad_sector_of_the_last_copy_costs_that_block_alone(tmp_path: Pa
         await wait_until(lambda: router.map.epoch == cluster.map.epoch)
         for oid in (OID, OTHER):
             await change(cluster, router, oid, b"a" * 8 * BLOCK, 0, V)
+        await cluster.nodes[1].probe.put_in_place()
         sectors = BadSectors(cluster.nodes[1].store, OID, 3)
         await cluster.nodes[2].start()
         cluster.publish([1], [2])
@@ -116,7 +109,7 @@ async def test_a_bad_sector_of_the_last_copy_costs_that_block_alone(tmp_path: Pa
 async def test_while_another_is_expected_back_nobody_takes_less(tmp_path: Path) -> None:
     async with static_cluster(tmp_path, 3) as (cluster, router):
         await lone(cluster, router, 2)
-        spoil(cluster, 1, 3 * BLOCK + 7)
+        await cluster.nodes[1].probe.spoil(OID, 3 * BLOCK + 7)
         cluster.nodes[2].stop()
         cluster.publish([1], away=[2])
         await cluster.nodes[3].start()
@@ -133,8 +126,8 @@ async def test_while_another_is_expected_back_nobody_takes_less(tmp_path: Path) 
 async def test_what_one_damaged_copy_lacks_comes_from_another(tmp_path: Path) -> None:
     async with static_cluster(tmp_path, 3) as (cluster, router):
         await lone(cluster, router, 2)
-        spoil(cluster, 1, 3 * BLOCK + 7)
-        spoil(cluster, 2, 5 * BLOCK + 7)
+        await cluster.nodes[1].probe.spoil(OID, 3 * BLOCK + 7)
+        await cluster.nodes[2].probe.spoil(OID, 5 * BLOCK + 7)
         await cluster.nodes[3].start()
         cluster.publish([1, 2], [3])
         await wait_until(lambda: joined(cluster, 3))
@@ -142,6 +135,7 @@ async def test_what_one_damaged_copy_lacks_comes_from_another(tmp_path: Path) ->
         assert [read(cluster, 3, OID, i) for i in range(8)] == [b"a" * BLOCK] * 8
 
 
+@pytest.mark.files_engine
 async def test_a_last_copy_with_a_damaged_header_keeps_no_other_object_from_its_second(
     tmp_path: Path,
 ) -> None:
@@ -149,7 +143,7 @@ async def test_a_last_copy_with_a_damaged_header_keeps_no_other_object_from_its_
         cluster.nodes[2].stop()
         await lone(cluster, router)
         cluster.nodes[1].stop()
-        spoil(cluster, 1, META_OFFSET + 20)
+        spoil_file(cluster.nodes[1].path, OID, META_OFFSET + 20)
         await cluster.nodes[1].start()
         await cluster.nodes[3].start()
         cluster.publish([1], [3])

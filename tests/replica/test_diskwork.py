@@ -6,6 +6,7 @@ from pathlib import Path
 from threading import Event, get_ident
 from unittest.mock import Mock
 
+import pytest
 import trio
 import trio.testing
 
@@ -44,6 +45,7 @@ async def test_nobody_waits_for_what_is_read_before_the_first_write_to_an_object
         cluster.publish([1])
         await wait_until(lambda: router.map.epoch == cluster.map.epoch and router.link(1))
         disk = node.store.directory.disk
+        await node.probe.cool(OID)
         pread, readers = disk.pread, set()
         disk.pread_nowait = Mock(side_effect=BlockingIOError)  # The table is not cached.
 
@@ -58,6 +60,7 @@ async def test_nobody_waits_for_what_is_read_before_the_first_write_to_an_object
         assert read(cluster, 1, OID, 0) == b"b" * BLOCK
 
 
+@pytest.mark.usefixtures("only_flushes_sync")
 async def test_a_daemon_that_stops_waits_for_the_last_flush(tmp_path: Path) -> None:
     """Its thread uses files that are closed next."""
     async with static_cluster(tmp_path, 1) as (cluster, router):

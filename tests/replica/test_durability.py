@@ -27,6 +27,7 @@ from storaged.store.disk import DiskHealth
 MIB = 1 << 20
 
 
+@pytest.mark.files_engine
 async def test_no_vdi_waits_for_the_flush_of_another(tmp_path: Path) -> None:
     async with static_cluster(tmp_path, 1) as (cluster, router):
         store, link = cluster.nodes[1].store, router.links[1]
@@ -71,6 +72,7 @@ async def test_two_syncs_of_one_file_both_fail_though_linux_tells_only_one() -> 
         may_end.set()
 
 
+@pytest.mark.files_engine
 async def test_a_stream_is_marked_ahead_and_written_behind(tmp_path: Path) -> None:
     async with static_cluster(tmp_path) as (cluster, _):
         mount, node = StaticMount(cluster, StaticRecord()), cluster.nodes[1]
@@ -92,6 +94,7 @@ async def test_a_stream_is_marked_ahead_and_written_behind(tmp_path: Path) -> No
         node.clean = False
 
 
+@pytest.mark.files_engine
 async def test_small_first_writes_share_marks_that_do_not_crowd_out_others(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -121,10 +124,11 @@ async def test_who_waits_for_a_sync_of_everything_shares_the_next_one() -> None:
     assert 2 <= len(calls) < 8
 
 
+@pytest.mark.usefixtures("only_flushes_sync")
 async def test_flushes_that_wait_count_as_held_for_their_client(tmp_path: Path) -> None:
     async with static_cluster(tmp_path, 1) as (cluster, router):
         node, may_end = cluster.nodes[1], Event()
-        put(node.store, OID, 0, b"a" * BLOCK, create=True)
+        node.probe.write(OID, 0, b"a" * BLOCK, 1, create=True)
         with patch.object(
             node.store.directory.disk, "fdatasync", lambda fd: may_end.wait(BLOCKED_S)
         ):
@@ -136,6 +140,7 @@ async def test_flushes_that_wait_count_as_held_for_their_client(tmp_path: Path) 
         await wait_until(lambda: not node.server.statistics()["held_bytes"])
 
 
+@pytest.mark.files_engine
 async def test_what_a_flush_logs_after_it_had_to_wait_gets_its_checkpoint(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -19,6 +19,8 @@ from sheepfs.net.router import Router
 from storaged.store.disk import FileDisk
 from storaged.store.entry import CORRUPT
 
+pytestmark = pytest.mark.files_engine
+
 BLOCK = 4096
 OID = data_object(make_layer(1, 2, 3), 0)
 PG = pg_of(OID, 4)

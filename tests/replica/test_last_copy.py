@@ -11,6 +11,7 @@ import pytest
 import trio
 
 from fakes.static_cluster import StaticCluster, static_cluster
+from fakes.store_probe import spoil_file
 from fakes.waiting import DEADLINE_S, wait_until
 from replica.test_damaged_source import BLOCK, OID, V, change, joined, read, repair
 from sheepfs.core.errors import CorruptError, RecoveringError
@@ -29,16 +30,8 @@ async def after_a_crash(
             node.clean = False
             node.stop()
         for number, data in blocks.items():
-            overwrite(cluster, number, data)
+            spoil_file(cluster.nodes[number].path, OID, BLOCK, data)
         yield cluster
-
-
-def overwrite(cluster: StaticCluster, node: int, data: bytes) -> None:
-    """Change the second block on a disk, and nothing else."""
-    (file,) = cluster.nodes[node].path.glob(f"objects/*/*/{OID:016x}")
-    with file.open("r+b") as disk:
-        disk.seek(BLOCK)
-        disk.write(data)
 
 
 async def resolve(cluster: StaticCluster) -> None:
@@ -65,6 +58,7 @@ async def resolve(cluster: StaticCluster) -> None:
         "damaged, and written by the others", "nobody knows better",
     ],
 )  # fmt: skip
+@pytest.mark.files_engine
 async def test_a_block_that_is_as_it_was_flushed_wins(
     tmp_path: Path, disks: Mapping[int, bytes], outcome: bytes
 ) -> None:
@@ -82,8 +76,8 @@ async def test_a_block_that_is_as_it_was_flushed_wins(
 async def test_damage_at_a_later_node_does_not_spoil_a_repair(tmp_path: Path) -> None:
     async with static_cluster(tmp_path, 3) as (cluster, router):
         await change(cluster, router, OID, FLUSHED * 4, 0, V)
-        overwrite(cluster, 1, ROTTEN)
-        overwrite(cluster, 3, NEW)
+        await cluster.nodes[1].probe.overwrite(OID, BLOCK, ROTTEN)
+        await cluster.nodes[3].probe.overwrite(OID, BLOCK, NEW)
         cluster.publish([1], [2, 3])
         await repair(cluster, 1)
         assert read(cluster, 1, OID, 1) == FLUSHED
@@ -92,13 +86,13 @@ async def test_damage_at_a_later_node_does_not_spoil_a_repair(tmp_path: Path) ->
 async def test_a_clean_copy_follows_two_of_its_version_that_agree(tmp_path: Path) -> None:
     async with static_cluster(tmp_path, 3) as (cluster, router):
         await change(cluster, router, OID, FLUSHED * 4, 0, V)
-        cluster.nodes[1].store.mark([OID])
-        cluster.nodes[1].store.write(OID, 3 * BLOCK, ROTTEN * 2, V)
+        cluster.nodes[1].probe.write(OID, 3 * BLOCK, ROTTEN * 2, V)
         for number in 2, 1:
             await cluster.nodes[number].replica.resyncer.follow_majority(OID)
             assert [read(cluster, number, OID, i) for i in (3, 4)] == [FLUSHED, bytes(BLOCK)]
 
 
+@pytest.mark.files_engine
 async def test_who_is_expected_back_is_waited_for(tmp_path: Path) -> None:
     async with after_a_crash(tmp_path, {1: ROTTEN, 2: NEW}) as cluster:
         await cluster.nodes[1].start()
@@ -115,6 +109,7 @@ async def test_who_is_expected_back_is_waited_for(tmp_path: Path) -> None:
         assert read(cluster, 1, OID, 1) == FLUSHED
 
 
+@pytest.mark.files_engine
 async def test_who_is_given_up_is_not_waited_for(tmp_path: Path) -> None:
     async with after_a_crash(tmp_path, {1: NEW}) as cluster:
         await cluster.nodes[1].start()
@@ -134,6 +129,27 @@ async def test_nobody_is_waited_for_if_all_is_as_it_was_flushed(tmp_path: Path) 
         assert read(cluster, 1, OID, 1) == FLUSHED
 
 
+@pytest.mark.segments_engine
+async def test_a_block_that_rots_before_a_crash_stays_bad_until_a_peer_returns(tmp_path):
+    async with static_cluster(tmp_path, 2) as (cluster, router):
+        await change(cluster, router, OID, FLUSHED * 4, 0, V)
+        await cluster.nodes[1].probe.overwrite(OID, BLOCK, ROTTEN)
+        for node in cluster.nodes.values():
+            node.clean = False
+            node.stop()
+        await cluster.nodes[1].start()
+        cluster.publish([1], away=[2])
+        with pytest.raises(RecoveringError, match="node 2 may have them"):
+            await repair(cluster, 1)
+        with pytest.raises(CorruptError):
+            read(cluster, 1, OID, 1)
+        await cluster.nodes[2].start()
+        cluster.publish([1], [2])
+        await wait_until(lambda: joined(cluster, 2))
+        await repair(cluster, 1)
+        assert [read(cluster, number, OID, 1) for number in cluster.nodes] == [FLUSHED] * 2
+
+
 def empty(cluster: StaticCluster, node: int) -> None:
     """Do what a check of the file system does to a file whose inode is damaged."""
     (file,) = cluster.nodes[node].path.glob(f"objects/*/*/{OID:016x}")
@@ -141,6 +157,7 @@ def empty(cluster: StaticCluster, node: int) -> None:
 
 
 @pytest.mark.parametrize("nodes", [2, 3])
+@pytest.mark.files_engine
 async def test_a_file_that_lost_its_content_in_a_crash_does_not_win(
     tmp_path: Path, nodes: int
 ) -> None:
@@ -154,6 +171,7 @@ async def test_a_file_that_lost_its_content_in_a_crash_does_not_win(
             assert [read(cluster, number, OID, i) for i in range(4)] == [FLUSHED] * 4
 
 
+@pytest.mark.files_engine
 async def test_a_last_copy_that_lost_its_content_waits_for_the_other_one(tmp_path: Path) -> None:
     async with static_cluster(tmp_path, 2) as (cluster, router):
         await change(cluster, router, OID, FLUSHED * 4, 0, V)
@@ -171,6 +189,7 @@ async def test_a_last_copy_that_lost_its_content_waits_for_the_other_one(tmp_pat
             assert [read(cluster, number, OID, i) for i in range(4)] == [FLUSHED] * 4
 
 
+@pytest.mark.files_engine
 async def test_the_only_copy_that_lost_its_content_is_an_error_and_no_zeros(tmp_path: Path) -> None:
     async with static_cluster(tmp_path, 1) as (cluster, router):
         await change(cluster, router, OID, FLUSHED * 4, 0, V)
@@ -186,6 +205,7 @@ async def test_the_only_copy_that_lost_its_content_is_an_error_and_no_zeros(tmp_
                 read(cluster, 1, OID, 1)
 
 
+@pytest.mark.files_engine
 async def test_what_others_have_alike_does_not_win_if_it_is_old(tmp_path: Path) -> None:
     async with static_cluster(tmp_path, 3) as (cluster, router):
         await change(cluster, router, OID, FLUSHED * 4, 0, V)
@@ -196,7 +216,7 @@ async def test_what_others_have_alike_does_not_win_if_it_is_old(tmp_path: Path) 
         await change(cluster, router, OID, b"b" * 4 * BLOCK, V, V + 1)
         cluster.nodes[1].clean = False
         cluster.nodes[1].stop()
-        overwrite(cluster, 1, NEW)
+        spoil_file(cluster.nodes[1].path, OID, BLOCK, NEW)
         for node in cluster.nodes.values():
             await node.start()
         cluster.publish([1], [2, 3])

@@ -76,8 +76,7 @@ async def holding(
 
 
 def on_disk(cluster: StaticCluster, node: int, oid: int = OID, length: int = BLOCK) -> bytes:
-    found = cluster.nodes[node].store.read(oid, 0, length, wait=True)
-    return b"".join(found) if isinstance(found, list) else bytes(found or b"")
+    return cluster.nodes[node].probe.read(oid, 0, length)
 
 
 async def test_a_write_is_on_every_member_when_it_is_acknowledged(tmp_path: Path) -> None:
@@ -238,8 +237,8 @@ async def test_replicas_that_differ_are_levelled_before_the_next_holder_reads(
     async with holding(tmp_path) as (cluster, router, holder), trio.open_nursery() as nursery:
         await holder.create(OID, b"a" * BLOCK)
         # The former holder died when only node 2 had its last write.
-        store = cluster.nodes[2].store
-        store.write(OID, 0, b"b" * BLOCK, holder.replicator.state(OID).version + 1)
+        probe = cluster.nodes[2].probe
+        probe.write(OID, 0, b"b" * BLOCK, holder.replicator.state(OID).version + 1)
         await fence_everywhere(router, VDI, 2)
         second = Holder(router, nursery, 2)
         with trio.fail_after(DEADLINE_S):
@@ -253,9 +252,9 @@ async def test_replicas_that_differ_are_levelled_before_the_next_holder_reads(
 async def test_a_later_lineage_does_not_overrule_two_equal_replicas(tmp_path: Path) -> None:
     async with holding(tmp_path) as (cluster, router, holder), trio.open_nursery() as nursery:
         await holder.create(OID, b"a" * BLOCK)
-        store = cluster.nodes[2].store
-        store.write(OID, 0, b"b" * BLOCK, holder.replicator.state(OID).version)
-        store.accept_unverified(OID, 7)
+        probe = cluster.nodes[2].probe
+        probe.write(OID, 0, b"b" * BLOCK, holder.replicator.state(OID).version)
+        probe.set_lineage(OID, 7)
         await fence_everywhere(router, VDI, 2)
         second = Holder(router, nursery, 2)
         with trio.fail_after(DEADLINE_S):
@@ -286,9 +285,7 @@ async def test_a_change_of_what_is_there_is_carried_out_whatever_its_number(tmp_
         await first.create(OID, b"a" * BLOCK)
         await first.flush()
         for node in cluster.nodes.values():
-            for _ in range(2):
-                node.store.trim_marks()
-            assert not node.store.is_marked(OID)
+            await node.probe.cool(OID)
         second = Holder(router, nursery, 6)
         second.replicator = Replicator(router, nursery, VDI, 6, generation=1)
         await second.write(OID, b"b" * BLOCK)
@@ -300,9 +297,7 @@ async def test_a_bad_block_is_read_from_a_peer_and_repaired(tmp_path: Path) -> N
     async with holding(tmp_path) as (cluster, _, holder):
         await holder.create(OID, b"a" * BLOCK)
         await holder.flush()
-        path = next(cluster.nodes[1].path.glob(f"objects/*/*/{OID:016x}"))
-        with path.open("r+b") as file:
-            file.write(b"X")
+        await cluster.nodes[1].probe.spoil(OID)
         for _ in range(6):
             assert await holder.read(OID) == b"a" * BLOCK
         counters = cluster.nodes[1].replica.counters
@@ -361,7 +356,7 @@ async def test_a_delete_takes_the_copy_of_a_member_that_had_no_room_for_the_last
         state = holder.replicator.state(OID)
         last = state.version + 1
         for number in (1, 3):
-            cluster.nodes[number].store.write(OID, 0, b"b" * BLOCK, last)
+            cluster.nodes[number].probe.write(OID, 0, b"b" * BLOCK, last)
         state.trust(last)
         await completion(lambda done: holder.replicator.change(state, Op.DELETE, 0, 0, b"", done))
         assert [node.store.get(OID) for node in cluster.nodes.values()] == [None] * 3

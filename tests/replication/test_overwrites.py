@@ -34,7 +34,7 @@ async def write_many(mount: StaticMount, writes: list[tuple[int, bytes]]) -> lis
 
 
 def copies(cluster: StaticCluster, oid: int, length: int) -> set[bytes]:
-    return {b"".join(node.store.read(oid, 0, length, wait=True)) for node in cluster.nodes.values()}
+    return {node.probe.read(oid, 0, length) for node in cluster.nodes.values()}
 
 
 def only_object(mount: StaticMount) -> ObjectState:
@@ -134,6 +134,7 @@ async def test_a_batch_waits_for_an_object_that_is_held(tmp_path: Path) -> None:
         assert copies(cluster, oid, BLOCK) == {b"c" * BLOCK}
 
 
+@pytest.mark.files_engine
 async def test_a_write_of_a_batch_that_fails_half_way_is_repaired(tmp_path):
     async with written_once(tmp_path) as (cluster, mount):
         await mount.write(0, b"a" * BLOCK)

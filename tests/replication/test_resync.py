@@ -55,13 +55,12 @@ async def test_equal_replicas_need_no_task(tmp_path, tasks):
 @pytest.mark.parametrize("how", ["newer", "missing"])
 async def test_replicas_that_differ_are_resynced_first(tmp_path, tasks, node, how):
     async with forgotten(tmp_path) as (cluster, mount, oid):
-        replicator, store = mount.held.replicator, cluster.nodes[node].store
+        replicator, probe = mount.held.replicator, cluster.nodes[node].probe
         if how == "newer":
             replicator._sequence += 1
-            store.mark([oid])
-            store.write(oid, BLOCK, b"n" * BLOCK, replicator.last_version)
+            probe.write(oid, BLOCK, b"n" * BLOCK, replicator.last_version)
         else:
-            store.delete(oid)
+            probe.delete(oid)
         await mount.write(0, B)
         assert tasks == [oid]
         assert copies(cluster, oid) == {replicator.last_version}

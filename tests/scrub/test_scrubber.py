@@ -14,7 +14,8 @@ import trio
 
 from fakes.bad_sectors import BadSectors
 from fakes.memory_etcd import FakeEtcd
-from fakes.static_cluster import PG_COUNT, StaticCluster, StaticNode, static_cluster
+from fakes.static_cluster import PG_COUNT, StaticCluster, static_cluster
+from fakes.store_probe import spoil_file
 from fakes.waiting import wait_until
 from sheepfs.core.errors import RetryableError, UsageError
 from sheepfs.core.geometry import data_object, index_of, layer_of, make_layer, map_object, pg_of
@@ -79,12 +80,19 @@ class Scrubbed:
     async def set_vdi(self, *, clean: bool) -> None:
         await self.put(KEYS.vdi("vm1.raw"), replace(RECORD, clean=clean).encode())
 
-    def fill(self, oid: int, data: bytes, nodes: Sequence[int] = (1, 2, 3), at: int = 0) -> int:
+    async def fill(
+        self, oid: int, data: bytes, nodes: Sequence[int] = (1, 2, 3), at: int = 0
+    ) -> int:
         """Write and flush as a holder does; gives the version."""
         self._version += 1
-        for number in nodes:
-            write(self.nodes[number], oid, data, self._version, at)
+        await self.write(nodes, oid, data, self._version, at)
         return self._version
+
+    async def write(self, nodes, oid, data, version, at=0):
+        for node in map(self.nodes.get, nodes):
+            node.probe.write(oid, at, data, version, create=not node.store.has(oid))
+        for number in nodes:
+            await self.nodes[number].probe.flush()
 
     async def run(self, kind: Kind, *nodes: int) -> None:
         """Run one pass on some nodes, to the end."""
@@ -110,32 +118,8 @@ class Scrubbed:
             if node.store.get(oid) is None:
                 found.add(b"missing")
             else:
-                found.add(b"".join(node.store.read(oid, 0, length, wait=True) or ()))
+                found.add(node.probe.read(oid, 0, length))
         return found
-
-
-def write(node: StaticNode, oid: int, data: bytes, version: int, at: int = 0) -> None:
-    store = node.store
-    store.mark([oid])
-    is_new = store.get(oid) is None
-    store.write(oid, at, data, version, create=is_new, pool=3, pg=pg_of(oid, PG_COUNT))
-    flush(node)
-
-
-def flush(node: StaticNode) -> None:
-    job = node.store.begin_flush()
-    while job is not None:
-        job.run()
-        job = node.store.end_flush(job)
-
-
-def spoil(node: StaticNode, oid: int, offset: int) -> None:
-    (path,) = node.path.glob(f"objects/*/*/{oid:016x}")
-    with path.open("r+b") as file:
-        file.seek(offset)
-        byte = file.read(1) or b"\0"
-        file.seek(offset)
-        file.write(bytes([byte[0] ^ 0x40]))
 
 
 @pytest.fixture(autouse=True)
@@ -156,9 +140,9 @@ async def scrubbed(path: Path, *, clean: bool = True) -> AsyncIterator[Scrubbed]
         await whole.set_vdi(clean=clean)
         entries = b"".join(layer_of(oid).to_bytes(8, "little") for oid in (OID, OTHER))
         assert [index_of(oid) for oid in (OID, OTHER)] == [0, 1]
-        whole.fill(map_object(MAP, 0), entries.ljust(BLOCK, b"\0"))
+        await whole.fill(map_object(MAP, 0), entries.ljust(BLOCK, b"\0"))
         for oid in (OID, OTHER, UNNAMED):
-            whole.fill(oid, b"a" * 8 * BLOCK)
+            await whole.fill(oid, b"a" * 8 * BLOCK)
         await whole.start()
         yield whole
         nursery.cancel_scope.cancel()
@@ -176,18 +160,19 @@ async def test_what_is_good_is_found_good(tmp_path: Path) -> None:
 
 async def test_a_bad_block_is_mended_durably_from_another_member(tmp_path: Path) -> None:
     async with scrubbed(tmp_path) as whole:
-        spoil(whole.nodes[2], OID, 3 * BLOCK + 7)
+        await whole.nodes[2].probe.spoil(OID, 3 * BLOCK + 7)
         await whole.run(Kind.DEEP)
         assert whole.contents(OID, 8 * BLOCK) == {b"a" * 8 * BLOCK}
         assert (whole.status(2)["found"], whole.status(2)["repaired"]) == (1, 1)
         assert whole.total("found") == 1
-        assert whole.nodes[2].store.begin_flush() is None
+        assert whole.nodes[2].probe.is_flushed
 
 
+@pytest.mark.files_engine
 async def test_a_bad_header_is_mended_whether_the_object_is_open_or_not(tmp_path: Path) -> None:
     async with scrubbed(tmp_path) as whole:
-        spoil(whole.nodes[1], OID, META_OFFSET + 20)
-        spoil(whole.nodes[3], OTHER, META_OFFSET + BLOCK + 1)
+        spoil_file(whole.nodes[1].path, OID, META_OFFSET + 20)
+        spoil_file(whole.nodes[3].path, OTHER, META_OFFSET + BLOCK + 1)
         await whole.run(Kind.DEEP)
         assert whole.total("repaired") == 2
         for number in (1, 3):
@@ -198,19 +183,22 @@ async def test_a_bad_header_is_mended_whether_the_object_is_open_or_not(tmp_path
                 assert node.store.check(oid).is_good
 
 
-async def test_bad_sectors_are_written_anew(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    "blocks", [(3, 5), pytest.param([META_OFFSET // BLOCK], marks=pytest.mark.files_engine)]
+)
+async def test_bad_sectors_are_written_anew(tmp_path: Path, blocks: Sequence[int]) -> None:
     async with scrubbed(tmp_path) as whole:
-        sectors = [
-            BadSectors(whole.nodes[1].store, OID, 3, 5),
-            BadSectors(whole.nodes[2].store, OTHER, META_OFFSET // BLOCK),
-        ]
+        await whole.nodes[1].probe.put_in_place()
+        sectors = BadSectors(whole.nodes[1].store, OID, *blocks)
         await whole.run(Kind.DEEP)
-        await wait_until(lambda: whole.total("repaired") == 2)
-        assert not any(found.left for found in sectors)
+        await wait_until(lambda: whole.total("repaired") == 1)
+        await whole.nodes[1].probe.put_in_place()
+        assert not sectors.left
         assert whole.contents(OID, 8 * BLOCK) == {b"a" * 8 * BLOCK}
         assert not any(node.disk_errors for node in whole.nodes.values())
 
 
+@pytest.mark.files_engine
 async def test_the_bad_header_of_an_only_copy_is_written_anew_from_memory(tmp_path: Path) -> None:
     async with scrubbed(tmp_path) as whole:
         whole.cluster.publish([1])
@@ -220,10 +208,11 @@ async def test_the_bad_header_of_an_only_copy_is_written_anew_from_memory(tmp_pa
         assert whole.status(1)["problems"] == []
 
 
+@pytest.mark.files_engine
 async def test_rot_in_a_hole_of_an_only_copy_is_repaired(tmp_path: Path) -> None:
     async with scrubbed(tmp_path) as whole:
         whole.cluster.publish([1])
-        spoil(whole.nodes[1], OID, 20 * BLOCK)
+        spoil_file(whole.nodes[1].path, OID, 20 * BLOCK)
         await whole.run(Kind.DEEP, 1)
         assert (whole.total("repaired"), whole.status(1)["problems"]) == (1, [])
 
@@ -235,7 +224,7 @@ async def test_members_that_are_damaged_in_different_places_mend_each_other(
     monkeypatch.setattr(selfcheck, "RETRY_S", 0.2)
     async with scrubbed(tmp_path) as whole:
         for number in (1, 2, 3):
-            spoil(whole.nodes[number], OID, number * BLOCK)
+            await whole.nodes[number].probe.spoil(OID, number * BLOCK)
         await whole.run(Kind.DEEP)
         await wait_until(lambda: whole.total("repaired") == 3)
         assert whole.contents(OID, 8 * BLOCK) == {b"a" * 8 * BLOCK}
@@ -258,7 +247,7 @@ async def test_a_block_that_is_bad_everywhere_is_named_until_it_is_overwritten(
     monkeypatch.setattr(selfcheck.SelfCheck, "check", counted)
     async with scrubbed(tmp_path) as whole:
         for number in (1, 2, 3):
-            spoil(whole.nodes[number], OID, 5 * BLOCK)
+            await whole.nodes[number].probe.spoil(OID, 5 * BLOCK)
         await whole.run(Kind.DEEP)
         await wait_until(lambda: whole.total("unrepairable") == 3)
         for number in (1, 2, 3):
@@ -266,7 +255,7 @@ async def test_a_block_that_is_bad_everywhere_is_named_until_it_is_overwritten(
             assert (problem["oid"], problem["blocks"]) == (OID, [5])
         # An attempt that is under way would take the write for its own repair.
         await wait_until(lambda: not checking)
-        whole.fill(OID, b"b" * BLOCK, at=5 * BLOCK)
+        await whole.fill(OID, b"b" * BLOCK, at=5 * BLOCK)
         await wait_until(lambda: whole.total("unrepairable") == 0)
         assert whole.total("repaired") == 0
 
@@ -274,17 +263,17 @@ async def test_a_block_that_is_bad_everywhere_is_named_until_it_is_overwritten(
 async def test_a_copy_that_a_map_names_and_a_member_lost_comes_back(tmp_path: Path) -> None:
     async with scrubbed(tmp_path, clean=False) as whole:
         for number in (1, 3):
-            whole.nodes[number].store.delete(OID if number == 1 else OTHER)
-            flush(whole.nodes[number])
+            whole.nodes[number].probe.delete(OID if number == 1 else OTHER)
+            await whole.nodes[number].probe.flush()
         await whole.run(Kind.LIGHT)
         assert whole.contents(OID) == whole.contents(OTHER) == {b"a" * BLOCK}
         assert whole.total("repaired") == 2
-        assert all(node.store.begin_flush() is None for node in whole.nodes.values())
+        assert all(node.probe.is_flushed for node in whole.nodes.values())
 
 
 async def test_what_no_map_names_never_comes_back(tmp_path: Path) -> None:
     async with scrubbed(tmp_path) as whole:
-        whole.nodes[2].store.delete(UNNAMED)
+        whole.nodes[2].probe.delete(UNNAMED)
         await whole.run(Kind.LIGHT)
         assert whole.nodes[2].store.get(UNNAMED) is None
         assert whole.total("found") == whole.total("unrepairable") == 0
@@ -294,7 +283,7 @@ async def test_a_copy_that_is_behind_is_levelled_when_nobody_holds_the_vdi(
     tmp_path: Path,
 ) -> None:
     async with scrubbed(tmp_path) as whole:
-        whole.fill(OID, b"b" * BLOCK, nodes=(2, 3))
+        await whole.fill(OID, b"b" * BLOCK, nodes=(2, 3))
         await whole.run(Kind.LIGHT)
         assert whole.contents(OID) == {b"b" * BLOCK}
         assert (whole.total("found"), whole.total("repaired")) == (1, 1)
@@ -302,8 +291,8 @@ async def test_a_copy_that_is_behind_is_levelled_when_nobody_holds_the_vdi(
 
 async def test_copies_that_differ_by_their_lineage_only_are_no_finding(tmp_path: Path) -> None:
     async with scrubbed(tmp_path) as whole:
-        whole.fill(OID, b"b" * BLOCK)
-        whole.nodes[2].store.accept_unverified(OID, 7)
+        await whole.fill(OID, b"b" * BLOCK)
+        whole.nodes[2].probe.set_lineage(OID, 7)
         await whole.run(Kind.LIGHT)
         entries = [node.store.get(OID) for node in whole.nodes.values()]
         assert len({entry.lineage for entry in entries if entry is not None}) == 1
@@ -312,7 +301,7 @@ async def test_copies_that_differ_by_their_lineage_only_are_no_finding(tmp_path:
 
 async def test_versions_that_differ_are_left_to_who_holds_the_vdi(tmp_path: Path) -> None:
     async with scrubbed(tmp_path, clean=False) as whole:
-        whole.fill(OID, b"b" * BLOCK, nodes=(2, 3))
+        await whole.fill(OID, b"b" * BLOCK, nodes=(2, 3))
         await whole.run(Kind.LIGHT)
         assert whole.contents(OID) == {b"a" * BLOCK, b"b" * BLOCK}
         assert whole.total("left_to_holders") == 1
@@ -323,24 +312,24 @@ async def test_good_copies_with_other_bytes_at_one_version_are_an_alarm_and_stay
     tmp_path: Path,
 ) -> None:
     async with scrubbed(tmp_path, clean=False) as whole:
-        version = whole.fill(OID, b"b" * BLOCK, nodes=(1,))
-        write(whole.nodes[2], OID, b"c" * BLOCK, version)
-        write(whole.nodes[3], OID, b"e" * BLOCK, version)
+        version = await whole.fill(OID, b"b" * BLOCK, nodes=(1,))
+        await whole.write([2], OID, b"c" * BLOCK, version)
+        await whole.write([3], OID, b"e" * BLOCK, version)
         await whole.run(Kind.LIGHT)
         (problem,) = [p for n in whole.scrubbers for p in whole.status(n)["problems"]]
         assert "different bytes" in problem["detail"]
         assert whole.contents(OID) == {b"b" * BLOCK, b"c" * BLOCK, b"e" * BLOCK}
         await whole.run(Kind.LIGHT)
         assert whole.total("unrepairable") == 1
-        whole.fill(OID, b"d" * 8 * BLOCK)
+        await whole.fill(OID, b"d" * 8 * BLOCK)
         await whole.run(Kind.LIGHT)
         assert whole.total("unrepairable") == 0
 
 
 async def test_two_copies_that_agree_repair_a_third_of_their_version(tmp_path: Path) -> None:
     async with scrubbed(tmp_path, clean=False) as whole:
-        version = whole.fill(OID, b"b" * BLOCK, nodes=(2, 3))
-        write(whole.nodes[1], OID, b"c" * BLOCK, version)
+        version = await whole.fill(OID, b"b" * BLOCK, nodes=(2, 3))
+        await whole.write([1], OID, b"c" * BLOCK, version)
         await whole.run(Kind.LIGHT)
         assert whole.contents(OID) == {b"b" * BLOCK}
 
@@ -349,9 +338,9 @@ async def test_of_copies_with_other_tables_the_one_with_bad_data_is_no_source(
     tmp_path: Path,
 ) -> None:
     async with scrubbed(tmp_path) as whole:
-        version = whole.fill(OID, b"b" * BLOCK, nodes=(2, 3))
-        write(whole.nodes[1], OID, b"c" * BLOCK, version)
-        spoil(whole.nodes[1], OID, 6 * BLOCK)
+        version = await whole.fill(OID, b"b" * BLOCK, nodes=(2, 3))
+        await whole.write([1], OID, b"c" * BLOCK, version)
+        await whole.nodes[1].probe.spoil(OID, 6 * BLOCK)
         await whole.run(Kind.LIGHT)
         assert whole.contents(OID, 8 * BLOCK) == {b"b" * BLOCK + b"a" * 7 * BLOCK}
         assert whole.total("repaired") == 1
@@ -359,8 +348,8 @@ async def test_of_copies_with_other_tables_the_one_with_bad_data_is_no_source(
 
 async def test_an_older_copy_never_takes_the_place_of_a_damaged_newer_one(tmp_path: Path) -> None:
     async with scrubbed(tmp_path) as whole:
-        whole.fill(OID, b"b" * BLOCK, nodes=(2,))
-        spoil(whole.nodes[2], OID, 4 * BLOCK)
+        await whole.fill(OID, b"b" * BLOCK, nodes=(2,))
+        await whole.nodes[2].probe.spoil(OID, 4 * BLOCK)
         version = whole.nodes[2].replica.local.version(OID)
         await whole.run(Kind.LIGHT)
         (problem,) = [p for n in whole.scrubbers for p in whole.status(n)["problems"]]
@@ -370,7 +359,7 @@ async def test_an_older_copy_never_takes_the_place_of_a_damaged_newer_one(tmp_pa
 
 async def test_a_repair_that_may_not_go_back_leaves_a_newer_copy(tmp_path: Path) -> None:
     async with scrubbed(tmp_path) as whole:
-        version = whole.fill(OID, b"b" * BLOCK, nodes=(2,))
+        version = await whole.fill(OID, b"b" * BLOCK, nodes=(2,))
         link = whole.nodes[1].router.link(2)
         assert link is not None
         fields = {"oid": OID, "pool": 3, "pg": pg_of(OID, PG_COUNT), "epoch": 1, "span": 3}
@@ -388,7 +377,7 @@ async def test_writes_beside_both_passes_are_never_taken_for_damage(tmp_path: Pa
         fields: dict[str, int] = {"oid": OID, "pool": 3, "pg": pg_of(OID, PG_COUNT), "epoch": 1}
 
         async def write_on() -> None:
-            version = whole.fill(OID, b"0" * BLOCK)
+            version = await whole.fill(OID, b"0" * BLOCK)
             while True:
                 for link in links:
                     assert link is not None
@@ -413,7 +402,7 @@ async def test_while_scrubbing_is_paused_nothing_is_read_and_then_it_goes_on(
     async with scrubbed(tmp_path) as whole:
         await whole.put(KEYS.setting("scrub"), ScrubRecord(enabled=False).encode())
         await wait_until(lambda: not any(whole.status(n)["enabled"] for n in whole.scrubbers))
-        spoil(whole.nodes[1], OID, 0)
+        await whole.nodes[1].probe.spoil(OID, 0)
         for scrubber in whole.scrubbers.values():
             scrubber.start(list(Kind))
         await trio.testing.wait_all_tasks_blocked(0.05)
@@ -438,7 +427,7 @@ async def test_a_node_that_catches_up_does_that_first(tmp_path: Path) -> None:
 async def test_how_far_a_pass_came_and_what_it_found_survive_a_restart(tmp_path: Path) -> None:
     async with scrubbed(tmp_path) as whole:
         for number in (1, 2, 3):
-            spoil(whole.nodes[number], OID, 5 * BLOCK)
+            await whole.nodes[number].probe.spoil(OID, 5 * BLOCK)
         await whole.run(Kind.DEEP)
         await wait_until(lambda: len(whole.status(1)["problems"]) == 1)
         told = whole.status(1)

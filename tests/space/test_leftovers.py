@@ -24,10 +24,7 @@ BLOCK = 4096
 
 
 def put(node: StaticNode, oid: int, version: int, *, base: int | None = None) -> None:
-    node.store.mark([oid])
-    node.store.write(
-        oid, 0, bytes([version]) * BLOCK, version, create=True, pool=2, pg=PG, base=base
-    )
+    node.probe.write(oid, 0, bytes([version]) * BLOCK, version, create=True, base=base)
 
 
 @asynccontextmanager
@@ -75,11 +72,9 @@ async def test_a_copy_of_what_is_known_to_be_damaged_at_a_member_is_kept_aside(
     async with moved_away(tmp_path) as (cluster, leftovers):
         for node in (1, 2, 3):
             put(cluster.nodes[node], OID, 5)
-        path = next(cluster.nodes[2].path.glob(f"objects/*/*/{OID:016x}"))
-        with path.open("r+b") as file:
-            file.write(b"\xaa")
+        await cluster.nodes[2].probe.spoil(OID)
         with pytest.raises(CorruptError):
-            cluster.nodes[2].store.read(OID, 0, BLOCK, wait=True)
+            await cluster.nodes[2].replica.local.engine.read(OID, 0, BLOCK)
         assert await leftovers.look()
         assert cluster.nodes[1].store.usage().quarantined == 1
 

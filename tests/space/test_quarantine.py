@@ -10,9 +10,9 @@ import pytest
 import trio
 
 from fakes.memory_etcd import FakeServer
-from fakes.static_cluster import PG_COUNT, StaticCluster, StaticNode, static_cluster
+from fakes.static_cluster import StaticCluster, StaticNode, static_cluster
 from sheepfs.core.errors import UnreachableError
-from sheepfs.core.geometry import data_object, make_layer, map_object, pg_of
+from sheepfs.core.geometry import data_object, make_layer, map_object
 from sheepfs.core.keys import Keys
 from sheepfs.core.kv import Delete, Put, Transaction
 from sheepfs.core.records import LayerRecord, QuarantineRecord
@@ -29,14 +29,12 @@ LAYER = make_layer(2, 2, 2)
 LOST = make_layer(9, 3, 2)
 """Alone in a family whose map nobody can read."""
 OID = data_object(LAYER, 0)
-PG = pg_of(OID, PG_COUNT)
 UNNAMED = References(Family({LAYER}, {LAYER}, {LAYER}), {})
 NAMED = References(Family({LAYER}, {LAYER}, {LAYER}), {LAYER: Indexes({0: 1})})
 
 
 def put(node: StaticNode, version: int) -> None:
-    node.store.mark([OID])
-    node.store.write(OID, 0, bytes([version]) * 4096, version, create=True, pool=2, pg=PG)
+    node.probe.write(OID, 0, bytes([version]) * 4096, version, create=True)
 
 
 class Families:
@@ -86,7 +84,7 @@ class Aside:
     async def is_kept(self) -> bool:
         """Look, and tell whether the object is still there."""
         await self.quarantine.look()
-        left = len(self.node.store.put_aside())
+        left = len(await self.node.replica.local.engine.put_aside())
         assert self.node.store.usage().quarantined == left
         return bool(left)
 
@@ -133,13 +131,12 @@ async def test_a_layer_that_is_forgotten_had_been_removed_everywhere(tmp_path: P
 async def test_a_family_whose_map_cannot_be_read_keeps_nothing_of_others(tmp_path: Path) -> None:
     async with aside(tmp_path, UNNAMED) as found:
         oid, store = data_object(LOST, 0), found.node.store
-        store.mark([oid])
-        store.write(oid, 0, b"a", 5, create=True, pool=2, pg=pg_of(oid, PG_COUNT))
+        found.node.probe.write(oid, 0, b"a", 5, create=True)
         store.quarantine(oid)
         birth = Put(KEYS.layer(LOST), LayerRecord(8, LOST).encode())
         found.etcd.commit(Transaction([], [birth]))
         assert await found.is_kept()
-        assert [item.oid for item in store.put_aside()] == [oid]
+        assert [item.oid for item in await found.node.replica.local.engine.put_aside()] == [oid]
 
 
 async def test_an_etcd_that_knows_too_little_removes_nothing(tmp_path: Path) -> None:

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from fakes.static_cluster import PG_COUNT, static_cluster
+from fakes.static_cluster import static_cluster
 from sheepfs.core.errors import UsageError
-from sheepfs.core.geometry import data_object, index_of, make_layer, map_object, pg_of
+from sheepfs.core.geometry import data_object, index_of, make_layer, map_object
 from sheepfs.core.wire import Op
 from storaged.space import live
 from storaged.space.live import Family, Indexes, orders
@@ -32,8 +32,7 @@ async def test_no_more_and_no_less_is_removed_when_it_is_told_in_parts(
         node, link = cluster.nodes[1], router.link(1)
         assert link is not None
         for oid in (map_object(LAYER, 0), *(data_object(LAYER, index) for index in range(COUNT))):
-            node.store.mark([oid])
-            node.store.write(oid, 0, b"x", 1, create=True, pool=1, pg=pg_of(oid, PG_COUNT))
+            node.probe.write(oid, 0, b"x", 1, create=True)
         node.server.handlers[Op.RECLAIM] = Removal(node.replica).handle
         if len(told) > 1:
             with pytest.raises(UsageError):  # By a former version; it must not remove the rest.

@@ -29,14 +29,18 @@ class Space:
     """Node 1's free space, which another program can take without warning."""
 
     def __init__(self, cluster):
-        self.is_full = True
+        node = cluster.nodes[1]
+        self.fill, self.free = node.probe.fill_unnoticed, node.probe.free
+        self._write, node.store.write = node.store.write, self._count
         self.refusals = 0
-        cluster.nodes[1].store.directory.space.take = self.take
+        self.fill()
 
-    def take(self, need_bytes, *, early=False):
-        if self.is_full:
+    def _count(self, *arguments, **options):
+        try:
+            self._write(*arguments, **options)
+        except NoSpaceError:
             self.refusals += 1
-            raise NoSpaceError("full to the last byte")
+            raise
 
     async def refuses(self):
         before = self.refusals
@@ -77,7 +81,7 @@ async def test_a_flush_waits_for_room_and_the_stall_is_reported(tmp_path, monkey
             await mount.write_back(1, b"needs no room")
             assert await mount.read(HOLE - 2, 3) == b"\0\0b"
             assert len(nursery.child_tasks) == 2
-            space.is_full = False
+            space.free()
         assert await mount.read(HOLE, 7) == b"blaterb"
         assert not mount.volume.stalled
 
@@ -105,7 +109,7 @@ async def test_requests_give_up_on_a_node_that_stays_full_but_the_write_does_not
             with pytest.raises(OperationError, match="ENOSPC"):
                 await request()
         monkeypatch.setattr(postponed, "PATIENCE_S", 60)
-        space.is_full = False
+        space.free()
         await mount.flush()
         assert await mount.read(HOLE, BLOCK) == B
 
@@ -122,8 +126,8 @@ async def test_a_disk_is_released_although_a_node_stays_full(tmp_path, monkeypat
 async def test_a_disk_released_while_a_node_is_full_stays_readable(tmp_path, monkeypatch):
     monkeypatch.setattr("sheepfs.volume.attached.DISCARD_PATIENCE_S", 10)
     monkeypatch.setattr(postponed, "PATIENCE_S", 0.1)
-    async with refused_once(tmp_path) as (space, mount):
-        mount.cluster.nodes[1].store.directory.space.check = space.take  # Repairs need room too.
+    async with refused_once(tmp_path) as (_, mount):
+        mount.cluster.nodes[1].probe.fill()  # Repairs need room too.
         replicator = mount.held.replicator
         with trio.fail_after(DEADLINE_S), pytest.raises(NoSpaceError):
             await mount.volume.detach()
@@ -149,7 +153,8 @@ async def test_changes_keep_their_order_through_full_nodes_and_restarts(tmp_path
         for _ in range(3):
             await mount.volume.punch(0, len(model) - 1)
             model[:] = bytes(len(model))
-            space.is_full, acknowledged = True, []
+            space.fill()
+            acknowledged = []
             for _ in range(12):
                 at, data = rng.randrange(12) * BLOCK, rng.randbytes(rng.randint(1, 3) * BLOCK)
                 mount.volume.write(at, data, acknowledged.append)
@@ -159,7 +164,7 @@ async def test_changes_keep_their_order_through_full_nodes_and_restarts(tmp_path
             assert await mount.read(0, len(model)) == model
             for _ in range(rng.randrange(3)):
                 mount = await restart(mount)
-            space.is_full = False
+            space.free()
             at = rng.randrange(12 * BLOCK)
             await mount.write_back(at, C)
             model[at : at + BLOCK] = C

@@ -52,12 +52,7 @@ async def mounted(
 
 def copies(cluster: StaticCluster, oid: int) -> list[bytes | None]:
     """The first block of an object as each node has it."""
-    found: list[bytes | None] = []
-    for node in cluster.nodes.values():
-        there = node.store.get(oid) is not None
-        buffers = node.store.read(oid, 0, BLOCK, wait=True) if there else None
-        found.append(None if buffers is None else b"".join(buffers))
-    return found
+    return [n.probe.read(oid) if n.store.has(oid) else None for n in cluster.nodes.values()]
 
 
 # -- size and map -------------------------------------------------------------------------------
@@ -363,9 +358,7 @@ async def test_nobody_waits_for_ever_for_a_flush_of_a_vdi_that_is_let_go(tmp_pat
 
 def fill(cluster: StaticCluster, node: int) -> None:
     """From now on only the reserve is left on a node's disk."""
-    space = cluster.nodes[node].store._space
-    space._reserve = 1 << 60
-    space._budget = 0
+    cluster.nodes[node].probe.fill()
 
 
 async def test_a_creation_without_space_leaves_a_hole_and_no_object(tmp_path: Path) -> None:
@@ -423,8 +416,7 @@ async def test_a_write_is_taken_back_where_it_took_the_last_room(tmp_path: Path)
         await here.write(0, A)
         await here.flush()
         for node in (1, 2):
-            fill(cluster, node)
-            cluster.nodes[node].store._space._budget = 3 * BLOCK // 2
+            cluster.nodes[node].probe.fill(blocks=1)
         fill(cluster, 3)
         with pytest.raises(OperationError, match="ENOSPC"):
             await here.write(BLOCK - 100, B)
@@ -495,6 +487,7 @@ async def test_a_full_disk_still_frees_objects(tmp_path: Path) -> None:
         assert copies(cluster, map_object(LAYER, 0)) == [bytes(BLOCK)] * 3
 
 
+@pytest.mark.files_engine
 async def test_no_room_for_the_dirty_log_is_no_failure_of_the_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -680,7 +673,7 @@ async def test_a_reader_follows_a_rollback(tmp_path: Path) -> None:
         before = here.volume.record.map
         await here.rollback(snapshot)
         for node in cluster.nodes.values():
-            node.store.delete(map_object(before, 0))
+            node.probe.delete(map_object(before, 0))
         assert await there.read(0, BLOCK) in (A, B)
         there.volume._reads.map.forget_clean()
         assert await there.read(0, BLOCK) == A
@@ -765,7 +758,7 @@ async def test_what_no_node_has_any_more_can_be_given_up_and_made_anew(tmp_path:
         await here.flush()
         await here.volume.detach()
         for node in cluster.nodes.values():
-            node.store.delete(data_object(LAYER, 0))
+            node.probe.delete(data_object(LAYER, 0))
         with pytest.raises(OperationError, match="EIO"):
             await there.write(0, B)
         await there.volume.punch(0, OBJECT_SIZE)

@@ -6,6 +6,7 @@ import threading
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -18,7 +19,7 @@ from sheepfs.callbacks import completion
 from sheepfs.core.geometry import OBJECT_SIZE, make_layer
 from sheepfs.core.records import VdiRecord
 from sheepfs.volume.volume import Volume
-from storaged.store.disk import FileDisk
+from storaged.engine.opening import SEGMENTS, chosen_engine
 
 OBJECTS = 200
 FREE_S = 0.01
@@ -47,19 +48,24 @@ async def two_disks(path: Path) -> AsyncIterator[tuple[StaticCluster, StaticMoun
 async def test_another_vm_writes_on_while_thousands_of_objects_are_freed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, record_stall
 ) -> None:
-    unlink = FileDisk.unlink
+    # Segments give back runs of blocks at a checkpoint.
+    method, calls = ("punch", 1) if chosen_engine() == SEGMENTS else ("unlink", OBJECTS // 2)
+    monkeypatch.setattr("storaged.segments.store._CHECKPOINT_TICKS", 3)
     freed_by = []
 
-    def slowly(disk: FileDisk, path: str) -> None:
+    def slowly(free, *arguments) -> None:
         freed_by.append(threading.current_thread())
         time.sleep(FREE_S)
-        unlink(disk, path)
+        free(*arguments)
 
     async with two_disks(tmp_path) as (cluster, here, other):
         for index in range(OBJECTS):
             await here.write(index * OBJECT_SIZE, b"a" * 4096)
         await here.flush()
-        monkeypatch.setattr(FileDisk, "unlink", slowly)
+        for node in cluster.nodes.values():
+            await node.probe.put_in_place()
+            disk = node.store.directory.disk
+            monkeypatch.setattr(disk, method, partial(slowly, getattr(disk, method)))
         longest_s = 0.0
         is_over = False
 
@@ -79,7 +85,7 @@ async def test_another_vm_writes_on_while_thousands_of_objects_are_freed(
             await here.flush()
             nodes = cluster.nodes.values()
             await wait_until(lambda: all(n.store.usage().objects < 5 for n in nodes), 30)
-            await wait_until(lambda: len(freed_by) >= OBJECTS // 2, 120)
+            await wait_until(lambda: len(freed_by) >= calls, 120)
             is_over = True
         record_stall("a commit beside a discard", longest_s, STANDSTILL_S)
         assert threading.current_thread() not in freed_by, "the loop serves nobody meanwhile"

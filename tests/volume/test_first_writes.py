@@ -1,5 +1,6 @@
 """Writes that make many objects share their marks."""
 
+import pytest
 import trio
 
 from fakes.static_cluster import static_cluster
@@ -8,6 +9,7 @@ from sheepfs.core.geometry import OBJECT_SIZE, data_object
 from storaged.replica import marking
 
 
+@pytest.mark.files_engine
 async def test_a_region_in_which_many_spans_grow_is_marked_whole(tmp_path):
     async with static_cluster(tmp_path) as (cluster, _):
         mount, store = StaticMount(cluster, StaticRecord()), cluster.nodes[1].store

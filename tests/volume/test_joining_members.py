@@ -20,8 +20,7 @@ A, B = b"a" * BLOCK, b"b" * BLOCK
 
 
 def first_blocks(cluster: StaticCluster) -> list[bytes]:
-    found = [node.store.read(OID, 0, BLOCK, wait=True) for node in cluster.nodes.values()]
-    return [b"".join(buffers or ()) for buffers in found]
+    return [node.probe.read(OID) for node in cluster.nodes.values()]
 
 
 async def test_a_joining_node_takes_nothing_from_a_holder_fenced_while_it_was_away(
@@ -79,4 +78,4 @@ async def test_writes_go_on_while_a_node_joins(tmp_path: Path) -> None:
             count += 1
             await mount.write(BLOCK, bytes([count % 251]) * BLOCK)
         assert first_blocks(cluster) == [B] * 3
-        assert len({node.store.digests(OID) for node in cluster.nodes.values()}) == 1
+        assert len({await n.replica.local.engine.digests(OID) for n in cluster.nodes.values()}) == 1

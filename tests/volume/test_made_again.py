@@ -68,7 +68,7 @@ async def test_the_deletion_of_a_failed_copy_spares_a_later_copy(tmp_path: Path)
             await here.flush()
             with pytest.raises(OperationError, match="ENOSPC"):
                 await here.write(0, B)
-            cluster.nodes[3].store._space._reserve = 0
+            cluster.nodes[3].probe.free()
             here.volume.write(BLOCK, B, codes.append)
             await trio.sleep(0.1)
         await wait_until(lambda: codes == [0])
@@ -92,7 +92,7 @@ async def test_a_creation_behind_a_deletion_is_written_anew_after_a_power_cut(
             replicator = here.held.replicator
             state = replicator.objects[oid]
             # The version has reached the disk, and the data has not.
-            cluster.nodes[2].store.write(oid, 0, bytes(BLOCK), state.version)
+            cluster.nodes[2].probe.write(oid, 0, bytes(BLOCK), state.version)
             for write in state.writes:
                 replicator.sender.park(write)
             replicator._renew({state.group})

@@ -305,8 +305,7 @@ class Model:
             oid = data_object(layer, index)
             start = index * OBJECT_SIZE
             piece = found[start : start + OBJECT_SIZE]
-            buffers = node.store.read(oid, 0, len(piece), wait=True)
-            same = buffers is not None and b"".join(buffers) == piece
+            same = node.probe.read(oid, 0, len(piece)) == piece
             assert same, f"node {node.node} has another object {index}"
 
     async def snapshot(self) -> None:
@@ -415,19 +414,20 @@ class Model:
             if snapshot.size:
                 self.same(await self.read_frozen(snapshot), expected)
         for number in [self.etcd.record.map, *(snapshot.map for snapshot, _ in self.snapshots)]:
-            self.equal(map_object(number, 0))
+            await self.equal(map_object(number, 0))
         vdi_map = self.mount.volume._reads.map
         await vdi_map.load_all()
         for index, layer in vdi_map.named():
-            self.equal(data_object(layer, index))
+            await self.equal(data_object(layer, index))
         assert [node.disk_errors for node in self.cluster.nodes.values()] == [[], [], []]
 
-    def equal(self, oid: int) -> None:
+    async def equal(self, oid: int) -> None:
         stores = [node.store for node in self.cluster.nodes.values()]
         found = [store.get(oid) for store in stores]
         versions = {entry.version if entry else None for entry in found}
         assert len(versions) == 1, f"{oid:x} of group {pg_of(oid, PG_COUNT)}: {versions}"
-        assert len({store.digests(oid) for store in stores}) == 1, f"{oid:x} differs"
+        engines = [node.replica.local.engine for node in self.cluster.nodes.values()]
+        assert len({await engine.digests(oid) for engine in engines}) == 1, f"{oid:x} differs"
 
 
 @pytest.mark.parametrize("seed", always_or_at_full_length(range(1), range(1, 8)))

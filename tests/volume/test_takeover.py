@@ -12,7 +12,6 @@ from typing import Any
 import pytest
 import trio
 import trio.testing
-from store.helpers import is_flushed
 
 from fakes.static_cluster import StaticCluster, static_cluster
 from fakes.static_mount import LAYER, StaticMount, StaticRecord
@@ -24,7 +23,7 @@ from sheepfs.core.errors import (
     HeldElsewhereError,
     ObjectNotFoundError,
 )
-from sheepfs.core.geometry import OBJECT_SIZE, data_object, pg_of
+from sheepfs.core.geometry import OBJECT_SIZE, data_object
 from sheepfs.core.wire import Op
 from sheepfs.replication import replicator
 from sheepfs.volume import crash_resync
@@ -35,8 +34,7 @@ BLOCK = 4096
 
 
 def on_disk(cluster: StaticCluster, oid: int = OID) -> set[bytes]:
-    found = [node.store.read(oid, 0, BLOCK, wait=True) for node in cluster.nodes.values()]
-    return {b"".join(buffers or ()) for buffers in found}
+    return {node.probe.read(oid) for node in cluster.nodes.values()}
 
 
 async def leave_differing(cluster: StaticCluster, etcd: StaticRecord) -> None:
@@ -48,7 +46,7 @@ async def leave_differing(cluster: StaticCluster, etcd: StaticRecord) -> None:
     store = cluster.nodes[2].store
     entry = store.get(OID)
     assert entry is not None
-    store.write(OID, 0, b"b" * BLOCK, entry.version + 1)
+    cluster.nodes[2].probe.write(OID, 0, b"b" * BLOCK, entry.version + 1)
     await mount.end()
 
 
@@ -144,9 +142,7 @@ def make_unnamed(cluster: StaticCluster, nodes: tuple[int, ...]) -> None:
         store = cluster.nodes[number].store
         last = store.get(OID)
         assert last is not None
-        store.mark([MADE])
-        pg = pg_of(MADE, len(cluster.map.pools[3]))
-        store.write(MADE, 0, b"n" * BLOCK, last.version + 1, create=True, pool=3, pg=pg)
+        cluster.nodes[number].probe.write(MADE, 0, b"n" * BLOCK, last.version + 1, create=True)
 
 
 async def wait_swept(cluster: StaticCluster) -> None:
@@ -185,19 +181,13 @@ async def test_what_a_holder_was_about_to_make_goes_wherever_it_is(
         assert on_disk(cluster) == {b"b" * BLOCK}
 
 
-def damage(cluster: StaticCluster, node: int) -> None:
-    path = next(cluster.nodes[node].path.glob(f"objects/*/*/{OID:016x}"))
-    with path.open("r+b") as file:
-        file.write(b"X")
-
-
 async def test_a_damaged_copy_is_levelled_with_a_good_one_although_it_is_newer(
     tmp_path: Path,
 ) -> None:
     async with static_cluster(tmp_path) as (cluster, _):
         etcd = StaticRecord()
         await leave_differing(cluster, etcd)
-        damage(cluster, 2)
+        await cluster.nodes[2].probe.spoil(OID)
         mount = StaticMount(cluster, etcd)
         await mount.start()
         await mount.volume.attach()
@@ -213,7 +203,7 @@ async def test_where_all_copies_differ_and_are_damaged_a_read_ends_with_an_error
         etcd = StaticRecord()
         await leave_differing(cluster, etcd)
         for node in cluster.nodes:
-            damage(cluster, node)
+            await cluster.nodes[node].probe.spoil(OID)
         mount = StaticMount(cluster, etcd)
         await mount.start()
         await mount.volume.attach()
@@ -222,6 +212,7 @@ async def test_where_all_copies_differ_and_are_damaged_a_read_ends_with_an_error
 
 
 @pytest.mark.parametrize("differing", [False, True])
+@pytest.mark.usefixtures("only_flushes_sync")
 async def test_the_first_flush_covers_what_the_former_holder_wrote(
     tmp_path: Path, differing: bool
 ) -> None:
@@ -242,7 +233,7 @@ async def test_the_first_flush_covers_what_the_former_holder_wrote(
         await mount.flush()
         assert await mount.read(OBJECT_SIZE, BLOCK) == b"b" * BLOCK
         await mount.flush()
-        assert all(is_flushed(node.store) for node in cluster.nodes.values())
+        assert all(node.probe.is_flushed for node in cluster.nodes.values())
 
 
 async def test_a_former_holder_can_do_nothing_any_more(tmp_path: Path) -> None:
@@ -327,7 +318,7 @@ async def test_a_lost_object_holds_up_neither_snapshots_nor_growth(tmp_path: Pat
         await former.flush()
         await former.end()
         for node in cluster.nodes.values():
-            node.store.delete(OID)
+            node.probe.delete(OID)
         mount = StaticMount(cluster, etcd)
         await mount.start()
         await mount.write(2 * OBJECT_SIZE, b"a" * BLOCK)
@@ -541,7 +532,7 @@ async def test_part_of_a_damaged_block_is_changed_if_a_member_has_a_good_one(
         await mount.write(OBJECT_SIZE, b"a" * BLOCK)
         await mount.flush()
         for node in range(good + 1, 4):
-            damage(cluster, node)
+            await cluster.nodes[node].probe.spoil(OID)
         if good:
             await mount.write(OBJECT_SIZE + 1, b"b")
             assert on_disk(cluster) == {b"ab".ljust(BLOCK, b"a")}
@@ -563,7 +554,7 @@ async def test_a_damaged_object_is_copied_if_a_member_has_a_good_one(
         await mount.write(OBJECT_SIZE, b"a" * BLOCK)
         await mount.snapshot()
         for node in range(good + 1, 4):
-            damage(cluster, node)
+            await cluster.nodes[node].probe.spoil(OID)
         if good:
             await mount.write(OBJECT_SIZE + 1, b"b")
             assert await mount.read(OBJECT_SIZE, BLOCK) == b"ab".ljust(BLOCK, b"a")
