@@ -43,7 +43,7 @@ def _write(draft: Draft, row: Write) -> None:
         raise UsageError(f"range {offset}+{end - offset} is not within an object")
     value = state.index.get(KEY.pack(RECORD, 0, *divmod(name, SHELF)))
     record = Record(name, value) if value else None
-    if record and record.version >= version:
+    if record and record.version >= version and (parent or record.version != prev):
         return
     if parent:
         record = _begin_anew(draft, row, record)

@@ -28,6 +28,7 @@ class Write(NamedTuple):
     """Write any range of bytes, or discard it.
 
     If the object has `version` or a later one, it is a retry: it succeeds and changes nothing.
+    But without a parent, one that finds `prev` is carried out, whatever its own number.
 
     Attributes:
         data: the bytes, or how many to discard.

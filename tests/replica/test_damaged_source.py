@@ -102,6 +102,7 @@ async def test_a_bad_sector_of_the_last_copy_costs_that_block_alone(tmp_path: Pa
             with pytest.raises(CorruptError):
                 read(cluster, node, OID, 3)
         await change(cluster, router, OID, b"b" * 4 * BLOCK, V, V + 1)
+        await cluster.nodes[1].probe.put_in_place()
         assert not sectors.left
         assert {read(cluster, node, OID, 3) for node in (1, 2)} == {b"b" * BLOCK}
 
