@@ -9,22 +9,18 @@ import struct
 
 import trio
 
-from sheepfs.core.errors import (
-    SheepError,
-)
 from sheepfs.core.geometry import BLOCKS_PER_OBJECT
 from storaged.engine.directory import SegmentDirectory
+from storaged.engine.saved_catalog import SavedCatalog
 from storaged.segments.keys import FAMILY, HIDDEN, KEY, RECORD, SHELF
 from storaged.segments.record import HEAD
-from storaged.segments.rows import Stat
 
-_PIECE = 4096
 _MASK_BYTES = BLOCKS_PER_OBJECT // 8
 """The part of a mask that is about blocks."""
 
 
 class Mirror:
-    """Making one reads all records, and blocks.
+    """Making one fills the catalog, and blocks.
 
     Attributes:
         written: the groups in which a version has changed.
@@ -34,21 +30,11 @@ class Mirror:
     def __init__(self, directory: SegmentDirectory, pg_count: int) -> None:
         self._catalog = directory.catalog
         self._pg_count = pg_count
-        self.quarantined = 0
+        self.saved = SavedCatalog(directory.segments, pg_count)
+        self.quarantined = self.saved.load(self._catalog)
         self.written: set[tuple[int, int]] = set()
         self.changed = trio.Event()
-        self._next = 0
-        while self._next < HIDDEN:
-            directory.segments.list(range(self._next, HIDDEN), _PIECE, self._load)
         directory.segments.watch(self._follow)
-
-    def _load(self, found: list[Stat] | SheepError) -> None:
-        if isinstance(found, SheepError):
-            raise found
-        self._next = found[-1].name + 1 if found else HIDDEN
-        objects = [(*stat[:3], stat.blocks, stat.packs) for stat in found if stat.name < SHELF]
-        self._catalog.update(objects, self._pg_count)
-        self.quarantined += len(found) - len(objects)
 
     def _follow(self, puts: dict[bytes, bytes]) -> None:
         self.changed.set()

@@ -7,14 +7,17 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Container, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from itertools import compress
 
 from sheepfs.core.errors import (
     CorruptError,
+    NoSpaceError,
     SheepError,
 )
 from sheepfs.core.geometry import (
+    BLOCK_SIZE,
     BLOCKS_PER_OBJECT,
     is_map_object,
 )
@@ -88,10 +91,21 @@ class SegmentObjects(BaseStore):
     def write(self, row: rows.Write, *, early: bool = False) -> None:
         """Write or discard. `early`: the write was already acknowledged to the program."""
         frees = isinstance(row.data, int) or is_map_object(row.name)
+        if not (frees or isinstance(row.data, int)):
+            self._find_room(len(row.data))
         replaced = self._catalog.get(row.name) if row.parent else None
         self._change(row, _DISCARD_SHARE if frees else _EARLY_SHARE * early)
         if replaced:  # A resync that is under way tells by the entry that this is another object.
             self._catalog.add(replace(replaced, damaged=False))
+
+    def _find_room(self, size_bytes: int) -> None:
+        space = self._space
+        if space.copies_on_write:
+            # After a snapshot of the file system, even the log and the pools need new room.
+            space.check(size_bytes, space.urgent_floor)
+        if self.segments.pooled_bytes < size_bytes + 2 * BLOCK_SIZE:
+            with suppress(NoSpaceError):  # It may be an overwrite.
+                space.check(size_bytes)  # Frees what is kept only while there is room.
 
     def delete(self, oid: int) -> None:
         if entry := self.get(oid):

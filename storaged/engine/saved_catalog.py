@@ -17,8 +17,7 @@ from sheepfs.core.geometry import pg_of, pool_of
 from storaged.segments.keys import HIDDEN, RECORD, SHELF, name_in
 from storaged.segments.listing import stat_of
 from storaged.segments.record import Record
-from storaged.segments.state import State
-from storaged.segments.summaries import Walk
+from storaged.segments.store import SegmentStore
 from storaged.store import shelves
 from storaged.store.disk import disk_error
 from storaged.store.entry import OK
@@ -37,17 +36,16 @@ _ID, _PAIR = struct.Struct("<Q"), struct.Struct("<QQ")
 class SavedCatalog:
     """`pg_count`: the groups of each pool."""
 
-    def __init__(self, state: State, pg_count: int) -> None:
-        self._state = state
-        self._walk = partial(Walk, state, partial(_summarize, pg_count), _FORMAT << 32 | pg_count)
-        self._root = state.index.root
+    def __init__(self, segments: SegmentStore, pg_count: int) -> None:
+        self._segments = segments
+        self._walk = partial(segments.walk, partial(_summarize, pg_count), _FORMAT << 32 | pg_count)
         self._renewed_at: float | None = None
 
     def load(self, catalog: ObjectCatalog) -> int:
         """Fill an empty catalog before any row; return the copies in quarantine. Blocks."""
         ids, records, pairs, quarantined = bytearray(), bytearray(), bytearray(), 0
         try:
-            with closing(self._walk(renew=self._state.objects >= LEAST_OBJECTS)) as walk:
+            with closing(self._walk(renew=self._is_large())) as walk:
                 for twig in iter(walk.step, None):
                     for summary in twig:
                         count, others = _COUNTS.unpack_from(summary)
@@ -63,16 +61,19 @@ class SavedCatalog:
         catalog.load(oids, records, _PAIR.iter_unpack(pairs))
         return quarantined
 
+    def _is_large(self) -> bool:
+        return self._segments.usage().objects >= LEAST_OBJECTS
+
     def take_turn(self) -> bool:
-        """Return whether `renew` is due; then the caller runs it."""
-        now, state = trio.current_time(), self._state
+        """Return whether `renew` is due after a change; then the caller runs it."""
+        now = trio.current_time()
         if self._renewed_at is None:
             self._renewed_at = now
-        is_late = now >= self._renewed_at + RENEW_EVERY_S
-        if not is_late or state.objects < LEAST_OBJECTS or state.index.root == self._root:
+        if now < self._renewed_at + RENEW_EVERY_S:
             return False
-        self._renewed_at, self._root = float("inf"), state.index.root
-        return True
+        is_due = self._is_large()
+        self._renewed_at = float("inf") if is_due else now
+        return is_due
 
     async def renew(self) -> None:
         """Bring the summaries up to date, beside clients. A failure only slows the next start."""

@@ -183,7 +183,7 @@ class FileDisk:
         self._libc.fstatfs(self._root_fd, statfs)
         self.has_reliable_syncfs = statfs[0] in file_systems.RELIABLE_SYNCFS
         self.copies_on_write = statfs[0] in file_systems.COPY_ON_WRITE
-        self._is_btrfs = statfs[0] == file_systems.BTRFS
+        self.is_btrfs = statfs[0] == file_systems.BTRFS
 
     def __del__(self) -> None:
         for fd in (getattr(self, "_root_fd", -1), getattr(self, "_spare_fd", -1)):
@@ -204,7 +204,7 @@ class FileDisk:
         if truncate:
             flags |= os.O_TRUNC
         fd = os.open(path, flags, 0o600, dir_fd=self._root_fd)
-        if create and self._is_btrfs:
+        if create and self.is_btrfs:
             file_systems.overwrite_in_place(fd)
         with suppress(OSError):  # It is no regular file, which its first use reports.
             os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_RANDOM)
