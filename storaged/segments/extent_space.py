@@ -27,7 +27,10 @@ class ExtentSpace(Space):
         # Gaps scatter the data, so they come first only when they waste much.
         is_wasteful = self.gaps > EXTENT + sum([each.used for each in self.bitmaps]) // 8
         found = self._from_gaps(count) if is_wasteful or borrow else []
-        found = super().provide(count - len(found), borrow) + found
+        if new := super().provide(count - len(found), borrow):
+            # `statfs` shows new extents only after a commit, so the reserve would be used up.
+            self._files.health.sync_all(self._files.disk.syncfs)
+            found = new + found
         found = self._from_gaps(count - len(found)) + found
         self._count_gaps()
         return found

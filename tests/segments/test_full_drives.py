@@ -127,6 +127,7 @@ async def test_scattered_discards_give_their_room_back(drive):
     store = start(disk := FileDisk(drive / "data"))
     with open(drive / "foreign", "wb") as file:
         os.posix_fallocate(file.fileno(), 0, store.room().free - 30 * MIB)
+    disk.syncfs()
     written = await fill_up(8)
     assert written > 20
     for index in range(written):
