@@ -2,18 +2,21 @@
 
 import threading
 from functools import partial
+from itertools import chain
 from pathlib import Path
 
 import pytest
 import trio
 from store.helpers import get, open_store, trust
 
+from conversion.serving import outcome, serving
 from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.core.stripes import is_pack
 from sheepfs.core.withheld import is_tagged
 from storaged.conversion.converter import Converter, _ask
 from storaged.conversion.inventory import END, SUSPECT, quarantine_name
 from storaged.conversion.old_directory import OldDirectory
+from storaged.engine.opening import FILES, SEGMENTS
 from storaged.offline.offline_directory import OfflineDirectory
 from storaged.replica.diskwork import DiskWork
 from storaged.segments import store
@@ -101,3 +104,32 @@ async def compare(node, new):
         assert await read(new, name, numbers) == blocks
     before.close(clean=False)
     return names
+
+
+async def served(node, engine):
+    """Return all that a daemon would tell of a directory; with segments, it is converted then."""
+    async with serving(Watched(node), engine, SIZES) as running:
+        store, engine, _ = running
+        catalog, told = store.directory.catalog, {}
+        for info in catalog.infos(chain(*catalog.ids()), None):
+            oid = info.oid
+            told[oid] = [info[:4], set(store.packs_of(oid)), await engine.digests(oid, {})]
+            if info.suspect:
+                told[oid].append(await engine.doubts(oid, b""))
+                await engine.accept_unverified(oid, 9, None, False)
+            told[oid] += [await engine.sums(oid), await outcome(engine.withheld(oid))]
+        for name, oid, version in await engine.put_aside():
+            told[oid, version] = (await engine.kept_content(oid, name, False)).encode()
+        await running.finish()
+        assert not store.status()
+    return told
+
+
+@pytest.mark.parametrize("archive", ARCHIVES, ids=lambda path: path.name)
+async def test_both_engines_serve_a_stored_directory_alike(archive, tmp_path):
+    told = {}
+    for engine in FILES, SEGMENTS:
+        (side := tmp_path / engine).mkdir()
+        await trio.run_process(["tar", "-xf", archive, "-C", side])
+        told[engine] = await served(min(side.rglob("sheepfs.json")).parent, engine)
+    assert told[FILES] == told[SEGMENTS] != {}

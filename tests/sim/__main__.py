@@ -19,7 +19,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from sim import ageing, family, segment_stores
+from sim import ageing, converting, family, segment_stores
 from sim.packing import EXPECTED
 from sim.planted import ALL
 from sim.scenario import Outcome, Size, harsh, one_by_one, run
@@ -144,6 +144,8 @@ def main() -> int:
     if size.engine != FILES:
         are_enough = sum(seed.startswith("h") for seed in seeds) >= 20 and not size.only
         is_untested |= _is_untested(seen, segment_stores.EXPECTED, are_enough)
+        if size.engine == segment_stores.CONVERTING:
+            is_untested |= _is_untested(seen, converting.EXPECTED, are_enough)
     return int(bool(failed) or is_untested)
 
 

@@ -18,7 +18,7 @@ import trio
 from sheepfs.callbacks import completion
 from sheepfs.cluster.connecting import join
 from sheepfs.volume import vdimap
-from sim import hangs, segment_stores
+from sim import converting, hangs, segment_stores
 from sim.clients import OBJECT_SECTORS, Shelf, SimClient
 from sim.faults import Faults
 from sim.kernel import SimMount
@@ -125,6 +125,7 @@ def run(
     if not size.harsh:
         # Each take-over would read the map in 1,024 requests, for disks that fill one page.
         del world.knobs[vdimap, "PAGES_PER_LOAD"]
+    is_converting = size.engine == segment_stores.CONVERTING
     is_mixed = size.engine == segment_stores.MIXED
     world.engines = [FILES, SEGMENTS][:: 1 if seed % 2 else -1] if is_mixed else [size.engine]
     if size.draws_sizes:
@@ -162,6 +163,7 @@ def run(
             determined(world, seed),
             planted(size.bug),
             segment_stores.counting(outcome.stores),
+            converting.drawn(seed, outcome.stores) if is_converting else nullcontext(),
             packing.installed() if size.packs else nullcontext(),
         ):
             trio.run(main, clock=SimClock(world.network))

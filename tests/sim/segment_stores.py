@@ -17,7 +17,8 @@ from storaged.segments.journal import Journal
 from storaged.segments.sizes import Sizes
 
 MIXED = "mixed"
-ENGINES = FILES, SEGMENTS, MIXED
+CONVERTING = "converting"
+ENGINES = FILES, SEGMENTS, MIXED, CONVERTING
 _SIZES = {
     # No object of a seed has over 64 blocks.
     "log": (176, 176, 512, SMALL_STORE.log),

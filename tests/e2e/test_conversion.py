@@ -1,0 +1,106 @@
+"""Real daemons convert the directories of released versions to segment stores."""
+
+from __future__ import annotations
+
+import json
+import random
+import subprocess
+from hashlib import sha256
+from pathlib import Path
+
+import pytest
+
+from e2e.committing import Machine
+from e2e.guest import build_guest, missing_for_guest
+from e2e.mounted_cluster import QuickCluster, missing_for_mount, running
+from e2e.soak import in_soak, slow
+from e2e.test_former_cluster import SHA256
+from e2e.test_upgrade import OURS, replace_mount, replace_node
+from releases import unpack
+from sheepctl.quickstart.processes import wait_for
+from storaged.engine.opening import SEGMENTS, VARIABLE
+
+pytestmark = [slow, pytest.mark.skipif(bool(missing_for_mount()), reason=missing_for_mount())]
+CONVERTING = {VARIABLE: SEGMENTS}
+MIB = 1 << 20
+
+
+def digests(mounted, names):
+    return {name: sha256((mounted.path / name).read_bytes()).hexdigest() for name in names}
+
+
+def wait_converted(cluster):
+    def is_done():
+        nodes = json.loads(cluster.sheepctl("node", "list", "--json").stdout)
+        return all(node["answers"] and not node["conversion"] for node in nodes)
+
+    wait_for(is_done, 300, "the end of the conversion")
+
+
+def test_a_stored_cluster_is_converted(tmp_path):
+    archive = Path(__file__).with_name("former_cluster.tar.xz")
+    subprocess.run(["tar", "-xJf", archive, "-C", tmp_path], check=True)
+    cluster = QuickCluster(tmp_path / "former", node_count=2)
+    cluster.env = CONVERTING
+    with running(cluster, tmp_path / "mnt") as mounted:
+        wait_converted(cluster)
+        assert not [*cluster.directory.glob("*/objects/*/*/*")]
+        assert digests(mounted, SHA256) == SHA256
+
+
+def make_packed_family(mounted):
+    """Return the digests of a packed snapshot, and of a disk that inherits from it."""
+    sheepctl, rng = mounted.cluster.sheepctl, random.Random(0)
+    path = mounted.create("data", "32M")
+    sheepctl("cold", "create", "archive", "--code", "2+1", "--yes")
+    for tag, size in ("packed", 16 * MIB), ("gone", 9 * MIB), ("hot", 2 * MIB):
+        with path.open("r+b") as file:
+            file.write(rng.randbytes(size))
+        if tag == "packed":
+            sheepctl("vdi", "cold", "data", "archive", "--now", timeout_s=120)
+        sheepctl("vdi", "snapshot", "data", "--tag", tag)
+    (mounted.path / "data@gone.raw").unlink()
+    assert [*mounted.cluster.directory.glob("*/packs/*/*/*")]
+    return digests(mounted, ["data.raw", "data@packed.raw", "data@hot.raw"])
+
+
+@in_soak
+def test_a_cluster_with_snapshots_and_packs_converts_under_a_committing_guest(tmp_path):
+    if reason := missing_for_guest():
+        pytest.skip(reason)
+    cluster = QuickCluster(tmp_path / "data", has_zones=True)
+    cluster.env = former = unpack("31ff734b", tmp_path / "former")
+    cluster.node_options = ["--pgs=8"]
+    with running(cluster, tmp_path / "mnt") as mounted:
+        expected = make_packed_family(mounted)
+        machine = Machine(build_guest(tmp_path / "guest"), mounted.create("vm", "256M"), tmp_path)
+        try:
+            machine.boot()
+            for number, node in sorted(cluster.nodes.items()):
+                assert not machine.wait_commits(2)
+                cluster.sheepctl("vdi", "snapshot", "vm", "--tag", f"before{number}")
+                assert not machine.wait_commits(2)
+                if number == 2:  # It converts a crashed directory, and crashes again meanwhile.
+                    node.env = CONVERTING
+                    for _ in range(2):
+                        node.kill()
+                        cluster.start_node(number)
+                    mounted.wait_healthy()
+                else:
+                    replace_node(mounted, number, CONVERTING)
+                wait_converted(cluster)
+            replace_mount(mounted, OURS)
+            assert not machine.wait_commits(2)
+            machine.kill()
+            machine.boot()
+        finally:
+            machine.kill()
+        assert not [*cluster.directory.glob("*/objects/*/*/*")]
+        assert digests(mounted, expected) == expected
+        for name in "vm", "data":
+            mounted.assert_replicas_agree(name)
+        node.stop()
+        node.env = former
+        cluster.start_node(number, wait=False)
+        wait_for(lambda: node.exit_code is not None, 30, "the former daemon to end")
+        assert "format 8" in node.last_words()
