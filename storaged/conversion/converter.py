@@ -80,6 +80,11 @@ class Converter:
             if file := self._file(name):
                 await self._convert(file, BORROW)
 
+    async def staged(self, oid: int) -> Table | None:
+        """Return the record with the data that an object or retired base had as a file, if any."""
+        async with self._turn(oid):
+            return await self._stage(oid, BORROW)
+
     async def delete(self, name: int, prev: int) -> None:
         """Do as a `Delete` row, to an old object or a new one, without copying anything (I18)."""
         async with self._turn(name):

@@ -122,7 +122,7 @@ class Translation:
             parent, sums = main.stat.name, main.checksums
             changes = {n: _HOLE for n in compress(_ALL, sums) if n not in blocks}
             changes |= {
-                n: b for n, b in blocks.items() if b[1:] != (sums[n], main.sources[n], parent)
+                n: b for n, b in blocks.items() if b[1:4] != (sums[n], main.sources[n], parent)
             }
             if len(changes) < len(blocks):
                 copy = Write(name, 0, 0, 1, 1, parent)

@@ -67,8 +67,7 @@ class SegmentDirectory(Directory):
             self.segments = SegmentStore(
                 disk, self.health, Inline(), sizes, direct=self.direct, clock=time.time
             )
-        if not self.old:  # A conversion's rows bring what was flushed long ago.
-            self.unflushed = self.segments.unflushed
+        self.unflushed = self.segments.unflushed
         self.was_clean = made or bool(self.ended)
         if self.superblock.ended:
             self._record(ended=())

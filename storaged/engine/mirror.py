@@ -34,9 +34,10 @@ class Mirror:
         self.quarantined = self.saved.load(self._catalog)
         self.written: set[tuple[int, int]] = set()
         self.changed = trio.Event()
-        directory.segments.watch(self._follow)
+        directory.segments.watch(self.follow)
 
-    def _follow(self, puts: dict[bytes, bytes]) -> None:
+    def follow(self, puts: dict[bytes, bytes]) -> None:
+        """Take changes of the index."""
         self.changed.set()
         objects = []
         for key, value in puts.items():

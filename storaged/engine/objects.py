@@ -25,8 +25,10 @@ from sheepfs.core.room import Room
 from storaged.engine.directory import SegmentDirectory
 from storaged.engine.mirror import Mirror
 from storaged.engine.sources import layout_of, origins_of
+from storaged.engine.waiting import ask
 from storaged.segments import rows
 from storaged.segments.keys import SHELF
+from storaged.segments.kin import Found, Sought
 from storaged.segments.rows import Table
 from storaged.store.base_store import BaseStore, PutAside, Usage
 from storaged.store.entry import StoredObject
@@ -67,14 +69,22 @@ class SegmentObjects(BaseStore):
         self.good(oid)
         return self.segments.now.table(oid)
 
+    def outline(self, oid: int) -> Table:
+        """Like `table`, for a caller that needs no addresses."""
+        return self.table(oid)
+
+    async def relatives(self, oid: int, sought: Sought) -> Found:
+        """Return the records that store some blocks of an object."""
+        return await ask(self.segments.kin.find, oid, sought, self.unready)
+
     def sums(self, oid: int) -> bytes:
-        return _ALL.pack(*self.table(oid).checksums)
+        return _ALL.pack(*self.outline(oid).checksums)
 
     def extents(self, oid: int) -> bytes:
-        return bitmap(compress(range(BLOCKS_PER_OBJECT), self.table(oid).checksums))
+        return bitmap(compress(range(BLOCKS_PER_OBJECT), self.outline(oid).checksums))
 
     def layout(self, oid: int) -> Sources:
-        return layout_of(self.table(oid), self.has)
+        return layout_of(self.outline(oid), self.has)
 
     def origins(self, oid: int) -> Sequence[int]:
         return () if oid in self.unready else origins_of(self.table(oid))

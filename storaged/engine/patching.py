@@ -19,10 +19,8 @@ from sheepfs.core.withheld import WITHHELD_HOLE, is_intact, withholds
 from storaged.engine.objects import SegmentObjects
 from storaged.engine.waiting import ask, when_ready
 from storaged.segments import rows
-from storaged.segments.kin import Found, Sought
 from storaged.segments.record import Slot
 from storaged.segments.rows import Block, Contents, Stat, Table
-from storaged.store.entry import sibling
 from storaged.store.format import SUMS, UNKNOWN_SUM, block_sum
 from storaged.store.patch import Patch
 
@@ -70,16 +68,8 @@ async def _change(store: SegmentObjects, row: rows.Row, floor: Floor = int, grow
         raise _changed(row.name) from error
 
 
-async def find(store: SegmentObjects, oid: int, sought: Sought) -> Found:
-    """Return the relatives that store some blocks."""
-    for origin in {origin for origin, _ in sought.values()} if store.unready else ():
-        if not is_pack(origin) and (entry := store.get(sibling(oid, origin))) and not entry.suspect:
-            await when_ready(lambda base: store.has(base) and store.good(base), entry.oid)
-    return await ask(store.segments.kin.find, oid, sought, store.unready)
-
-
 async def read_held(store: SegmentObjects, holder: int, slots: Mapping[int, Slot]) -> Contents:
-    """Read what `find` has found. Raises RetryableError if it is no longer there."""
+    """Read what `relatives` has found. Raises RetryableError if it is no longer there."""
     try:
         read = await ask(store.segments.contents, holder, lambda _: slots)
     except ObjectNotFoundError as error:
@@ -97,7 +87,7 @@ async def from_relatives(
     sought = {n: (b.source, b.checksum) for n, b in blocks.items() if b.source and b.checksum}
     if not sought:
         return {}, ()
-    (held, like), shared = await find(store, oid, sought), {}
+    (held, like), shared = await store.relatives(oid, sought), {}
     for holder, slots in held.items():
         shared |= {n: Block(None, sought[n][1], 0, holder, slot) for n, slot in slots.items()}
         if sent := {n: bytes(data) for n in slots if (data := blocks[n].data)}:

@@ -59,7 +59,7 @@ class SegmentSharing(BlockSharing):
             return EMPTY_TABLE, None
         sums = {n: place.checksum for n, place in first.packed().items()}
         sought = {n: (name, 0) for n, name in enumerate(first.names()) if name and n not in sums}
-        held = (await patching.find(self._store, oid, sought)).held if sought else {}
+        held = (await self._store.relatives(oid, sought)).held if sought else {}
         for holder, slots in held.items():
             read = await patching.read_held(self._store, holder, slots)
             sums |= {n: found for n, found in read.found.items() if is_intact(slots[n][1], found)}
@@ -176,7 +176,7 @@ class SegmentSharing(BlockSharing):
 
     async def has_heirs(self, base: int) -> bool:
         sought = dict.fromkeys(BLOCKS, (layer_of(base), 0))
-        return bool((await patching.find(self._store, base, sought)).held)
+        return bool((await self._store.relatives(base, sought)).held)
 
     async def uses(self, layers: Collection[int], after: int, count: int) -> list[ObjectUse]:
         found, turn = await self._local.engine.inventory(layers, after, count, True), Turn()
@@ -186,7 +186,7 @@ class SegmentSharing(BlockSharing):
             packs = dict.fromkeys(set(self._store.packs_of(oid)) - {UNKNOWN_PACK}, 0)
             use = ObjectUse(oid, version, own, data, times.get(oid, 0.0), packs)
             try:
-                sources = (await self._table(oid)).sources if packs else ()
+                sources = (await when_ready(self._store.outline, oid)).sources if packs else ()
                 uses.append(use._replace(packed={pack: sources.count(pack) for pack in packs}))
             except SheepError as error:
                 uses.append(uncounted(use, error))

@@ -113,7 +113,9 @@ async def test_an_untrusted_copy_tells_what_its_file_would(harm, is_clean, resta
         told = await answers(node, HEIR)
         assert [key for key in told if told[key] != expected[key]] == []
         await node.finish()
-        assert not (await hidden(node) or node.store.unready or node.store.status())
+        assert not (await hidden(node))
+        assert not (node.store.unready)
+        assert not (node.store.status())
 
 
 @pytest.mark.parametrize("harm", HARMS)
@@ -123,7 +125,8 @@ async def test_a_peer_replaces_an_untrusted_copy(harm):
         assert await outcome(node.engine.read(HEIR, 0, 1)) is RecoveringError
         await pull(node, HEIR, source)
         assert await node.content(HEIR) == HEIRS
-        assert not (node.store.suspects or node.store.directory.lost_flushes)
+        assert not (node.store.suspects)
+        assert not (node.store.directory.lost_flushes)
 
 
 async def test_an_accepted_base_excuses_its_heir_which_is_still_a_suspect():
@@ -180,7 +183,7 @@ async def test_a_power_cut_leaves_a_suspect_as_it_was_or_as_it_became(action, se
                 assert list((await node.engine.kept_content(HEIR, item.name, False)).damaged) == [1]
                 await when_ready(node.store.remove_put_aside, item)
             await node.finish()
-            assert not (await hidden(node) or disk.paths("objects") or node.store.unready), cut
+            assert not any((await hidden(node), disk.paths("objects"), node.store.unready)), cut
         if not was_cut:
             break
     assert cut > 30
@@ -208,6 +211,24 @@ async def test_a_copy_converts_its_parent_and_the_end_leaves_a_plain_store():
     async with serving(disk, FILES) as node:
         assert type(node.store) is SegmentObjects
         assert await node.content(OTHER) == HEIRS | {0: NEW}
+
+
+@pytest.mark.parametrize("is_retired", [False, True])
+async def test_a_new_copy_shares_the_blocks_of_a_file(is_retired):
+    store = family(disk := FaultyDisk())
+    builder = PatchBuilder(store.digests(OTHER))
+    builder.add(store.difference(BASE, builder.digests).encode())
+    patch = builder.patch(1, 0)._replace(origins=[layer_of(BASE)] * 1024)
+    if is_retired:
+        store.directory.allow_retired()
+        store.delete(BASE)
+    store.close()
+    async with serving(disk) as node:
+        await node.engine.patch(OTHER, patch, int, False)
+        await node.finish()
+        await ask(node.store.segments.settle)
+        assert [await node.content(oid) for oid in (HEIR, OTHER)] == [HEIRS, DATA]
+        assert node.store.usage().used_by_objects == (len(DATA) + 1) * BLOCK_SIZE
 
 
 async def test_an_object_that_is_made_again_outlives_the_deletions_of_its_file():
@@ -262,7 +283,8 @@ async def test_ended_runs_and_vanished_files_count_only_after_a_clean_stop(is_cl
         assert found == (((7,), {HEIR: version}) if is_clean else ((), {}))
         assert not store.has(HEIR)
     async with serving(disk) as (store, _, _):
-        assert not (store.directory.ended or store.directory.vanished)
+        assert not (store.directory.ended)
+        assert not (store.directory.vanished)
 
 
 async def test_without_room_for_a_store_the_files_are_served():

@@ -15,7 +15,7 @@ from storaged import daemon
 from storaged.engine.converting.evidence import Evidence
 from storaged.engine.converting.ledger import Ledger
 from storaged.engine.converting.objects import ConvertingObjects
-from storaged.engine.opening import FILES, SEGMENTS, open_store, segment_engine
+from storaged.engine.opening import FILES, SEGMENTS, open_store
 from storaged.store import superblock
 
 _EVENTS = {
@@ -89,7 +89,6 @@ class Conversions:
                 *((*where, counted(event, getattr(*where))) for event, where in _EVENTS.items()),
             ):
                 stack.enter_context(patch.object(owner, name, value))
-            stack.enter_context(patch("sim.world.SegmentEngine", segment_engine))
             yield self
 
 

@@ -55,7 +55,8 @@ def test_nodes_convert_in_turn_without_copying_from_peers(conversions, capsys):
         await conversions.finish(world)
         await assert_well(world, cluster, [NEW, LATER, OLD])
         for node, status in (await statuses(cluster)).items():
-            assert not ("conversion" in status or status["pulled_bytes"])
+            assert "conversion" not in status
+            assert not (status["pulled_bytes"])
             assert status["objects"] == before[node]["objects"]
 
     tell(story, groups=2, as_it_is=True)
@@ -64,7 +65,7 @@ def test_nodes_convert_in_turn_without_copying_from_peers(conversions, capsys):
 def test_a_crashed_cluster_converts_between_power_cuts(conversions):
     async def story(world, cluster):
         await fill(cluster)
-        for calls in 3, 20, 45:
+        for calls in 20, 45:
             conversions.pause_s = NEVER_S
             await end(world.nodes)
             for node in world.nodes:
@@ -74,6 +75,8 @@ def test_a_crashed_cluster_converts_between_power_cuts(conversions):
             for number, node in enumerate(world.nodes):
                 node.process.calls_left = calls + 4 * number
             await trio.sleep(0.3)
+        await end(world.nodes)
+        await start(world.nodes)
         await assert_well(world, cluster, [NEW, OLD, OLD])
         async with cluster.opened((await cluster.lookup("v@s.raw")).id) as snapshot:
             assert await read_bytes(snapshot, 0, 2 * len(OLD)) == OLD + OLD

@@ -44,8 +44,7 @@ from sim.network import SimHost, SimNetwork
 from storaged import client as daemon_client
 from storaged import server, wiring
 from storaged.daemon import Daemon, Machine, Options
-from storaged.engine.opening import open_store
-from storaged.engine.segment_engine import SegmentEngine
+from storaged.engine.opening import open_store, segment_engine
 from storaged.membership import membership
 from storaged.recovery import recovery
 from storaged.replica import batched_reads, checkpoints, diskwork
@@ -513,13 +512,13 @@ class World:
 async def _digests(store, oid):
     if isinstance(store, ObjectStore):
         return store.digests(oid)
-    return await SegmentEngine(store, Inline()).digests(oid)
+    return await segment_engine(store, Inline()).digests(oid)
 
 
 async def _read(store, oid, block):
     if isinstance(store, ObjectStore):
         return store.read(oid, block * BLOCK_SIZE, BLOCK_SIZE, wait=True)
-    return await SegmentEngine(store, Inline()).read(oid, block * BLOCK_SIZE, BLOCK_SIZE)
+    return await segment_engine(store, Inline()).read(oid, block * BLOCK_SIZE, BLOCK_SIZE)
 
 
 async def differ(oid: int, sides: Sequence[ObjectStore], damaged: Collection[ObjectStore]) -> bool:

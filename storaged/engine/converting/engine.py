@@ -111,9 +111,14 @@ class ConvertingEngine(SegmentEngine):
             return
         blocks, addresses = evidence.patched(patch), evidence.read.table.addresses
         growth = sum(bool(b.data) - bool(addresses[n]) for n, b in blocks.items() if not b.holder)
-        if growth > 0:
-            self._store.check_room(growth * BLOCK_SIZE, floor())
-        await when_ready(self._resolve, evidence, (patch.version, patch.lineage), blocks)
+
+        def attempt() -> None:
+            least = floor()  # It may refuse the row.
+            if growth > 0:
+                self._store.check_room(growth * BLOCK_SIZE, least)
+            self._resolve(evidence, (patch.version, patch.lineage), blocks)
+
+        await when_ready(attempt)
         self._store.good(oid).damaged = patch.damaged
 
     def _resolve(
@@ -125,6 +130,7 @@ class ConvertingEngine(SegmentEngine):
         blocks = {n: block for n, block in blocks.items() if block.checksum or checksums[n]}
         row = rows.Patch(*stat[:3], *stamp, blocks, max(1, int(time.time())))
         self._segments.now.change(row, BORROW)  # The evidence pays it back.
+        self._segments.kin.note(stat.name)
 
     async def put_aside(self) -> list[PutAside]:
         # The files first, here and for packs: copies move from there to the store.

@@ -64,6 +64,8 @@ class Ledger:
         for stat in stored_notes(directory):
             if not self.is_old(name := stat.name - NOTED):
                 self._load_note(name, Note.of(stat))
+        # An interrupted conversion's rows bring what was flushed long ago.
+        directory.unflushed = {k: v for k, v in directory.unflushed.items() if k[0] not in self}
 
     def __contains__(self, name: Any) -> bool:
         return name in self.notes or self.is_old(name)
@@ -107,6 +109,7 @@ class Ledger:
         self.kept.pop(name, None)
         if name in self.dying:
             return
+        self._directory.segments.kin.note(name)
         if note:
             self.notes[name] = note
         if name < SHELF:

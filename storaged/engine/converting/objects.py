@@ -10,21 +10,23 @@ from __future__ import annotations
 
 import secrets
 from functools import partial
-from itertools import compress
+from itertools import filterfalse
 
 from sheepfs.core.errors import RetryableError, SheepError, ShortageError
+from sheepfs.core.geometry import layer_of
+from sheepfs.core.stripes import is_pack
+from sheepfs.core.withheld import is_intact
 from storaged.conversion.old_directory import Meta
 from storaged.engine.comparison import BLOCKS
 from storaged.engine.converting.ledger import Ledger
 from storaged.engine.converting.worker import Turn, Worker
 from storaged.engine.directory import SegmentDirectory
 from storaged.engine.objects import SegmentObjects, kept_name
-from storaged.engine.sources import layout_of
 from storaged.segments import rows
+from storaged.segments.kin import Found, Sought
 from storaged.segments.rows import Stat, Table
 from storaged.store.base_store import NotReadyError, PutAside, Retry, Usage
-from storaged.store.entry import StoredObject
-from storaged.store.format import SUMS, Sources, bitmap
+from storaged.store.entry import StoredObject, sibling
 
 _NOTHING = (0,) * len(BLOCKS)
 
@@ -41,13 +43,13 @@ class ConvertingObjects(SegmentObjects):
         self._peeked: dict[int, Table] = {}
         self._moving: dict[int, int] = {}
         """Suspects on their way to quarantine -> their names there."""
-        self.segments.watch(lambda puts: self.mirror._follow(ledger.sift(puts)))
+        self.segments.watch(lambda puts: self.mirror.follow(ledger.sift(puts)))
 
     async def run(self, turn: Turn) -> None:
         """Convert all, and then get out of the way."""
         await self.worker.run(turn)
         self.unready = ()
-        self.segments.watch(self.mirror._follow)
+        self.segments.watch(self.mirror.follow)
 
     def ready(self, name: int) -> None:
         """Raise NotReadyError if a name is old."""
@@ -71,7 +73,6 @@ class ConvertingObjects(SegmentObjects):
         return entry
 
     def outline(self, oid: int) -> Table:
-        """Return a good object's table, which for a file has no addresses."""
         super().good(oid)
         if not self.ledger.is_old(oid):
             return self.table(oid)
@@ -92,14 +93,21 @@ class ConvertingObjects(SegmentObjects):
 
         self.worker.submit(read, use)
 
-    def sums(self, oid: int) -> bytes:
-        return SUMS[len(BLOCKS)].pack(*self.outline(oid).checksums)
-
-    def extents(self, oid: int) -> bytes:
-        return bitmap(compress(BLOCKS, self.outline(oid).checksums))
-
-    def layout(self, oid: int) -> Sources:
-        return layout_of(self.outline(oid))
+    async def relatives(self, oid: int, sought: Sought) -> Found:
+        # The files first: blocks move from there to records.
+        old, staged = self.directory.old, {}
+        if old and any(old.files.family(oid)):
+            origins = {origin for origin, _ in sought.values()} - {layer_of(oid)}
+            for origin in sorted(filterfalse(is_pack, origins)):
+                staged[origin] = await self.worker.staged(sibling(oid, origin))
+        found = await super().relatives(oid, sought)
+        for n in sorted(set(sought).difference(*found.held.values())):
+            origin, wanted = sought[n]
+            if (table := staged.get(origin)) and table.addresses[n] and table.sources[n] == origin:
+                slot = table.addresses[n], table.checksums[n], origin
+                if not wanted or is_intact(wanted, slot[1]):
+                    found.held.setdefault(table.stat.name, {})[n] = slot
+        return found
 
     def write(self, row: rows.Write, *, early: bool = False) -> None:
         self.ready(row.name)

@@ -21,6 +21,7 @@ from storaged.conversion.old_directory import Meta
 from storaged.engine.converting.ledger import Ledger
 from storaged.engine.directory import SegmentDirectory
 from storaged.engine.waiting import ask
+from storaged.segments.rows import Table
 from storaged.segments.tasks import Workers
 from storaged.store.base_store import Retry
 
@@ -84,6 +85,17 @@ class Worker:
                 if name in dying:
                     await converter.delete(name, ANY_VERSION)
                     del dying[name]
+
+    async def staged(self, oid: int) -> Table | None:
+        """See `Converter.staged`. Cancellation: it goes on."""
+        found: list[Table | None] = [None]
+
+        async def stage() -> None:
+            if self._converter:
+                found[0] = await self._converter.staged(oid)
+
+        await ask(self.submit, stage)
+        return found[0]
 
     async def meta(self, name: int) -> Meta | None:
         """Read a name's old header, if it has one. If the file goes meanwhile, it seems damaged."""
