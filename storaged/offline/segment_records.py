@@ -16,16 +16,16 @@ from contextlib import suppress
 from sheepfs.core.geometry import BLOCKS_PER_OBJECT, format_oid, layer_of
 from sheepfs.core.stripes import is_pack
 from sheepfs.core.withheld import is_intact, is_tagged
-from storaged.conversion.inventory import DAMAGED, STAGED, SUSPECT, quarantine_name
+from storaged.conversion.inventory import NOTED, STAGED, SUSPECT, quarantine_name
+from storaged.conversion.notes import Fact, Note, is_placeholder
 from storaged.offline.damaged_store import DamagedStore
 from storaged.offline.stored_copy import StoredCopy
 from storaged.segments.keys import HIDDEN, SHELF
+from storaged.segments.listing import stat_of
 from storaged.segments.record import LOST_SLOT, Record, Slot
 from storaged.store.disk import Disk
 from storaged.store.entry import sibling
 from storaged.store.format import MAX_BASES, UNKNOWN_SUM, ZERO_BLOCK, Sources, block_sum
-
-_BLOCK_BITS = (1 << BLOCKS_PER_OBJECT) - 1
 
 
 class SegmentRecords:
@@ -41,7 +41,8 @@ class SegmentRecords:
 
     def suspects(self) -> set[int]:
         """Return the objects that were marked dirty before their conversion, and still are."""
-        return {name - SUSPECT for name in self._names(SUSPECT, SUSPECT + SHELF)}
+        oids = (name - SUSPECT for name in self._names(SUSPECT, SUSPECT + SHELF))
+        return set(filter(self._note, oids))
 
     def quarantined(self, files: Sequence[str]) -> list[str]:
         """Return the names of the copies in quarantine, with those of old `files`, in order."""
@@ -59,32 +60,33 @@ class SegmentRecords:
         if not (found := self._find(oid)):
             return []
         store, (record, slots) = self._store, found
-        is_guessed, kind = oid in store.guessed, record.name - oid
+        is_guessed, (facts, named) = oid in store.guessed, self._note(oid) or Note(Fact.TABLE)
         problem, is_behind = "", store.may_be_behind or is_guessed
         if is_guessed:
             problem = "may be outdated: its part of the index is lost"
         elif is_behind:
             problem = "may lack its last flushes: the log is damaged"
-        elif kind == DAMAGED:
+        elif Fact.TABLE not in facts:
             problem = "its header or table was damaged before the conversion"
+        elif Fact.LOST_FLUSHES in facts or named > record.version:
+            problem, is_behind = "may lack flushes from before the conversion", True
         elif LOST_SLOT in slots:
             problem = f"the checksums of {slots.count(LOST_SLOT)} blocks are lost"
-        if kind == SUSPECT and any(is_tagged(slot[1]) for slot in store.slots(record)):
-            is_behind = True
-        is_guessed |= kind == DAMAGED
+        is_guessed |= Fact.TABLE not in facts
         copy = StoredCopy(
             oid,
             "segments",
             record.version,
             record.lineage,
-            blocks=((record.private | record.shared) & _BLOCK_BITS).bit_count(),
+            blocks=stat_of(record).blocks,
             table=tuple([slot[1] for slot in slots]),
             sources=_sources(oid, slots),
             # The addresses of a guessed record may be another disk's by now.
-            suspect=(kind == SUSPECT or store.may_be_behind) and not is_guessed,
+            suspect=(Fact.SUSPECT in facts or store.may_be_behind) and not is_guessed,
             problem=problem,
             changed=float(record.changed),
             may_be_behind=is_behind or is_guessed,
+            logged=named,
             is_guessed=is_guessed,
         )
         return [copy]
@@ -125,23 +127,25 @@ class SegmentRecords:
         names = self._store.names
         return names[bisect_left(names, start) : bisect_left(names, end)]
 
+    def _note(self, oid: int) -> Note | None:
+        """Return what the conversion has noted of an object that is not resolved yet."""
+        note = self._store.record(NOTED + oid)
+        own = note and self._store.record(oid)
+        return Note.of(stat_of(note)) if note and own and is_placeholder(stat_of(own)) else None
+
     def _find(self, oid: int) -> tuple[Record, list[Slot]] | None:
         """Return the record with an object's data, and its slots with the flushed checksums."""
         store = self._store
         if not (own := store.record(oid)):
             return None
         slots = store.slots(own)
-        hidden = store.record(SUSPECT + oid) or store.record(DAMAGED + oid)
-        # A crash may leave the hidden record of an object that has been resolved.
-        if not hidden or hidden.version != own.version or any(s[0] or is_pack(s[2]) for s in slots):
+        note = self._note(oid)
+        if not note or not (hidden := store.record(note.evidence(oid))):
             return own, slots
         for n, (address, found, source) in enumerate(store.slots(hidden)):
-            flushed = slots[n][1]
-            slots[n] = (
-                address,
-                found if flushed == UNKNOWN_SUM and is_tagged(found) else flushed,
-                source,
-            )
+            # The placeholder of an outdated file has unknown blocks where that had holes.
+            is_withheld = slots[n][1] == UNKNOWN_SUM and is_tagged(found)
+            slots[n] = address, found if is_withheld else slots[n][1], source
         return hidden, slots
 
 

@@ -13,8 +13,9 @@ from typing import Any
 
 import pytest
 
-from e2e.mounted_cluster import Mounted, object_bytes
+from e2e.mounted_cluster import Mounted
 from e2e.soak import slow
+from e2e.stored_copies import Copy, copies_in
 from fakes.waiting import DEADLINE_S
 from sheepctl.__main__ import main
 from sheepctl.quickstart.processes import wait_for
@@ -62,16 +63,13 @@ def kill_all_but_the_mount(mounted: Mounted) -> None:
 
 
 @contextmanager
-def flipped(*places: tuple[Path, int]) -> Iterator[None]:
-    """Flip one bit at each (file, offset); afterwards it is as it was."""
+def flipped(*blocks: tuple[Copy, int]) -> Iterator[None]:
+    """Flip one bit of each block; afterwards it is as it was."""
+    spots = [(copy.drive, spot) for copy, n in blocks for spot in copy.drive.spots(copy.oid, n)]
 
     def flip() -> None:
-        for path, offset in places:
-            with path.open("r+b") as file:
-                file.seek(offset)
-                (byte,) = file.read(1)
-                file.seek(offset)
-                file.write(bytes([byte ^ 4]))
+        for drive, spot in spots:
+            drive.flip(spot)
 
     flip()
     yield
@@ -140,9 +138,8 @@ def rebuild_from_damaged_directories(
     """One object is damaged in each directory: first not everywhere at the same place."""
     cluster = mounted.cluster
     first = expected["vm1@daily"][:OBJECT_SIZE]
-    (files,) = [f for f in mounted.object_files().values() if object_bytes(f[0]) == first]
-    offset = 40 * BLOCK_SIZE + 7
-    with flipped(*((path, i * 9 * BLOCK_SIZE + offset) for i, path in enumerate(files))):
+    (copies,) = [each for each in copies_in(cluster).values() if each[0].content() == first]
+    with flipped(*((copy, 40 + 9 * i) for i, copy in enumerate(copies))):
         before = {number: tree(cluster.node_directory(number)) for number in cluster.nodes}
         rescuer.check_all(expected)
         listed, code = rescuer.run("--list")
@@ -150,7 +147,7 @@ def rebuild_from_damaged_directories(
         unnamed = {rescuer.rescue(str(row["map"]))[1].rstrip(b"\0") for row in listed}
         assert unnamed == {content.rstrip(b"\0") for content in expected.values()}
         assert {n: tree(cluster.node_directory(n)) for n in cluster.nodes} == before
-    with flipped(*((path, offset) for path in files)):
+    with flipped(*((copy, 40) for copy in copies)):
         report, found, code = rescuer.rescue("vm1@daily", "--metadata", str(rescuer.export))
         lost = slice(40 * BLOCK_SIZE, 41 * BLOCK_SIZE)
         told = report["missing"] + report["doubtful"]

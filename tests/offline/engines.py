@@ -15,7 +15,7 @@ from sheepfs.core.geometry import BLOCK_SIZE, format_oid
 from storaged.engine.opening import FILES, SEGMENTS, open_store
 from storaged.offline.damaged_store import DamagedStore
 from storaged.offline.readonly import ReadOnlyDisk
-from storaged.segments.rows import NOTHING, Block, Patch, Write
+from storaged.segments.rows import NOTHING, Block, Delete, Move, Patch, Write, quarantined
 from storaged.segments.sizes import Sizes
 from storaged.store.entry import Place
 from storaged.store.format import block_sum
@@ -69,6 +69,15 @@ class Node:
             for number, data in blocks.items():
                 self.write(oid, number * BLOCK_SIZE, data, version)
 
+    def delete(self, oid):
+        if self.has_segments:
+            self.apply(Delete(oid, self.store.get(oid).version))
+        else:
+            self.store.delete(oid)
+
+    def quarantine(self, oid):
+        self.apply(Move(oid, self.store.get(oid).version, quarantined(oid, 1)))
+
     def patch(self, oid, blocks):
         entry = self.store.get(oid)
         self.apply(Patch(oid, *(entry.version, entry.lineage) * 2, blocks))
@@ -90,7 +99,7 @@ class Node:
         disk = self.directory.disk
         if self.has_segments:
             self.call("settle")
-            disk.rot("segments/0", self.store.table(oid).addresses[number] * BLOCK_SIZE)
+            disk.rot("segments/0", self.call("table", oid).addresses[number] * BLOCK_SIZE)
         else:
             disk.rot(self.store.get(oid).path, number * BLOCK_SIZE)
 

@@ -14,7 +14,7 @@ from conversion.rig import Converting, make, twin
 from conversion.test_model import NAMES, history
 from segments.rig import block, oid, walk
 from segments.test_model import Story
-from store.helpers import Killed, open_store, put
+from store.helpers import Killed, flush, open_store, put
 
 from fakes.faulty_disk import FaultyDisk
 from offline.engines import node_at, spoil
@@ -208,7 +208,7 @@ def test_withheld_blocks_are_outdated_and_the_quarantine_is_only_named(path):
     with node_at(path) as node:
         withheld = Block(checksum=withheld_sum(block_sum(block(301))), holder=LATE)
         node.patch(LATE, {0: withheld, 1: Block(checksum=WITHHELD_HOLE)})
-        node.store.quarantine(BASE)
+        node.quarantine(BASE)
     found = salvage(path, oid=LATE)
     assert (found.blocks, found.lost, found.outdated) == (CONTENT[LATE], [], True)
     assert salvage(path, oid=HEIR).blocks == CONTENT[HEIR]
@@ -284,3 +284,20 @@ async def test_hidden_records_give_what_their_files_had():
     assert (found.blocks, found.unverified, found.lost) == ({0: block(1), 1: block(3)}, [1], [])
     found = salvage_of([disk]).object(LATE)
     assert (found.blocks, found.outdated, 1 in found.lost) == ({0: block(1)}, True, True)
+
+
+async def test_a_suspect_that_lost_its_intent_log_stays_outdated_until_it_is_resolved():
+    store = open_store(disk := FaultyDisk())
+    make(store, BASE, {0: block(1)})
+    flush(store)
+    store.grow_log()
+    disk.kill()
+    disk.unlink("intent.log")
+    await (rig := converting(disk)).finish()
+    found = salvage_of([disk]).object(BASE)
+    assert (found.blocks, found.outdated) == ({0: block(1)}, True)
+    rig.write(BASE, 1, block(2), NOTHING)
+    rig.call("flush")
+    found = (rescue := salvage_of([disk])).object(BASE)
+    assert (found.blocks, found.outdated) == ({1: block(2)}, False)
+    assert not rescue.directories[0].marked

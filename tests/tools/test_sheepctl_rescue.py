@@ -85,7 +85,7 @@ class Place:
     def lose(self, oid: int, *disks: Path) -> None:
         for disk in disks or self.disks:
             with node_at(disk, cluster=CLUSTER) as node:
-                node.store.delete(oid)
+                node.delete(oid)
 
 
 EITHER = pytest.mark.parametrize("engines", [ENGINES, ENGINES[::-1]], ids=ENGINES)

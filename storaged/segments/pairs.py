@@ -1,0 +1,47 @@
+"""Restoring a missing manifest or table file from its twin, before a start.
+
+Always holds: the file appears whole or not at all, and only with what its twin has durably.
+"""
+
+from __future__ import annotations
+
+import logging
+
+from storaged.store.disk import (
+    Disk,
+    fits,
+    must_succeed,
+    read_around,
+    replacing,
+    write_all,
+)
+from storaged.store.retired import opened
+
+log = logging.getLogger(__name__)
+_SECOND = ".second"
+_STEP = 1 << 20
+
+
+def restore_pairs(disk: Disk) -> None:
+    """Complete each pair of which one file is left. Blocks. Raises OSError."""
+    paths = set(disk.listdir(""))
+    if "tables" in paths:
+        paths.update(f"tables/{name}" for name in disk.listdir("tables"))
+    for path in sorted(paths):
+        first = path.removesuffix(_SECOND)
+        twin = first + _SECOND if path == first else first
+        folder, _, name = first.rpartition("/")
+        if twin not in paths and (name.isdecimal() if folder else name == "manifest"):
+            log.warning("%s is missing: it is restored from %s", twin, path)
+            # A full drive may have left half of a new pair, which no start needs (I14).
+            fits(_copy, disk, path, twin)
+
+
+def _copy(disk: Disk, path: str, twin: str) -> None:
+    with opened(disk, path) as source, replacing(disk, twin) as target:
+        must_succeed(disk.fdatasync, source)
+        disk.drop_cache(source)  # It may hide a failed sync (I5).
+        offset = 0
+        while data := read_around(disk, source, _STEP, offset)[0]:
+            write_all(disk, target, data, offset)
+            offset += len(data)
