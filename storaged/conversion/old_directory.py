@@ -19,7 +19,8 @@ from typing import NamedTuple
 from xxhash import xxh3_64_intdigest
 
 from sheepfs.core.errors import CorruptError
-from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, OBJECT_SIZE, format_oid
+from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, OBJECT_SIZE, RETIRED, format_oid
+from sheepfs.core.runs import runs
 from sheepfs.core.stripes import is_pack
 from storaged.conversion.inventory import Inventory, OldFile
 from storaged.conversion.notes import Fact, Note
@@ -27,7 +28,7 @@ from storaged.segments.rows import Block
 from storaged.store import format as old
 from storaged.store import intent_format, startup
 from storaged.store.disk import Disk, disk_error, prefetcher, read_around, read_error, read_if_good
-from storaged.store.entry import StoredObject
+from storaged.store.entry import StoredObject, sibling
 from storaged.store.recordlog import RecordLog
 from storaged.store.removed import is_removed
 from storaged.store.replay import Replay
@@ -194,6 +195,27 @@ class OldDirectory:
         note = Note(Fact(sum(fact for fact, holds in facts.items() if holds)), named)
         doubts = is_suspect, is_stale or lost_flushes, is_stale
         return Meta(*stamp, table, sources, is_whole, is_ahead, *doubts, changed, blocks, note)
+
+    def verified(self, file: OldFile, offset: int, length: int) -> bytes | None:
+        """Read a range of an object; None unless its files have all of it, and that is good."""
+        meta, first = self.meta(file), offset // BLOCK_SIZE
+        if not (meta.is_trusted and meta.sources):
+            return None
+        (numbers, layers), pieces = meta.sources, []
+        blocks = range(first, -(-(offset + length) // BLOCK_SIZE))
+        for start, end, number in runs([numbers[n] if meta.table[n] else -1 for n in blocks]):
+            size, at = (end - start) * BLOCK_SIZE, (first + start) * BLOCK_SIZE
+            if number < 0:
+                pieces.append(bytes(size))
+            elif not number:
+                pieces.append(self._read(file, size, at)[0])
+            elif not is_pack(layers[number - 1]):
+                base = file._replace(oid=sibling(file.oid, layers[number - 1]))
+                retired = base._replace(suffix=RETIRED)
+                pieces.append(self._read(base, size, at)[0] or self._read(retired, size, at)[0])
+        data = b"".join(pieces)
+        is_good = old.block_sums(memoryview(data)) == [*meta.table[first : blocks.stop]]
+        return data[offset % BLOCK_SIZE :][:length] if is_good else None
 
     def blocks(self, file: OldFile) -> dict[int, Block]:
         """Read all blocks of a file but zeros, with the checksums of what was found."""

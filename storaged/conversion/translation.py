@@ -53,7 +53,10 @@ class Translation:
         """Return rows for a store that has none of its records."""
         meta, table = self._meta, self._meta.table
         if meta.is_trusted:
-            good = {n: self._verified(n) for n in compress(_ALL, table)}
+            good: dict[int, Block | None] = {}
+            if meta.sources and not meta.sources.layers:  # The usual case, without calls.
+                good = {n: b for n, b in self._own.items() if b.data and b.checksum == table[n]}
+            good |= {n: self._verified(n) for n in compress(_ALL, table) if n not in good}
             blocks = {n: block or Block(None, table[n]) for n, block in good.items()}
             rows = self._record(name, blocks)
             if not self._file.group and None in good.values():  # It may have been a suspect.

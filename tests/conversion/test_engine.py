@@ -201,6 +201,17 @@ async def test_lists_tables_and_usage_convert_nothing():
     assert store.status() == {"conversion": {"files_left": 2, "problem": ""}}
 
 
+@pytest.mark.parametrize("harm", [*(h for h in HARMS if h != "lost log"), "retired", "staged"])
+async def test_files_answer_a_read_only_with_good_blocks(harm):
+    disk = crashed(FaultyDisk(), harm if harm in HARMS else "nothing", is_clean=True)
+    async with serving(disk) as (store, _, _):
+        if harm not in HARMS:
+            await when_ready(store.delete if harm == "retired" else store.ready, BASE)
+        found = store.directory.old.verified(store.good_file(HEIR), 5, 3 * BLOCK_SIZE)
+    expected = DATA[0][5:] + NEW + DATA[2] + bytes(5)
+    assert found == (expected if harm in ("nothing", "retired") else None)
+
+
 async def test_a_copy_converts_its_parent_and_the_end_leaves_a_plain_store():
     family(disk := FaultyDisk()).close()
     async with serving(disk) as node:

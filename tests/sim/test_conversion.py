@@ -48,6 +48,8 @@ def test_nodes_convert_in_turn_without_copying_from_peers(conversions, capsys):
             await end([node], "stop")
             await start([node])
             await world.wait_whole()
+        assert await peering.content(cluster) == [NEW, OLD, OLD]
+        assert not conversions.seen["converted files"]
         await change(cluster, "v.raw", 4 * MIB, LATER)
         before = await statuses(cluster)
         print_nodes(list(map(asdict, node_statuses(cluster.router.map, before))))
@@ -58,6 +60,22 @@ def test_nodes_convert_in_turn_without_copying_from_peers(conversions, capsys):
             assert "conversion" not in status
             assert not (status["pulled_bytes"])
             assert status["objects"] == before[node]["objects"]
+
+    tell(story, groups=2, as_it_is=True)
+
+
+def test_a_read_of_a_bad_file_has_it_converted_and_repaired(conversions):
+    async def story(world, cluster):
+        await fill(cluster)
+        await end(world.nodes, "stop")
+        for node in world.nodes[1:]:
+            for path in node.disk.paths("objects"):
+                node.disk.rot(path, 0)
+        await start(world.nodes)
+        await world.wait_whole()
+        assert await peering.content(cluster) == [NEW, OLD, OLD]
+        while not any(s["repaired_blocks"] for s in (await statuses(cluster)).values()):
+            await trio.sleep(1)
 
     tell(story, groups=2, as_it_is=True)
 

@@ -1,7 +1,7 @@
 """A node's objects while some are still files, or suspects from that time.
 
 Always holds:
-- Data is read and changed only in the segment store: a call on a file first has it converted.
+- An object changes only in the segment store: its file is converted first.
 - Neither a deletion nor a look at a good table copies anything (I14, I18).
 - A file's deletion takes effect with `prepare`, in the step in which its caller has judged it.
 """
@@ -16,6 +16,7 @@ from sheepfs.core.errors import RetryableError, SheepError, ShortageError
 from sheepfs.core.geometry import layer_of
 from sheepfs.core.stripes import is_pack
 from sheepfs.core.withheld import is_intact
+from storaged.conversion.inventory import OldFile
 from storaged.conversion.old_directory import Meta
 from storaged.engine.comparison import BLOCKS
 from storaged.engine.converting.ledger import Ledger
@@ -69,8 +70,19 @@ class ConvertingObjects(SegmentObjects):
     def good(self, oid: int) -> StoredObject:
         entry = super().good(oid)
         if self.ledger.is_old(oid):
-            raise NotReadyError(partial(self._prepare_read, oid))
+            raise self.unconverted(oid)
         return entry
+
+    def unconverted(self, oid: int) -> NotReadyError:
+        """Return what makes a reader wait for an object's conversion."""
+        return NotReadyError(partial(self._prepare_read, oid))
+
+    def good_file(self, oid: int) -> OldFile | None:
+        """Return an object's file, if it has one and nothing is known against it."""
+        old = self.directory.old
+        if not old or self.health.failed or oid in self.suspects or oid in self.ledger.dying:
+            return None
+        return old.files.named(oid)
 
     def outline(self, oid: int) -> Table:
         super().good(oid)
