@@ -10,6 +10,7 @@ import logging
 from storaged.store.disk import (
     Disk,
     fits,
+    make_directory,
     must_succeed,
     read_around,
     replacing,
@@ -38,6 +39,7 @@ def restore_pairs(disk: Disk) -> None:
 
 
 def _copy(disk: Disk, path: str, twin: str) -> None:
+    make_directory(disk, "tmp")
     with opened(disk, path) as source, replacing(disk, twin) as target:
         must_succeed(disk.fdatasync, source)
         disk.drop_cache(source)  # It may hide a failed sync (I5).
