@@ -130,8 +130,9 @@ class SegmentSharing(BlockSharing):
             if table.addresses[n] and not has.private >> n & 1
             if has.owned >> n & 1 or table.sources[n] not in bases
         }
-        turn = Turn()
-        for heir in await ask(self._kin.sharers, oid, addresses) if addresses else ():
+        least = sibling(oid, min(map(table.sources.__getitem__, addresses), default=0))
+        heirs, turn = await ask(self._kin.sharers, least, addresses) if addresses else [], Turn()
+        for heir in filter(oid.__ne__, heirs):
             await turn.give_way()
             try:
                 with suppress(ObjectNotFoundError):

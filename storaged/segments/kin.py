@@ -30,13 +30,13 @@ from storaged.segments.tasks import Reply, Task
 from storaged.store.entry import sibling
 
 _Result = TypeVar("_Result")
-_Owners: TypeAlias = dict[int, set[int]]
+_Owners: TypeAlias = dict[int, tuple[int, ...]]
 """Origin -> who may own blocks of it in its object's place; pack -> a record that names it."""
 Sought: TypeAlias = Mapping[int, tuple[int, int]]
 """Block -> its origin or pack, and its checksum; 0: any."""
 
-REMEMBERED = 1 << 16
-"""Records, in the families whose owners are kept in memory."""
+REMEMBERED = 1 << 18
+"""Origins and names in memory, of about 130 bytes each."""
 _SMALL_FAMILY = 16
 _STEP = 16
 """Tables that are decoded without a pause."""
@@ -65,7 +65,7 @@ def positions(mask: int) -> list[int]:
 
 
 class Kin:
-    """Operations reply as those of the store do. They leave out absent and `unready` names."""
+    """Operations reply as those of the store do. They leave out absent names."""
 
     def __init__(self, state: State) -> None:
         self._state = state
@@ -78,7 +78,8 @@ class Kin:
         """Learn that a record may have come to own blocks of others, or to name a pack."""
         if family := self._families.get(place_of(name)):
             family.unseen.add(name)
-            self._count(family, 1)
+            family.notes += 1
+            self._count(family)
 
     def bequeathed(self, name: int) -> None:
         """Learn that the sweeper gives blocks to a record."""
@@ -93,19 +94,19 @@ class Kin:
         """Tell which other records store some blocks of an object, which need not be here."""
         self._run(self._find(oid, sought, unready), reply)
 
-    def sharers(self, oid: int, addresses: Mapping[int, int], reply: Reply[list[int]]) -> None:
-        """Tell the other objects that have one of these addresses at its block, oldest first."""
-        self._run(self._sharers(oid, addresses), reply)
+    def sharers(self, least: int, addresses: Mapping[int, int], reply: Reply[list[int]]) -> None:
+        """Tell the relatives from the id `least` on that have a block at its given address."""
+        self._run(self._sharers(least, addresses), reply)
 
-    def _sharers(self, oid: int, addresses: Mapping[int, int]) -> Task[list[int]]:
+    def _sharers(self, least: int, addresses: Mapping[int, int]) -> Task[list[int]]:
         mask = sum(1 << n for n in addresses)
 
         def shares(record: Record) -> bool:
             blocks = positions(mask & (record.inherited | record.shared) & ~record.private)
             return any(slot[0] == addresses[n] for n, slot in self._slots(blocks, record).items())
 
-        names = yield from listing.family(self._state, place_of(oid))
-        found = yield from self._each(shares, [name for name in names if oid != name < SHELF])
+        names = yield from listing.family(self._state, place_of(least))
+        found = yield from self._each(shares, [name for name in names if least <= name < SHELF])
         return list(filter(found.get, found))
 
     def _find(self, oid: int, sought: Sought, unready: Container[int]) -> Task[Found]:
@@ -136,7 +137,7 @@ class Kin:
             by_origin.setdefault(origin, []).append(n)
         # Who has the youngest blocks mostly has all older ones too.
         for origin, blocks in sorted(by_origin.items(), reverse=True):
-            yield from search([sibling(oid, origin), *sorted(owners.get(origin, ()))], blocks)
+            yield from search([sibling(oid, origin), *owners.get(origin, ())], blocks)
         if ownerless := retired.intersection(left):
             yield from search((yield from listing.family(self._state, place_of(oid))), ownerless)
         like = [*held, *(name for pack in sorted(packs) for name in owners.get(pack, ()))]
@@ -167,25 +168,31 @@ class Kin:
         if family.is_busy:
             yield lambda: not family.is_busy
         family.is_busy, is_listed, family.is_listed = True, family.is_listed, False
+        is_small = False
         try:
             if not is_listed:
                 names = yield from listing.family(self._state, place)
                 family.unseen.update(names)
-                if self._families.get(place) is family:
-                    self._count(family, len(names))
+                is_small = len(names) <= _SMALL_FAMILY
             while family.unseen:
                 names, family.unseen = sorted(family.unseen), set()
                 yield from self._each(partial(self._enter, family.owners), names)
             family.is_listed = True
         finally:
             family.is_busy = False
-        if family.size <= _SMALL_FAMILY and self._families.get(place) is family:
-            self._remembered -= self._families.pop(place).size
+        if self._families.get(place) is family:
+            if is_small:
+                self._remembered -= self._families.pop(place).size
+            else:
+                self._count(family)
         return family.owners
 
-    def _count(self, family: _Family, records: int) -> None:
-        family.size += records
-        self._remembered += records
+    def _count(self, family: _Family) -> None:
+        before, family.size = (
+            family.size,
+            4 + len(family.owners) + len(family.unseen) + family.notes // 16,
+        )
+        self._remembered += family.size - before
         while self._remembered > REMEMBERED:
             self._remembered -= self._families.popitem(last=False)[1].size
 
@@ -193,8 +200,9 @@ class Kin:
         foreign = record.inherited if record.name < SHELF else BLOCK_BITS
         slots = self._slots(positions((record.private | record.shared) & foreign), record)
         for origin in {source for _, _, source in slots.values()}:
-            owners.setdefault(origin, set()).add(record.name)
-        owners.update({pack: {record.name} for pack in listing.stat_of(record).packs})
+            if record.name not in (known := owners.get(origin, ())):
+                owners[origin] = record.name, *known
+        owners.update({pack: (record.name,) for pack in listing.stat_of(record).packs})
 
     def _slots(self, blocks: Sequence[int], record: Record) -> dict[int, Slot]:
         if len(blocks) <= _FEW_SLOTS:
@@ -220,12 +228,12 @@ class Kin:
 
 
 class _Family:
-    """`unseen`: the records that `owners` does not cover yet."""
+    """`unseen`: records that `owners` does not cover yet. `notes` stands for its stale names."""
 
     def __init__(self) -> None:
         self.owners: _Owners = {}
         self.unseen: set[int] = set()
-        self.size = 0
+        self.size = self.notes = 0
         self.is_listed = self.is_busy = False
 
 

@@ -92,12 +92,12 @@ def all_packs(disk, cluster):
 
 
 def data_blocks(disk):
-    """Return each place that is kept for a block of a data object -> the block's number.
+    """Return each place that is kept for a block of a data object -> its number and content.
 
     Those of deleted bases and of the quarantine count, and those that no sweep has freed yet.
     """
     found = {
-        Spot(path, n * BLOCK_SIZE): n
+        Spot(path, n * BLOCK_SIZE): (n, None)
         for path in disk.paths("objects") + disk.paths("quarantine")
         if not is_map_object(int(path.rpartition("/")[2][:16], 16))
         for n in disk.blocks_of(path)
@@ -108,8 +108,17 @@ def data_blocks(disk):
             span = view._state.files.span
             for n, address in _addresses(view):
                 if address and n < BLOCKS_PER_OBJECT:
-                    found[Spot(f"segments/{address // span}", address % span * BLOCK_SIZE)] = n
-    return found
+                    spot = Spot(f"segments/{address // span}", address % span * BLOCK_SIZE)
+                    found[spot] = n, view._state.cache.unwritten.get(address)
+    return {spot: (n, bytes(logged or _read(disk, spot))) for spot, (n, logged) in found.items()}
+
+
+def _read(disk, spot):
+    fd = disk.open(spot.path)
+    try:
+        return disk.pread(fd, BLOCK_SIZE, spot.offset)
+    finally:
+        disk.close(fd)
 
 
 def _addresses(view):

@@ -77,12 +77,9 @@ class Family:
 
     def found(self, node):
         """Yield place, number and content of each block of a guest on a node's disk."""
-        disk = node.disk
-        for spot, number in data_blocks(disk).items():
-            fd = disk.open(spot.path)
-            if (block := disk.pread(fd, BLOCK_SIZE, spot.offset)) in self.written:
+        for spot, (number, block) in data_blocks(node.disk).items():
+            if block in self.written:
                 yield spot, number, block
-            disk.close(fd)
 
     def stored(self, node):
         return Counter(block for _, _, block in self.found(node))

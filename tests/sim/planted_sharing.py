@@ -1,0 +1,31 @@
+"""The segment store's side of the bugs that cost only space (planted.py)."""
+
+from __future__ import annotations
+
+from sheepfs.core.geometry import place_of
+from storaged.engine.objects import SegmentObjects
+from storaged.segments.rows import Block, Patch
+from storaged.segments.sweeper import Sweeper
+
+
+def copy_into_heirs(put):
+    delete = SegmentObjects.delete
+
+    def copy_and_delete(self, oid):
+        state, catalog = self.segments._state, self.directory.catalog
+        family = [n for some in catalog.ids(oid) for n in some if place_of(n) == place_of(oid)]
+        for heir in family if self.has(oid) else ():
+            base, (stat, addresses, _, _) = self.table(oid), self.table(heir)
+            blocks = {
+                n: Block(state.cache.unwritten.get(address) or state.files.read(address, 1))
+                for n, address in enumerate(addresses)
+                if address and address == base.addresses[n]
+            }
+            self.segments.now.change(Patch(*stat[:3], *stat[1:3], blocks))
+        delete(self, oid)
+
+    put(SegmentObjects, "delete", copy_and_delete)
+
+
+def never_sweep(put):
+    put(Sweeper, "_settle", lambda *_: iter(()))
