@@ -254,7 +254,7 @@ def share_pages(draft: Draft, record: Record, table: Sequence[Slot], other: Reco
             continue
         fits = map(eq, table[first:], SLOT.iter_unpack(page[: len(blocks) * SLOT.size]))
         differing = [n for n, is_same in zip(blocks, fits, strict=True) if not is_same]
-        if len(differing) < min(len(delta), draft.state.sizes.delta):
+        if len(differing) < min(len(delta), draft.state.sizes.delta + len(PAGES)):
             draft.drop(record, [position])
             for n in delta:
                 del record.slots[n]

@@ -47,3 +47,12 @@ def test_without_packs_the_reply_is_that_of_older_versions(count, with_packs):
 def test_an_inconsistent_reply_is_refused(body):
     with pytest.raises(ProtocolError):
         Layout.decode(body)
+
+
+def test_origins_follow_a_layout_and_name_no_other_packs():
+    origins = (11, ID, 27, 35, *[0] * 1020)
+    wide = PACKED._replace(origins=origins)
+    assert Layout.decode(wide.encode(with_packs=True)) == wide
+    assert Layout.decode(wide.encode(with_packs=False)).names()[:4] == (11, 0, 27, 35)
+    with pytest.raises(ProtocolError):
+        Layout.decode(wide._replace(origins=origins[::-1]).encode(with_packs=True))

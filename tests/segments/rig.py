@@ -9,7 +9,7 @@ from sheepfs.core.geometry import BLOCK_SIZE, data_object, make_layer
 from sheepfs.core.runs import set_bits
 from storaged.segments import keys, store
 from storaged.segments.draft import RETIRED_BLOCK
-from storaged.segments.record import PAGES, Record
+from storaged.segments.record import BLOCK_BITS, FIRST_PAGE, LOST_SLOT, PAGES, Record
 from storaged.segments.rows import NOTHING, Delete, Write
 from storaged.segments.sizes import Sizes
 from storaged.segments.tree import CHILD, decode_node
@@ -148,6 +148,9 @@ def audit(state):
             named.update([slot[0] for slot in slots if slot[0]])
             private += [slots[position][0] for position in set_bits(record.private)]
             owned += [slots[position][0] for position in set_bits(record.shared)]
+            counted = (record.private | record.shared | record.inherited) & BLOCK_BITS
+            filled = [n for n, slot in enumerate(slots[:FIRST_PAGE]) if slot[1]]
+            assert [*set_bits(counted)] == filled or LOST_SLOT in slots, "the masks miscount"
         else:
             listed.add(key)
     used = set()

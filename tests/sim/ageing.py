@@ -33,7 +33,7 @@ from sim.world import CLUSTER, PORT, World, down
 from storaged import presence, reports
 from storaged.cold import policies
 from storaged.segments import kin, store
-from storaged.store import dirtylog, index, intent_log, open_files, prefetch, token_log
+from storaged.store import dirtylog, index, intent_log, open_files, streams, token_log
 
 MONDAY = datetime(2024, 1, 1, tzinfo=UTC)
 WEEK_S = 600.0
@@ -46,7 +46,7 @@ LIMITS = {
     (dirtylog, "MAX_BYTES"): 16 * KIB,
     (index, "MAX_CHANGES"): 32,
     (token_log, "_SLACK"): 32,
-    (prefetch, "_MOST_STREAMS"): 8,
+    (streams, "_MOST_STREAMS"): 8,
     (open_files, "_MAX_OPEN"): 64,
     (accounts, "KEPT"): 16,
     (presence, "REMEMBERED"): 16,
