@@ -150,7 +150,7 @@ def audit(state):
             owned += [slots[position][0] for position in set_bits(record.shared)]
             counted = (record.private | record.shared | record.inherited) & BLOCK_BITS
             filled = [n for n, slot in enumerate(slots[:FIRST_PAGE]) if slot[1]]
-            assert [*set_bits(counted)] == filled or LOST_SLOT in slots, "the masks miscount"
+            assert [*set_bits(counted)] == filled or LOST_SLOT in slots, "blocks are miscounted"
         else:
             listed.add(key)
     used = set()
