@@ -26,6 +26,7 @@ from storaged.cold.shard_client import ShardClient
 from storaged.cold.shard_server import ShardServer
 from storaged.recovery.recovery import Recovery
 from storaged.replica.local import Local
+from storaged.segments.store import SegmentStore
 from storaged.store.format import META_SIZE, decode_header
 from storaged.store.open_files import OpenFiles
 
@@ -185,7 +186,11 @@ async def test_a_census_spares_a_pack_whose_name_is_on_its_way_to_a_member(world
 @told()
 async def test_a_pack_is_dropped_only_when_no_power_cut_can_bring_its_name_back(world, cold):
     await cold.pack()
-    with cold.stopping(Local, "patch", cold.members[1], after=True):
+    with (
+        cold.stopping(Local, "patch", cold.members[1], after=True),
+        pytest.MonkeyPatch.context() as patch,
+    ):
+        patch.setattr(SegmentStore, "tick", lambda _: True)  # It would log the change in time.
         await cold.unpack()
         await trio.sleep(5)
     await cold.until("the pack is dropped", lambda: not cold.stored())
