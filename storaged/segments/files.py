@@ -135,14 +135,18 @@ class Files:
 
     def write(self, blocks: Mapping[int, bytes]) -> set[int]:
         """Write blocks to their addresses; return the segments to `sync`."""
-        changed = set()
+        changed, pwrite = set(), self.disk.pwrite
         for start, end in extents(blocks):
-            number = start // self.span
+            number, first = divmod(start, self.span)
+            changed.add(number)
+            if end - start == 1 and start < TABLES:  # As nearly all of random writes.
+                (fd,) = self.segments[number]
+                if pwrite(fd, blocks[start], first * BLOCK_SIZE) == BLOCK_SIZE:
+                    continue
             for at in range(start, end, _WRITE_BLOCKS):
                 data = b"".join(map(blocks.__getitem__, range(at, min(end, at + _WRITE_BLOCKS))))
                 for fd in self.segments[number]:
                     write_all(self.disk, fd, data, at % self.span * BLOCK_SIZE)
-            changed.add(number)
         return changed
 
     def sync(self, numbers: Iterable[int]) -> None:

@@ -12,9 +12,10 @@ from fakes.faulty_disk import FaultyDisk
 from segments.rig import SMALL, Rig, block, oid, walk
 from sheepfs.core.errors import NoSpaceError
 from sheepfs.core.geometry import BLOCK_SIZE
+from storaged.segments import strings
 from storaged.segments.files import Files
 from storaged.segments.rows import NOTHING, Write
-from storaged.segments.tree import Rewrite, Root
+from storaged.segments.tree import Rewrite, Root, find
 from storaged.store.disk import DiskHealth, FileDisk
 
 
@@ -170,6 +171,8 @@ def test_the_tree_keeps_within_its_reserved_pages_and_shrinks_again(seed):
         changes = dict.fromkeys(rng.sample(sorted(model), min(len(model), size // 2)), b"")
         for _ in range(size if turn < 30 else 0):
             changes[rng.randbytes(25)] = bytes(rng.choice([1, 300, 900, 3800]))
+        for key in rng.sample(sorted(model), min(len(model), 20)):
+            changes.setdefault(key, bytes(min(3800, len(model[key]) + rng.choice([0, 26, 500]))))
         rewrite = Rewrite(files, [next(addresses) for _ in range(root.pages_for(len(changes)))])
         root = rewrite.apply(root, sorted(changes.items()))
         model = {key: value for key, value in (model | changes).items() if value}
@@ -181,3 +184,9 @@ def test_the_tree_keeps_within_its_reserved_pages_and_shrinks_again(seed):
         if not model:
             break
     assert 2 in heights
+
+
+def test_a_key_is_not_found_across_two_others_or_in_a_value():
+    leaf = strings.join([b"ab", b"ac", b"ba", b"1", b"zz", b"333"])
+    found = [leaf[slice(*find(leaf, key)[1:])] for key in (b"ab", b"ba", b"cb", b"zz")]
+    assert found == [b"1", b"333", b"", b""]
