@@ -14,12 +14,13 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from sheepfs.core.geometry import kind_and_layer, layer_of, map_object
+from sheepfs.core.geometry import data_object, kind_and_layer, layer_of, map_object
 from sheepfs.core.wire import Buffer
 
 RECORD = struct.Struct("<QQIHHBBH")
 """oid, version, lineage, blocks, pg, pool, state, number of bases."""
 _VERSIONED = struct.Struct("<QQIH")
+_LAYER_IDS = data_object(1, 0)
 _SHELF_BITS = 12
 
 
@@ -128,7 +129,7 @@ class Shelves:
                     yield shelf
 
     def _shelf(self, oid: int) -> Shelf | None:
-        layer = self._layers.get(kind_and_layer(oid))
+        layer = self._layers.get(oid // _LAYER_IDS)  # `kind_and_layer`, without a call.
         return None if layer is None else layer.get(oid >> _SHELF_BITS)
 
 

@@ -60,9 +60,9 @@ def test_a_spread_write_takes_few_calls(is_real, tmp_path):
         over = [each / (4 * OBJECTS) for each in calls_of(lambda: write_to_each(0))]
         fresh = [each / (4 * OBJECTS) for each in calls_of(lambda: write_to_each(500))]
     print(f"calls in and beside the loop: overwrite {over}, first write {fresh}")
-    assert over[0] <= 11
-    assert fresh[0] <= 11.5
-    assert max(over[1], fresh[1]) <= 2
+    assert over[0] <= 5
+    assert fresh[0] <= 5
+    assert max(over[1], fresh[1]) <= 1
 
 
 async def call(operation, *arguments):

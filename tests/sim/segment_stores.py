@@ -34,7 +34,7 @@ _EVENTS = {
     "cold pages": (ColdError, "__init__"),
     "waits for the log": (Journal, "relief"),
     "waits for room": (Checkpoints, "make_room"),
-    "spills": (draft, "spilled"),
+    "spills": (draft.Draft, "_spill"),
     "large writes": (Journal, "_write_durably"),
     "checkpoints": (Checkpoints, "_checkpoint"),
     "replayed appends": (startup, "_redo"),
