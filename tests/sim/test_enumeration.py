@@ -22,6 +22,9 @@ SYMPTOMS = {
     "serve_an_outdated_copy": "UNACCEPTED",
     "record_no_damage": "health is ok",
     "take_a_truncated_file_for_holes": "ZEROS",
+    "take_the_first_manifest": "reads give",
+    "end_the_log_at_any_damage": "reads give",
+    "take_lost_slots_for_holes": "ZEROS",
 }
 """A planted bug -> what the case that finds it says."""
 
@@ -32,19 +35,29 @@ def assert_clean(*arguments):
 
 
 @slow
+@pytest.mark.files_engine
 def test_a_sample_of_the_enumeration_is_clean():
     move_while_peering = "3.head.stale-directory.power.peer-dies.move-import"
     drain_outdated = "1.head.missing-log.power.together.drain"
     assert_clean("*", move_while_peering, drain_outdated, "--sample", "--jobs", "1")
 
 
+@slow
+def test_some_damage_to_segments_is_clean():
+    cases_of_a_pair = "2.head.stale-log.kill.first.none", "2.head.flip-log-data.power.first.none"
+    assert_clean(*cases.SEGMENT_FINDERS.values(), *cases_of_a_pair, "--engine=segments", "--jobs=1")
+
+
 @only_at_full_length
-def test_the_whole_enumeration_is_clean():
-    assert_clean()
+@pytest.mark.parametrize("engine", cases.DAMAGES)
+def test_the_whole_enumeration_is_clean(engine):
+    assert_clean("--engine", engine)
 
 
 @in_soak
 @pytest.mark.parametrize("bug", sorted({*IN_ENUMERATION, *SYMPTOMS}))
 def test_the_enumeration_finds_a_planted_bug(bug):
-    done = simulate("damage", cases.FINDERS[bug], "--bug", bug)
+    case = (cases.FINDERS | cases.SEGMENT_FINDERS)[bug]
+    engine = "files" if bug in cases.FINDERS else "segments"
+    done = simulate("damage", case, "--bug", bug, "--engine", engine)
     assert re.search(f"FAILED: .*{SYMPTOMS[bug]}", done.stdout), done.stdout[-2000:] + done.stderr

@@ -6,12 +6,18 @@ from e2e.soak import SOAK, slow
 from sim.promises import PROMISES
 from sim.running import simulate
 
+SHORT = (
+    "--operations 300 --faults 10 --nodes 3"
+    " --only kill_node_within_a_call,cut_power,cut_power_of_all,fail_sync,fill_disk,rot,spoil_write"
+)
 SEEDS = {
     # Each fault comes once before any comes again.
     "single": (f"0-{len(PROMISES) - 1} --faults 1", "0-1999"),
     "harsh": ("h0", "h0-499"),
     "writethrough": ("100-101 --faults 1 --writethrough", "0-1999 --writethrough"),
     "packing": ("0-4 --packing", "0-499 h0-99 --packing"),
+    "segments": (f"h7 {SHORT} --engine segments", "0-999 h0-499 f0-99 --engine segments"),
+    "mixed": (f"h9 {SHORT} --engine mixed", "0-499 h0-199 --engine mixed"),
 }
 """Kind -> its arguments, and those in a soak."""
 

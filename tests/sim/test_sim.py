@@ -47,3 +47,10 @@ def test_a_planted_bug_is_found_within_200_seeds(bug: str) -> None:
     assert done.returncode == 1, done.stdout[-2000:] + done.stderr[-2000:]
     assert "FAILED" in done.stdout
     assert not re.search("TypeError|AttributeError", done.stdout), "the bug itself is broken"
+
+
+@in_soak
+def test_a_planted_bug_of_sharing_in_segments_is_found():
+    done = simulate("0-19", "--engine", "segments", "--bug", "keep_lent_blocks_private", "--first")
+    assert "FAILED" in done.stdout
+    assert not re.search("TypeError|AttributeError", done.stdout), "the bug itself is broken"
