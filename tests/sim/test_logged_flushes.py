@@ -33,6 +33,7 @@ async def logged(world, cluster):
     volume = await cluster.open((await cluster.lookup("v1.raw")).id)
     try:
         await volume.attach()
+        await commit(volume, b"b")
         while not all(map(has_entries, world.nodes)):
             await commit(volume, b"b")
         yield volume

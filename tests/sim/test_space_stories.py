@@ -11,6 +11,7 @@ import trio
 from e2e.soak import slow
 from fakes.drive import Drive
 from fakes.faulty_disk import UNFILLED
+from fakes.small_store import SMALL_STORE
 from sheepfs.callbacks import OperationError, completion
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.core.kv import Put, Transaction
@@ -101,7 +102,9 @@ def test_what_is_deleted_while_a_node_catches_up_does_not_come_back() -> None:
     tell(story)
 
 
-def test_writes_go_on_when_one_node_is_full_and_others_have_room() -> None:
+def test_writes_go_on_when_one_node_is_full_and_others_have_room(monkeypatch) -> None:
+    monkeypatch.setattr("sim.world.SMALL_STORE", SMALL_STORE._replace(pool=64))
+
     async def story(world: World, cluster: Cluster) -> None:
         await cluster.catalog.vdis.create("v1.raw", 1000 * 4 * MIB, 3)
         volume = await cluster.open((await cluster.lookup("v1.raw")).id)
@@ -125,6 +128,9 @@ def test_writes_go_on_when_one_node_is_full_and_others_have_room() -> None:
         assert await write_to_all_groups(0)
         node = world.nodes[2]
         node.disk.fill(0)
+        for first in (300, 400, 500) if Drive(node.disk).has_segments else ():
+            if not await write_to_all_groups(first):  # Its pool of blocks lasts a while.
+                break
         assert not await write_to_all_groups(100)
         with trio.fail_after(60):
             while not await write_to_all_groups(200):
@@ -198,6 +204,7 @@ def test_nobody_waits_for_the_space_of_a_large_discard() -> None:
     tell(story, as_it_is=True)
 
 
+@pytest.mark.files_engine
 def test_the_planted_bug_is_found_by_its_story() -> None:
     assert_found(
         "free_deleted_objects_in_the_loop", test_nobody_waits_for_the_space_of_a_large_discard
