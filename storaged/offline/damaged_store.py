@@ -73,7 +73,7 @@ class DamagedStore:
 
     def read(self, slots: Mapping[int, Slot]) -> dict[int, memoryview]:
         """Return the data of some blocks, unchecked, without those that have none here."""
-        stored = {}
+        stored: dict[int, bytes] = {}
         for start, end in extents({slot[0] for slot in slots.values()} - {0}):
             stored.update(enumerate(_split(self._files.read(start, end - start)), start))
         found = {}
