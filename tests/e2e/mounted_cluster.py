@@ -16,7 +16,6 @@ from e2e import forked
 from e2e.soak import SOAK
 from sheepctl.quickstart.local_cluster import LocalCluster, unmount_lazily
 from sheepctl.quickstart.processes import StartError, process_start, wait_for
-from sheepfs.core.geometry import OBJECT_SIZE
 
 SETTLE_S = 120.0
 POLL_S = 0.4
@@ -140,14 +139,6 @@ class Mounted:
         report: dict[str, Any] = json.loads(done.stdout)
         return report
 
-    def object_files(self) -> dict[str, list[Path]]:
-        """Return object id (16 hex digits) -> its files on all nodes."""
-        found: dict[str, list[Path]] = {}
-        for number in self.cluster.nodes:
-            for path in (self.cluster.node_directory(number) / "objects").glob("*/*/*"):
-                found.setdefault(path.name, []).append(path)
-        return found
-
 
 @contextmanager
 def running(cluster: QuickCluster, mount: Path) -> Iterator[Mounted]:
@@ -158,12 +149,6 @@ def running(cluster: QuickCluster, mount: Path) -> Iterator[Mounted]:
         yield mounted
     finally:
         cluster.destroy()
-
-
-def object_bytes(path: Path) -> bytes:
-    """Return the data of an object file: its first 4 MiB."""
-    with path.open("rb") as file:
-        return file.read(OBJECT_SIZE).ljust(OBJECT_SIZE, b"\0")
 
 
 def run(*argv: str | Path, timeout_s: float = 60, check: bool = True) -> str:

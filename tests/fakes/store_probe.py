@@ -37,6 +37,7 @@ class Probe:
     def fill(self, blocks=0):
         """Leave only the reserve, and room for writes of so many new blocks."""
         self._space._reserve, self._space._budget = 1 << 60, blocks * BLOCK_SIZE
+        self._space.has_room = False
 
     def free(self):
         """Undo `fill` or `fill_unnoticed`."""
@@ -115,8 +116,8 @@ class SegmentProbe(Probe):
         return bytes(data)
 
     def write(self, oid, offset, data, version, *, create=False, base=None):
-        if (old := self._store.get(oid)) and old.version >= version:  # It would count as a retry.
-            self._change(rows.Patch(oid, old.version, old.lineage, version - 1, old.lineage, {}))
+        if create:
+            self.delete(oid)  # Or it might count as a retry.
         prev = entry.version if (entry := self._store.get(base or oid)) else 0
         self._change(rows.Write(oid, offset, data, prev, version, base or rows.NOTHING * create))
 

@@ -29,6 +29,8 @@ from storaged.replica.joining import waves
 from storaged.replica.resync_from_peer import decode_layout
 from storaged.space.removal import Removal
 
+pytestmark = pytest.mark.both_engines
+
 BLOCK = 4096
 OLD, OPEN, LATER = (make_layer(serial, 2, 3) for serial in (2, 3, 4))
 BASE_OID, OID, LAST = (data_object(layer, 0) for layer in (OLD, OPEN, LATER))

@@ -17,6 +17,8 @@ from sheepfs.core.wire import FLAG_CREATE, Op
 from sheepfs.net.router import Router
 from storaged.store.format import META_OFFSET
 
+pytestmark = pytest.mark.both_engines
+
 BLOCK = 4096
 OID, OTHER = (data_object(make_layer(1, 2, 3), i) for i in range(2))
 V = 1 << 40

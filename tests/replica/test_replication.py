@@ -24,7 +24,7 @@ from sheepfs.replication.object_reader import ObjectReader
 from sheepfs.replication.replicator import Replicator
 from storaged.replica.pacing import PIECE
 
-pytestmark = pytest.mark.usefixtures("short_pieces")
+pytestmark = [pytest.mark.both_engines, pytest.mark.usefixtures("short_pieces")]
 
 VDI, LAYER = 2, make_layer(2, 2, 3)
 OID = data_object(LAYER, 0)
@@ -276,7 +276,6 @@ async def test_a_write_on_an_older_version_is_refused_with_the_one_that_is_there
         assert caught.value.version == holder.replicator.state(OID).version
 
 
-@pytest.mark.both_engines
 async def test_a_change_of_what_is_there_is_carried_out_whatever_its_number(tmp_path: Path) -> None:
     """Also where it is not marked as dirty any more, and only the longer way finds that."""
     async with (

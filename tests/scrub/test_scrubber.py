@@ -158,6 +158,7 @@ async def test_what_is_good_is_found_good(tmp_path: Path) -> None:
             assert told["checked_objects"] == 4
 
 
+@pytest.mark.both_engines
 async def test_a_bad_block_is_mended_durably_from_another_member(tmp_path: Path) -> None:
     async with scrubbed(tmp_path) as whole:
         await whole.nodes[2].probe.spoil(OID, 3 * BLOCK + 7)
@@ -231,6 +232,7 @@ async def test_members_that_are_damaged_in_different_places_mend_each_other(
         assert whole.total("unrepairable") == 0
 
 
+@pytest.mark.both_engines
 async def test_a_block_that_is_bad_everywhere_is_named_until_it_is_overwritten(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -260,6 +262,7 @@ async def test_a_block_that_is_bad_everywhere_is_named_until_it_is_overwritten(
         assert whole.total("repaired") == 0
 
 
+@pytest.mark.both_engines
 async def test_a_copy_that_a_map_names_and_a_member_lost_comes_back(tmp_path: Path) -> None:
     async with scrubbed(tmp_path, clean=False) as whole:
         for number in (1, 3):
@@ -326,6 +329,7 @@ async def test_good_copies_with_other_bytes_at_one_version_are_an_alarm_and_stay
         assert whole.total("unrepairable") == 0
 
 
+@pytest.mark.both_engines
 async def test_two_copies_that_agree_repair_a_third_of_their_version(tmp_path: Path) -> None:
     async with scrubbed(tmp_path, clean=False) as whole:
         version = await whole.fill(OID, b"b" * BLOCK, nodes=(2, 3))
@@ -346,6 +350,7 @@ async def test_of_copies_with_other_tables_the_one_with_bad_data_is_no_source(
         assert whole.total("repaired") == 1
 
 
+@pytest.mark.both_engines
 async def test_an_older_copy_never_takes_the_place_of_a_damaged_newer_one(tmp_path: Path) -> None:
     async with scrubbed(tmp_path) as whole:
         await whole.fill(OID, b"b" * BLOCK, nodes=(2,))
@@ -370,6 +375,7 @@ async def test_a_repair_that_may_not_go_back_leaves_a_newer_copy(tmp_path: Path)
         assert whole.contents(OID) == {b"a" * BLOCK}
 
 
+@pytest.mark.both_engines
 async def test_writes_beside_both_passes_are_never_taken_for_damage(tmp_path: Path) -> None:
     async with scrubbed(tmp_path, clean=False) as whole, trio.open_nursery() as nursery:
         links = [whole.nodes[1].router.link(2), whole.nodes[1].router.link(3)]

@@ -30,10 +30,15 @@ class Space:
 
     def __init__(self, cluster):
         node = cluster.nodes[1]
-        self.fill, self.free = node.probe.fill_unnoticed, node.probe.free
+        self._probe = node.probe
         self._write, node.store.write = node.store.write, self._count
         self.refusals = 0
-        self.fill()
+        self.is_full = True
+
+    def _set_full(self, is_full):
+        (self._probe.fill_unnoticed if is_full else self._probe.free)()
+
+    is_full = property(fset=_set_full)
 
     def _count(self, *arguments, **options):
         try:
@@ -71,6 +76,7 @@ def answer_writes(cluster, handler=None):
         node.server.handlers[Op.WRITE] = handler or node.replica.handle
 
 
+@pytest.mark.both_engines
 async def test_a_flush_waits_for_room_and_the_stall_is_reported(tmp_path, monkeypatch):
     monkeypatch.setattr(stalls, "STALL_LOG_S", 0.1)
     async with refused_once(tmp_path) as (space, mount):
@@ -81,7 +87,7 @@ async def test_a_flush_waits_for_room_and_the_stall_is_reported(tmp_path, monkey
             await mount.write_back(1, b"needs no room")
             assert await mount.read(HOLE - 2, 3) == b"\0\0b"
             assert len(nursery.child_tasks) == 2
-            space.free()
+            space.is_full = False
         assert await mount.read(HOLE, 7) == b"blaterb"
         assert not mount.volume.stalled
 
@@ -109,7 +115,7 @@ async def test_requests_give_up_on_a_node_that_stays_full_but_the_write_does_not
             with pytest.raises(OperationError, match="ENOSPC"):
                 await request()
         monkeypatch.setattr(postponed, "PATIENCE_S", 60)
-        space.free()
+        space.is_full = False
         await mount.flush()
         assert await mount.read(HOLE, BLOCK) == B
 
@@ -123,6 +129,7 @@ async def test_a_disk_is_released_although_a_node_stays_full(tmp_path, monkeypat
         assert not mount.etcd.record.clean
 
 
+@pytest.mark.both_engines
 async def test_a_disk_released_while_a_node_is_full_stays_readable(tmp_path, monkeypatch):
     monkeypatch.setattr("sheepfs.volume.attached.DISCARD_PATIENCE_S", 10)
     monkeypatch.setattr(postponed, "PATIENCE_S", 0.1)
@@ -153,7 +160,7 @@ async def test_changes_keep_their_order_through_full_nodes_and_restarts(tmp_path
         for _ in range(3):
             await mount.volume.punch(0, len(model) - 1)
             model[:] = bytes(len(model))
-            space.fill()
+            space.is_full = True
             acknowledged = []
             for _ in range(12):
                 at, data = rng.randrange(12) * BLOCK, rng.randbytes(rng.randint(1, 3) * BLOCK)
@@ -164,7 +171,7 @@ async def test_changes_keep_their_order_through_full_nodes_and_restarts(tmp_path
             assert await mount.read(0, len(model)) == model
             for _ in range(rng.randrange(3)):
                 mount = await restart(mount)
-            space.free()
+            space.is_full = False
             at = rng.randrange(12 * BLOCK)
             await mount.write_back(at, C)
             model[at : at + BLOCK] = C

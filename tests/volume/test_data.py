@@ -356,16 +356,18 @@ async def test_nobody_waits_for_ever_for_a_flush_of_a_vdi_that_is_let_go(tmp_pat
 # -- no space -----------------------------------------------------------------------------------
 
 
-def fill(cluster: StaticCluster, node: int) -> None:
-    """From now on only the reserve is left on a node's disk."""
-    cluster.nodes[node].probe.fill()
+def fill(mount: StaticMount, node: int) -> None:
+    """Leave only the reserve on a node's disk. The mount knows, so it caches no write."""
+    mount.cluster.nodes[node].probe.fill()
+    mount.router.links[node].has_room = False
 
 
+@pytest.mark.both_engines
 async def test_a_creation_without_space_leaves_a_hole_and_no_object(tmp_path: Path) -> None:
     async with mounted(tmp_path, 2 * OBJECT_SIZE) as (cluster, here, there):
         await here.write(0, A)
         await here.flush()
-        fill(cluster, 3)
+        fill(here, 3)
         with pytest.raises(OperationError, match="ENOSPC"):
             await here.write(OBJECT_SIZE, B)
         assert await here.read(OBJECT_SIZE, BLOCK) == bytes(BLOCK)
@@ -378,12 +380,13 @@ async def test_a_creation_without_space_leaves_a_hole_and_no_object(tmp_path: Pa
         assert await there.read(0, OBJECT_SIZE + BLOCK) == A + bytes(OBJECT_SIZE)
 
 
+@pytest.mark.both_engines
 async def test_a_copy_without_space_leaves_the_frozen_object_and_no_other(tmp_path: Path) -> None:
     async with mounted(tmp_path, OBJECT_SIZE) as (cluster, here, _):
         await here.write(0, A)
         await here.snapshot()
         copy = data_object(here.held.open_layer, 0)
-        fill(cluster, 3)
+        fill(here, 3)
         with pytest.raises(OperationError, match="ENOSPC"):
             await here.write(BLOCK, B)
         await here.flush()
@@ -391,11 +394,12 @@ async def test_a_copy_without_space_leaves_the_frozen_object_and_no_other(tmp_pa
         assert await here.read(0, 2 * BLOCK) == A + bytes(BLOCK)
 
 
+@pytest.mark.both_engines
 async def test_a_write_without_space_leaves_all_replicas_as_they_were(tmp_path: Path) -> None:
     async with mounted(tmp_path, OBJECT_SIZE) as (cluster, here, _):
         await here.write(0, A)
         await here.flush()
-        fill(cluster, 3)
+        fill(here, 3)
         codes: list[int] = []
         for i in range(1, 9):
             here.volume.write(i * BLOCK, B, codes.append)
@@ -411,13 +415,14 @@ async def test_a_write_without_space_leaves_all_replicas_as_they_were(tmp_path: 
         assert here.etcd.record.clean
 
 
+@pytest.mark.both_engines
 async def test_a_write_is_taken_back_where_it_took_the_last_room(tmp_path: Path) -> None:
     async with mounted(tmp_path, OBJECT_SIZE) as (cluster, here, _):
         await here.write(0, A)
         await here.flush()
         for node in (1, 2):
             cluster.nodes[node].probe.fill(blocks=1)
-        fill(cluster, 3)
+        fill(here, 3)
         with pytest.raises(OperationError, match="ENOSPC"):
             await here.write(BLOCK - 100, B)
         assert await here.read(0, 2 * BLOCK) == A + bytes(BLOCK)
@@ -431,7 +436,7 @@ async def test_an_object_that_not_all_members_have_room_for_is_not_made_on_any(
     async with mounted(tmp_path, OBJECT_SIZE) as (cluster, here, _):
         await here.volume.attach()
         await here.read(0, 1)
-        fill(cluster, 3)
+        fill(here, 3)
         codes: list[int] = []
         for i in range(3):
             here.volume.write(i * BLOCK, A, codes.append)
@@ -475,12 +480,13 @@ async def test_writes_fail_with_the_creation_that_they_build_on(
         assert await here.read(0, 3 * BLOCK) == bytes(2 * BLOCK) + B
 
 
+@pytest.mark.both_engines
 async def test_a_full_disk_still_frees_objects(tmp_path: Path) -> None:
     async with mounted(tmp_path, OBJECT_SIZE) as (cluster, here, _):
         await here.write(0, A)
         await here.flush()
         for node in cluster.nodes:
-            fill(cluster, node)
+            fill(here, node)
         await here.volume.punch(0, OBJECT_SIZE)
         await here.flush()
         await wait_until(lambda: copies(cluster, data_object(LAYER, 0)) == [None] * 3)
@@ -546,7 +552,7 @@ async def test_a_joining_member_is_taken_back_too_when_another_has_no_space(
     async with mounted(tmp_path, OBJECT_SIZE) as (cluster, here, _):
         await begin_joining(cluster, here)
         await here.write(0, B)
-        fill(cluster, 2)
+        fill(here, 2)
         with pytest.raises(OperationError, match="ENOSPC"):
             await here.write(BLOCK, B)
         await here.write(0, A)
@@ -564,7 +570,7 @@ async def test_a_member_that_has_caught_up_and_has_no_space_is_level_before_the_
         oid = data_object(LAYER, 0)
         joining = cluster.nodes[3].replica.local.joins.of(oid)
         await wait_until(lambda: joining.is_complete)
-        fill(cluster, 3)
+        fill(here, 3)
         with pytest.raises(OperationError, match="ENOSPC"):
             await here.write(BLOCK, B)
         read: list[bytes] = []
@@ -592,7 +598,7 @@ async def test_a_member_that_joins_and_cannot_be_levelled_copies_the_object_agai
         await wait_until(lambda: oid in joining.in_sync)
         joining.is_complete = False
         joining.miss(oid, 1 << 60)  # Acknowledged, and taken back together with what comes.
-        fill(cluster, 2)
+        fill(here, 2)
 
         async def pull(*_args: object, **_options: object) -> None:
             raise UnreachableError("no member can be reached from here")

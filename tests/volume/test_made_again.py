@@ -46,7 +46,7 @@ async def test_a_refused_creation_is_not_forced_on_the_full_node(tmp_path: Path)
         await here.volume.punch(0, OBJECT_SIZE)
         with slow_from_deletion(cluster, 1):
             await here.flush()
-            fill(cluster, 3)
+            fill(here, 3)
             with pytest.raises(OperationError, match="ENOSPC"):
                 await here.write(0, B)
         codes: list[int] = []
@@ -60,7 +60,7 @@ async def test_the_deletion_of_a_failed_copy_spares_a_later_copy(tmp_path: Path)
     async with mounted(tmp_path, OBJECT_SIZE) as (cluster, here, _):
         await here.write(0, A)
         await here.snapshot()
-        fill(cluster, 3)
+        fill(here, 3)
         with pytest.raises(OperationError, match="ENOSPC"):
             await here.write(0, B)
         codes: list[int] = []
