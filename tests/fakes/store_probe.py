@@ -131,9 +131,8 @@ class SegmentProbe(Probe):
 
     @property
     def is_flushed(self):
-        replies = []
-        self._segments.flush(replies.append)
-        return replies == [None]
+        journal = self._segments._journal
+        return not journal._open.puts and journal.durable >= journal._rows_end
 
     async def flush(self):
         await ask(self._segments.flush)
