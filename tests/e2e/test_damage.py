@@ -104,7 +104,11 @@ def test_a_lost_object_is_never_read_as_zeros_and_is_restored(
     wait_for(lambda: replica.oid in replica.drive.objects(), DEADLINE_S, "the object to be back")
     mounted.assert_replicas_agree(path.stem)
     replica.wait_for(PATTERN)
-    assert mounted.status()["restored_objects"] > 0
+    status = mounted.status()
+    if has_segments:  # Its list lacks the object, so it comes back with the node's recovery.
+        assert sum(node["pulled_bytes"] for node in status["nodes"]) >= OBJECT_SIZE
+    else:
+        assert status["restored_objects"] > 0
 
 
 def scrub_status(mounted: Mounted) -> dict[str, Any]:
