@@ -76,14 +76,14 @@ class StaticNode:
         self.probe = probe_of(self.store, PG_COUNT)
 
     @asynccontextmanager
-    async def at_rest(self) -> AsyncIterator[None]:
+    async def at_rest(self, clean: bool = True) -> AsyncIterator[None]:
         """Open the store of a stopped node for `probe`."""
         await self._ended.wait()
         self._open()
         try:
             yield
         finally:
-            self.store.close(clean=True)
+            self.store.close(clean=clean)
 
     async def _run(self, task_status: trio.TaskStatus[None]) -> None:
         self._open()
