@@ -7,18 +7,25 @@ import random
 import subprocess
 from hashlib import sha256
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
+import trio
+from conversion.serving import Work
+from store import helpers
+from store.packs import BASE
 
 from e2e.committing import Machine
 from e2e.guest import build_guest, missing_for_guest
 from e2e.mounted_cluster import QuickCluster, missing_for_mount, running
+from e2e.power import missing
 from e2e.soak import in_soak, slow
 from e2e.test_former_cluster import SHA256
 from e2e.test_upgrade import OURS, replace_mount, replace_node
 from releases import unpack
 from sheepctl.quickstart.processes import wait_for
-from storaged.engine.opening import SEGMENTS, VARIABLE
+from storaged.engine.opening import SEGMENTS, VARIABLE, open_store, segment_engine
+from storaged.store.disk import FileDisk
 
 pytestmark = [slow, pytest.mark.skipif(bool(missing_for_mount()), reason=missing_for_mount())]
 CONVERTING = {VARIABLE: SEGMENTS}
@@ -104,3 +111,34 @@ def test_a_cluster_with_snapshots_and_packs_converts_under_a_committing_guest(tm
         cluster.start_node(number, wait=False)
         wait_for(lambda: node.exit_code is not None, 30, "the former daemon to end")
         assert "format 8" in node.last_words()
+
+
+@in_soak
+async def test_a_drive_that_is_nine_tenths_full_is_converted(tmp_path):
+    if reason := missing("ext4"):
+        pytest.skip(reason)
+    (path := tmp_path / "disk").mkdir()
+    await trio.run_process(["mkfs.ext4", "-q", image := tmp_path / "image", "3G"])
+    await trio.run_process(["mount", "-o", "loop", image, path])
+    try:
+        disk, data, oids = FileDisk(path), random.Random(0).randbytes(4 * MIB), []
+        store = helpers.open_store(disk)
+        while (space := disk.space()).free > space.total // 10:
+            oids.append(BASE + len(oids))
+            helpers.put(store, oids[-1], 0, data, create=True)
+        store.close()
+        with patch("storaged.engine.directory._direct_writer", lambda _: None):
+            store = open_store(path, "", 4, engine=SEGMENTS)
+        assert store.status() == {"conversion": {"files_left": len(oids), "problem": ""}}
+        engine = segment_engine(store, Work())
+
+        async def turn(_):
+            assert not store.worker.problem
+
+        await store.run(turn)
+        assert not [*path.glob("objects/*/*/*")]
+        assert all([await engine.read(oid, 0, len(data)) == [data] for oid in oids])
+        store.close()
+    finally:
+        await trio.run_process(["umount", "--lazy", path])
+        image.unlink()
