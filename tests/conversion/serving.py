@@ -52,7 +52,10 @@ async def outcome(call):
 @asynccontextmanager
 async def serving(disk, engine=SEGMENTS, sizes=SIZES):
     """Yield a `Node`. It ends as if killed, unless the block closes its store."""
-    with patch.object(Sizes, "of_drive", lambda _: sizes):
+    with (
+        patch.object(Sizes, "of_drive", lambda _: sizes),
+        patch("storaged.engine.directory._direct_writer", lambda _: None),  # Nobody would hear it.
+    ):
         store = open_store(Path("/nowhere"), "", 1, engine=engine, disk=disk, reserve_bytes=0)
     if store.directory.superblock.has_segments:
         node = Node(store, segment_engine(store, Work()), trio.Event())
