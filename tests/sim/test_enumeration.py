@@ -24,7 +24,7 @@ SYMPTOMS = {
     "take_a_truncated_file_for_holes": "ZEROS",
     "take_the_first_manifest": "reads give",
     "end_the_log_at_any_damage": "reads give",
-    "take_lost_slots_for_holes": "ZEROS",
+    "take_lost_slots_for_holes": "health was ok",
 }
 """A planted bug -> what the case that finds it says."""
 

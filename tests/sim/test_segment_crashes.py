@@ -103,7 +103,7 @@ def test_a_flush_that_only_a_late_node_has_logged_raises_the_alarm(flushed_after
     tell(story, groups=1, nodes=2, as_it_is=True)
 
 
-def test_a_version_that_was_flushed_after_its_replay_is_not_given_up():
+def test_a_replayed_version_that_was_served_is_not_given_up():
     async def story(world, cluster):
         await prepare(world, cluster)
         stale, good = world.nodes
@@ -214,6 +214,7 @@ TOLD = {
     "take_no_rows_for_flushed": partial(
         test_a_flush_that_only_a_late_node_has_logged_raises_the_alarm, 1
     ),
+    "forget_that_the_group_served": test_a_replayed_version_that_was_served_is_not_given_up,
     "vouch_with_a_later_write": (
         test_a_bad_block_is_not_repaired_with_a_write_that_the_group_went_on_without
     ),
