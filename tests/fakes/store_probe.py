@@ -135,6 +135,8 @@ class SegmentProbe(Probe):
         return not journal._open.puts and journal.durable >= journal._rows_end
 
     async def flush(self):
+        if isinstance(self._state.tasks.workers, Inline):
+            self._segments._journal.stop_direct()  # No daemon would hear of its end.
         await ask(self._segments.flush)
 
     async def put_in_place(self):
