@@ -19,6 +19,7 @@ from sim.packed_cluster import BLOCKS, DISK, told, with_packs, within
 from sim.test_packing_stories import HEADER_BLOCKS, count_calls
 from sim.test_unused_pools import reasons, session_of
 from sim.world import down
+from storaged.cold import shard_watch
 from storaged.cold.shard_client import ShardClient
 from storaged.cold.shard_quarantine import PREFIX
 from storaged.cold.shard_recovery import OFFER_AFTER_S, ShardRecovery
@@ -179,7 +180,9 @@ async def test_a_moved_shard_stays_until_its_successor_is_verified(world, cold):
 
 @pytest.mark.parametrize("where", ["swapped", "outside", "quarantine"])
 @pytest.mark.parametrize("is_read", [True, False])
-def test_shards_are_found_wherever_they_lie(where, is_read):
+def test_shards_are_found_wherever_they_lie(where, is_read, monkeypatch):
+    monkeypatch.setattr(shard_watch, "REST_FACTOR", 0)  # A STATUS during a rest does not look.
+
     async def story(world, cold):
         shards = await packed_and_paused(cold)
         for slot in (0, 2):
