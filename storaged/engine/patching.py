@@ -87,7 +87,8 @@ async def from_relatives(
     sought = {n: (b.source, b.checksum) for n, b in blocks.items() if b.source and b.checksum}
     if not sought:
         return {}, ()
-    (held, like), shared = await store.relatives(oid, sought), {}
+    held, like = await store.relatives(oid, sought)
+    shared: Blocks = {}
     for holder, slots in held.items():
         shared |= {n: Block(None, sought[n][1], 0, holder, slot) for n, slot in slots.items()}
         if sent := {n: bytes(data) for n in slots if (data := blocks[n].data)}:

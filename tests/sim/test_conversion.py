@@ -10,7 +10,7 @@ import trio
 from e2e.soak import SOAK, in_soak, slow
 from sheepctl.commands.node import print_nodes
 from sheepfs.api.nodes import node_statuses
-from sheepfs.callbacks import read_bytes
+from sheepfs.callbacks import completion, read_bytes
 from sheepfs.core.wire import Op
 from sim import test_crash_and_damage as crashes
 from sim import test_peering as peering
@@ -76,6 +76,23 @@ def test_a_read_of_a_bad_file_has_it_converted_and_repaired(conversions):
         assert await peering.content(cluster) == [NEW, OLD, OLD]
         while not any(s["repaired_blocks"] for s in (await statuses(cluster)).values()):
             await trio.sleep(1)
+
+    tell(story, groups=2, as_it_is=True)
+
+
+def test_a_discarded_object_goes_without_a_conversion(conversions):
+    async def story(world, cluster):
+        await fill(cluster)
+        await end(world.nodes, "stop")
+        await start(world.nodes)
+        await world.wait_whole()
+        async with cluster.opened((await cluster.lookup("v.raw")).id) as volume:
+            await volume.attach()
+            await volume.punch(0, 4 * MIB)
+            await completion(volume.flush)
+        await assert_well(world, cluster, [peering.ZEROS, OLD, OLD])
+        assert conversions.seen["deleted files"] == 3
+        await conversions.finish(world)
 
     tell(story, groups=2, as_it_is=True)
 

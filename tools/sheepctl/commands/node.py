@@ -64,7 +64,8 @@ def _remark(row: dict[str, Any]) -> str:
         return f"its disk hangs, for {row['disk_hangs_s']:.0f} s now"
     if conversion := row.get("conversion"):
         waits = f"; waits: {conversion['problem']}" if conversion["problem"] else ""
-        return "leader, " * row["leader"] + f"{conversion['files_left']} files to convert{waits}"
+        role = "leader, " if row["leader"] else ""
+        return f"{role}{conversion['files_left']} files to convert{waits}"
     return "leader" if row["leader"] else row["problem"] or ""
 
 
