@@ -199,10 +199,13 @@ def create_file() -> int:
 
 
 def _merge(document: Document, change: MergePatch) -> None:
-    for key, value in change.items():
-        if value is None:
-            document.pop(key, None)
-        elif isinstance(value, Mapping):
-            _merge(document.setdefault(key, {}), value)
-        else:
-            document[key] = value
+    levels = [(document, change)]
+    while levels:
+        document, change = levels.pop()
+        for key, value in change.items():
+            if value is None:
+                document.pop(key, None)
+            elif isinstance(value, (dict, Mapping)):  # The check for an abstract class is slow.
+                levels.append((document.setdefault(key, {}), value))
+            else:
+                document[key] = value

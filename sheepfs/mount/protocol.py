@@ -11,7 +11,9 @@ from __future__ import annotations
 
 import os
 import struct
+from collections.abc import Callable
 from enum import IntEnum, IntFlag
+from functools import partial
 from typing import NamedTuple
 
 from sheepfs.core.errors import ProtocolError
@@ -290,12 +292,9 @@ def encode_error(unique: int, code: int) -> bytes:
     return OUT_HEADER.pack(OUT_HEADER_SIZE, -code, unique)
 
 
-_WRITTEN = struct.Struct("<IiQII")
-
-
-def encode_written(unique: int, size: int) -> bytes:
-    """Return the reply to a WRITE of `size` bytes."""
-    return _WRITTEN.pack(_WRITTEN.size, 0, unique, size, 0)
+_WRITTEN = struct.Struct("<IiQI4x")
+encode_written: Callable[[int, int], bytes] = partial(_WRITTEN.pack, _WRITTEN.size, 0)
+"""Returns the reply to a WRITE, for the request's number and the bytes written."""
 
 
 def pack_offset(offset: int) -> bytes:

@@ -14,6 +14,9 @@ class Sample:
     Samples taken at regular times weigh each request by how long it keeps somebody waiting.
     """
 
+    request = left = 0
+    """See PendingChange: the link must not count for it."""
+
     def __init__(self, link: Link) -> None:
         self._began = trio.current_time()
         self._ended: float | None = None

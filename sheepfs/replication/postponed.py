@@ -10,6 +10,7 @@ Always holds:
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Callable, Iterable
 from typing import Protocol
 
@@ -35,11 +36,13 @@ class Postponed:
     Attributes:
         timeouts: how often a write was refused that had waited for `PATIENCE_S`.
         on_timeout: called then.
+        on_refused: called at each refusal with the object, and ENOSPC if it was a timeout, else 0.
     """
 
     def __init__(self, replicator: Retrier, nursery: trio.Nursery) -> None:
         self.timeouts = 0
         self.on_timeout: Callable[[], None] = lambda: None
+        self.on_refused: Callable[[ObjectState, int], None] = lambda state, code: None
         self._replicator = replicator
         self._nursery = nursery
         self._since: dict[ObjectWrite, float] = {}
@@ -54,9 +57,10 @@ class Postponed:
         self._full_nodes.add(node)
         for write in writes:
             self._add(write)
-        if self._is_overdue(writes[0]):
+        if is_overdue := self._is_overdue(writes[0]):
             self.timeouts += 1
             self.on_timeout()
+        self.on_refused(writes[0].state, errno.ENOSPC if is_overdue else 0)
 
     def holds_back(self, write: ObjectWrite) -> bool:
         """Postpone a change if it overlaps an earlier postponed one; return whether it does."""
@@ -91,7 +95,7 @@ class Postponed:
                 if state.opening:
                     continue  # The changes that queued behind the last attempt come first.
                 _apply_discards(state.postponed)
-                unacknowledged = (each for each in state.postponed if each.flags != FLAG_EARLY)
+                unacknowledged = (each for each in state.postponed if not each.flags & FLAG_EARLY)
                 self._replicator.retry(state, list(filter(self._is_overdue, unacknowledged)))
         self._is_retrying = False
 

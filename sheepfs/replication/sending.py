@@ -5,7 +5,7 @@ Always holds:
   them is not linked, it is parked, and sent again as soon as that may have changed.
 - When a group changes, writes in flight are resent to all its members, in the order of the
   versions; replies to the earlier attempt are ignored.
-- Writes are first sent in the order of their versions, whether they were gathered or not.
+- An object's writes are first sent in the order of their versions, gathered or not.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ import trio
 
 from sheepfs import poller
 from sheepfs.core.clustermap import ClusterMap
-from sheepfs.core.wire import FLAG_EARLY, HEADER, Buffer, prepare, prepare_writes
-from sheepfs.net.link import Link, next_request
+from sheepfs.core.wire import FLAG_COPY, FLAG_EARLY, HEADER, Buffer, prepare, prepare_writes
+from sheepfs.net.link import Link, next_request, next_requests
 from sheepfs.net.router import Router
 from sheepfs.replication.object_writes import Group, ObjectState, ObjectWrite
 from sheepfs.replication.stalls import why_silent
@@ -29,6 +29,8 @@ BATCH_WRITES = 32
 BATCH_BYTES = 256 << 10
 GATHER_S = 0.01
 """Gathered writes are sent when any of these three limits is reached."""
+MOST_UNREPORTED_BYTES = 16 << 20
+"""A quarter of the least room that a node reports."""
 
 _by_version = attrgetter("version")
 _pack_header = HEADER.pack
@@ -45,11 +47,14 @@ class Sender:
         under_way: the writes in flight, in the order of the versions.
         takes_batches: whether all linked nodes know WRITES; older versions do not.
         is_paused: writes are parked, from the next `forget_routes` on.
+        makers: the nodes that have made an object, and refused nothing for lack of room since.
+            Their word that they have room says nothing of inodes and descriptors.
     """
 
     def __init__(self, router: Router, vdi: int, token: int) -> None:
         self.under_way: dict[ObjectWrite, None] = {}
         self.is_paused = False
+        self.makers: set[int] = set()
         self._router = router
         self._vdi = vdi
         self._token = token
@@ -66,23 +71,19 @@ class Sender:
         self._poller = poller.current()
         self.forget_routes()
 
-    def send(self, write: ObjectWrite) -> None:
-        """Send a write to all members of its group, or park it.
+    def send(self, *writes: ObjectWrite) -> None:
+        """Send writes to all members of their groups, or park them.
 
         An early acknowledged write is held back briefly, to share a frame with others.
         """
-        if write.flags == FLAG_EARLY:
-            self.gather((write,))
-            return
-        if self._gathered:
-            self.send_gathered()
-        self._send_one(write)
-
-    def gather(self, writes: Iterable[ObjectWrite]) -> None:
-        """Like `send`, for early acknowledged writes."""
-        if not self._is_timed:
-            self._start_timer()
         for write in writes:
+            if not write.flags & FLAG_EARLY:
+                if self._gathered:
+                    self.send_gathered()
+                self._send_one(write)
+                continue
+            if not self._is_timed:
+                self._start_timer()
             self._gathered[write] = None
             self._gathered_bytes += write.span
             if len(self._gathered) >= BATCH_WRITES or self._gathered_bytes >= BATCH_BYTES:
@@ -100,14 +101,23 @@ class Sender:
         self.send_gathered()
 
     def send_gathered(self) -> None:
-        """Send the gathered writes now, in one frame for each node."""
-        writes, self._gathered = self._gathered, {}
+        """Send the gathered writes now: a frame of overwrites and one of creations for each node.
+
+        A node is fastest with a frame of overwrites alone. The order between the kinds is free,
+        since a cached write that makes an object is the only change of it.
+        """
+        gathered, self._gathered = self._gathered, {}
         self._gathered_bytes = 0
-        if len(writes) > 1 and self.takes_batches:
-            self._send_batch(writes)
-        else:
-            for write in writes:
-                self._send_one(write)
+        kinds: defaultdict[int, list[ObjectWrite]] = defaultdict(list)
+        for write in gathered:
+            kinds[write.flags].append(write)
+        for flags, writes in kinds.items():
+            # A row of WRITES has no place for the layer that a copy names.
+            if len(writes) > 1 and self.takes_batches and not flags & FLAG_COPY:
+                self._send_batch(writes)
+            else:
+                for write in writes:
+                    self._send_one(write)
 
     def _send_one(self, write: ObjectWrite) -> None:
         links = self._links_for(write)
@@ -146,7 +156,7 @@ class Sender:
         routes, epoch, vdi, token = self._routes, self._router.map.epoch, self._vdi, self._token
         runs: list[_Run] = []
         links: Sequence[Link] = ()
-        for write in writes:
+        for write, request in zip(writes, next_requests(), strict=False):
             state = write.state
             pool, pg = group = state.group
             if routes.get(group) is not links:
@@ -156,7 +166,7 @@ class Sender:
                 numbered: dict[int, ObjectWrite] = {}
                 parts: list[_Part] = []
                 runs.append((links, numbered, parts))
-            write.request = request = next_request()
+            write.request = request
             write.epoch = epoch
             write.left = len(links)
             numbered[request] = write
@@ -203,6 +213,13 @@ class Sender:
             return False
         for link in links:  # noqa: SIM110 (a generator takes three times as long)
             if not link.has_room:
+                return False
+        return True
+
+    def can_make(self, group: Group) -> bool:
+        """Return whether `has_room` can be trusted for a new object."""
+        for link in self._routes.get(group) or self._route(group) or ():
+            if link.node not in self.makers or link.unreported_bytes > MOST_UNREPORTED_BYTES:
                 return False
         return True
 

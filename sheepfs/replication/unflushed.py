@@ -65,8 +65,8 @@ class Unflushed:
         self.groups: set[Group] = set()
         self.layers: set[int] = set()
         self._begun = 0
-        self._covered = 0
-        """The last flush that succeeded, as numbered by `_begun`."""
+        self.covered = 0
+        """The last flush that succeeded, as numbered by `_begun`; see `ObjectState.flush`."""
         self.losses = 0
         self.lost: set[Group] = set()
         self.is_losing = False
@@ -91,17 +91,15 @@ class Unflushed:
             self._flushing.add(state.group)
             state.flush = max(state.flush, self._begun - 1)
         else:
-            self.add(state)
+            self.groups.add(state.group)
+            self.layers.add(state.layer)
+            state.flush = self._begun
 
     def add(self, state: ObjectState) -> None:
         """An object has changed, on all its members or some."""
         self.groups.add(state.group)
         self.layers.add(state.layer)
         state.flush = self._begun
-
-    def is_flushed(self, state: ObjectState) -> bool:
-        """Return whether all that happened to an object is durable."""
-        return state.flush < self._covered
 
     def add_everything(self, pools: set[int]) -> None:
         """Flush all groups of these pools next time, to cover a previous holder's writes."""
@@ -207,7 +205,7 @@ class Unflushed:
                 self.layers |= layers
             self._flushing = set()
         self._check_usable()
-        self._covered = number
+        self.covered = number
 
     def _members(self, groups: set[Group]) -> set[int]:
         pools = self._replicator.router.map.pools
@@ -264,7 +262,7 @@ class Unflushed:
             good = good and self._intact and not self._ahead
             self._flushing, self._ahead = set(), {}
             if good:
-                self._covered = number
+                self.covered = number
             else:
                 self._give_back(taken, layers)
             done(good)
@@ -296,10 +294,10 @@ class Unflushed:
     def _flush_nodes(self, nodes: set[int], layer: int, done: Callable[[bool], None]) -> bool:
         """Send FLUSH to all `nodes`, if all are linked; `done` is told whether all did it."""
         replicator = self._replicator
-        links = [link for node in nodes if (link := replicator.router.link(node))]
+        links = list(filter(None, map(replicator.router.link, nodes)))
         if len(links) < len(nodes):
             return False
-        unanswered = self._unanswered = {link.node for link in links}
+        unanswered = self._unanswered = set(nodes)
         good = True
 
         def answer(link: Link, header: Header | None, payload: memoryview | None) -> None:

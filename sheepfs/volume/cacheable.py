@@ -1,41 +1,61 @@
-"""Which writes of a batch go straight to the write cache.
+"""Which writes of a batch go to the write cache.
 
 Always holds:
-- `Attached.write` would cache each of these too, given room, and do nothing else for it.
+- Only whole blocks do, since they cannot run into a damaged one; and only if the replicas of the
+  object that they build on are known to be equal.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Sequence
 
-from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, data_object
+from sheepfs.core.geometry import BLOCK_SIZE, MAP_ENTRIES_PER_BLOCK, OBJECT_SIZE, data_object
 from sheepfs.core.wire import Buffer
 from sheepfs.replication.object_writes import EQUAL, ObjectState
-from sheepfs.volume.attached import Attached
-from sheepfs.volume.write_back import LARGEST
-from sheepfs.volume.write_gate import OPEN
+from sheepfs.volume.first_writes import FirstWrites
+
+LARGEST = 128 << 10
+"""The most bytes that one such write may have: larger ones gain nothing by it."""
 
 
 def cacheable(
-    attached: Attached, offsets: Iterable[int], data: Iterable[Buffer]
-) -> list[ObjectState]:
-    """Return the objects of the first writes, up to one that is not a plain overwrite."""
+    first_writes: FirstWrites,
+    layer: int,
+    end: int,
+    offsets: Sequence[int],
+    data: Sequence[Buffer],
+) -> tuple[list[ObjectState], dict[int, int]]:
+    """Admit the writes at the front of a batch, up to one that cannot be cached or passes `end`.
+
+    Returns:
+        Their objects in `layer`. And for those that make their object: position in the batch ->
+        the layer to copy, or 0.
+    """
     states: list[ObjectState] = []
-    replicator = attached.replicator
-    if attached.gate.state is not OPEN or replicator.is_over:
-        return states
-    layer, size_bytes, objects = attached.open_layer, attached.live.size, replicator.objects
-    owner, creating = attached.map.get, attached.map.creating
+    sources: dict[int, int] = {}
+    replicator, vdi_map = first_writes.replicator, first_writes.map
+    objects, pages, creating = replicator.objects, vdi_map.pages, vdi_map.creating
     first_oid = data_object(layer, 0)
     for offset, length in zip(offsets, map(len, data), strict=True):
         index = offset // OBJECT_SIZE
-        state = objects.get(first_oid + index)
+        page = pages.get(index // MAP_ENTRIES_PER_BLOCK)
         if (
-            state is None or state.replicas is not EQUAL or state.postponed
+            page is None or index in creating
             or (offset | length) % BLOCK_SIZE or not 0 < length <= LARGEST
-            or offset + length > size_bytes or offset % OBJECT_SIZE + length > OBJECT_SIZE
-            or index in creating or owner(index) != layer
+            or offset + length > end or offset % OBJECT_SIZE + length > OBJECT_SIZE
         ):  # fmt: skip
             break
+        owner = page[index % MAP_ENTRIES_PER_BLOCK]
+        if owner == layer:
+            state = objects.get(first_oid + index)
+            if state is None or state.replicas is not EQUAL:
+                state = replicator.table.recall(first_oid + index)
+                if state is None:
+                    break
+        else:
+            state = first_writes.admit(index, owner, layer)
+            if state is None or state in states:
+                break
+            sources[len(states)] = owner
         states.append(state)
-    return states
+    return states, sources

@@ -10,25 +10,21 @@ Source: docs/internals/snapshots.md.
 
 from __future__ import annotations
 
-import errno
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 import trio
 
-from sheepfs.callbacks import OperationError, completion
-from sheepfs.core.errors import CorruptError
-from sheepfs.core.geometry import describe_oid, map_object
+from sheepfs.callbacks import completion
+from sheepfs.core.geometry import map_object
 from sheepfs.core.runs import set_bits
-from sheepfs.core.wire import Buffer, Op
-from sheepfs.replication.object_writes import ObjectState
+from sheepfs.core.wire import Op
 from sheepfs.replication.replicator import Replicator
 from sheepfs.tasks import plain_errors
+from sheepfs.volume.attached import Attached
+from sheepfs.volume.copyonwrite import COPY_TRIES as COPY_TRIES
+from sheepfs.volume.copyonwrite import copy_in_place
 from sheepfs.volume.together import ALONE, Together
-
-if TYPE_CHECKING:
-    from sheepfs.volume.attached import Attached
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,8 +40,6 @@ class Captured:
     layer: int
     """The VDI's open layer from then on."""
 
-
-COPY_TRIES = 5
 
 Begin = Callable[[int], Awaitable[tuple[int, int]]]
 """`await begin(open layer)`: (next open layer, layer id for the map's copy; 0: no copy)."""
@@ -105,39 +99,3 @@ async def _copy_map(replicator: Replicator, source: int, target: int, index: int
     state = replicator.state(map_object(target, index))
     await copy_in_place(replicator, state, map_object(source, index), Op.WRITE, 0, 0, b"")
     replicator.objects.pop(state.oid, None)
-
-
-async def copy_in_place(
-    replicator: Replicator,
-    state: ObjectState,
-    base: int,
-    op: int,
-    offset: int,
-    span: int,
-    data: Buffer,
-) -> None:
-    """Make an object as a changed copy of `base`, by each replica on its own.
-
-    Raises:
-        SheepError: no replica can give the base; or no space.
-    """
-    tries: dict[int, int] = {}
-    while True:
-        base_state = replicator.state(base)
-        await replicator.open(base_state)
-        try:
-            await completion(
-                lambda done, base_state=base_state: replicator.make_copy(  # type: ignore[misc]
-                    state, base_state, op, offset, span, data, done
-                )
-            )
-        except OperationError as error:
-            if error.errno != errno.ESTALE:
-                raise
-            # A member with a damaged copy repairs it. If none can, the version stays the same.
-            tries[base_state.version] = tries.get(base_state.version, 0) + 1
-            if tries[base_state.version] == COPY_TRIES:
-                raise CorruptError(f"{describe_oid(base)}: no replica can copy it") from error
-            base_state.distrust()
-            continue
-        return

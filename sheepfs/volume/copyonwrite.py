@@ -14,19 +14,20 @@ from collections.abc import Callable
 
 import trio
 
-from sheepfs.callbacks import Completed, completion
-from sheepfs.core.errors import SheepError, to_errno
-from sheepfs.core.geometry import BLOCK_SIZE, data_object, pool_of, tag_of
+from sheepfs.callbacks import Completed, OperationError, completion
+from sheepfs.core.errors import CorruptError, SheepError, to_errno
+from sheepfs.core.geometry import BLOCK_SIZE, copies_of, data_object, describe_oid, tag_of
 from sheepfs.core.runs import bit_ranges
 from sheepfs.core.wire import FLAG_CREATE, Buffer, Op
 from sheepfs.replication.object_reader import ObjectReader
 from sheepfs.replication.object_writes import ObjectState
 from sheepfs.replication.replicator import Replicator
-from sheepfs.volume.capture import copy_in_place
 from sheepfs.volume.vdimap import VdiMap
 from sheepfs.volume.write_gate import WriteGate
 
 log = logging.getLogger(__name__)
+
+COPY_TRIES = 5
 
 
 class CopyOnWrite:
@@ -53,11 +54,12 @@ class CopyOnWrite:
         self._nursery = nursery
         self._gate = gate
         self._failed = failed
-        self._waiting: dict[int, list[Callable[[], None]]] = {}
+        self.waiting: dict[int, list[Callable[[], None]]] = {}
+        """Index that is being copied -> the changes that wait for that."""
 
     def wait_for(self, index: int, again: Callable[[], None]) -> bool:
         """If the object is being copied, have `again` called after that; else False."""
-        waiting = self._waiting.get(index)
+        waiting = self.waiting.get(index)
         if waiting is None:
             return False
         waiting.append(again)
@@ -65,7 +67,7 @@ class CopyOnWrite:
 
     async def wait(self, index: int) -> None:
         """If the object is being copied, wait until that is over."""
-        while index in self._waiting:
+        while index in self.waiting:
             copied = trio.Event()
             self.wait_for(index, copied.set)
             await copied.wait()
@@ -78,7 +80,7 @@ class CopyOnWrite:
 
         The map's page must be loaded, and the object not already being copied (`wait_for`).
         """
-        self._waiting[index] = []
+        self.waiting[index] = []
         self._gate.enter()
         losses = self._replicator.unflushed.losses
         self._nursery.start_soon(self._run, index, target, op, within, span, data, done, losses)
@@ -92,7 +94,7 @@ class CopyOnWrite:
         state = self._replicator.state(data_object(target, index))
         code = 0
         try:
-            if pool_of(base) == pool_of(state.oid) and tag_of(source) == tag_of(target):
+            if can_copy_in_place(source, target):
                 await copy_in_place(self._replicator, state, base, op, within, span, data)
             else:
                 await self._copy_over(state, base, op, within, span, data)
@@ -106,7 +108,7 @@ class CopyOnWrite:
         else:
             self._map.replace(index, target)
             self.copied += 1
-        waiting = self._waiting.pop(index)
+        waiting = self.waiting.pop(index)
         done(code)
         for again in waiting:
             again()
@@ -131,3 +133,45 @@ class CopyOnWrite:
             await send(Op.WRITE, start, length, await self._reader.fetch(base, start, length))
         if span:
             await send(op, within, span, data)
+
+
+def can_copy_in_place(source: int, target: int) -> bool:
+    """Return whether the objects of two layers lie in the same groups."""
+    return copies_of(source) == copies_of(target) and tag_of(source) == tag_of(target)
+
+
+async def copy_in_place(
+    replicator: Replicator,
+    state: ObjectState,
+    base: int,
+    op: int,
+    offset: int,
+    span: int,
+    data: Buffer,
+) -> None:
+    """Make an object as a changed copy of `base`, by each replica on its own.
+
+    Raises:
+        SheepError: no replica can give the base; or no space.
+    """
+    tries: dict[int, int] = {}
+    while True:
+        base_state = replicator.state(base)
+        replicator.look_up(base_state)
+        await replicator.open(base_state)
+        try:
+            await completion(
+                lambda done, base_state=base_state: replicator.make_copy(  # type: ignore[misc]
+                    state, base_state, op, offset, span, data, done
+                )
+            )
+        except OperationError as error:
+            if error.errno != errno.ESTALE:
+                raise
+            # A member with a damaged copy repairs it. If none can, the version stays the same.
+            tries[base_state.version] = tries.get(base_state.version, 0) + 1
+            if tries[base_state.version] == COPY_TRIES:
+                raise CorruptError(f"{describe_oid(base)}: no replica can copy it") from error
+            base_state.distrust()
+            continue
+        return

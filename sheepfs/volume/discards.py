@@ -27,6 +27,7 @@ from sheepfs.replication.object_reader import ObjectReader
 from sheepfs.replication.replicator import Replicator
 from sheepfs.turns import Turn
 from sheepfs.volume.copyonwrite import CopyOnWrite
+from sheepfs.volume.first_writes import FirstWrites
 from sheepfs.volume.flusher import Flusher
 from sheepfs.volume.recording import LiveRecord
 from sheepfs.volume.vdimap import VdiMap
@@ -47,6 +48,7 @@ class Discards:
     live: LiveRecord
     gate: WriteGate
     copies: CopyOnWrite
+    first_writes: FirstWrites
     flusher: Flusher
     open_layer: Callable[[], int]
     is_restored: bool = False
@@ -118,6 +120,8 @@ class Discards:
         losses = unflushed.losses
         if self.map.get(index) is None:
             await self.map.load(index)
+        if size == OBJECT_SIZE:
+            await self._wait_made(index)
         if size == OBJECT_SIZE and index not in self.map.creating:
             await self._discard(index)
         else:
@@ -125,9 +129,23 @@ class Discards:
         if unflushed.losses != losses:
             raise LostWritesError(f"{self.name}: unflushed writes were lost meanwhile")
 
+    async def _wait_made(self, index: int) -> None:
+        """Before a whole object is discarded: let no copy or cached write put it back later."""
+
+        def wait(done: Completed) -> None:
+            self.first_writes.punch(index, 0, OBJECT_SIZE, partial(done, 0), done)
+
+        await self.copies.wait(index)
+        while index in self.first_writes.pending:
+            await completion(wait)
+            await self.copies.wait(index)
+
     def _punch_part(self, index: int, within: int, size: int, done: Completed) -> None:
         layer = self.map.get(index)
-        if not layer:
+        if index in self.first_writes.pending:
+            again = partial(self._punch_part, index, within, size, done)
+            self.first_writes.punch(index, within, size, again, done)
+        elif not layer:
             done(0)
         elif layer == self.open_layer():
             state = self.replicator.state(data_object(layer, index))
@@ -137,7 +155,6 @@ class Discards:
 
     async def _discard(self, index: int) -> None:
         """Make a whole object a hole; its data goes once the map is durable, if it is ours."""
-        await self.copies.wait(index)
         layer = self.map.get(index)
         if not layer:
             return

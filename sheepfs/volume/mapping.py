@@ -155,7 +155,9 @@ async def rewrite(held: Attached, chosen: Callable[[int], bool], progress: Progr
 
 def _copy_up(held: Attached, index: int, done: Completed) -> None:
     layer = held.map.get(index)
-    if not layer or layer == held.open_layer:
+    if index in held.first_writes.pending:
+        held.first_writes.wait_for(index, partial(_copy_up, held, index, done), done)
+    elif not layer or layer == held.open_layer:
         done(0)
     elif not held.copies.wait_for(index, partial(_copy_up, held, index, done)):
         held.copies.change(index, held.open_layer, Op.WRITE, 0, 0, b"", done)

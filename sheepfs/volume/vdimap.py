@@ -257,9 +257,9 @@ class VdiMap:
         for number in taken:
             page = self.pages[number][:]
             base = number * MAP_ENTRIES_PER_BLOCK
-            for entry in range(MAP_ENTRIES_PER_BLOCK):
-                if page[entry] and base + entry in self.creating:
-                    page[entry] = 0
+            for index in self.creating:
+                if 0 <= index - base < MAP_ENTRIES_PER_BLOCK:
+                    page[index - base] = 0
             pages[number] = format_pages(page)
         return pages
 

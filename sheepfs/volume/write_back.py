@@ -5,10 +5,9 @@ Always holds:
   cache. If this process dies, the next one of the mount writes it again before anything else.
 - A flush ends only when all that was acknowledged before it is complete and durable (I1), and so
   does whatever settles the volume. A read takes the bytes of incomplete writes from the cache.
-- Only writes of whole blocks to objects whose replicas are known to be equal are acknowledged
-  early, and only as long as no node is full. One that meets a full node all the same waits for room
-  (sheepfs.replication.postponed). It fails only if its object is lost; every later flush reports
-  that, in the next process too.
+- Writes are acknowledged early only as long as no node is full. One that meets a full node all the
+  same waits for room (sheepfs.replication.postponed). It fails only if the object that it builds on
+  is lost; every later flush reports that, in the next process too.
 - A write leaves the cache before any later change of its bytes is complete, whether it succeeds or
   fails. So a replay never covers newer data, however often it is interrupted.
 """
@@ -18,15 +17,18 @@ from __future__ import annotations
 import errno
 import logging
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import NamedTuple
 
 from sheepfs.core.backend import Done
-from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
+from sheepfs.core.geometry import OBJECT_SIZE
 from sheepfs.core.wire import FLAG_EARLY, Buffer, Op
-from sheepfs.replication.object_writes import EQUAL, ObjectState, ObjectWrite
+from sheepfs.replication.object_writes import ObjectState, ObjectWrite
 from sheepfs.replication.replicator import Replicator
+from sheepfs.volume.cacheable import LARGEST as LARGEST
+from sheepfs.volume.cacheable import cacheable
+from sheepfs.volume.first_writes import FirstWrite, FirstWrites
 from sheepfs.volume.flusher import Flusher
 from sheepfs.write_cache import Unfinished, WriteCache
 
@@ -34,9 +36,9 @@ log = logging.getLogger(__name__)
 
 MOST_AHEAD = 64
 """Up to this many incomplete writes of a VDI are acknowledged. A flush waits for them."""
-LARGEST = 128 << 10
-"""The most bytes that one such write may have: larger ones gain nothing by it."""
 _WRITE = int(Op.WRITE)
+_Row = tuple[int, ObjectState, int, Buffer]
+"""A write's place in the cache, its object, its offset in the VDI, and its data."""
 
 
 class _Waiting(NamedTuple):
@@ -54,7 +56,10 @@ class WriteBack:
         flusher: makes writes durable, and reports those that failed after they were acknowledged.
     """
 
-    def __init__(self, replicator: Replicator, cache: WriteCache, flusher: Flusher) -> None:
+    def __init__(
+        self, replicator: Replicator, cache: WriteCache, flusher: Flusher, first_writes: FirstWrites
+    ) -> None:
+        self._first_writes = first_writes
         self._replicator = replicator
         self._cache = cache
         self._flusher = flusher
@@ -68,76 +73,53 @@ class WriteBack:
         """The callers of flushes that wait for writes."""
         replicator.postponed.on_timeout = self._time_out
 
-    def write(self, state: ObjectState, offset: int, within: int, data: Buffer, done: Done) -> bool:
-        """Cache and send a write to an existing object; acknowledge it before it is complete.
-
-        Args:
-            offset: of the write in the VDI.
-            within: ... and in the object.
-
-        Returns:
-            False: nothing was done, because this write cannot be acknowledged early.
-        """
-        replicator, cache = self._replicator, self._cache
-        length = len(data)
-        if (within | length) % BLOCK_SIZE or state.replicas is not EQUAL or replicator.is_over:
-            return False
-        if length > LARGEST or not replicator.sender.has_room(state.group):
-            return False
-        place = cache.add(replicator.vdi, offset, data)
-        if not place:
-            return False
-        # First: `done` may ask for a flush, which sends what was gathered.
-        self._send(state, within, data, place)
-        if len(self._under_way) > MOST_AHEAD:
-            self._untold[self._number] = done
-        else:
-            done(0)
-        return True
-
     def write_many(
         self,
-        states: list[ObjectState],
+        layer: int,
+        end: int,
         offsets: Sequence[int],
         data: Sequence[Buffer],
         done_of: Callable[[int], Done],
     ) -> tuple[int, int]:
-        """Like `write`, for the first writes of a batch, whose objects `cacheable` has found.
+        """Cache and send the writes at the front of a batch that are `cacheable` and find room.
 
         Returns:
             How many may be acknowledged now, and how many were taken. Those in between are
             acknowledged later, through `done_of(index)`.
         """
-        replicator, under_way, completed = self._replicator, self._under_way, self._completed
-        count = replicator.sender.count_with_room(states)
-        places = self._cache.add_all(replicator.vdi, offsets[:count], data)
-        taken = len(places)
-        told = min(taken, max(MOST_AHEAD - len(under_way), 0))
-        for index in range(told, taken):
-            self._untold[self._number + 1 + index] = done_of(index)
-        number = self._number
-        writes = []
-        for place, state, offset, part in zip(places, states, offsets, data, strict=False):
-            number += 1
-            within, length = offset % OBJECT_SIZE, len(part)
-            under_way[number] = None
-            state.early[number] = within, within + length, part
-            done = partial(completed, state, number, place)
-            writes.append(
-                ObjectWrite(replicator, state, _WRITE, FLAG_EARLY, within, length, part, done)
-            )
-        self._number = number
-        if writes:
-            replicator.submit_cached(writes)
+        replicator = self._replicator
+        if replicator.is_over or not self._cache.is_used:
+            return 0, 0
+        states, sources = cacheable(self._first_writes, layer, end, offsets, data)
+        told = taken = 0
+        if states and (count := replicator.sender.count_with_room(states)):
+            places = self._cache.add_all(replicator.vdi, offsets[:count], data, sources)
+            taken = len(places)
+            told = min(taken, max(MOST_AHEAD - len(self._under_way), 0))
+            for index in range(told, taken):
+                self._untold[self._number + 1 + index] = done_of(index)
+            self._send(zip(places, states, offsets, data, strict=False), sources)
+        if replicator.table.newcomers:
+            replicator.table.evict()
         return told, taken
 
-    def _send(self, state: ObjectState, within: int, data: Buffer, place: int) -> None:
-        length = len(data)
-        self._number = number = self._number + 1
-        self._under_way[number] = None
-        state.early[number] = within, within + length, data
-        completed = partial(self._completed, state, number, place)
-        self._replicator.change(state, _WRITE, within, length, data, completed, FLAG_EARLY)
+    def _send(self, rows: Iterable[_Row], sources: Mapping[int, int]) -> None:
+        replicator, under_way, completed = self._replicator, self._under_way, self._completed
+        writes = []
+        for position, (place, state, offset, data) in enumerate(rows):
+            self._number = number = self._number + 1
+            within, length = offset % OBJECT_SIZE, len(data)
+            under_way[number] = None
+            state.early[number] = within, within + length, data
+            done = partial(completed, state, number, place)
+            if position in sources:
+                self._first_writes.begin(FirstWrite(state, sources[position], offset, data, done))
+            else:
+                writes.append(
+                    ObjectWrite(replicator, state, _WRITE, FLAG_EARLY, within, length, data, done)
+                )
+        if writes:
+            replicator.submit(writes)
 
     def _completed(self, state: ObjectState, number: int, place: int, code: int) -> None:
         del self._under_way[number]
@@ -150,7 +132,9 @@ class WriteBack:
             self._cache.leave(self._replicator.vdi, place)
         else:
             self.lose(place)
-        state.end_early(number)
+        del state.early[number]
+        if state.later:
+            state.wake_reads()
         if self._untold and not code and len(self._under_way) - len(self._untold) < MOST_AHEAD:
             # One for each that is complete: all wait alike, and none for all the others.
             self._untold.pop(next(iter(self._untold)))(0)
@@ -186,10 +170,15 @@ class WriteBack:
 
         return finish
 
-    def resume(self, state: ObjectState, write: Unfinished) -> None:
-        """Send an unfinished write again. It keeps its place in the cache, and so its order."""
+    def resume(self, state: ObjectState, write: Unfinished, source: int | None = None) -> None:
+        """Send an unfinished write again. It keeps its place in the cache, and so its order.
+
+        Args:
+            source: if it has to make its object, the layer to copy, or 0.
+        """
         self._cache.adopt(write.place)
-        self._send(state, write.offset % OBJECT_SIZE, write.data, write.place)
+        sources = {} if source is None else {0: source}
+        self._send([(write.place, state, write.offset, write.data)], sources)
 
     def flush(self, done: Done) -> None:
         """Make every acknowledged write durable (I1), in one round trip if possible."""

@@ -120,3 +120,14 @@ def test_failed_writes_of_an_earlier_version_are_told_from_pending_ones() -> Non
     following = WriteCache(memory)
     following.fail_legacy()
     assert list(map(following.has_failed, following.unfinished(7))) == [True, True, True, False]
+
+
+def test_the_record_of_a_first_write_keeps_its_bytes() -> None:
+    record = bytes.fromhex(
+        "0100000000000000 0400000000000000 0010000000000000 07000000 01000000 78"
+    )
+    memory = memoryview(bytearray(SIZE))
+    WriteCache(memory).add_all(7, (4096, 0), (b"x", b"y"), firsts={0})
+    assert memory[64 : 64 + len(record)] == record
+    following = WriteCache(memory)
+    assert list(map(following.is_first, following.unfinished(7))) == [True, False]

@@ -37,13 +37,9 @@ Put = Callable[[Any, str, Any], None]
 
 def acknowledge_early(put: Put) -> None:
     """A write is acknowledged before all members have it."""
-
-    def accepted(self: object_writes.ObjectWrite, request: int) -> None:
-        if request == self.request and self.left > 0:
-            self.left = 0
-            self.owner.completed(self)
-
-    put(object_writes.ObjectWrite, "accepted", accepted)
+    left = object_writes.ObjectWrite.left
+    at_most_one = property(left.__get__, lambda write, count: left.__set__(write, min(count, 1)))
+    put(object_writes.ObjectWrite, "left", at_most_one)
 
 
 def keep_the_leader_key(put: Put) -> None:

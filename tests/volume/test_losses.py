@@ -381,8 +381,8 @@ async def test_a_copy_under_way_when_writes_are_lost_fails(tmp_path: Path) -> No
         await here.write(0, A)
         await here.snapshot()
         codes: list[int] = []
-        here.volume.write(0, B, codes.append)
-        await wait_until(lambda: bool(here.held.copies._waiting))
+        here.volume.write(0, B[1:], codes.append)  # Not a whole block, so it is not cached.
+        await wait_until(lambda: bool(here.held.copies.waiting))
         lose(here, 0)
         await wait_until(lambda: codes == [errno.EIO])
         await has_mended(here)

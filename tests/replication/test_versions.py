@@ -1,0 +1,107 @@
+"""Versions that a holder learns in bulk, or keeps of evicted objects."""
+
+from contextlib import asynccontextmanager
+
+import pytest
+from volume.test_write_back import BLOCK, held_up, written_once
+
+from fakes.static_mount import LAYER
+from fakes.waiting import wait_until
+from sheepfs.core.geometry import OBJECT_SIZE, data_object
+from sheepfs.core.wire import Op
+from sheepfs.net import object_lists
+from sheepfs.replication import replicator, versions
+
+OBJECTS = 48
+LAST = data_object(LAYER, OBJECTS - 1)
+B = b"b" * BLOCK
+
+
+async def write_each(mount, count=OBJECTS):
+    table = mount.held.replicator.table.versions
+    for index in range(count):
+        await mount.write(index * OBJECT_SIZE, B)
+        await wait_until(lambda: not table._listing)
+        if index % 4 == 0:
+            await mount.flush()
+
+
+@asynccontextmanager
+async def attached_again(path):
+    async with written_once(path) as (cluster, mount):
+        await write_each(mount)
+        await mount.volume.detach()
+        await mount.volume.attach()
+        yield cluster, mount, mount.held.replicator.table.versions
+
+
+def count_stats(cluster):
+    handlers, asked = cluster.nodes[1].server.handlers, []
+    usual = handlers[Op.STAT]
+
+    def stat(client, header, payload):
+        asked.append(header.oid)
+        usual(client, header, payload)
+
+    handlers[Op.STAT] = stat
+    return asked
+
+
+@pytest.mark.parametrize(("piece", "most"), [(250, 4), (8, 8)])
+async def test_few_objects_are_asked_for(tmp_path, monkeypatch, piece, most):
+    monkeypatch.setattr(versions, "MISSES", 1)
+    monkeypatch.setattr(object_lists, "PIECE", piece)
+    async with attached_again(tmp_path) as (cluster, mount, _):
+        asked = count_stats(cluster)
+        await write_each(mount)
+        assert len(asked) == most
+
+
+async def test_an_evicted_object_is_not_asked_for(tmp_path, monkeypatch):
+    monkeypatch.setattr(replicator, "KNOWN_OBJECTS", 2)
+    async with written_once(tmp_path) as (cluster, mount):
+        asked = count_stats(cluster)
+        for _ in range(2):
+            await write_each(mount)
+            assert len(mount.held.replicator.objects) < OBJECTS / 2
+        assert not asked
+
+
+@pytest.mark.parametrize("how", ["newer", "missing"])
+async def test_replicas_that_differ_are_not_taken_from_a_list(tmp_path, how):
+    async with attached_again(tmp_path) as (cluster, mount, table):
+        store = cluster.nodes[2].store
+        if how == "newer":
+            store.mark([LAST])
+            store.write(LAST, BLOCK, b"n" * BLOCK, store.get(LAST).version + 1)
+        else:
+            store.delete(LAST)
+        await write_each(mount, OBJECTS - 1)
+        assert table.get(LAST - 1)
+        assert not table.get(LAST)
+
+
+async def test_a_wrong_version_is_refused_and_the_write_sent_again(tmp_path):
+    async with attached_again(tmp_path) as (_, mount, table):
+        table.note({LAST: 1})
+        await mount.write((OBJECTS - 1) * OBJECT_SIZE + BLOCK, B)
+        await mount.flush()
+        assert await mount.read((OBJECTS - 1) * OBJECT_SIZE, 2 * BLOCK) == 2 * B
+
+
+async def test_a_list_for_an_older_map_does_not_count(tmp_path):
+    async with attached_again(tmp_path) as (cluster, mount, table):
+        with held_up(cluster, Op.LIST):
+            for _ in range(versions.MISSES):
+                table.missed(LAYER, cluster.map.place(LAST))
+            await mount.write(0, B)
+            mount.held.replicator._map_changed(cluster.map, cluster.map)
+        await wait_until(lambda: not table._listing)
+        assert not table.get(LAST)
+
+
+def test_the_table_is_bounded(monkeypatch):
+    monkeypatch.setattr(versions, "MOST_PAGES", 2)
+    table, oids = versions.Versions(None, None), [n * versions.PAGE_OBJECTS for n in range(3)]
+    table.note(dict.fromkeys(oids, 7))
+    assert list(map(table.get, oids)) == [0, 7, 7]
