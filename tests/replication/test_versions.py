@@ -70,12 +70,11 @@ async def test_an_evicted_object_is_not_asked_for(tmp_path, monkeypatch):
 @pytest.mark.parametrize("how", ["newer", "missing"])
 async def test_replicas_that_differ_are_not_taken_from_a_list(tmp_path, how):
     async with attached_again(tmp_path) as (cluster, mount, table):
-        store = cluster.nodes[2].store
+        node = cluster.nodes[2]
         if how == "newer":
-            store.mark([LAST])
-            store.write(LAST, BLOCK, b"n" * BLOCK, store.get(LAST).version + 1)
+            node.probe.write(LAST, BLOCK, b"n" * BLOCK, node.store.get(LAST).version + 1)
         else:
-            store.delete(LAST)
+            node.probe.delete(LAST)
         await write_each(mount, OBJECTS - 1)
         assert table.get(LAST - 1)
         assert not table.get(LAST)

@@ -172,7 +172,7 @@ async def test_it_waits_for_room_and_only_changes_give_up(tmp_path, monkeypatch,
                 await request()
         assert await mount.read(AT, 2 * BLOCK) == B + old
         monkeypatch.setattr(postponed, "PATIENCE_S", 60)
-        space.is_full = False
+        space.free()
         await mount.flush()
         assert await mount.read(AT, 2 * BLOCK) == B + old
 
@@ -181,6 +181,9 @@ async def test_it_waits_for_room_and_only_changes_give_up(tmp_path, monkeypatch,
 async def test_one_that_waits_for_room_can_be_discarded(tmp_path, monkeypatch, old, patience_s):
     monkeypatch.setattr(postponed, "PATIENCE_S", patience_s)
     async with disk(tmp_path, old) as (cluster, mount):
+        # A map page that a snapshot shares would need the reserve, which `Space` takes too.
+        await mount.write(2 * AT, C)
+        await mount.flush()
         await refuse(cluster, mount)
         oid = data_object(mount.held.open_layer, 1)
         await mount.volume.punch(AT, OBJECT_SIZE)
@@ -227,7 +230,7 @@ async def test_every_process_reports_its_failure(tmp_path, old, how):
 
 async def test_a_member_that_lacks_the_frozen_object_gets_it_first(tmp_path):
     async with disk(tmp_path, A) as (cluster, mount):
-        cluster.nodes[1].store.delete(data_object(mount.held.map.get(1), 1))
+        cluster.nodes[1].probe.delete(data_object(mount.held.map.get(1), 1))
         write_at_once(mount)
         await mount.flush()
         assert await mount.read(AT, 2 * BLOCK) == B + A
