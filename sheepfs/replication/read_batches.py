@@ -8,6 +8,7 @@ Always holds:
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
+from itertools import compress
 from typing import Any
 
 from sheepfs import poller
@@ -15,6 +16,7 @@ from sheepfs.core.backend import ReadDone
 from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.core.wire import FLAG_COLD, MAX_READS, READS_ROW, Header, Op
 from sheepfs.net.link import Link, next_request
+from sheepfs.replication.local_segments import Answer
 
 Later = Callable[[Callable[[], Coroutine[Any, Any, None]], Callable[[int], None]], None]
 """Runs a coroutine function in a task; its error goes to the callback as an errno."""
@@ -25,26 +27,23 @@ Route = tuple[Link, int, int, int]
 
 _READS = int(Op.READS)
 _pack_row = READS_ROW.pack
+_BLOCKS = [slice(i * BLOCK_SIZE, (i + 1) * BLOCK_SIZE) for i in range(MAX_READS)]
+_BITS = [1 << i for i in range(MAX_READS)]
 
 
-class _Batch:
-    """The reads of one frame."""
+class _Frame:
+    """One READS request, until each of its rows is served or declined."""
 
-    __slots__ = ("_left", "_request", "_retry", "_was_cold", "reads", "rows")
+    __slots__ = ("_left", "_request", "rows")
+    rows: list[bytes]
 
-    def __init__(self, retry: Retry, was_cold: Callable[[int], None]) -> None:
-        self._was_cold = was_cold
-        self.rows: list[bytes] = []
-        self.reads: list[tuple[int, int, ReadDone, Later]] = []
-        self._retry = retry
-
-    def send(self, route: Route, vdi: int) -> None:
+    def send(self, route: Route, vdi: int, unreported: int = 0) -> None:
         link, epoch, token, flags = route
-        self._left = (1 << len(self.reads)) - 1
+        self._left = (1 << len(self.rows)) - 1
         self._request = next_request()
         link.request(
             _READS, self._request, self._answer, b"".join(self.rows),
-            flags=flags, epoch=epoch, vdi=vdi, token=token,
+            flags=flags, epoch=epoch, vdi=vdi, token=token, span=unreported,
         )  # fmt: skip
 
     def _answer(self, link: Link, header: Header | None, payload: memoryview | None) -> None:
@@ -57,9 +56,47 @@ class _Batch:
         self._left ^= served | declined
         if self._left:
             link.pending[self._request] = self._answer
+        self._deliver(link, header, payload, served, declined)
+
+    def _deliver(
+        self, link: Link, header: Header | None, payload: Any, served: int, declined: int
+    ) -> None:
+        raise NotImplementedError
+
+
+class Burst(_Frame):
+    """Reads that came together, by key, and are answered together."""
+
+    __slots__ = ("_keys", "_reply")
+
+    def __init__(self, rows: dict[int, bytes], answer: Answer) -> None:
+        self._keys, self.rows, self._reply = list(rows), list(rows.values()), answer
+
+    def _deliver(
+        self, link: Link, header: Header | None, payload: Any, served: int, declined: int
+    ) -> None:
+        keys = compress(self._keys, map(served.__and__, _BITS))
+        data = dict(zip(keys, map(payload.__getitem__, _BLOCKS), strict=False)) if served else {}
+        self._reply(data, compress(self._keys, map(declined.__and__, _BITS)) if declined else ())
+
+
+class _Batch(_Frame):
+    """Reads that have a callback each."""
+
+    __slots__ = ("_retry", "_was_cold", "reads")
+
+    def __init__(self, retry: Retry, was_cold: Callable[[int], None]) -> None:
+        self._was_cold = was_cold
+        self.rows = []
+        self.reads: list[tuple[int, int, ReadDone, Later]] = []
+        self._retry = retry
+
+    def _deliver(
+        self, link: Link, header: Header | None, payload: Any, served: int, declined: int
+    ) -> None:
         start, is_cold = 0, header and header.flags & FLAG_COLD
         for oid, offset, done, later in self.reads:
-            if served & 1 and payload is not None:
+            if served & 1:
                 if is_cold:
                     self._was_cold(oid)
                 done(0, (payload[start : start + BLOCK_SIZE],))

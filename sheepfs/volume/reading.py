@@ -12,7 +12,8 @@ from __future__ import annotations
 
 import errno
 import logging
-from collections.abc import Awaitable, Callable
+from collections import deque
+from collections.abc import Awaitable, Callable, Container, Mapping
 from functools import partial
 from typing import Any
 
@@ -21,9 +22,17 @@ import trio
 from sheepfs.callbacks import Completed, in_task
 from sheepfs.core.backend import ReadDone
 from sheepfs.core.errors import LostWritesError, ObjectNotFoundError
-from sheepfs.core.geometry import OBJECT_SIZE, data_object, split
+from sheepfs.core.geometry import (
+    MAP_ENTRIES_PER_BLOCK,
+    MAX_OBJECTS,
+    OBJECT_SIZE,
+    data_object,
+    split,
+)
 from sheepfs.core.wire import Buffer
-from sheepfs.replication.object_reader import ObjectReader
+from sheepfs.kernels.local_blocks import Ranges, Served
+from sheepfs.replication.local_segments import Answer
+from sheepfs.replication.object_reader import STREAMS, ObjectReader
 from sheepfs.replication.stalls import StallWatch
 from sheepfs.volume.holes import seek
 from sheepfs.volume.vdimap import VdiMap
@@ -55,6 +64,8 @@ class MapReader:
         """When sequential reads reach this offset, the next object is read ahead."""
         self._fetched = 0
         """Index of the last object that was read ahead."""
+        self._ends: deque[int] = deque(maxlen=STREAMS)
+        """Where the latest of `read_many` ended."""
         self.use(vdi_map, objects)
 
     def use(self, vdi_map: VdiMap, objects: ObjectReader) -> None:
@@ -103,6 +114,42 @@ class MapReader:
 
         for i, (index, within, size) in enumerate(pieces):
             self._read_piece(index, within, size, partial(part_done, i))
+
+    def read_many(
+        self,
+        reads: Mapping[int, tuple[int, int]],
+        size: int,
+        unstored: Container[int],
+        answer: Answer,
+    ) -> None:
+        """Do a holder's reads (offset, length) without a call for each, but leave some to `read`.
+
+        Those are streams, which it reads ahead for, and reads of objects that are `unstored`.
+        """
+        objects, pages, creating, ends = self.objects, self.map.pages, self.map.creating, self._ends
+        if not objects.segments or objects.segments.with_files:
+            answer({}, reads)
+            return
+        ranges: Ranges = {}
+        served: Served = {}
+        left = []
+        for key, (offset, length) in reads.items():
+            index, within = divmod(offset, OBJECT_SIZE)
+            page = pages.get(index // MAP_ENTRIES_PER_BLOCK)
+            if (
+                page is None or index in unstored or index in creating
+                or offset + length > size or within + length > OBJECT_SIZE
+                or offset == self._stream_end or offset in ends
+            ):  # fmt: skip
+                left.append(key)
+            elif layer := page[index % MAP_ENTRIES_PER_BLOCK]:
+                ranges[key] = layer * MAX_OBJECTS + index, within, length
+            else:
+                served[key] = _ZEROS[:length]
+            ends.append(offset + length)
+        objects.read_many(ranges, served, left, answer)
+        if served or left:
+            answer(served, left)
 
     def _read_ahead(self, index: int, read_bytes: int) -> None:
         """A node reads ahead only within an object: the next one may be on another node."""

@@ -4,6 +4,7 @@ import os
 import random
 import select
 import sys
+from array import array
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -13,7 +14,9 @@ from xxhash import xxh3_64_intdigest
 
 from fakes.waiting import becomes_readable
 from sheepfs import kernels
+from sheepfs.core.checksums import block_digests
 from sheepfs.core.geometry import BLOCK_SIZE
+from sheepfs.kernels import block_reads
 from sheepfs.kernels.block_reads import MOST_ROWS, ROW, read_blocks
 
 CONTENT = random.Random(0).randbytes(200 * BLOCK_SIZE + 100)
@@ -107,3 +110,15 @@ def test_reads_that_hang_fill_the_ring_and_keep_their_buffers() -> None:
     assert ended == [0, 0]
     assert sys.getrefcount(key) == references
     os.close(source)
+
+
+@pytest.mark.parametrize("is_compiled", [False, True])
+def test_a_run_is_good_only_as_a_whole(is_compiled):
+    are_good = (kernels.compiled("block_reads") if is_compiled else block_reads).are_good
+    data = memoryview(bytearray(os.urandom(3 * BLOCK_SIZE)))
+    sums = array("Q", block_digests(data))
+    assert are_good(data, sums)
+    assert not are_good(data, sums[:2])
+    assert not are_good(data[:-1], sums)
+    data[-1] ^= 1
+    assert not are_good(data, sums)

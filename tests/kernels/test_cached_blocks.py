@@ -43,7 +43,7 @@ def test_the_kernel_agrees_with_its_twin(tmp_path: Path, seed: int) -> None:
                 count = rng.choice([1, 1, 2, 16, 0, -1, 1024, 1025, rng.randrange(1024)])
                 first = rng.choice([0, -1, 1024 - count, *rng.sample(range(BLOCKS_PER_OBJECT), 5)])
                 fd = rng.choice([file.fd] * 9 + [writer.fileno()])
-                arguments = fd, file._address, sums, first, count
+                arguments = fd, file.address, sums, first, count
                 found = result(fast, *arguments)
                 assert found == result(twin, *arguments)
                 seen.add(found)

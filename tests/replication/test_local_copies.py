@@ -22,6 +22,7 @@ from sheepfs.replication import local_copies
 from sheepfs.replication.cached_file import CachedFile
 from storaged.server import Client, Handler
 
+pytestmark = pytest.mark.files_engine
 OID = data_object(LAYER, 0)
 HALF = BLOCK_SIZE // 2
 

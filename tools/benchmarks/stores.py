@@ -65,8 +65,9 @@ class Segments:
         _checked(await call(self.store.apply, rows))
 
     async def read(self, ranges: Sequence[Range]) -> list[Any]:
-        """Read a batch."""
-        return _checked(await call(self.store.read, ranges))
+        """Read a batch; as in the daemon, what is cached needs no task."""
+        cached = list(map(self.store.read_now, ranges))
+        return cached if all(cached) else _checked(await call(self.store.read, ranges))
 
     async def flush(self, _layer: int = 0) -> None:
         """Do what a guest's flush asks for."""

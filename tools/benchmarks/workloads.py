@@ -28,6 +28,11 @@ _WITHOUT_LOCAL_READS = """
 from sheepfs.replication.local_copies import LocalCopies
 assert LocalCopies.asked
 LocalCopies.asked = lambda *_: None
+from sheepfs.replication import object_reader
+if hasattr(object_reader, "local_segments"):
+    from sheepfs.replication.local_segments import LocalSegments
+    assert LocalSegments._add
+    LocalSegments._add = lambda *_: None
 """
 """Has a mount read as if the nodes were on other hosts."""
 _ENCRYPTING = """

@@ -1,0 +1,284 @@
+/* Reads ranges of objects from a node's segments, by its view. See the twin, local_blocks.py.
+ *
+ * Always holds: the view may change at any moment, and may hold anything. What is taken from it is
+ * copied first, and then checked against its bounds.
+ */
+#include <Python.h>
+#include <xxhash.h>
+
+#include <errno.h>
+#include <fcntl.h>
+#include <stdint.h>
+#include <string.h>
+#include <sys/file.h>
+#include <sys/mman.h>
+#include <sys/uio.h>
+#include <unistd.h>
+
+#define BLOCK 4096
+#define BLOCKS 1024
+#define MOST_WANTED 16
+
+/* As in sheepfs/core/segment_view.py. */
+enum { EPOCH, SPAN, WAYS = 4, ENTRY = 16, SLOT = 24, PLACED = 26, PAGE_SLOTS = 170 };
+enum { BUSY = 4096, BUSY_SIZE = 1 << 18, SIZE = 56 << 20 };
+#define TABLES (UINT64_C(1) << 48)
+typedef struct {
+    uint64_t oldest, table, buckets, ring, size;
+} Shelf;
+static const Shelf PAGES = {3, 1 << 16, 4093, 40 << 20, 16 << 20};
+static const Shelf RECORDS = {2, 1 << 17, 100003, 8 << 20, 32 << 20};
+
+typedef enum { DECLINED, COLD_PAGE, COLD, GOOD } Result;
+typedef enum { CACHED, HINT, WAIT } Mode;
+typedef struct {
+    uint64_t address, checksum;
+} Slot;
+typedef struct {
+    const char *content;
+    uint64_t length, position, word;
+} Entry;
+typedef struct {
+    const char *view;
+    const uint64_t *files;
+    uint64_t file_count, span, wanted[MOST_WANTED];
+    unsigned wanted_count;
+} Node;
+typedef struct {
+    PyObject *key, *range, *data;
+    char *bytes;
+    size_t first, count, skip, length;
+    Entry record;
+    Result result;
+} Row;
+
+static size_t page_size;
+
+static uint64_t word(const Node *node, uint64_t at) {
+    return __atomic_load_n((const uint64_t *)node->view + at, __ATOMIC_ACQUIRE);
+}
+
+static int lasts(const Node *node, const Shelf *shelf, const Entry *entry) {
+    __atomic_thread_fence(__ATOMIC_ACQUIRE);
+    return word(node, entry->word) == entry->position && entry->position >= word(node, shelf->oldest);
+}
+
+static int find(const Node *node, const Shelf *shelf, uint64_t key, Entry *entry) {
+    uint64_t bucket = shelf->table + key % shelf->buckets * 2 * WAYS, head[2];
+    for (uint64_t at = bucket; at < bucket + WAYS; at++) {
+        if (word(node, at) != key) continue;
+        uint64_t position = word(node, at + WAYS), start = position % shelf->size + ENTRY;
+        if (start > shelf->size) return 0;
+        const char *content = node->view + shelf->ring + start;
+        memcpy(head, content - ENTRY, ENTRY);
+        *entry = (Entry){content, head[1], position, at + WAYS};
+        int fits = head[1] <= BLOCK && start + head[1] <= shelf->size;
+        return head[0] == key && fits && lasts(node, shelf, entry);
+    }
+    return 0;
+}
+
+static int is_cached(uintptr_t address, size_t size) {
+    unsigned char found[BLOCKS + 1]; /* No page is smaller than a block. */
+    size_t skip = address % page_size;
+    if (mincore((void *)(address - skip), skip + size, found)) return 0;
+    for (size_t i = 0; i * page_size < skip + size; i++)
+        if (!(found[i] & 1)) return 0;
+    return 1;
+}
+
+/* Reads blocks or a page with consecutive addresses. */
+static Result load(Node *node, const Slot *slots, size_t count, Mode mode, char *out) {
+    uint64_t address = slots->address, block = address % node->span;
+    uint64_t file = address % TABLES / node->span * 2 + (address >= TABLES);
+    if (file >= node->file_count || block + count > node->span) return DECLINED;
+    for (size_t i = 0; i < count; i++)
+        if (__atomic_load_n(node->view + BUSY + (address + i) % BUSY_SIZE, __ATOMIC_ACQUIRE))
+            return DECLINED;
+    uint64_t mapped = __atomic_load_n(&node->files[2 * file + 1], __ATOMIC_ACQUIRE);
+    if (!mapped) {
+        if (node->wanted_count < MOST_WANTED) node->wanted[node->wanted_count++] = file;
+        return DECLINED;
+    }
+    int fd = (int)node->files[2 * file];
+    size_t offset = block * BLOCK, size = count * BLOCK;
+    if (mode == HINT) posix_fadvise(fd, (off_t)offset, (off_t)size, POSIX_FADV_WILLNEED);
+    if (mode == HINT || (mode == CACHED && !is_cached(mapped + offset, size))) return COLD;
+    int flags = mode == WAIT ? 0 : RWF_NOWAIT;
+    if (preadv2(fd, &(struct iovec){out, size}, 1, (off_t)offset, flags) != (ssize_t)size)
+        return mode == WAIT ? DECLINED : COLD;
+    for (size_t i = 0; i < count; i++)
+        if (XXH3_64bits(out + i * BLOCK, BLOCK) != slots[i].checksum) return DECLINED;
+    return GOOD;
+}
+
+/* Fills those of the slots [start, end) of one page that the record does not have itself. */
+static void take(const char *page, size_t start, size_t end, const char *is_own, Slot *slots) {
+    for (size_t block = start; block < end; block++)
+        if (!is_own[block]) memcpy(&slots[block], page + block % PAGE_SLOTS * SLOT, sizeof *slots);
+}
+
+static Result locate(Node *node, const Row *row, Mode mode, Slot *slots) {
+    Slot pages[BLOCKS / PAGE_SLOTS + 1] = {0};
+    char is_own[BLOCKS], page[BLOCK];
+    size_t end = row->first + row->count;
+    memset(is_own + row->first, 0, row->count);
+    memset(slots + row->first, 0, row->count * sizeof *slots);
+    for (size_t at = 0; at + PLACED <= row->record.length; at += PLACED) {
+        const char *placed = row->record.content + at;
+        const volatile unsigned char *digits = (const unsigned char *)placed;
+        size_t number = digits[0] | (size_t)digits[1] << 8;
+        if (number < BLOCKS) {
+            memcpy(&slots[number], placed + 2, sizeof *slots);
+            is_own[number] = 1;
+        } else if (number - BLOCKS < sizeof pages / sizeof *pages)
+            memcpy(&pages[number - BLOCKS], placed + 2, sizeof *pages);
+    }
+    for (size_t start = row->first, stop; start < end; start = stop) {
+        const Slot *named = &pages[start / PAGE_SLOTS];
+        stop = Py_MIN(end, (start / PAGE_SLOTS + 1) * PAGE_SLOTS);
+        if (!named->address || !memchr(is_own + start, 0, stop - start)) continue;
+        Entry entry;
+        if (find(node, &PAGES, named->address, &entry) && entry.length == BLOCK) {
+            take(entry.content, start, stop, is_own, slots);
+            if (lasts(node, &PAGES, &entry)) continue;
+        }
+        Result result = load(node, named, 1, mode, page);
+        if (result != GOOD) return result == COLD ? COLD_PAGE : DECLINED;
+        take(page, start, stop, is_own, slots);
+    }
+    return GOOD;
+}
+
+static Result read_row(Node *node, const Row *row, Mode for_pages, Mode for_data) {
+    Slot table[BLOCKS], *slots = table + row->first;
+    Result result = locate(node, row, for_pages, table);
+    if (result != GOOD) return result;
+    for (size_t at = 0, count; at < row->count; at += count) {
+        uint64_t address = slots[at].address;
+        count = 1;
+        if (!address) {
+            if (slots[at].checksum) return DECLINED;
+            memset(row->bytes + at * BLOCK, 0, BLOCK);
+            continue;
+        }
+        while (at + count < row->count && slots[at + count].address == address + count) count++;
+        Result found = load(node, slots + at, count, for_data, row->bytes + at * BLOCK);
+        if (found != GOOD && (found == DECLINED || for_data != HINT)) return found;
+        result = Py_MIN(result, found);
+    }
+    return result;
+}
+
+/* Goes on with the rows that have got as far as `stage`. */
+static void advance(Node *node, Row *rows, size_t count, Result stage, Mode pages, Mode data) {
+    for (size_t i = 0; i < count; i++) {
+        /* Who waits for the last one first is mostly woken only once. */
+        Row *row = &rows[data == WAIT ? count - 1 - i : i];
+        if (row->result == stage) row->result = read_row(node, row, pages, data);
+    }
+}
+
+static void read_rows(Node *node, Row *rows, size_t count, int lock, uint64_t epoch, int wait) {
+    if (wait) {
+        Py_BEGIN_ALLOW_THREADS
+        advance(node, rows, count, COLD, HINT, HINT);
+        advance(node, rows, count, COLD_PAGE, WAIT, HINT);
+        advance(node, rows, count, COLD, WAIT, WAIT);
+        Py_END_ALLOW_THREADS
+    } else
+        advance(node, rows, count, COLD, CACHED, CACHED);
+    int is_alive = flock(lock, LOCK_SH | LOCK_NB) && errno == EWOULDBLOCK;
+    for (Row *row = rows; row < rows + count; row++)
+        if (!is_alive || word(node, EPOCH) != epoch || !lasts(node, &RECORDS, &row->record))
+            row->result = DECLINED;
+}
+
+/* Makes a row of each range whose object is shown. Returns -1 with an exception. */
+static int prepare(const Node *node, PyObject *ranges, Row *rows, size_t *count) {
+    PyObject *key, *range;
+    for (Py_ssize_t at = 0; PyDict_Next(ranges, &at, &key, &range);) {
+        uint64_t given[3];
+        for (int i = 0; i < 3; i++) {
+            PyObject *item = PyTuple_GetItem(range, i);
+            given[i] = item ? PyLong_AsUnsignedLongLong(item) : UINT64_MAX;
+            if (given[i] == UINT64_MAX && PyErr_Occurred()) return -1;
+        }
+        uint64_t offset = given[1], length = given[2];
+        Row row = {.first = offset / BLOCK, .skip = offset % BLOCK, .length = length, .result = COLD};
+        if (!length || row.first >= BLOCKS || length > BLOCKS * BLOCK - offset) continue;
+        if (!node->span || !find(node, &RECORDS, given[0], &row.record)) continue;
+        row.count = (row.skip + length + BLOCK - 1) / BLOCK;
+        if (!(row.data = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)row.count * BLOCK))) return -1;
+        row.bytes = PyBytes_AsString(row.data);
+        row.key = Py_NewRef(key);
+        row.range = Py_NewRef(range);
+        rows[(*count)++] = row;
+    }
+    return 0;
+}
+
+static int deliver(const Row *row, PyObject *ranges, PyObject *served, PyObject *cold) {
+    if (row->result == DECLINED) return 0;
+    if (PyDict_DelItem(ranges, row->key) < 0) return -1;
+    if (row->result != GOOD) return PyDict_SetItem(cold, row->key, row->range);
+    if (row->length == row->count * BLOCK) return PyDict_SetItem(served, row->key, row->data);
+    PyObject *part = PyBytes_FromStringAndSize(row->bytes + row->skip, (Py_ssize_t)row->length);
+    int status = part ? PyDict_SetItem(served, row->key, part) : -1;
+    Py_XDECREF(part);
+    return status;
+}
+
+static int want(PyObject *wanted, uint64_t file) {
+    PyObject *number = PyLong_FromUnsignedLongLong(file);
+    int status = number ? PySet_Add(wanted, number) : -1;
+    Py_XDECREF(number);
+    return status;
+}
+
+static PyObject *read_ranges(PyObject *Py_UNUSED(module), PyObject *args) {
+    Py_buffer view, files;
+    PyObject *wanted, *ranges, *served;
+    unsigned long long epoch;
+    int lock, wait;
+    if (!PyArg_ParseTuple(args, "(y*iy*O!)KO!O!p:read_ranges", &view, &lock, &files, &PySet_Type,
+                          &wanted, &epoch, &PyDict_Type, &ranges, &PyDict_Type, &served, &wait))
+        return NULL;
+    Node node = {.view = view.buf, .files = files.buf, .file_count = (uint64_t)files.len / 16};
+    PyObject *cold = PyDict_New();
+    Row *rows = PyMem_Malloc((size_t)PyDict_Size(ranges) * sizeof *rows);
+    size_t count = 0;
+    int status = -1;
+    if (!cold || !rows) PyErr_NoMemory();
+    else if (view.len != SIZE) PyErr_SetString(PyExc_ValueError, "not a view");
+    else {
+        node.span = word(&node, SPAN);
+        status = prepare(&node, ranges, rows, &count);
+    }
+    if (!status && count) read_rows(&node, rows, count, lock, epoch, wait);
+    for (size_t i = 0; i < count; i++) {
+        if (!status) status = deliver(&rows[i], ranges, served, cold);
+        Py_DECREF(rows[i].key);
+        Py_DECREF(rows[i].range);
+        Py_DECREF(rows[i].data);
+    }
+    for (unsigned i = 0; !status && i < node.wanted_count; i++) status = want(wanted, node.wanted[i]);
+    PyMem_Free(rows);
+    PyBuffer_Release(&view);
+    PyBuffer_Release(&files);
+    if (status) Py_CLEAR(cold);
+    return cold;
+}
+
+static PyMethodDef methods[] = {
+    {"read_ranges", read_ranges, METH_VARARGS, NULL},
+    {NULL, NULL, 0, NULL},
+};
+static struct PyModuleDef module = {
+    PyModuleDef_HEAD_INIT, .m_name = "_local_blocks", .m_size = -1, .m_methods = methods,
+};
+
+PyMODINIT_FUNC PyInit__local_blocks(void) {
+    page_size = (size_t)sysconf(_SC_PAGESIZE);
+    return PyModule_Create(&module);
+}

@@ -1,0 +1,255 @@
+"""Reading from the segments of nodes on this host, by their views (sheepfs.core.segment_view).
+
+Always holds:
+- A read returns what the node would have answered at some moment of it, in this mount's epoch.
+  So the mount keeps no table, and its writes need not pass here.
+- The event loop reads only from the page cache. Files are opened and closed, and the disk is waited
+  for, in threads of that node alone. A late read is given back, for another member.
+- Files are open only as long as their node can be reached, so its disk can be unmounted.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import logging
+import mmap
+import os
+import resource
+from array import array
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from functools import partial
+from queue import SimpleQueue
+from threading import Thread
+from time import monotonic
+from typing import TypeAlias
+from weakref import WeakKeyDictionary
+
+from sheepfs import kernels, poller
+from sheepfs.core import segment_view
+from sheepfs.core.geometry import BLOCK_SIZE
+from sheepfs.kernels import local_blocks
+from sheepfs.kernels.local_blocks import Ranges, Served
+from sheepfs.net.link import Link
+from sheepfs.net.router import Router
+from sheepfs.replication.cached_file import CachedFile
+
+log = logging.getLogger(__name__)
+
+DEPTH = 64
+"""While so many reads wait for a node's disk, further ones go to the node."""
+PATIENCE_S = 0.5
+"""A read is given back after one to two times this."""
+SAMPLE_S = 0.1
+"""So often a cold read goes to the node with the number of the others: its background work gives
+way to clients, and its watchdog looks at their reads."""
+MOST_OPEN = 16_384
+"""Files of all nodes, of 1 GiB each; also capped at a quarter of the descriptor limit."""
+RETRY_S = 5.0
+"""No file is opened for so long after one could not be."""
+_FILES = 1 << 16
+
+Answer: TypeAlias = Callable[[Served, Iterable[int]], None]
+"""Gets the data of some reads by their keys, and the keys of those that need the general path."""
+_read_ranges = kernels.pick(local_blocks.read_ranges)
+_open_files: set[CachedFile] = set()
+
+
+class LocalNode:
+    """One run of a node. Raises OSError, or one of the errors of malformed data."""
+
+    def __init__(self, link: Link) -> None:
+        fd, words = _open_view(**{key: link.view[key] for key in ("layout", "pid", "fd", "name")})
+        self.open = local_blocks.Node(words, fd, array("Q", bytes(16 * _FILES)), set())
+        self.overdue = 0
+        """Batches that were given back, and still wait for the disk: the node is left alone."""
+        self.unreported = 0
+        """Reads from its disk that the node has not been told of."""
+        self._directory = link.directory
+        self._files: list[CachedFile] = []
+        self._opener: Thread | None = None
+        self._open_at = self._sample_at = 0.0
+        self._poller = poller.current()
+        self._reader: Thread | None = None
+        self._waiting = 0
+        self._queue: SimpleQueue[tuple[int, int, Ranges] | None] = SimpleQueue()
+        self._batches: dict[int, tuple[Ranges, Answer]] = {}
+        self._started = 0
+        self._is_watched = False
+
+    def open_wanted(self) -> None:
+        """Begin to open the files that reads have lacked."""
+        numbers = list(self.open.wanted)
+        self.open.wanted.clear()
+        if monotonic() >= self._open_at and not (self._opener and self._opener.is_alive()):
+            self._opener = _start(partial(self._open_files, numbers))
+
+    def _open_files(self, numbers: list[int]) -> None:
+        table, size = self.open.files, self.open.words[segment_view.SPAN] * BLOCK_SIZE
+        most = min(MOST_OPEN, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 4)
+        try:
+            for number in [each for each in numbers if not table[2 * each + 1]]:
+                if len(_open_files) >= most:
+                    raise OSError(f"{most} are open")
+                folder = "tables" if number % 2 else "segments"
+                self._files.append(
+                    file := CachedFile(f"{self._directory}/{folder}/{number // 2}", size)
+                )
+                _open_files.add(file)
+                table[2 * number], table[2 * number + 1] = file.fd, file.address
+        except OSError as error:
+            log.debug("a file in %s is not read: %s", self._directory, error)
+            self._open_at = monotonic() + RETRY_S
+
+    def start(self, epoch: int, cold: Ranges, answer: Answer) -> Ranges:
+        """Read from the disk; return the ranges that are left to the node."""
+        if self._poller and not self._reader:
+            self._reader = _start(partial(self._work, self._poller))
+        if not (self._poller and self._reader) or self._waiting >= DEPTH:
+            return cold
+        left = {}
+        if (now := monotonic()) > self._sample_at:
+            self._sample_at = now + SAMPLE_S
+            left = dict([cold.popitem()])
+        if cold:
+            self.unreported += len(cold)
+            self._waiting += len(cold)
+            self._started += 1
+            self._batches[self._started] = cold, answer
+            self._queue.put((self._started, epoch, cold))
+            if not self._is_watched:
+                self._watch(self._poller, 0)
+        return left
+
+    def _work(self, loop: poller.Poller) -> None:
+        """Read all batches that have gathered as one: a change of threads costs several reads."""
+        while True:
+            taken = [self._queue.get()]
+            while not self._queue.empty():
+                taken.append(self._queue.get())
+            if batches := list(filter(None, taken)):
+                ranges = dict(enumerate([r for _, _, each in batches for r in each.values()]))
+                found: Served = {}
+                # The newest epoch is good for all: it has become this mount's during their reads.
+                _read_ranges(self.open, batches[-1][1], ranges, found, True)
+                loop.call_from_thread(partial(self._ended, batches, found))
+            if None in taken:
+                return
+
+    def _ended(self, batches: list[tuple[int, int, Ranges]], found: Served) -> None:
+        first = 0
+        for number, _, ranges in batches:
+            served = {key: found[n] for n, key in enumerate(ranges, first) if n in found}
+            first += len(ranges)
+            self._waiting -= len(ranges)
+            if batch := self._batches.pop(number, None):
+                batch[1](served, ranges.keys() - served.keys())
+            else:
+                self.overdue -= 1
+
+    def _watch(self, loop: poller.Poller, last_due: int) -> None:
+        self._give_back(last_due)
+        self._is_watched = bool(self._batches)
+        if self._is_watched:
+            loop.call_later(PATIENCE_S, partial(self._watch, loop, self._started))
+
+    def _give_back(self, last: int) -> None:
+        for number in [each for each in self._batches if each <= last]:
+            ranges, answer = self._batches.pop(number)
+            self.overdue += 1
+            answer({}, ranges)
+
+    def close(self) -> None:
+        """Give all reads back, and close everything once no thread uses it."""
+
+        def close() -> None:
+            for thread in filter(None, (self._opener, self._reader)):
+                thread.join()
+            _open_files.difference_update(self._files)
+            for file in self._files:
+                file.close()
+            os.close(self.open.lock)
+
+        self._queue.put(None)
+        _start(close)
+        self._give_back(self._started)
+
+
+class LocalSegments:
+    """The nodes on this host that one router has links to. All its VDIs share them.
+
+    Attributes:
+        with_files: those that have object files instead (local_copies.py).
+    """
+
+    def __init__(self, router: Router) -> None:
+        self.nodes: dict[Link, LocalNode] = {}
+        self.with_files: set[Link] = set()
+        router.on_link.append(self._add)
+        router.on_lost.append(self._remove)
+        for link in router.links.values():
+            self._add(link)
+
+    def read(self, epoch: int, ranges: Ranges, answer: Answer | None = None) -> Served:
+        """Return what is in memory; with `answer`, begin to read what is not.
+
+        `ranges` keeps all others. A node that is asked with FLAG_SHOW adds them to its view.
+        """
+        served: Served = {}
+        for node in self.nodes.values():
+            if ranges and not node.overdue:
+                if cold := _read_ranges(node.open, epoch, ranges, served, False):
+                    ranges |= node.start(epoch, cold, answer) if answer else cold
+                if node.open.wanted:
+                    node.open_wanted()
+        return served
+
+    def _add(self, link: Link) -> None:
+        if link.directory and link.is_readable:
+            self.with_files.add(link)
+        elif link.directory and link.view:
+            try:
+                self.nodes[link] = LocalNode(link)
+            except (OSError, ValueError, TypeError, KeyError) as error:
+                log.info("node %d is on this host, but is not read directly: %s", link.node, error)
+
+    def _remove(self, link: Link) -> None:
+        self.with_files.discard(link)
+        if node := self.nodes.pop(link, None):
+            node.close()
+
+
+_of_router: WeakKeyDictionary[Router, LocalSegments] = WeakKeyDictionary()
+
+
+def local_segments(router: Router) -> LocalSegments:
+    """Return those of a router."""
+    if router not in _of_router:
+        _of_router[router] = LocalSegments(router)
+    return _of_router[router]
+
+
+def _open_view(layout: int, pid: int, fd: int, name: str) -> tuple[int, memoryview]:
+    path, target = f"/proc/{pid:d}/fd/{fd:d}", f"/memfd:{name} (deleted)"
+    if layout != segment_view.LAYOUT:
+        raise ValueError(f"its view has layout {layout}")
+    # In another PID namespace the path names some other file, which must not even be opened.
+    if not target.startswith("/memfd:sheepfs-view-") or os.readlink(path) != target:
+        raise ValueError("its process is not visible")
+    own = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
+    try:
+        is_same = os.readlink(f"/proc/self/fd/{own}") == target
+        if not is_same or not fcntl.fcntl(own, fcntl.F_GET_SEALS) & fcntl.F_SEAL_SHRINK:
+            raise ValueError("its view is not as it says")
+        return own, memoryview(mmap.mmap(own, segment_view.SIZE, prot=mmap.PROT_READ)).cast("Q")
+    except BaseException:
+        os.close(own)
+        raise
+
+
+def _start(work: Callable[[], None]) -> Thread | None:
+    """Return a running thread; None if the process may have no more."""
+    with suppress(RuntimeError):
+        (thread := Thread(target=work, name="local reads", daemon=True)).start()
+        return thread
+    return None

@@ -1,0 +1,216 @@
+"""Both forms of the kernel return what the store would, or nothing."""
+
+import fcntl
+import os
+import random
+import sys
+import threading
+from types import SimpleNamespace
+
+import pytest
+from replication.test_cached_file import bytes_from_disk, evict
+from xxhash import xxh3_64_intdigest
+
+from fakes.drive import Drive, Spot, answer
+from fakes.small_store import SMALL_STORE
+from sheepfs import kernels
+from sheepfs.core import segment_view as layout
+from sheepfs.core.geometry import BLOCK_SIZE as BLOCK
+from sheepfs.core.geometry import OBJECT_SIZE, data_object, make_layer
+from sheepfs.core.withheld import withheld_sum
+from sheepfs.kernels import local_blocks
+from sheepfs.replication.local_segments import LocalNode
+from storaged.segments.keys import record_key
+from storaged.segments.rows import NOTHING, Block, Delete, Patch, Write
+from storaged.segments.store import SegmentStore, create
+from storaged.segments.tasks import Inline
+from storaged.store.disk import DiskHealth, FileDisk
+
+OID, HEIR, OTHER = (data_object(make_layer(n, 1, 3), 0) for n in (1, 2, 3))
+EPOCH = 7
+
+
+def crafted(n):
+    """Return one of many blocks with the same checksum: xxh3 only adds what meets its secret."""
+    first = bytes.fromhex("b8fe6c39") + bytes([n])
+    return (first.ljust(64) + bytes.fromhex("7c01812c") + bytes([255 - n])).ljust(BLOCK)
+
+
+class Rig:
+    def __init__(self, path, kernel):
+        self.path, self.kernel, self.versions = path, kernel, {}
+        create(disk := FileDisk(path), SMALL_STORE)
+        self.store = SegmentStore(disk, DiskHealth(), Inline(), SMALL_STORE._replace(reserve=0))
+        self.view = self.store.open_view()
+        self.node = LocalNode(SimpleNamespace(view=self.view.address, directory=path))
+
+    def apply(self, row):
+        assert answer(self.store.apply, [row]) == [None]
+
+    def write(self, oid, offset, data, parent=0):
+        prev, version = (
+            self.versions.get(parent or oid, 0),
+            max(self.versions.values(), default=0) + 1,
+        )
+        self.apply(Write(oid, offset, data, prev, version, parent if prev else NOTHING))
+        self.versions[oid] = version
+
+    def show(self, oid=OID, data=b""):
+        if data:
+            self.write(oid, 0, data)
+        answer(self.store.settle)
+        self.view.show(EPOCH, [(oid, 0, 1)])
+
+    def read(self, oid=OID, offset=0, length=BLOCK, wait=True, epoch=EPOCH):
+        ranges, served, wanted = {5: (oid, offset, length)}, {}, self.node.open.wanted
+        cold = self.kernel(self.node.open, epoch, ranges, served, wait)
+        assert len(ranges) + len(served) + len(cold) == 1
+        if wanted:
+            self.node._open_files([wanted.pop()])
+            return self.read(oid, offset, length, wait, epoch)
+        return "cold" if cold else served.get(5)
+
+
+@pytest.fixture(params=["compiled", "twin"])
+def rig(request, tmp_path):
+    module = local_blocks if request.param == "twin" else kernels.compiled("local_blocks")
+    yield (rig := Rig(tmp_path, module.read_ranges))
+    rig.node.close()
+    rig.store.close()
+
+
+def test_reads_follow_random_rows(rig):
+    rng, model, served = random.Random(1), {OID: bytearray(OBJECT_SIZE)}, 0
+    rig.show(data=bytes(1))
+
+    def some_range():
+        length = rng.choice([1, 700, BLOCK, BLOCK, 9 * BLOCK, 200 * BLOCK])
+        return rng.randrange(0, OBJECT_SIZE - length + 1, rng.choice([1, BLOCK])), length
+
+    for step in range(120):
+        if step % 40 == 20:
+            rig.write(HEIR, 0, b"h", OID)
+            model[HEIR] = bytearray(b"h" + model[OID][1:])
+            rig.show(HEIR)
+        oid, (offset, length) = rng.choice(list(model)), some_range()
+        data = rng.randbytes(length) if step % 5 else bytes(length)
+        rig.write(oid, offset, data)
+        model[oid][offset : offset + length] = data
+        if is_placed := step % 8 == 0:
+            rig.view.clear()
+            rig.show(oid)
+        for at, size in (offset, length), some_range(), some_range():
+            expected = bytes(model[oid][at : at + size])
+            assert answer(rig.store.read, [(oid, at, size)]) == [expected]
+            for wait in True, False:
+                found = rig.read(oid, at, size, wait)
+                served += found is not None
+                assert bytes(found) == expected if found else not is_placed
+    assert served > 200
+
+
+def test_a_block_that_is_not_in_place_is_not_taken_for_its_former_content(rig):
+    assert xxh3_64_intdigest(crafted(1)) == xxh3_64_intdigest(crafted(2))
+    rig.show(data=crafted(1) + crafted(3))
+    rig.write(OID, 0, crafted(2))
+    for _ in range(2):
+        assert (rig.read(), rig.read(offset=BLOCK)) == (None, crafted(3))
+        rig.view.clear()
+        rig.view.show(EPOCH, [(OID, 0, 1)])
+    rig.show()
+    assert rig.read() == crafted(2)
+
+
+def test_a_reused_block_is_not_taken_for_its_former_content(rig):
+    rig.show(data=crafted(1) * 1000)
+    address = answer(rig.store.table, OID).addresses[500]
+    rig.apply(Delete(OID, 1))
+    for other in range(OTHER, OTHER + 20):
+        rig.show(other, crafted(2) * 1000)
+        if address in answer(rig.store.table, other).addresses:
+            break
+    else:
+        pytest.fail("the block was not reused")
+    assert (rig.read(offset=500 * BLOCK), rig.read(other)) == (None, crafted(2))
+
+
+@pytest.mark.parametrize("change", ["row", "map"])
+def test_a_change_during_a_read_voids_it(rig, change):
+    rig.show(data=b"a" * OBJECT_SIZE)
+    assert rig.read(length=OBJECT_SIZE)
+    key, interval_s = record_key(OID), sys.getswitchinterval()
+    puts = {key: rig.store._state.index.get(key)}
+    sys.setswitchinterval(60)  # So this thread runs only once the reader waits for the disk.
+    try:
+        for _ in range(100):
+            ranges, served = dict.fromkeys(range(4), (OID, 0, OBJECT_SIZE)), {}
+            reader = threading.Thread(
+                target=rig.kernel, args=(rig.node.open, EPOCH, ranges, served, True)
+            )
+            reader.start()
+            if not served:
+                rig.view.follow(puts, {}) if change == "row" else rig.view.clear()
+                break
+    finally:
+        sys.setswitchinterval(interval_s)
+    reader.join()
+    assert (len(ranges), len(served)) == (4, 0)
+
+
+def test_only_a_running_node_of_the_same_epoch_is_read(rig):
+    rig.show(data=crafted(1))
+    assert [rig.read(epoch=EPOCH + n) for n in (-1, 0, 1)] == [None, crafted(1), None]
+    fcntl.flock(rig.view.address["fd"], fcntl.LOCK_UN)  # All that a kill does to its view.
+    assert (rig.read(), rig.read(offset=BLOCK)) == (None, None)
+
+
+def test_only_a_read_that_may_wait_starts_the_disk(rig):
+    rig.show(data=b"a" * OBJECT_SIZE)
+    assert rig.read(length=OBJECT_SIZE)
+    for name in "segments/0", "tables/0":
+        evict(rig.path / name)
+        before = bytes_from_disk()
+        assert rig.read(offset=900 * BLOCK, wait=False) == "cold"
+        assert bytes_from_disk() == before
+        assert rig.read(offset=900 * BLOCK) == b"a" * BLOCK
+
+
+def test_what_is_damaged_withheld_or_elsewhere_is_left_to_the_node(rig):
+    rig.show(data=crafted(1) * 400)
+    held = Block(crafted(1), withheld_sum(xxh3_64_intdigest(crafted(1))))
+    blocks = {1: held, 2: Block(None, 99)}
+    rig.apply(Patch(name=OID, prev=1, prev_lineage=0, version=2, lineage=0, blocks=blocks))
+    rig.show()
+    Drive(rig.path).flip(Spot("segments/0", answer(rig.store.table, OID).addresses[0] * BLOCK))
+    os.truncate(rig.path / "tables/0", 0)
+    found = [rig.read(offset=block * BLOCK) for block in (0, 1, 2, 300, 1024, 3)]
+    assert found == [None] * 5 + [crafted(1)]
+
+
+def test_the_oldest_records_make_room(rig):
+    rig.show(data=crafted(1))
+    for keys in [OTHER] * (layout.RECORDS.size // 4000), range(OID % 100_003, 500_000, 100_003):
+        for key in keys:
+            rig.view._records.put(key, bytes(4000))
+        assert rig.read() is None
+        rig.show()
+        assert rig.read() == crafted(1)
+
+
+def test_a_view_of_garbage_does_no_harm(rig):
+    rig.show(data=b"a" * 30 * BLOCK + bytes(BLOCK) + b"a" * 150 * BLOCK)
+    assert rig.read(length=OBJECT_SIZE)
+    rng, words, shelf = random.Random(2), rig.view._words, layout.RECORDS
+    bucket = shelf.table + OID % shelf.buckets * 8
+    for at in (
+        1,
+        bucket + 4,
+        *range(shelf.ring // 8, shelf.ring // 8 + 40),
+        layout.PAGES.ring // 8 + 1,
+    ):
+        good = words[at]
+        for words[at] in 0, 1, 4096, 2 * shelf.size - 1, 2**64 - 1, rng.getrandbits(64):
+            rig.kernel(rig.node.open, EPOCH, {0: (OID, 0, 200 * BLOCK)}, {}, False)
+        words[at] = good
+    with pytest.raises(ValueError, match="not a view"):
+        rig.kernel(rig.node.open._replace(words=memoryview(bytes(8))), EPOCH, {}, {}, False)

@@ -1,0 +1,230 @@
+"""A holder reads the segments of nodes on its host, and only what they would have answered."""
+
+import threading
+from contextlib import asynccontextmanager
+from functools import partial, wraps
+from pathlib import Path
+
+import pytest
+import trio
+from replica.test_cold_reads import put_in_place
+
+from fakes.drive import Drive
+from fakes.static_cluster import static_cluster
+from fakes.static_mount import LAYER, StaticMount, StaticRecord
+from fakes.waiting import BLOCKED_S, DEADLINE_S, wait_until
+from replication.test_cached_file import evict
+from replication.test_local_copies import counted
+from sheepfs import poller
+from sheepfs.core.geometry import BLOCK_SIZE as BLOCK
+from sheepfs.core.geometry import OBJECT_SIZE, data_object
+from sheepfs.core.wire import Op
+from sheepfs.replication import local_segments
+from storaged.replica.batched_reads import BatchedReads
+
+pytestmark = pytest.mark.segments_engine
+OID = data_object(LAYER, 0)
+A, B, ZEROS = b"a" * BLOCK, b"b" * BLOCK, bytes(BLOCK)
+
+
+def polled(test):
+    @wraps(test)
+    def run(**arguments):
+        poller.run(partial(test, **arguments))
+
+    return run
+
+
+class Host:
+    """A holder of eight blocks of `A`, with holes behind them."""
+
+    def __init__(self, cluster, mount):
+        self.cluster, self.mount = cluster, mount
+        self._asked = counted(cluster), counted(cluster, Op.READS)
+        self.link = mount.held.objects.source(OID, *mount.router.map.place(OID))
+        self.node = cluster.nodes[self.link.node]
+        self.local = mount.held.objects.segments.nodes.get(self.link)
+
+    @property
+    def asked(self):
+        return sum(map(len, self._asked))
+
+    async def burst(self, *blocks):
+        """Return the data of each, or None if it is left to the general path."""
+        found = []
+        self.mount.volume._reads._ends.clear()
+        self.mount.volume._reads._stream_end = -1
+        self.mount.volume.read_many(
+            {key: (block * BLOCK, BLOCK) for key, block in enumerate(blocks)},
+            lambda served, left: found.extend(
+                [*((key, bytes(served[key])) for key in served), *((key, None) for key in left)]
+            ),
+        )
+        await wait_until(lambda: len(found) == len(blocks))
+        return [data for _, data in sorted(found)]
+
+    async def here(self, *blocks):
+        """Read until that asks no node."""
+        await put_in_place(*self.cluster.nodes.values())
+        while True:
+            before, found = self.asked, await self.burst(*blocks)
+            if self.asked == before:
+                return found
+
+    def make_cold(self):
+        self.local._sample_at = float("inf")
+        evict(self.node.path / "segments/0")
+
+
+@asynccontextmanager
+async def holding(path, **view):
+    async with static_cluster(path) as (cluster, _):
+        for node in cluster.nodes.values():
+            meter = partial(getattr, node.server.traffic, "read")
+            node.server.handlers[Op.READS] = BatchedReads(
+                node.replica, meter, cluster.nursery
+            ).handle
+            node.server.offer["view"].update(view)
+        mount = StaticMount(cluster, StaticRecord(4 * OBJECT_SIZE))
+        await mount.start()
+        await mount.write(0, A * 8)
+        await mount.flush()
+        with trio.fail_after(DEADLINE_S):
+            host = Host(cluster, mount)
+            assert view or await host.here(4, 2) == [A, A]
+            yield host
+
+
+@polled
+async def test_cached_cold_and_inherited_blocks_and_holes_need_no_node(tmp_path):
+    async with holding(tmp_path) as host:
+        await host.mount.snapshot()
+        await host.mount.write(BLOCK, B)
+        await host.mount.flush()
+        assert await host.here(1) == [B]
+        before = host.asked
+        assert await host.mount.read(5, 9 * BLOCK - 5) == A[5:] + B + 6 * A + ZEROS
+        host.make_cold()
+        assert await host.burst(2000, 9, 3, 1, 4096) == [ZEROS, ZEROS, A, B, None]
+        assert host.asked == before
+
+
+@polled
+async def test_the_node_still_sees_that_its_disk_is_read(tmp_path):
+    async with holding(tmp_path) as host:
+        evict(host.node.path / "segments/0")
+        before, host.local._sample_at = host.node.replica.counters.client_requests, 0
+        assert await host.burst(5, 3, 1) == [A] * 3
+        assert host.node.replica.counters.client_requests == before + 3
+
+
+async def test_cached_writes_are_not_read_past(tmp_path):
+    async with holding(tmp_path) as host:
+        mount, links = host.mount, host.mount.router.links.values()
+        while not all(link.has_room for link in links):
+            await mount.write(0, A)
+        for node in host.cluster.nodes.values():
+            node.server.handlers[Op.WRITE] = lambda *_: None
+            for client in node.server.clients:
+                client.sift = lambda *_: ()
+        for block in 2, 1030:
+            await mount.write_back(block * BLOCK, B)
+            assert await host.burst(4, block) == [A, None]
+            assert await mount.read(block * BLOCK, BLOCK) == B
+
+
+async def test_complete_changes_are_seen_at_once(tmp_path):
+    async with holding(tmp_path) as host:
+        await host.mount.write(9 * BLOCK, B)
+        await host.mount.volume.punch(2 * BLOCK, BLOCK)
+        assert await host.burst(9, 2) == await host.here(9, 2) == [B, ZEROS]
+
+
+@pytest.mark.parametrize("knows", [False, True])
+async def test_a_node_that_is_out_of_sync_is_not_read(tmp_path, knows):
+    async with holding(tmp_path) as host:
+        cluster, router = host.cluster, host.mount.router
+        if not knows:
+            host.node.take = lambda _: None
+        old, cluster.auto_join = cluster.map.epoch, False
+        cluster.publish(sorted(cluster.nodes.keys() - {host.link.node}), [host.link.node])
+        host.node.replica.reads.show([(OID, 0, BLOCK)])
+        if not knows:
+            router.take_map(cluster.map)
+        assert host.mount.held.objects.read_here(OID, 0, BLOCK) is None
+        assert not host.mount.held.objects.segments.read(old + 1, {0: (OID, 0, BLOCK)})
+
+
+@pytest.mark.parametrize("doubt", ["uneven", "fenced"])
+async def test_a_holder_in_doubt_reads_nothing_here(tmp_path, doubt):
+    async with holding(tmp_path) as host:
+        holder = host.mount.held.replicator
+        holder.state(OID).distrust() if doubt == "uneven" else holder.fence("taken")
+        assert host.mount.held.objects.read_here(OID, 0, BLOCK) is None
+        assert await host.burst(2) == [None]
+
+
+async def test_a_damaged_block_comes_from_another_member_and_is_repaired(tmp_path):
+    async with holding(tmp_path) as host:
+        Drive(host.node.path).rot(OID, 2)
+        assert await host.burst(4, 2) == [A, None]
+        assert await host.mount.read(2 * BLOCK, BLOCK) == A
+        await wait_until(lambda: host.node.replica.counters.corrupt_blocks)
+
+
+@pytest.mark.parametrize("end", ["patience", "voted out"])
+@polled
+async def test_a_hung_disk_keeps_no_read(tmp_path, monkeypatch, end):
+    gets_on, read = threading.Event(), local_segments._read_ranges
+
+    def hang(*arguments):
+        assert not arguments[-1] or arguments[0] is not host.local.open or gets_on.wait(BLOCKED_S)
+        return read(*arguments)
+
+    async def vote_out():
+        await wait_until(lambda: host.local._batches)
+        host.node.stop()
+        host.cluster.publish(sorted(host.cluster.nodes.keys() - {host.link.node}))
+
+    monkeypatch.setattr(local_segments, "PATIENCE_S", 0.01 if end == "patience" else BLOCKED_S)
+    async with holding(tmp_path) as host:
+        monkeypatch.setattr(local_segments, "_read_ranges", hang)
+        host.make_cold()
+        host.node.server.handlers |= dict.fromkeys((Op.READ, Op.READS), lambda *_: None)
+        if end == "voted out":
+            host.cluster.nursery.start_soon(vote_out)
+        try:
+            assert await host.burst(4, 2) == [None, None]
+            assert await host.mount.read(0, BLOCK) == A
+            assert await host.burst(6, 2) == [A, A]
+            assert host.local.overdue == 1
+        finally:
+            gets_on.set()
+        await wait_until(lambda: not host.local.overdue)
+
+
+async def test_a_restarted_node_is_let_go_and_read_anew(tmp_path):
+    async with holding(tmp_path) as host:
+        cluster, maps, name = host.cluster, Path("/proc/self/maps"), host.link.view["name"]
+        host.node.stop()
+        host.local = None
+        await wait_until(
+            lambda: not any(map(maps.read_text().__contains__, (str(host.node.path), name)))
+        )
+        others = sorted(cluster.nodes.keys() - {host.link.node})
+        cluster.publish(others)
+        await host.mount.write(0, B)
+        await host.node.start()
+        cluster.publish(others, [host.link.node])
+        router, number = host.mount.router, host.link.node
+        await wait_until(lambda: number in router.links and number in router.map.group(OID).sync)
+        assert await host.here(0) == [B]
+        assert host.node.store.segments._state.view
+
+
+@pytest.mark.parametrize("view", [{"layout": 99}, {"name": "sheepfs-view-0"}, {"pid": "self"}])
+async def test_a_node_whose_view_is_of_no_use_is_asked(tmp_path, view):
+    async with holding(tmp_path, **view) as host:
+        assert not host.link.is_readable, "released mounts would look for object files"
+        assert (await host.burst(9, 4, 2), host.asked) == ([ZEROS, A, A], 1)
+        assert not host.node.store.segments._state.view
