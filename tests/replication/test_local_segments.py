@@ -218,7 +218,10 @@ async def test_a_restarted_node_is_let_go_and_read_anew(tmp_path):
         cluster.publish(others, [host.link.node])
         router, number = host.mount.router, host.link.node
         await wait_until(lambda: number in router.links and number in router.map.group(OID).sync)
-        assert await host.here(0) == [B]
+        await put_in_place(host.node)
+        while not (found := host.mount.held.objects.read_here(OID, 0, BLOCK)):
+            assert await host.mount.read(0, BLOCK) == B
+        assert found == B
         assert host.node.store.segments._state.view
 
 
