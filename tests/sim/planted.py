@@ -19,8 +19,10 @@ from sheepfs.metadata import claims, outcomes
 from sheepfs.net import epoch_checks, fencing, router
 from sheepfs.replication import object_writes
 from sheepfs.volume import stored_reads, write_back
+from sim import planted_sharing
 from sim.planted_damage import IN_ENUMERATION
 from sim.planted_packs import IN_PACKS
+from sim.planted_segments import IN_SEGMENTS
 from storaged.leader import decision as leader
 from storaged.leader import liveness
 from storaged.leader.decision import Groups
@@ -286,6 +288,7 @@ def copy_a_deleted_base_into_each_heir(put: Put) -> None:
         delete(self, oid)
 
     put(lifecycle.Lifecycle, "delete", copy_and_delete)
+    planted_sharing.copy_into_heirs(put)
 
 
 def never_compact(put: Put) -> None:
@@ -294,6 +297,7 @@ def never_compact(put: Put) -> None:
     async def compact(self: compaction.Compaction, *_: Any) -> None: ...
 
     put(compaction.Compaction, "_trim_some", compact)
+    planted_sharing.never_sweep(put)
 
 
 def never_merge(put: Put) -> None:
@@ -342,7 +346,7 @@ IN_AGEING = {
 """What costs space or requests, and no byte of data."""
 
 ALL = {**IN_AGEING, **IN_POWER_CUTS, **PLANTED, **IN_FAMILIES, **IN_STORIES, **IN_PACKS}
-ALL |= IN_ENUMERATION
+ALL |= IN_ENUMERATION | IN_SEGMENTS
 
 
 @contextmanager

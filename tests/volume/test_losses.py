@@ -11,7 +11,7 @@ import pytest
 import trio
 import trio.testing
 
-from fakes.static_cluster import PG_COUNT, StaticCluster, static_cluster
+from fakes.static_cluster import StaticCluster, static_cluster
 from fakes.static_mount import LAYER, StaticMount, StaticRecord
 from fakes.waiting import DEADLINE_S, wait_until
 from sheepfs.callbacks import OperationError
@@ -24,8 +24,6 @@ from sheepfs.core.geometry import (
     pg_of,
 )
 from sheepfs.core.wire import Op
-from storaged.store.directory import DataDirectory
-from storaged.store.objects import ObjectStore
 
 BLOCK = 4096
 A, B, C = b"a" * BLOCK, b"b" * BLOCK, b"c" * BLOCK
@@ -34,15 +32,15 @@ A, B, C = b"a" * BLOCK, b"b" * BLOCK, b"c" * BLOCK
 async def lose_power(cluster: StaticCluster, mount: StaticMount, *oids: int) -> None:
     """All nodes start anew, and these objects, which were not flushed, have left no trace."""
     for node in cluster.nodes.values():
+        if node.scope:
+            await node.probe.put_in_place()  # All else has reached the drives.
+    for node in cluster.nodes.values():
         node.clean = False
         node.stop()
     for node in cluster.nodes.values():
-        await node._ended.wait()
-        store = ObjectStore(DataDirectory.open(node.path, cluster=cluster.uuid, reserve_bytes=0))
-        for oid in oids:
-            if store.get(oid) is not None:
-                store.delete(oid)
-        store.close(clean=True)
+        async with node.at_rest():
+            for oid in oids:
+                node.probe.delete(oid)
     await start_all(cluster, mount)
 
 
@@ -54,28 +52,27 @@ async def tear(cluster: StaticCluster, mount: StaticMount, oid: int, old: bytes)
         node.clean = False
         node.stop()
     for node in nodes:
-        await node._ended.wait()
-        store = ObjectStore(DataDirectory.open(node.path, cluster=cluster.uuid, reserve_bytes=0))
-        store.mark([oid])
-        store.write(oid, 0, old, version, create=True, pool=3, pg=pg_of(oid, PG_COUNT))
-        store.close(clean=True)
+        async with node.at_rest():
+            node.probe.write(oid, 0, old, version, create=True)
     await start_all(cluster, mount)
 
 
-def files_of(cluster: StaticCluster, oid: int) -> dict[Path, bytes]:
-    """Return what is in the files of an object, on all nodes."""
-    files = [next(n.path.glob(f"objects/*/*/{oid:016x}")) for n in cluster.nodes.values()]
-    return {file: file.read_bytes() for file in files}
+def state_of(cluster: StaticCluster, oid: int) -> tuple[int, bytes, int]:
+    """Return the id, data and version of an object of one block."""
+    node = cluster.nodes[1]
+    return oid, node.probe.read(oid), node.store.get(oid).version
 
 
-async def go_back(cluster: StaticCluster, mount: StaticMount, kept: dict[Path, bytes]) -> None:
-    """All nodes lose power, and have these files as they were."""
+async def go_back(cluster: StaticCluster, mount: StaticMount, kept: tuple[int, bytes, int]) -> None:
+    """All nodes lose power, and have an object as it was."""
+    oid, data, version = kept
     for node in cluster.nodes.values():
         node.clean = False
         node.stop()
-        await node._ended.wait()
-    for file, content in kept.items():
-        file.write_bytes(content)
+    for node in cluster.nodes.values():
+        async with node.at_rest(clean=False):
+            node.probe.write(oid, 0, data, version, create=True)
+            await node.probe.flush()
     await start_all(cluster, mount)
 
 
@@ -107,6 +104,7 @@ async def mount_of(cluster: StaticCluster, etcd: StaticRecord) -> StaticMount:
     return mount
 
 
+@pytest.mark.both_engines
 async def test_an_object_that_is_gone_is_a_hole_again_and_can_be_made_anew(tmp_path: Path) -> None:
     async with static_cluster(tmp_path) as (cluster, _):
         etcd = StaticRecord()
@@ -195,6 +193,7 @@ async def test_a_read_under_way_when_writes_are_lost_gives_what_is_left(tmp_path
 
         async with trio.open_nursery() as nursery:
             for node in cluster.nodes.values():
+                await node.probe.put_in_place()
                 node.clean = False
                 node.stop()
                 await node._ended.wait()
@@ -254,6 +253,7 @@ async def test_what_only_seemed_lost_stays(tmp_path: Path) -> None:
         assert await there.read(OBJECT_SIZE, BLOCK) == C
 
 
+@pytest.mark.both_engines
 async def test_what_was_deleted_before_does_not_come_back(tmp_path: Path) -> None:
     """The discard was durable, the deletion was not, nor what was then made in its place."""
     async with static_cluster(tmp_path) as (cluster, _):
@@ -261,10 +261,10 @@ async def test_what_was_deleted_before_does_not_come_back(tmp_path: Path) -> Non
         here = await mount_of(cluster, etcd)
         await here.write(OBJECT_SIZE, A)
         await here.flush()
-        kept = files_of(cluster, data_object(LAYER, 1))
+        kept = state_of(cluster, data_object(LAYER, 1))
         await here.volume.punch(OBJECT_SIZE, OBJECT_SIZE)
         await here.flush()
-        await wait_until(lambda: not any(file.exists() for file in kept))
+        await wait_until(lambda: not any(n.store.has(kept[0]) for n in cluster.nodes.values()))
         await here.write(OBJECT_SIZE + BLOCK, B)
         await go_back(cluster, here, kept)
         await has_mended(here)
@@ -283,7 +283,7 @@ async def test_what_was_to_be_deleted_stays_where_a_loss_brings_it_back(
         await here.write(OBJECT_SIZE, A)
         await here.flush()
         replicator = here.held.replicator
-        kept = files_of(cluster, data_object(LAYER, 1))
+        kept = state_of(cluster, data_object(LAYER, 1))
         await here.volume.punch(OBJECT_SIZE, OBJECT_SIZE)
         written = trio.Event()
 
