@@ -48,6 +48,14 @@ class QuickCluster(LocalCluster):
         self._last_command = arguments, time.monotonic()
         return done
 
+    def stop(self) -> None:
+        """Keep the ports until `destroy`, or `start_etcd` could meet the etcd of another test."""
+        reserved, self._reserved = self._reserved, {}
+        try:
+            super().stop()
+        finally:
+            self._reserved = reserved
+
     def replace_mount(self, path: Path) -> None:
         """Have another process go on with a mount and all open files, as an upgrade does."""
         process = self.mounts[path]
