@@ -40,7 +40,7 @@ class Salvaged:
             damaged, in a copy that is marked dirty.
         outdated: a newer copy is there, and its table is unreadable; or one that differs has
             lost its version; or all of the newest may have lost flushes with their logs; or
-            a log names a later flush; or it has withheld blocks.
+            a log names a later flush; or it has withheld blocks (`is_withheld`).
         version: of the copy that won; 0: there is no readable copy.
         changed: when that copy's file was changed last, in seconds since 1970.
         problems: what is wrong with copies that are damaged, one line for each.
@@ -56,6 +56,7 @@ class Salvaged:
     changed: float = 0.0
     problems: list[str] = field(default_factory=list)
     copies: int = 0
+    is_withheld: bool = False
 
     def content(self) -> bytearray:
         """Return the object's 4 MiB; what is lost reads as zeros."""
@@ -92,8 +93,7 @@ class Salvage:
         for _, copy in places:
             is_readable = copy.table is not None and not (copy.is_guessed and is_known)
             candidates.append(CandidateCopy(copy.version, copy.lineage, copy.suspect, is_readable))
-            # The header of a new object has the version of its first write, but not yet its blocks.
-            tables.append(copy.table if is_readable and (copy.blocks or not copy.suspect) else None)
+            tables.append(copy.table if is_readable and _has_vote(copy) else None)
         order = [places[number] for number in ranking(candidates, tables)]
         result = Salvaged(copies=len(places), outdated=is_outdated(candidates))
         result.problems = [_line(p, p.copy.problem) for p in places if p.copy.problem]
@@ -108,10 +108,11 @@ class Salvage:
         result.version, result.changed = best.copy.version, best.copy.changed
         table = _completed_table([p.copy for p in order], result)
         self._assemble(order, table, result)
-        result.outdated |= any(
+        result.is_withheld = any(
             is_tagged(entry) and withholds(entry, block_sum(result.blocks.get(i, ZERO_BLOCK)))
             for i, entry in enumerate(table)
         )
+        result.outdated |= result.is_withheld
         return result
 
     def _assemble(
@@ -179,10 +180,15 @@ class Salvage:
         return reasons
 
 
+def _has_vote(copy: StoredCopy) -> bool:
+    # The header of a new object has the version of its first write, but not yet its blocks.
+    return not copy.suspect or bool(copy.blocks and any(copy.table or ()))
+
+
 def _completed_table(order: Sequence[StoredCopy], result: Salvaged) -> tuple[int, ...]:
     """Return the winner's checksums; those that it has lost, from the next copy that has them."""
     best, table = order[0], order[0].table or ()
-    for copy in order[1:]:
+    for copy in filter(_has_vote, order[1:]):
         is_equal = copy.version == best.version and not copy.is_guessed
         if UNKNOWN_SUM in table and copy.table and (is_equal or best.problem):
             pairs = zip(table, copy.table, strict=True)

@@ -11,17 +11,21 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
+from conversion.serving import serving
 from store import test_intent_log as intents
 from store.helpers import CLUSTER, copy, flush, get, put
 
-from offline.engines import ENGINES, node_at, spoil
+from fakes.faulty_disk import FaultyDisk
+from offline.engines import ENGINES, Node, node_at, spoil
 from sheepctl.__main__ import main
 from sheepfs.core.errors import CorruptError, SheepError, UsageError, WrongClusterError
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, data_object, format_oid, make_layer
 from storaged.offline.offline_directory import OfflineDirectory
 from storaged.offline.salvage import Salvage, Salvaged
+from storaged.segments.rows import Block, Patch
+from storaged.store import superblock
 from storaged.store.directory import DataDirectory
-from storaged.store.format import META_OFFSET
+from storaged.store.format import META_OFFSET, UNKNOWN_SUM
 from storaged.store.objects import ObjectStore
 from storaged.store.token_log import SECOND
 
@@ -369,6 +373,30 @@ def test_inspect_shows_what_only_the_intent_log_has(logged: Path, tmp_path: Path
     assert out.read_bytes().startswith(intents.blocks("aef0"))
     (logged / "intent.log").unlink()
     assert main(["inspect", str(logged)]) == 1
+
+
+def test_the_dump_of_an_outdated_file_warns_but_keeps_its_exit_code(logged: Path, capsys) -> None:
+    (logged / "intent.log").unlink()
+    words = "--dump", format_oid(intents.B), "--out", f"{logged}.out"
+    assert main(["inspect", str(logged), *words]) == 0
+    assert "outdated" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("is_converted", [False, True])
+async def test_the_blank_table_of_a_new_file_makes_no_hole_of_a_lost_block(is_converted) -> None:
+    ours, theirs = FaultyDisk(), FaultyDisk()
+    node = Node("segments", disk=ours)
+    node.apply(Patch(OID, 0, 0, 5, 0, {0: Block(None, UNKNOWN_SUM)}))
+    node.store.close()
+    store = Node("files", disk=theirs).store
+    store.mark([OID])
+    store.write(OID, 0, DATA[:BLOCK_SIZE], 5, create=True, pool=3, pg=0)
+    store.close(clean=False)
+    if is_converted:
+        async with serving(theirs) as served:
+            await served.finish()
+    directories = [OfflineDirectory(Path(), disk, superblock.read(disk)) for disk in (ours, theirs)]
+    assert Salvage(directories).object(OID).lost == [0]
 
 
 @pytest.mark.parametrize("how", ["lost", "cut short", "unreadable"])

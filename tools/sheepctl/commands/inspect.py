@@ -390,4 +390,6 @@ async def _dump(directory: OfflineDirectory, oid: int, arguments: Namespace) -> 
         )
     else:
         _tell(whole, complain)
-    return int(bool(whole.lost or whole.unverified or whole.outdated))
+    # For an outdated object file, 0 is the released exit code.
+    is_behind = whole.outdated if directory.superblock.has_segments else whole.is_withheld
+    return int(bool(whole.lost or whole.unverified or is_behind))
