@@ -12,7 +12,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from sheepfs.core.errors import CorruptError, DiskError
+from sheepfs.core.errors import CorruptError, DiskError, NoSpaceError
 from sheepfs.core.geometry import (
     BLOCK_SIZE,
 )
@@ -24,7 +24,7 @@ from storaged.segments.tasks import Inline
 from storaged.store import startup, superblock
 from storaged.store.base_directory import Directory
 from storaged.store.direct_writer import DirectWriter
-from storaged.store.disk import Disk, FileDisk
+from storaged.store.disk import Disk, DiskHealth, FileDisk
 
 log = logging.getLogger(__name__)
 
@@ -63,7 +63,7 @@ class SegmentDirectory(Directory):
             if self.is_store_new and not self.old.was_clean:
                 self.ended = ()  # With object files, only the index of a clean stop makes it true.
         self.direct = _direct_writer(disk)
-        with reading_the_store():
+        with reading_the_store(self.health):
             self.segments = SegmentStore(
                 disk, self.health, Inline(), sizes, direct=self.direct, clock=time.time
             )
@@ -94,11 +94,13 @@ class SegmentDirectory(Directory):
 
 
 @contextmanager
-def reading_the_store() -> Iterator[None]:
+def reading_the_store(health: DiskHealth) -> Iterator[None]:
     """Make lost parts a DiskError that says what to do: no restart brings them back."""
     try:
         yield
     except (CorruptError, DiskError) as error:
+        if health.was_short:  # The daemon waits for room, and starts anew (I14).
+            raise NoSpaceError(str(error)) from error
         raise DiskError(
             f"the segment store cannot be opened ({error}): replace the drive. If it has the only"
             " copy of anything, keep it for sheepctl rescue"

@@ -41,7 +41,8 @@ from storaged.store.format import (
 _ALL = SUMS[BLOCKS_PER_OBJECT]
 _EARLY_SHARE = 1 / 2
 _DISCARD_SHARE = 15 / 16
-"""Of the reserve: a discard may need blocks for its edges, and for a map that is shared (I14)."""
+"""Of the reserve: a discard may need blocks for its edges (I14). A map may use all of it, since
+discards and resyncs can use up this share, and the flush after them needs the map."""
 
 
 class SegmentObjects(BaseStore):
@@ -100,11 +101,15 @@ class SegmentObjects(BaseStore):
 
     def write(self, row: rows.Write, *, early: bool = False) -> None:
         """Write or discard. `early`: the write was already acknowledged to the program."""
-        frees = isinstance(row.data, int) or is_map_object(row.name)
-        if not (frees or isinstance(row.data, int)):
+        if is_map_object(row.name):
+            share = 1.0
+        elif isinstance(row.data, int):
+            share = _DISCARD_SHARE
+        else:
+            share = _EARLY_SHARE * early
             self._find_room(len(row.data))
         replaced = self._catalog.get(row.name) if row.parent else None
-        self._change(row, _DISCARD_SHARE if frees else _EARLY_SHARE * early)
+        self._change(row, share)
         if replaced:  # A resync that is under way tells by the entry that this is another object.
             self._catalog.add(replace(replaced, damaged=False))
 

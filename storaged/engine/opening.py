@@ -67,7 +67,7 @@ def open_store(
         if isinstance(directory, DataDirectory):
             return ObjectStore(directory)
         assert isinstance(directory, SegmentDirectory)
-        with reading_the_store():
+        with reading_the_store(directory.health):
             if directory.old or any(stored_notes(directory)):
                 return ConvertingObjects(directory, pg_count)
             return SegmentObjects(directory, pg_count)

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import ExitStack
 from functools import partial
 from itertools import takewhile
 from typing import Any, NamedTuple, TypeAlias
@@ -56,6 +57,8 @@ class Admission:
         self.arrived = self.decided = 0
         """Counts of batches in the queue."""
         self._decided = partial(getattr, self, "decided")
+        self.is_stopped = False
+        """Nothing is retried any more: those who waited, and their nursery, are gone."""
         self._is_short = False
         """A row waits for room in the log or a pool, which no later one may take from it."""
         self._trials = _Trials([], deque(), 0)
@@ -87,7 +90,7 @@ class Admission:
             return
         state.files.health.check()
         if not (has_waited or self._journal.takes_large()) and self._is_large(row):
-            raise NotReadyError(partial(self._after, self._journal.until_large, row.name))
+            raise self._not_ready(row, partial(self._after, self._journal.until_large, row.name))
         state.cache.at_hand = self._at_hand
         try:
             if not self._is_short:
@@ -101,7 +104,7 @@ class Admission:
                 raise
         if type(row) is Write and not isinstance(row.data, int):
             row = row._replace(data=bytes(row.data))
-        raise NotReadyError(partial(self._try, row, borrow))
+        raise self._not_ready(row, partial(self._try, row, borrow))
 
     def table(self, name: int) -> Table:
         """Return where an object's blocks are, and their checksums. Raises NotReadyError."""
@@ -116,6 +119,25 @@ class Admission:
     def after_queue(self, reply: Reply[None]) -> None:
         """Reply when the rows that are in the queue now have left it."""
         self._state.tasks.run(self._until_decided(), reply)
+
+    def _not_ready(self, row: Row, prepare: Callable[[Retry], None]) -> NotReadyError:
+        """Keep a write's packed edges lent: its trial and its retry would get no further."""
+        if type(row) is not Write:
+            return NotReadyError(prepare)
+        packed = self._state.packed
+        end = row.offset + (row.data if isinstance(row.data, int) else len(row.data))
+        edges = packed.copies([at // BLOCK_SIZE for at in (row.offset, end) if at % BLOCK_SIZE])
+
+        def prepare_with_edges(retry: Retry) -> None:
+            def ended(error: SheepError | None) -> None:
+                with loan:
+                    retry(error)
+
+            loan = ExitStack()
+            loan.enter_context(packed.lent(edges))
+            prepare(ended)
+
+        return NotReadyError(prepare_with_edges if edges else prepare)
 
     def _is_large(self, row: Row) -> bool:
         large = self._state.sizes.large
@@ -153,6 +175,8 @@ class Admission:
         self._state.tasks.run(self.apply(rows, PLANS, borrow, retries), ended)
 
     def _retry(self, retry: Retry, name: int, loaded: Loaded, refusal: SheepError | None) -> None:
+        if self.is_stopped:
+            return
         self._at_hand, self._ready = loaded, {name: refusal}
         try:
             retry(None)

@@ -55,6 +55,10 @@ class Cache:
             data = self._files.read_cached(reference[0], 1)
             if not data or xxh3_64_intdigest(data) != reference[1]:
                 raise ColdError(reference)
+        if data is None and decode and not self._files.is_read_only:
+            # Only the index is decoded. No peer can repair it, and a start may not have read it.
+            lost = OSError("both copies of a page of the index are damaged")
+            raise self._files.health.fail(lost, "segment store")
         found = decode(data) if decode else data
         if data and reference[0] >= TABLES:
             self.pages[reference] = found

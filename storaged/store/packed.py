@@ -72,6 +72,17 @@ class PackedBlocks:
                 else:
                     del self._lent[part.pack]
 
+    def copies(self, blocks: Sequence[int]) -> list[Fetched]:
+        """Return what is lent of these blocks of any pack, to lend it again later."""
+        found = {
+            (pack, block): bytes(data)
+            for pack, parts in self._lent.items()
+            for part in parts
+            for block in blocks
+            if (data := part.blocks.get(block))
+        }
+        return [Fetched(pack, {block: data}) for (pack, block), data in found.items()]
+
     def blocks(self, packed: Mapping[int, int]) -> dict[int, Buffer | None]:
         """Return the data of each block -> pack; None if it is lost. Raises PacksNeededError."""
         found: dict[int, Buffer | None] = {}

@@ -1,9 +1,11 @@
 """A node with segments starts, frees space and stops on a drive that is full (I14)."""
 
+import errno
 import os
 import random
 from itertools import count
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from store.packs import noise
@@ -88,6 +90,28 @@ async def test_overwrites_that_need_room_leave_some_for_discards():
         await put(store, KEPT, 0, noise(3))
     await put(store, map_object(7, 0), 0, noise(1))
     await put(store, TRIMMED, 0, OBJECT_SIZE)
+
+
+async def test_a_map_gets_the_last_of_the_reserve():
+    store = await used(disk := FaultyDisk())
+    answer(store.segments.settle)
+    disk.fill(MIB)
+    store.segments._state.data.pool.clear()
+    with pytest.raises(NoSpaceError):
+        await put(store, data_object(8, 1), 0, noise(0))
+    await put(store, map_object(7, 0), 0, noise(1))
+
+
+async def test_a_start_whose_sync_lacks_room_condemns_no_drive(monkeypatch):
+    def sync_without_room(files, fd):
+        files.health.sync(Mock(side_effect=OSError(errno.ENOSPC, "full")), fd)
+
+    (await used(disk := FaultyDisk())).close(clean=False)
+    with monkeypatch.context() as patch:
+        patch.setattr("storaged.segments.files.Files.sync_file", sync_without_room)
+        with pytest.raises(NoSpaceError):
+            start(disk)
+    assert get(start(disk), KEPT, 0, BLOCK_SIZE) == noise(1)
 
 
 async def test_spare_files_go_before_a_write_is_refused():

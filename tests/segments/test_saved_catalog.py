@@ -7,8 +7,10 @@ import pytest
 import trio
 
 from segments.rig import MEDIUM, Rig, block, oid
+from sheepfs.core.errors import DiskError
 from storaged.engine import saved_catalog
 from storaged.engine.saved_catalog import RENEW_EVERY_S, SavedCatalog
+from storaged.segments.keys import record_key
 from storaged.segments.rows import NOTHING, Block, Move, Patch, Write, quarantined
 from storaged.segments.store import OBJECTS, QUARANTINE
 from storaged.segments.summaries import NAME, Walk
@@ -69,6 +71,19 @@ def test_summaries_that_are_damaged_or_for_other_groups_only_cost_reads(rig):
     rig.disk.make_unreadable(NAME, 0)
     assert start(rig) == everything
     assert start(rig, pg_count=8) == everything
+
+
+@pytest.mark.parametrize("use", [("verify", oid(1, 5)), ("list", OBJECTS, COUNT)])
+def test_a_lost_leaf_that_summaries_hide_from_the_start_fails_the_store_when_it_is_met(rig, use):
+    start(rig)
+    rig.stat(oid(1, 5))
+    (*_, (leaf, _)), _ = rig.state.index.path(record_key(oid(1, 5)))
+    rig.state.files.sync(rig.state.files.write({leaf: block(9)}))
+    rig.restart()
+    SavedCatalog(rig.store, 4).load(ObjectCatalog(DiskHealth(), 10))
+    with pytest.raises(DiskError, match="page of the index"):
+        rig.call(*use)
+    assert rig.health.failed
 
 
 def test_a_full_drive_keeps_the_former_summaries(rig):
