@@ -7,6 +7,7 @@ Always holds:
   again at any time, though that voids the object.
 - The map's entry is journaled before the write leaves the cache: the next process finds either.
 - One that waits for room holds up no read, and no discard that covers it (I14).
+- None outlives its attach: its record would be replayed over the writes of a later one.
 """
 
 from __future__ import annotations
@@ -130,16 +131,18 @@ class FirstWrites:
     async def _open_and_copy(self, write: FirstWrite) -> None:
         replicator, index = self.replicator, write.offset // OBJECT_SIZE
         base = replicator.state(data_object(write.source, index))
+        code = 0
         try:
             await replicator.open(base)
         except SheepError as error:
             log.error("VDI %d: object %d: %s", replicator.vdi, index, error)
-            self._copied(write, errno.EIO)
-        else:
+            code = errno.EIO
+        if self.pending.get(index) is write:
             # It was idle meanwhile, and may have been evicted.
             write.state = replicator.state(write.state.oid)
-            if base.group in replicator.unflushed.lost:
-                self._copied(write, errno.EIO)  # The repair of the map would drop the copy.
+            # After a loss, the repair of the map would drop the copy.
+            if code or base.group in replicator.unflushed.lost:
+                self._copied(write, errno.EIO)
             else:
                 self._copy(write, base)
         self.gate.leave()
@@ -161,7 +164,12 @@ class FirstWrites:
         del self.pending[write.offset // OBJECT_SIZE]
         write.done(0 if code == errno.ECANCELED else code)  # A discard has replaced it.
         for wake in write.waiting:
-            wake(0)
+            wake(errno.EIO if self.replicator.fenced else 0)
+
+    def end(self) -> None:
+        """The replicator is closed: fail those that it did not have, whose parent is not open."""
+        for write in list(self.pending.values()):
+            self._end(write, errno.EIO)
 
     def _refused(self, state: ObjectState, code: int) -> None:
         write = self.pending.get(index_of(state.oid))
@@ -210,8 +218,10 @@ class FirstWrites:
 
     # -- reads ------------------------------------------------------------------------------
 
-    def overlaid(self, offset: int, length: int, done: ReadDone) -> ReadDone:
-        """Return the callback for a read through the map that begins now."""
+    def overlaid(
+        self, offset: int, length: int, done: ReadDone, again: Callable[[], None]
+    ) -> ReadDone:
+        """Return the callback for a read through the map that begins now; `again` repeats it."""
         end = offset + length
         writes = [
             write
@@ -219,9 +229,19 @@ class FirstWrites:
             if (write := self.pending.get(index)) and offset - len(write.data) < write.offset < end
         ]
 
+        def failed(code: int) -> None:
+            """The writes may replace the very blocks that are damaged in the frozen object."""
+            left = [each for each in writes if self.pending.get(each.offset // OBJECT_SIZE) is each]
+            if not left:
+                again()
+            elif left[0].state.postponed:
+                done(code, ())
+            else:
+                self.wait_for(left[0].offset // OBJECT_SIZE, again, lambda _: done(code, ()))
+
         def lay_over(code: int, buffers: Sequence[Buffer]) -> None:
             if code:
-                done(code, ())
+                failed(code)
                 return
             data = bytearray().join(buffers)
             for write in writes:

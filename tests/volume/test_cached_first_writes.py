@@ -264,3 +264,49 @@ async def test_a_mix_with_discards_snapshots_and_restarts_reads_as_a_model(tmp_p
         await mount.volume.detach()
         for index, blocks in model.items():
             assert await mount.read(index * OBJECT_SIZE, 3 * BLOCK) == b"".join(blocks)
+
+
+async def test_a_block_that_it_replaces_is_read_although_the_frozen_one_is_damaged(tmp_path):
+    async with disk(tmp_path, A) as (cluster, mount):
+        for node in cluster.nodes.values():
+            await node.probe.spoil(data_object(mount.held.map.get(1), 1))
+        read = []
+        with held_up(cluster):
+            write_at_once(mount)
+            mount.volume.read(AT, 2 * BLOCK, lambda code, data: read.append(code or b"".join(data)))
+            await wait_until(lambda: read or mount.held.first_writes.pending[1].waiting)
+        await wait_until(lambda: read)
+        assert read == [B + A]
+        await mount.flush()
+
+
+async def test_it_does_not_outlive_its_attach_while_its_parent_is_opened(tmp_path):
+    async with disk(tmp_path, A) as (cluster, mount):
+        cluster.nodes[1].probe.delete(data_object(mount.held.map.get(1), 1))
+        former = mount.held
+        with held_up(cluster, Op.STAT):
+            write_at_once(mount)
+            await wait_until(lambda: former.replicator.is_repairing)
+            mount.volume.fence("another mount took it over")
+            await mount.volume.detach()
+            cluster.nursery.start_soon(mount.volume.attach)
+            await wait_until(lambda: mount.volume.attached)
+        await wait_until(lambda: not former.gate.is_busy)
+        await mount.write(AT, C)
+        await mount.flush()
+        mount = await restart(mount)
+        assert await mount.read(AT, 2 * BLOCK) == C + A
+
+
+async def test_a_discard_that_waits_for_it_fails_when_the_holder_is_fenced(tmp_path):
+    async with disk(tmp_path, ZEROS) as (cluster, mount), trio.open_nursery() as nursery:
+
+        async def fence():
+            await wait_until(lambda: mount.held.first_writes.pending[1].waiting)
+            mount.volume.fence("another mount took it over")
+
+        with held_up(cluster):
+            write_at_once(mount)
+            nursery.start_soon(fence)
+            with pytest.raises(OperationError, match="EIO"):
+                await mount.volume.punch(AT, BLOCK)
