@@ -29,8 +29,10 @@ from sheepfs.hold_table import FILES, HoldTable
 from sheepfs.hold_table import HELD as HELD
 from sheepfs.write_cache import WriteCache
 
-VERSION = 2
-"""2: the state machines of disks. Version 1 has no number in its file."""
+VERSION = 3
+"""2: the state machines of disks. 3: cached first writes. Version 1 has no number in its file."""
+_SERVING_VERSION = 2
+"""The number until `leave`: a successor checks it before it asks this process to flush."""
 REQUESTS_VERSION = 1
 """Of the memory for requests. It has a number of its own: who does not know it can still serve."""
 Document = dict[str, Any]
@@ -98,14 +100,19 @@ class Journal:
         places = self._places
         if self._end > places[_VERSION_END]:
             places[_VERSION] = 0  # Until the migration is complete.
-        self.holds.restart(self.document, is_current=places[_VERSION] == VERSION)
+        self.holds.restart(self.document, is_current=places[_VERSION] >= _SERVING_VERSION)
         places[_VERSION_END] = self._end
-        places[_VERSION] = VERSION
+        places[_VERSION] = _SERVING_VERSION
         # Whoever uses volumes without a mount has no machines, and resumes all that it held.
         if "owner" in self.document or FILES in self.document:
             for vdi in map(int, list(self.document.get(HELD, ()))):
                 if not self.holds[vdi].resumes:
                     self.forget_held(vdi)
+
+    def leave(self) -> None:
+        """The process ends: have versions refuse the journal that would lose writes. Any thread."""
+        if self.writes.has_firsts():
+            self._places[_VERSION] = VERSION
 
     def forget_held(self, vdi: int) -> None:
         """Leave nothing that was written to a VDI to a later attach."""

@@ -368,8 +368,9 @@ async def _mounted(
     async with trio.open_nursery() as nursery:
         starting = trio.CancelScope()
         nursery.start_soon(_watch_signals, settings, place, wishes, connected, starting, handover)
-        with starting:
+        with starting, contextlib.ExitStack() as cleanup:
             journal = await _take_journal(settings, place, connect, probe)
+            cleanup.callback(journal.leave)
             nursery.start_soon(_leave_when_safe, handover, journal, wishes)
             owner = journal.document["owner"]
             async with _connected(settings, connect, owner, journal) as namespace:

@@ -189,7 +189,7 @@ async def serve(
             keep = partial(trio.to_thread.run_sync, place.keep, device, journal)
             await _serve_until_ended(nursery, tap, keep, wishes)
             if wishes.leave.is_set() and not wishes.stop.is_set():
-                await _leave(tap, namespace)
+                await _leave(tap, namespace, journal)
             else:
                 await _end(place, handles, wishes)
             nursery.cancel_scope.cancel()
@@ -204,20 +204,23 @@ async def _serve_until_ended(nursery: trio.Nursery, tap: Tap, keep: Keep, wishes
     await ended.wait()
 
 
-async def _leave(tap: Tap, namespace: Namespace) -> None:
+async def _leave(tap: Tap, namespace: Namespace, journal: Journal) -> None:
     """Leave the mount to the next process."""
     log.info("flushing open VDIs; the next process takes them over")
     await tap.finish()
     namespace.leave()
     # A thread works even if a task cannot be cancelled: one hung VDI must not block all others.
-    limit = threading.Timer(LEAVE_S, _end_at_once)
+    limit = threading.Timer(LEAVE_S, _end_at_once, (journal,))
     limit.daemon = True
     limit.start()
 
 
-def _end_at_once() -> None:
+def _end_at_once(journal: Journal) -> None:
     log.error("flushing takes too long; the next process recovers as after a crash")
-    os._exit(0)
+    try:
+        journal.leave()
+    finally:
+        os._exit(0)
 
 
 async def _end(place: Place, handles: Handles, wishes: Wishes) -> None:

@@ -5,10 +5,12 @@ from __future__ import annotations
 import os
 import struct
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from sheepfs.journal import Journal, create_file
+from sheepfs.core.errors import UsageError
+from sheepfs.journal import Journal, check_version, create_file
 from sheepfs.write_cache import WriteCache
 
 SIZE = 4096
@@ -131,3 +133,27 @@ def test_the_record_of_a_first_write_keeps_its_bytes() -> None:
     assert memory[64 : 64 + len(record)] == record
     following = WriteCache(memory)
     assert list(map(following.is_first, following.unfinished(7))) == [True, False]
+
+
+def test_version_2_refuses_only_a_journal_that_was_left_with_a_first_write(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def check_as_version_2() -> None:
+        with monkeypatch.context() as patch:
+            patch.setattr("sheepfs.journal.VERSION", 2)
+            check_version(file)
+
+    file = create_file()
+    journal = Journal(file)
+    first, _ = journal.writes.add_all(7, (4096, 0), (b"x", b"y"), firsts={0})
+    check_as_version_2()
+    for _ in range(2):
+        journal.leave()
+        with pytest.raises(UsageError, match="has version 3"):
+            check_as_version_2()
+        journal = Journal(file)
+        assert [write.data for write in journal.writes.unfinished(7)] == [b"x", b"y"]
+    journal.writes.remove(first)
+    journal.leave()
+    check_as_version_2()
+    os.close(file)
