@@ -172,7 +172,7 @@ async def test_it_waits_for_room_and_only_changes_give_up(tmp_path, monkeypatch,
                 await request()
         assert await mount.read(AT, 2 * BLOCK) == B + old
         monkeypatch.setattr(postponed, "PATIENCE_S", 60)
-        space.free()
+        space.is_full = False
         await mount.flush()
         assert await mount.read(AT, 2 * BLOCK) == B + old
 
