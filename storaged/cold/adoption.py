@@ -81,7 +81,7 @@ class Adoption:
 
     async def unpack_to_bases(self, oid: int, wanted: Places, check: Check) -> None:
         """Unpack the blocks that are wanted in deleted bases, where other objects share them."""
-        bases = {place.base for place in wanted.values()}
+        bases = {place.base for place in wanted.values() if place.base}
         for base in sorted(
             each for each in bases if not is_pack(each) and not self._store.has(each)
         ):

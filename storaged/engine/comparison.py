@@ -17,6 +17,7 @@ from sheepfs.core.geometry import (
 )
 from sheepfs.core.wire import Buffer
 from sheepfs.core.withheld import is_intact, withholds
+from storaged.segments.record import LOST_SLOT
 from storaged.segments.rows import Contents, Stat, Table
 from storaged.store.doubts import Doubts
 from storaged.store.entry import Place
@@ -67,8 +68,16 @@ def digests(read: Contents, trusted: Mapping[int, Place] | None = None) -> list[
 
 
 def differing(theirs: Sequence[int], blocks: range, table: Table) -> list[int]:
-    """Return the blocks whose entries are not those of another copy."""
-    return [n for n in blocks if table.checksums[n] != theirs[n]]
+    """Return the blocks whose entries are not those of another copy, or are lost.
+
+    A lost one equals nothing: `UNKNOWN_SUM` is also how that copy asks for a block.
+    """
+    _, addresses, entries, sources = table
+    return [
+        n
+        for n in blocks
+        if entries[n] != theirs[n] or (addresses[n], entries[n], sources[n]) == LOST_SLOT
+    ]
 
 
 def difference(
