@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import shutil
 import signal
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
@@ -131,3 +132,15 @@ def short_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(object_lists, "PIECE", 2)
     monkeypatch.setattr(object_lists, "FENCES_PIECE", 2)
     monkeypatch.setattr(local, "PIECE", 2)
+
+
+@pytest.fixture(autouse=True)
+def _no_kept_stores(request):
+    """Free what the test's segment stores have allocated: pytest keeps `tmp_path` until its end."""
+    is_plain = "tmp_path" in request.fixturenames and not request.node.get_closest_marker("e2e")
+    top = request.getfixturevalue("tmp_path") if is_plain else None
+    yield
+    for parent, folders, names in os.walk(top) if top else ():
+        if "manifest.second" in names and "segments" in folders:
+            shutil.rmtree(parent, ignore_errors=True)
+        folders[:] = [name for name in folders if not os.path.ismount(f"{parent}/{name}")]
