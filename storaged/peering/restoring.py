@@ -134,11 +134,14 @@ class Restoring:
         async def sources() -> Layout:
             return Layout.decode(await self._ask(node, "origins", name))
 
-        async with replica.requests.holding(oid):
+        def put_aside() -> None:
             replica.gate.check_sync(header)
             if self._local.version(oid) != header.prev or replica.gate.group_of(oid).joining:
                 raise RecoveringError(f"{describe_oid(oid)} is being written or resynced")
-            await when_ready(replica.store.quarantine, oid)
+            replica.store.quarantine(oid)
+
+        async with replica.requests.holding(oid):
+            await when_ready(put_aside)
             await self._local.patch(oid, patch, data_first=True)
             await replica.rebaser.share(oid, patch, sources)
         await replica.durability.flush()

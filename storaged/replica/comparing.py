@@ -30,6 +30,7 @@ from storaged.replica.layouts import Layout
 from storaged.replica.local import Local
 from storaged.replica.pacing import Pacer
 from storaged.replica.requests import Requests
+from storaged.replica.resync_from_peer import SMALL
 from storaged.replica.trust import Trust
 from storaged.server import Client
 from storaged.store.doubts import Doubts
@@ -176,7 +177,9 @@ class Comparing:
 
         compare = self._local.engine.difference
         found = await self._local.packs.read(compare, header.oid, hashes, first, end, salvage)
-        client.reply(header, body := found.encode(), version=found.version, span=found.lineage)
+        is_large = sum(map(len, found.blocks)) > SMALL
+        body = await trio.to_thread.run_sync(found.encode) if is_large else found.encode()
+        client.reply(header, body, version=found.version, span=found.lineage)
         return len(body)
 
     def adopt(self, client: Client, header: Header, payload: Buffer) -> None:
