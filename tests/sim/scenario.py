@@ -114,22 +114,27 @@ Main = Callable[[World, Size, Outcome], Awaitable[None]]
 """What a seed does, and finds out at its end. Raises AssertionError."""
 
 
+def _world_of(seed: int, size: Size) -> World:
+    world = World(seed, size.nodes, harsh=size.harsh)
+    world.has_write_cache = size.has_write_cache
+    if not size.harsh:
+        # Each take-over would read the map in 1,024 requests, for disks that fill one page.
+        del world.knobs[vdimap, "PAGES_PER_LOAD"]
+    is_mixed = size.engine == segment_stores.MIXED
+    world.engines = [FILES, SEGMENTS][:: 1 if seed % 2 else -1] if is_mixed else [size.engine]
+    if size.draws_sizes:
+        world.sizes, world.cold_share = segment_stores.drawn(seed)
+    return world
+
+
 def run(
     seed: int, size: Size, scenario: Main, prepare: Callable[[World], None] = lambda world: None
 ) -> Outcome:
     """Run a seed; `prepare` may overrule what it has drawn."""
     size = size.of(seed)
     length = size.runs / Size.runs
-    world = World(seed, size.nodes, harsh=size.harsh)
-    world.has_write_cache = size.has_write_cache
-    if not size.harsh:
-        # Each take-over would read the map in 1,024 requests, for disks that fill one page.
-        del world.knobs[vdimap, "PAGES_PER_LOAD"]
     is_converting = size.engine == segment_stores.CONVERTING
-    is_mixed = size.engine == segment_stores.MIXED
-    world.engines = [FILES, SEGMENTS][:: 1 if seed % 2 else -1] if is_mixed else [size.engine]
-    if size.draws_sizes:
-        world.sizes, world.cold_share = segment_stores.drawn(seed)
+    world = _world_of(seed, size)
     prepare(world)
     handlers = [HistoryLog(world.history), *[ScrubWatch(world)] * size.watches_scrubs]
     root = logging.getLogger()
