@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import os
-import shutil
 import signal
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
@@ -25,7 +24,7 @@ if TYPE_CHECKING:
 ENGINES = "files", "segments"
 
 pytest_plugins = [
-    f"harness.{name}" for name in ("prerequisites", "reporting", "selection", "stalls")
+    f"harness.{name}" for name in ("leftovers", "prerequisites", "reporting", "selection", "stalls")
 ]
 
 # Only a soak draws new examples. How long one takes only tells how busy the machine is.
@@ -106,7 +105,7 @@ def fake_etcd() -> FakeEtcd:
 @pytest.fixture(scope="session")
 def etcd_process(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdProcess]:
     """One real etcd for the whole run: tests keep to keys of their own and leave it running."""
-    process = EtcdProcess(tmp_path_factory.mktemp("etcd"))
+    process = EtcdProcess(tmp_path_factory.mktemp("session-etcd"))
     process.start()
     yield process
     process.stop()
@@ -120,7 +119,7 @@ def s3_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[S3Server]:
 
     if reason := missing_for_s3():
         pytest.skip(reason)
-    server = S3Server(tmp_path_factory.mktemp("s3"))
+    server = S3Server(tmp_path_factory.mktemp("session-s3"))
     server.start()
     yield server
     server.stop()
@@ -132,15 +131,3 @@ def short_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(object_lists, "PIECE", 2)
     monkeypatch.setattr(object_lists, "FENCES_PIECE", 2)
     monkeypatch.setattr(local, "PIECE", 2)
-
-
-@pytest.fixture(autouse=True)
-def _no_kept_stores(request):
-    """Free what the test's segment stores have allocated: pytest keeps `tmp_path` until its end."""
-    is_plain = "tmp_path" in request.fixturenames and not request.node.get_closest_marker("e2e")
-    top = request.getfixturevalue("tmp_path") if is_plain else None
-    yield
-    for parent, folders, names in os.walk(top) if top else ():
-        if "manifest.second" in names and "segments" in folders:
-            shutil.rmtree(parent, ignore_errors=True)
-        folders[:] = [name for name in folders if not os.path.ismount(f"{parent}/{name}")]

@@ -38,6 +38,21 @@ def test_by_call(): pytest.skip("needs root")
 
 def test_elsewhere(): pytest.skip("not applicable: for arm64")
 """
+WRITING = """
+import pytest
+
+def kept(tmp_path):
+    return {path.stem for path in tmp_path.parent.glob("*/*.data")}
+
+@pytest.fixture(scope="module")
+def shared(tmp_path_factory):
+    (tmp_path_factory.mktemp("shared") / "module.data").touch()
+    (tmp_path_factory.mktemp("session-shared") / "session.data").touch()
+
+def test_writes(tmp_path, shared): (tmp_path / "test.data").touch()
+
+def test_next(tmp_path): assert kept(tmp_path) == {"module", "session"}
+"""
 
 
 @contextmanager
@@ -45,7 +60,7 @@ def supervised(directory, source, *arguments, **environment):
     (directory / "test_it.py").write_text(source)
     (directory / "pytest.ini").write_text(f"[pytest]\npythonpath = {TESTS}\nmarkers = stalls")
     (directory / "conftest.py").write_text(
-        "pytest_plugins = ['harness.prerequisites', 'harness.stalls']"
+        "pytest_plugins = ['harness.leftovers', 'harness.prerequisites', 'harness.stalls']"
     )
     environment |= {"PYTHONPATH": str(TESTS), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     with subprocess.Popen(
@@ -100,3 +115,12 @@ def test_a_long_wait_fails_the_benchmark_and_not_the_test(tmp_path):
         "| a read | 1.00 | 2.00 | ok | test_it.py::test |",
         "| a flush | 3.00 | 2.00 | OVER | test_it.py::test |",
     ]
+
+
+def test_files_go_with_their_test_or_module(tmp_path):
+    (tmp_path / "test_later.py").write_text(
+        "from test_it import kept\ndef test_it(tmp_path): assert kept(tmp_path) == {'session'}"
+    )
+    with supervised(tmp_path, WRITING) as process:
+        output, _ = process.communicate()
+    assert " 3 passed in" in output.splitlines()[-1], output
