@@ -172,3 +172,11 @@ def test_writes_come_out_of_their_frame_as_they_went_in(data: list[bytes]) -> No
 def test_a_frame_of_writes_that_does_not_add_up_is_refused(count: int, payload: bytes) -> None:
     with pytest.raises(ProtocolError):
         decode_writes(count, memoryview(payload))
+
+
+def test_a_frame_of_writes_names_parents_and_a_flush() -> None:
+    row = encode(0, Op.WRITE, 2, flags=2, span=1)
+    parent = (515).to_bytes(8, "little")
+    unsealed, payload = prepare_writes(1, [(row[:8] + parent + row[16:], b"a")], (3, 4, 5))
+    assert unsealed.seal(7) == encode(7, 29, 1, payload, flags=1, span=1, vdi=3, token=4, version=5)
+    assert decode_writes(1, memoryview(payload))[0][1] == parent + b"a"
