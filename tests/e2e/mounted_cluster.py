@@ -49,7 +49,7 @@ class QuickCluster(LocalCluster):
         return done
 
     def stop(self) -> None:
-        """Keep the ports until `destroy`, or `start_etcd` could meet the etcd of another test."""
+        """Keep the ports until `destroy`, or another test could take them before a restart."""
         reserved, self._reserved = self._reserved, {}
         try:
             super().stop()

@@ -20,6 +20,7 @@ import tempfile
 import urllib.request
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from http.client import HTTPException
 from pathlib import Path
 from typing import Any
 
@@ -355,13 +356,17 @@ class LocalCluster:
         self.etcd.wait_ready(self.is_etcd_healthy, 30)
 
     def is_etcd_healthy(self) -> bool:
-        """Return whether etcd answers."""
+        """Return whether this cluster's etcd answers: another program may have taken its port."""
         try:
             context = Identity(self.identity).client() if self.secure else None
-            url = f"{'https' if self.secure else 'http'}://{self.address('etcd')}/health"
-            with direct_opener(context).open(url, timeout=1) as reply:
+            url = f"{'https' if self.secure else 'http'}://{self.address('etcd')}"
+            opener = direct_opener(context)
+            with opener.open(f"{url}/debug/vars", timeout=1) as reply:
+                if f"--data-dir={self.directory / 'etcd'}" not in json.load(reply)["cmdline"]:
+                    return False
+            with opener.open(f"{url}/health", timeout=1) as reply:
                 return b"true" in reply.read()
-        except OSError:
+        except (OSError, HTTPException, ValueError, KeyError, TypeError):
             return False
 
     def start_node(self, number: int, wait: bool = True) -> None:
