@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
@@ -18,6 +19,7 @@ from e2e.test_failing_disk import until_fsyncs
 from releases import FIRST, LATEST, RELEASES, unpack
 from sheepctl.quickstart.processes import wait_for
 from sheepfs import __version__
+from storaged.engine.opening import FILES, SEGMENTS, VARIABLE
 from storaged.store import superblock
 from storaged.store.disk import FileDisk
 
@@ -25,6 +27,9 @@ pytestmark = slow
 
 OURS: dict[str, str] = {}
 """Environment of programs of this version."""
+UNCONVERTED = {VARIABLE: FILES}
+"""That of a daemon whose directory the former version can open again."""
+CONVERTING = {VARIABLE: SEGMENTS}
 
 
 @pytest.fixture(scope="module")
@@ -54,6 +59,22 @@ def replace_node(mounted: Mounted, number: int, version: dict[str, str]) -> None
     mounted.wait_healthy()
 
 
+def refill_node(mounted: Mounted, number: int, former: dict[str, str]) -> None:
+    """Take a converted node back as docs/upgrade.md says: its peers fill an empty directory."""
+    cluster, node = mounted.cluster, mounted.cluster.nodes[number]
+    cluster.sheepctl("node", "ok-to-stop", str(number), "--wait")
+    node.stop()
+    node.env = former
+    cluster.start_node(number, wait=False)
+    wait_for(lambda: node.exit_code, 60, "the former daemon to refuse the directory")
+    assert "format 8" in node.last_words()
+    wait_for(lambda: mounted.state_of(number) == "down", 60, "the node to be missed")
+    cluster.sheepctl("node", "remove", str(number))
+    shutil.rmtree(cluster.node_directory(number))
+    cluster.start_node(number)
+    mounted.wait_healthy()
+
+
 def replace_mount(mounted: Mounted, version: dict[str, str]) -> None:
     """Have a mount's process of another version go on with its open files."""
     mounted.cluster.env = version
@@ -75,20 +96,24 @@ def go_there_and_back(
 ) -> None:
     """Change the version of one program after the other; after each, `go_on` has to return."""
     go_on()
-    replace_node(mounted, 1, OURS)
+    replace_node(mounted, 1, UNCONVERTED)
     assert not_upgraded(mounted) == [2, 3]
     go_on()
     replace_mount(mounted, OURS)
     go_on()
-    for number in (2, 3) if soak else (2,):
-        replace_node(mounted, number, OURS)
+    replace_node(mounted, 2, CONVERTING)
+    go_on()
+    if soak:
+        replace_node(mounted, 3, UNCONVERTED)
         go_on()
     mounted.cluster.sheepctl("vdi", "snapshot", "vm", "--tag", "ours")
     # And back: whoever regrets it loses nothing.
-    for number in (1, 2, 3) if soak else (1,):
+    for number in (1, 3) if soak else (1,):
         replace_node(mounted, number, former)
         go_on()
     replace_mount(mounted, former)
+    go_on()
+    refill_node(mounted, 2, former)
     go_on()
 
 
@@ -111,7 +136,9 @@ def test_the_daemons_of_the_first_release_are_replaced_and_come_back(former, tmp
     """Its mount cannot hand over open files, so the mount is ours throughout."""
     if reason := missing_for_mount():
         pytest.skip(reason)
-    with running(QuickCluster(tmp_path / "data"), tmp_path / "mnt") as mounted:
+    cluster = QuickCluster(tmp_path / "data")
+    cluster.env = UNCONVERTED
+    with running(cluster, tmp_path / "mnt") as mounted:
         path = mounted.create("vm", "32M")
         writer = Writer(path, tmp_path / "writer", 1, 0)
         for env, version in ((former, RELEASES[FIRST]), (OURS, __version__)):
@@ -133,7 +160,7 @@ def test_the_former_version_refuses_an_intent_log_and_starts_after_a_clean_stop(
     cluster = mounted.cluster
     node, directory = cluster.nodes[1], cluster.node_directory(1)
     path = mounted.create("vm", "32M")
-    replace_node(mounted, 1, OURS)
+    replace_node(mounted, 1, UNCONVERTED)
     writer = Writer(path, tmp_path / "writer", 1, 0)
     wait_for(lambda: superblock.read(FileDisk(directory)).log, 30, "an intent log")
     until_fsyncs(writer, 20)
@@ -150,7 +177,7 @@ def test_the_former_version_refuses_an_intent_log_and_starts_after_a_clean_stop(
     assert node.exit_code
     assert "format 6" in node.last_words()
     assert files() == before
-    node.env = OURS
+    node.env = UNCONVERTED
     cluster.start_node(1)
     mounted.wait_healthy()
     replace_node(mounted, 1, former)

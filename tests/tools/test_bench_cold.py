@@ -41,7 +41,7 @@ def test_sigterm_leaves_no_daemon_and_no_file(tmp_path):
     environment = os.environ | {"PYTHONPATH": str(Path(bench_cold.__file__).parents[1])}
     with subprocess.Popen([*argv, "--directory", tmp_path], env=environment) as bench:
         try:
-            wait_for(lambda: list(tmp_path.glob("*/pooled/*/objects/*")), 180, "stored data")
+            wait_for(lambda: list(tmp_path.glob("*/pooled/node3/sheepfs.json")), 180, "a node")
             assert any(daemons())
         finally:
             bench.terminate()

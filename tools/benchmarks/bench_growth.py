@@ -28,6 +28,7 @@ from benchmarks.own_directory import place_for, run_in, say
 from sheepctl.quickstart.local_cluster import LocalCluster, direct_opener
 from sheepctl.quickstart.processes import wait_for
 from sheepfs.core.geometry import OBJECT_SIZE
+from storaged.engine.opening import FILES, VARIABLE
 from storaged.store.directory import DataDirectory
 from storaged.store.objects import ObjectStore
 
@@ -55,6 +56,7 @@ class Node:
 
     def __init__(self, directory: Path) -> None:
         self.cluster = LocalCluster(directory, node_count=2)
+        self.cluster.env[VARIABLE] = FILES  # `fill` writes object files.
         self.data = self.cluster.node_directory(1)
         self._notes = directory / "turns"
         self._read = 0
