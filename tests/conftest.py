@@ -17,6 +17,7 @@ from fakes.memory_etcd import FakeEtcd
 from sheepfs.net import object_lists
 from sheepfs.service import DEFAULT_ETCD, calm_garbage_collector
 from storaged.replica import local
+from storaged.segments.sizes import PREALLOCATE
 
 if TYPE_CHECKING:
     from fakes.s3_server import S3Server
@@ -41,6 +42,8 @@ def pytest_configure() -> None:
     """
     os.environ["SHEEPFS_ETCD"] = DEFAULT_ETCD
     os.environ.pop("SHEEPFS_CLUSTER", None)
+    if not SOAK:  # Dozens of nodes share one file system.
+        os.environ.setdefault(PREALLOCATE, "64")
     os.environ["no_proxy"] = ",".join(filter(None, (os.environ.get("no_proxy"), "127.0.0.1")))
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)

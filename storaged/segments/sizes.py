@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import os
 from typing import NamedTuple
 
+from sheepfs.core.errors import UsageError
 from sheepfs.core.geometry import BLOCK_SIZE
+
+PREALLOCATE = "SHEEPFS_PREALLOCATE_MIB"
 
 
 class Sizes(NamedTuple):
@@ -30,7 +34,15 @@ class Sizes(NamedTuple):
 
     @classmethod
     def of_drive(cls, total_bytes: int) -> Sizes:
-        """Return the sizes for a file system; the smallest log takes a whole object in a half."""
+        """Return the sizes for a file system; the smallest log takes a whole object in a half.
+
+        Raises UsageError: the environment's limit is not valid.
+        """
         blocks, most = total_bytes // BLOCK_SIZE, cls()
         log = max(4096, min(blocks // 100, most.log))
+        if limit := os.environ.get(PREALLOCATE):
+            if not limit.isdecimal() or int(limit) < 64:
+                raise UsageError(f"{PREALLOCATE} must be a number, at least 64, not {limit!r}")
+            # A quarter each: the log, the pool of blocks, and both copies of the pool of pages.
+            log = min(log, (int(limit) << 20) // BLOCK_SIZE // 4)
         return cls(log=log, pool=log, reserve=min(blocks // 20, most.reserve))

@@ -17,7 +17,7 @@ from e2e.mounted_cluster import missing_for_mount, run
 from e2e.soak import in_soak, slow
 from harness.prerequisites import needs
 from sheepctl.quickstart.local_cluster import LocalCluster, is_mounted, unmount_lazily
-from sheepctl.quickstart.processes import wait_for
+from sheepctl.quickstart.processes import StartError, wait_for
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 
@@ -72,9 +72,11 @@ def quickstart(tmp_path: Path) -> Iterator[Quickstart]:
 
 
 def test_detached_quickstart_ends_in_a_mounted_disk_and_stop_leaves_nothing_but_the_data(
-    quickstart: Quickstart,
+    quickstart: Quickstart, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.delenv("SHEEPFS_PREALLOCATE_MIB", raising=False)
     output = quickstart.run("--detach")
+    assert int(run("du", "-sm", quickstart.directory / "node1").split()[0]) < 150
     assert "sheepctl cluster status" in output
     disk = quickstart.mount / "vm1.raw"
     assert disk.stat().st_size == 20 << 30
@@ -98,6 +100,21 @@ def test_detached_quickstart_ends_in_a_mounted_disk_and_stop_leaves_nothing_but_
     assert [fact["name"] for fact in json.loads(listed)] == ["vm1.raw"]
     quickstart.run("--stop")
     quickstart.assert_nothing_left()
+
+
+@needs("etcd")
+def test_the_etcd_of_another_cluster_is_not_taken_for_its_own(tmp_path):
+    first, second = (LocalCluster(tmp_path / name, node_count=0) for name in ("first", "second"))
+    try:
+        first.start()
+        second.ports = first.ports
+        second._describe()
+        with pytest.raises(StartError, match="address already in use"):
+            second.start_etcd()
+        assert first.is_etcd_healthy()
+    finally:
+        first.destroy()
+        second.destroy()
 
 
 @slow

@@ -8,11 +8,27 @@ import shutil
 
 import pytest
 
+from harness.scratch import SCRATCH
 from harness.supervisor import mounts_below
 
 LASTING = "session-"
 """Begins the name of a directory that several test files use."""
 _IS_SUPERVISED = "SHEEPFS_TEST_SCRATCH" in os.environ
+_peak = (0.0, "")
+
+
+def pytest_runtest_logreport(report):
+    global _peak
+    if _IS_SUPERVISED and SCRATCH.is_mount():
+        total, _, free = shutil.disk_usage(SCRATCH)
+        _peak = max(_peak, (1 - free / total, report.nodeid))
+
+
+def pytest_terminal_summary(terminalreporter):
+    """From 85 % on, nodes count as nearly full, and unrelated tests fail."""
+    share, test = _peak
+    if test:
+        terminalreporter.line(f"the tests' file system was up to {share:.0%} full, at {test}")
 
 
 def _empty(directory):

@@ -57,7 +57,7 @@ def run_tests(selection: Sequence[str], junit: Path) -> int:
     """Run the tests with their output on standard error; return the exit code."""
     # With --all it installs what the slow tests need; the later -m counts.
     argv = [str(TEST), "--all", "-m", "stalls", f"--junit-xml={junit}", *selection]
-    environment = {**os.environ, "SHEEPFS_JOBS": "1"}
+    environment = {"SHEEPFS_PREALLOCATE_MIB": "", **os.environ, "SHEEPFS_JOBS": "1"}
     with subprocess.Popen(argv, env=environment, stdout=sys.stderr) as tests:
         try:
             return tests.wait()

@@ -156,6 +156,8 @@ def quickstart(arguments: Namespace) -> int:
         if arguments.stop:
             return _stop(cluster)
         _check_installed(arguments.ebs, arguments.console)
+        # Its nodes share a drive, of which each would take up to 1 GiB while it is empty.
+        cluster.env["SHEEPFS_PREALLOCATE_MIB"] = os.environ.get("SHEEPFS_PREALLOCATE_MIB", "128")
         mount = Path(os.path.abspath(arguments.mount))
         return run(cluster, mount, arguments.detach, arguments.ebs, arguments.console)
     except (StartError, OSError) as error:
