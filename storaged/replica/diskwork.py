@@ -64,6 +64,8 @@ class DiskWork:
         self.failed = failed
         self._reading = Stillness()
         self._writing = Stillness()
+        self.begin_write, self.end_write = self._writing.begin, self._writing.end
+        """Watch a write that needs no thread."""
         self._writers = trio.CapacityLimiter(WRITERS)
         self._reads: deque[tuple[Callable[[], None], Done]] = deque()
         """Reads that wait for a thread."""
@@ -100,14 +102,6 @@ class DiskWork:
     def end_read(self) -> None:
         """See `begin_read`."""
         self._reading.end()
-
-    def begin_write(self) -> None:
-        """Watch a write that needs no thread, until `end_write`."""
-        self._writing.begin()
-
-    def end_write(self) -> None:
-        """See `begin_write`."""
-        self._writing.end()
 
     def _start_reads(self) -> None:
         while self._reads and self._readers < READERS and not self.is_finishing:

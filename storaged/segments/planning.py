@@ -45,6 +45,7 @@ def _write(draft: Draft, row: Write) -> None:
     record = Record(name, value) if value else None
     if record and record.version >= version and (parent or record.version != prev):
         return
+    draft.bases = (layer_of(parent),) if parent > 0 else ()
     if parent:
         record = _begin_anew(draft, row, record)
     elif not record or record.version != prev:

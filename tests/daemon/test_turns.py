@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 import trio
 
+from fakes.slow_layer import slow_layer
 from fakes.static_cluster import PG_COUNT, StaticNode, static_cluster
 from fakes.waiting import DEADLINE_S, wait_until
 from sheepfs import turns
@@ -191,24 +192,15 @@ async def test_requests_that_came_together_give_others_their_turn(tmp_path: Path
     assert len(seen - {0, count}) >= count // 20
 
 
-@pytest.mark.files_engine
 async def test_vdis_that_flush_at_the_same_time_do_not_wait_for_what_others_wrote(
     tmp_path: Path,
 ) -> None:
     async with static_cluster(tmp_path, nodes=1, copies=1) as (cluster, router):
-        store = cluster.nodes[1].store
-        link = router.link(1)
-        assert link is not None
-        layers = [make_layer(serial, 2, 1) for serial in (2, 3, 4)]
-        for layer in layers:
-            oid = data_object(layer, 0)
-            where = {"oid": oid, "pool": 1, "pg": pg_of(oid, PG_COUNT), "epoch": 1}
-            await link.call(
-                Op.WRITE, b"a" * 4096, span=4096, version=5, flags=FLAG_CREATE, vdi=2, token=1,
-                **where,
-            )  # fmt: skip
-        async with trio.open_nursery() as nursery:
-            for layer in layers[:2]:
-                nursery.start_soon(partial(link.call, Op.FLUSH, version=layer, vdi=2, token=1))
-        assert store.begin_flush(*layers[:2]) is None
-        assert store.begin_flush(layers[2]) is not None
+        node, link = cluster.nodes[1], router.links[1]
+        *layers, large = [make_layer(serial, 2, 1) for serial in (2, 3, 4)]
+        with slow_layer(node, large), trio.fail_after(DEADLINE_S):
+            async with trio.open_nursery() as nursery:
+                for layer in layers:
+                    node.probe.write(data_object(layer, 0), 0, b"a" * 4096, 5, create=True)
+                    nursery.start_soon(partial(link.call, Op.FLUSH, version=layer, vdi=2, token=1))
+            assert not node.probe.is_flushed

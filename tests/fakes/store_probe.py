@@ -132,7 +132,7 @@ class SegmentProbe(Probe):
     @property
     def is_flushed(self):
         journal = self._segments._journal
-        return not journal._open.puts and journal.durable >= journal._rows_end
+        return not (journal._open.puts or journal._held) and journal.durable >= journal._rows_end
 
     async def flush(self):
         if isinstance(self._state.tasks.workers, Inline):

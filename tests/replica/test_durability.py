@@ -12,6 +12,7 @@ import trio
 import trio.testing
 from store.helpers import flush, put
 
+from fakes.slow_layer import slow_layer
 from fakes.static_cluster import static_cluster
 from fakes.static_mount import StaticMount, StaticRecord
 from fakes.waiting import BLOCKED_S, DEADLINE_S, wait_until
@@ -27,28 +28,16 @@ from storaged.store.disk import DiskHealth
 MIB = 1 << 20
 
 
-@pytest.mark.files_engine
 async def test_no_vdi_waits_for_the_flush_of_another(tmp_path: Path) -> None:
-    async with static_cluster(tmp_path, 1) as (cluster, router):
-        store, link = cluster.nodes[1].store, router.links[1]
-        put(store, OID, 0, b"a" * BLOCK, create=True)
-        flush(store)
-        put(store, OID, 0, b"b" * BLOCK)
-        large = make_layer(5, 6, 3)
-        for index in range(1, 30):
-            put(store, data_object(large, index), 0, b"c" * BLOCK, create=True, pg=index)
-        begun, may_end = Event(), Event()
-
-        def slowly() -> None:
-            begun.set()
-            may_end.wait(BLOCKED_S)
-
-        with patch.object(store.directory.disk, "syncfs", slowly):
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(lambda: link.call(Op.FLUSH, version=large))
-                await wait_until(begun.is_set)
-                await link.call(Op.FLUSH, version=layer_of(OID), timeout_s=DEADLINE_S)
-                may_end.set()
+    async with static_cluster(tmp_path, 1) as (cluster, router), trio.open_nursery() as nursery:
+        node, link, large = cluster.nodes[1], router.links[1], make_layer(5, 6, 3)
+        node.probe.write(OID, 0, b"a" * BLOCK, 1, create=True)
+        await node.probe.flush()
+        with slow_layer(node, large) as begun:
+            node.probe.write(OID, 0, b"b" * BLOCK, 2)
+            nursery.start_soon(lambda: link.call(Op.FLUSH, version=large))
+            await wait_until(begun.is_set)
+            await link.call(Op.FLUSH, version=layer_of(OID), timeout_s=DEADLINE_S)
 
 
 async def test_two_syncs_of_one_file_both_fail_though_linux_tells_only_one() -> None:
