@@ -28,7 +28,7 @@ from sheepfs.core.errors import (
 from sheepfs.core.geometry import BLOCKS_PER_OBJECT
 from sheepfs.core.room import NEARLY_FULL
 from sheepfs.core.stripes import is_pack
-from sheepfs.core.wire import FLAG_PACKS, Buffer, Header, Op
+from sheepfs.core.wire import FLAG_ORIGINS, FLAG_PACKS, Buffer, Header, Op
 from storaged.cold.pack_reader import PackReader
 from storaged.replica.layouts import Layout
 from storaged.replica.replica import Replica
@@ -131,7 +131,8 @@ class Adoption:
         Raises RetryableError: it names a pack that is new here, and is not whole.
         """
         peers = self._local.peers
-        _, body = await peers.ask(peers.link(node), Op.LAYOUT, oid, flags=FLAG_PACKS)
+        flags = FLAG_PACKS | FLAG_ORIGINS * self._store.directory.superblock.has_segments
+        _, body = await peers.ask(peers.link(node), Op.LAYOUT, oid, flags=flags)
         layout = Layout.decode(body)
         packs = {place.base for place in layout.packed().values()}
         for pack in sorted(packs.difference(self._store.packs_of(oid))):
@@ -148,11 +149,10 @@ class Adoption:
         self._gate.check_object(header)
         with self.learning(oid) as check:
             theirs, mine = await self.layout_at(header.span, oid), await self.places(oid)
-            sources, names = theirs.sources
-            wanted = theirs.packed()
+            names, wanted = theirs.names(), theirs.packed()
             for i, place in mine.items():
-                if i not in wanted and sources[i] and is_pack(place.base):
-                    wanted[i] = Place(sibling(oid, names[sources[i] - 1]), place.checksum)
+                if i not in wanted and names[i] and is_pack(place.base):
+                    wanted[i] = Place(sibling(oid, names[i]), place.checksum)
             await self.adopt(oid, wanted, check)
             with suppress(PackLostError):  # It is repaired below.
                 await self.unpack_to_bases(oid, wanted, check)

@@ -85,7 +85,11 @@ class SegmentObjects(BaseStore):
         return bitmap(compress(range(BLOCKS_PER_OBJECT), self.outline(oid).checksums))
 
     def layout(self, oid: int) -> Sources:
-        return layout_of(self.outline(oid), self.has)
+        return layout_of(self.outline(oid), self._table_if_good)
+
+    def _table_if_good(self, oid: int) -> Table | None:
+        is_good = self.has(oid) and oid not in self.unready and oid not in self.suspects
+        return self.table(oid) if is_good else None
 
     def origins(self, oid: int) -> Sequence[int]:
         return () if oid in self.unready else origins_of(self.table(oid))

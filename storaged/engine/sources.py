@@ -16,6 +16,7 @@ from storaged.segments.rows import Table
 from storaged.store.entry import Place, base_named
 from storaged.store.format import (
     MAX_BASES,
+    UNKNOWN_SUM,
     Sources,
 )
 
@@ -39,30 +40,37 @@ def origins_of(table: Table) -> Sequence[int]:
     return [name if name in uses else 0 for name in table.sources] if len(uses) > MAX_BASES else ()
 
 
-def layout_of(table: Table, is_here: Callable[[int], bool] = lambda _: False) -> Sources:
-    """Return the packs, and for each other inherited block a layer that has or had it."""
-    uses, oid = _foreign(table), table.stat.name % SHELF
-    names = {name: name for name in uses}
-    if len(uses) > MAX_BASES:
-        names |= _stand_ins(uses, lambda layer: is_here(base_named(oid, layer)))
-    kept = sorted(set(names.values()), key=lambda name: (not is_pack(name), name))[:MAX_BASES]
-    numbers = {name: number for number, name in enumerate(kept, 1)}
-    sources = [numbers.get(names.get(source, 0), 0) for source in table.sources]
-    return Sources(bytes(sources), tuple(kept))
+def layout_of(table: Table, table_of: Callable[[int], Table | None] = lambda _: None) -> Sources:
+    """Return the packs, and for other inherited blocks a layer that has or had that very block.
 
-
-def _stand_ins(uses: Counter[int], is_here: Callable[[int], bool]) -> dict[int, int]:
-    """Return layer -> a younger one, through which the object has inherited its blocks.
-
-    That is the youngest one that is here. Later ones are grouped by ranges of ids, so that
-    relatives choose alike.
+    Of too many layers, the least used are left out: a node with files stores their blocks again.
+    `table_of` returns the table of a relative, if that is here.
     """
-    small = sorted(name for name in uses if uses[name] <= _FEW_BLOCKS and not is_pack(name))
-    parent = next(filter(is_here, sorted(filterfalse(is_pack, uses), reverse=True)), 0)
-    room, shift = max(1, MAX_BASES - 1 - len(uses) + len(small)), 0
-    while len(last := {name >> shift: name for name in small if name > parent}) > room:
-        shift += 1
-    return {name: last[name >> shift] if name > parent else parent for name in small}
+    names, uses = table.sources, _foreign(table)
+    # Lost pages are not cached, so the two tables might never be at hand together.
+    if len(uses) > MAX_BASES and UNKNOWN_SUM not in table.checksums:
+        layers = sorted(filterfalse(is_pack, uses), reverse=True)
+        tables = (table_of(base_named(table.stat.name % SHELF, layer)) for layer in layers)
+        if parent := next(filter(None, tables), None):
+            names = _through(parent, table, uses)
+            uses = Counter(filter(uses.__contains__, names))
+    most_used = sorted(uses, key=lambda name: (not is_pack(name), -uses[name], name))[:MAX_BASES]
+    kept = sorted(most_used, key=lambda name: (not is_pack(name), name))
+    numbers = {name: number for number, name in enumerate(kept, 1)}
+    return Sources(bytes([numbers.get(name, 0) for name in names]), tuple(kept))
+
+
+def _through(parent: Table, table: Table, uses: Counter[int]) -> tuple[int, ...]:
+    """Return the sources, with the parent's layer for those of few blocks that it shares.
+
+    Only the address shows that: after an unpacking or a merge, an origin need not be an ancestor.
+    """
+    layer = layer_of(parent.stat.name)
+    slots = zip(table.sources, table.addresses, parent.addresses, strict=True)
+    return tuple(
+        layer if ours and ours == theirs and 0 < uses[source] <= _FEW_BLOCKS else source
+        for source, ours, theirs in slots
+    )
 
 
 def _foreign(table: Table) -> Counter[int]:

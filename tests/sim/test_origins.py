@@ -18,8 +18,9 @@ from storaged.engine.segment_engine import SegmentEngine
 from storaged.engine.waiting import ask, when_ready
 from storaged.replica.resync_from_peer import Transfer
 from storaged.segments.record import Record
-from storaged.segments.rows import NOTHING, Write
+from storaged.segments.rows import NOTHING, Block, Patch, Write
 from storaged.segments.state import State
+from storaged.store.format import MAX_BASES
 
 pytestmark = [pytest.mark.segments_engine, pytest.mark.usefixtures("final_drops")]
 
@@ -111,10 +112,35 @@ def test_blocks_of_over_255_layers_stay_shared(way, kept):
             await refill(world, cold, node)
         # An object file with too many bases copies the least used one.
         slack = 2 * (min(kept, 45) + len(clones)) * (way == "files")
+        if way == "files" and not kept:  # No layer that is left vouches for the other origins.
+            slack = (300 - MAX_BASES) * (len(clones) - 1)
         assert 0 <= len(data_blocks(node.disk)) - (BLOCKS + 304) <= slack
         await check_equal(cold, sources[0], node)
 
     with_packs(story, engines=(SEGMENTS, SEGMENTS, FILES if way == "files" else SEGMENTS))
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_files_get_no_block_from_an_origin_that_is_no_ancestor(is_deleted):
+    async def story(world, cold):
+        *sources, node = world.nodes
+        ours, cousin = member(400), member(299)
+        # As after an unpacking. The cousin has written its own blocks, with equal checksums.
+        blocks = {n: Block(noise(n), None, layer_of(member(n))) for n in range(299)}
+        for source in sources:
+            for row in (
+                Write(cousin, 0, b"".join(map(noise, range(300))), 0, 1, NOTHING),
+                heir(401, 299, 500),
+                Patch(ours, 0, 0, 1, 0, blocks | {299: Block(holder=cousin)}),
+            ):
+                await cold.on(source, when_ready, store_at(cold, source).segments.now.change, row)
+        await make(cold, sources, [], [cousin] * is_deleted)
+        await refill(world, cold, node)
+        await check_equal(cold, sources[0], node)
+        places = await cold.on(node, cold.at(node).replica.local.engine.places, ours)
+        assert [n for n in places if places[n].base not in (0, member(n))] == []
+
+    with_packs(story, engines=(SEGMENTS, SEGMENTS, FILES))
 
 
 @told()
