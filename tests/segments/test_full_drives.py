@@ -3,6 +3,7 @@
 import errno
 import os
 import random
+from contextlib import suppress
 from itertools import count
 from pathlib import Path
 from unittest.mock import Mock
@@ -15,7 +16,7 @@ from fakes.drive import answer
 from fakes.faulty_disk import FaultyDisk
 from fakes.small_store import SMALL_STORE
 from sheepfs.core.errors import NoSpaceError
-from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, data_object, map_object
+from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, data_object, make_layer, map_object
 from storaged.engine.opening import open_store
 from storaged.engine.waiting import when_ready
 from storaged.segments.rows import NOTHING, Write
@@ -100,6 +101,43 @@ async def test_a_map_gets_the_last_of_the_reserve():
     with pytest.raises(NoSpaceError):
         await put(store, data_object(8, 1), 0, noise(0))
     await put(store, map_object(7, 0), 0, noise(1))
+
+
+async def discard_after_snapshots(disk, take_all, restarts):
+    store, (first, *layers) = start(disk), [make_layer(serial, 1, 3) for serial in range(1, 5)]
+    await put(store, base := data_object(first, 1), 0, noise(0) * 512)
+    await put(store, map_object(first, 0), 0, noise(1))
+    answer(store.segments.settle)
+    for size in 64, 1:
+        with suppress(NoSpaceError):
+            take_all()
+            for index in count(size << 10):
+                await put(store, data_object(7, index), 0, noise(0) * size)
+    for layer in layers:
+        if restarts:
+            store.close(clean=False)
+            store = start(disk)
+        take_all()
+        await when_ready(store.write, Write(data_object(layer, 1), 0, MIB, 1, 2, base))
+        row = Write(map_object(layer, 0), 0, noise(layer), 1, 2, map_object(first, 0))
+        await when_ready(store.write, row)
+        answer(store.segments.commit)
+        assert get(store, row.name, 0, BLOCK_SIZE) == noise(layer)
+        with pytest.raises(NoSpaceError):
+            await put(store, data_object(layer, 9), 0, noise(0))
+    store.close()
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+async def test_a_new_map_is_written_without_a_free_block(restarts):
+    disk = FaultyDisk()
+    await discard_after_snapshots(disk, lambda: setattr(disk, "capacity", 0), restarts)
+
+
+@pytest.mark.e2e
+@pytest.mark.parametrize("drive", ["ext4", "xfs"], indirect=True)
+async def test_a_new_map_is_written_on_a_real_drive_without_a_free_block(drive):
+    await discard_after_snapshots(FileDisk(drive / "data"), lambda: fill(drive), True)
 
 
 async def test_a_start_whose_sync_lacks_room_condemns_no_drive(monkeypatch):

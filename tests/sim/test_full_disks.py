@@ -73,6 +73,22 @@ def test_a_cluster_without_a_free_byte_resyncs_and_frees_space(free):
     tell(story, groups=2)
 
 
+@pytest.mark.segments_engine
+def test_without_a_free_byte_a_discard_after_a_snapshot_is_flushed():
+    async def story(world, cluster):
+        await two_disks(cluster)
+        await cluster.snapshot((await cluster.lookup("hog.raw")).id, "s")
+        await crash(world, 0)
+        await world.wait_whole()
+        for node in world.nodes:
+            node.disk.fill(0)
+        await discard(cluster)
+        assert await first_block(cluster, "hog.raw") == bytes(BLOCK)
+        assert await first_block(cluster, "hog@s.raw") == b"h" * BLOCK
+
+    tell(story, groups=2)
+
+
 def test_without_a_free_byte_a_template_gives_up_what_its_clone_has_replaced():
     async def story(world, cluster):
         await two_disks(cluster)

@@ -108,6 +108,7 @@ def test_blocks_of_over_255_layers_stay_shared(way, kept):
         if way == "adoption":
             for oid in cold.objects(sources[0])[1:]:
                 await cold.on(node, adopt, oid)
+            await make(cold, [node], [])  # A checkpoint that this task began must end before it.
         else:
             await refill(world, cold, node)
         # An object file with too many bases copies the least used one.
