@@ -1,7 +1,7 @@
-"""A mount's process is killed on Debian's own kernel, in QEMU: Linux 6.1 on Debian 12.
+"""Mounts and daemons on Debian's own kernel (Linux 6.1 on Debian 12) in QEMU, and without io_uring.
 
-The guest runs tests of tests/mount/test_without_resend.py with this machine's Python. Its clock
-counts instructions, so a busy machine changes nothing but how long that takes.
+The guest runs this machine's Python. Its clock counts instructions, so a busy machine changes
+nothing but how long that takes.
 """
 
 from __future__ import annotations
@@ -15,12 +15,16 @@ from pathlib import Path
 
 import pytest
 
-from e2e import guest
-from e2e.soak import in_soak
+from e2e import guest, lone_node, power
+from e2e.mounted_cluster import missing_for_mount
+from e2e.soak import in_soak, slow
 
-pytestmark = in_soak
-
-IMPORTS = "import fakes.memory_mount, mount.test_without_resend"
+IMPORTS = (
+    "import fakes.memory_mount, mount.test_without_resend, e2e.lone_node, storaged.__main__,"
+    " sheepctl.commands.vdi, sheepfs.cluster.connecting, sheepfs.mount.__main__"
+)
+SOURCES = "sheepfs", "storaged", "tools/sheepctl", "tests/e2e", "tests/fakes", "tests/mount"
+PROGRAMS = "etcd", "losetup", "mkfs.ext4", "mount", "umount"
 ALWAYS = (
     "test_a_write_that_was_just_read_is_carried_out_by_the_next_process",
     "test_a_write_that_was_just_answered_never_covers_newer_data",
@@ -31,7 +35,8 @@ INIT = """#!/bin/busybox sh
 /bin/busybox --install -s /bin
 mount -t proc none /proc; mount -t sysfs none /sys; mount -t devtmpfs none /dev
 for module in /modules/*; do insmod $module; done
-PATH=/bin PYTHONPATH=/src:/src/tests {python} -u /run_tests.py {tests}
+ip link set lo up
+PATH=/bin PYTHONPATH=/src:/src/tests:/src/tools {python} -u /run_tests.py {tests}
 poweroff -nf
 """
 RUN_TESTS = """
@@ -43,6 +48,13 @@ for name in sys.argv[1:]:
     mount = MountProcess(pathlib.Path(tempfile.mkdtemp()))
     getattr(test_without_resend, name)(mount)
     print("PASSED", name, "on Linux", os.uname().release)
+"""
+RUN_NODE = """
+import os, pathlib, sys
+from e2e import lone_node
+
+getattr(lone_node, sys.argv[1])(pathlib.Path("/tmp"))
+print("PASSED", sys.argv[1], "on Linux", os.uname().release)
 """
 
 
@@ -66,11 +78,11 @@ def copy(source: Path, target: Path) -> None:
         shutil.copy2(source, target)
 
 
-def build_initramfs(directory: Path, tests: tuple[str, ...]) -> Path:
+def build_initramfs(directory: Path, script: str, tests: tuple[str, ...]) -> Path:
     root, python = directory / "root", Path(sys.executable).resolve()
     for name in ("proc", "sys", "dev", "tmp", "modules"):
         (root / name).mkdir(parents=True)
-    for name in ("sheepfs", "tests/fakes", "tests/mount"):
+    for name in SOURCES:
         copy(guest.REPOSITORY / name, root / "src" / name)
     compileall.compile_dir(root / "src", quiet=1)
     for package in imported_packages():
@@ -79,14 +91,17 @@ def build_initramfs(directory: Path, tests: tuple[str, ...]) -> Path:
     copy(stdlib, root / stdlib.relative_to("/"))
     busybox = shutil.which("busybox") or "/bin/busybox"
     copy(Path(busybox), root / "bin" / "busybox")
-    linked = [python, *root.rglob("*.so")]
+    programs = [Path(shutil.which(name, path=guest.PATH) or name) for name in PROGRAMS]
+    for program in programs:
+        copy(program, root / "bin" / program.name)
+    linked = [python, *programs, *root.rglob("*.so")]
     needed = {library for file in linked for library in guest.libraries(str(file))}
     for file in {python, *needed}:
         if file.is_file() and not file.is_relative_to(root):
             copy(file, root / file.relative_to("/"))
-    for number, module in enumerate(guest.module_closure(["fuse"])):
+    for number, module in enumerate(guest.module_closure(["fuse", "loop"])):
         (root / "modules" / f"{number}.ko").write_bytes(guest.read_module(module))
-    (root / "run_tests.py").write_text(RUN_TESTS)
+    (root / "run_tests.py").write_text(script)
     (root / "init").write_text(INIT.format(python=python, tests=" ".join(tests)))
     (root / "init").chmod(0o755)
     names = "\n".join(str(path.relative_to(root)) for path in sorted(root.rglob("*")))
@@ -98,15 +113,14 @@ def build_initramfs(directory: Path, tests: tuple[str, ...]) -> Path:
     return initramfs
 
 
-def test_programs_outlive_a_killed_mount_on_debians_kernel(tmp_path: Path, soak: bool) -> None:
-    if reason := guest.missing_for_guest():
+def run_in_guest(directory: Path, script: str, tests: tuple[str, ...]) -> None:
+    if reason := guest.missing_for_guest() or missing_for_mount():
         pytest.skip(reason)
-    tests = ALWAYS + AT_FULL_LENGTH if soak else ALWAYS
-    initramfs = build_initramfs(tmp_path, tests)
+    initramfs = build_initramfs(directory, script, tests)
     argv = [
         *(guest.EMULATOR, *(guest.BOARD or ("-cpu", "Nehalem"))),
         *("-accel", "tcg", "-icount", "shift=0,sleep=off"),
-        *("-m", "1024", "-nodefaults", "-display", "none", "-no-reboot", "-serial", "stdio"),
+        *("-m", "2048", "-nodefaults", "-display", "none", "-no-reboot", "-serial", "stdio"),
         *("-kernel", str(guest.kernel_image()), "-initrd", str(initramfs)),
         *("-append", f"{guest.OPTIONS} mitigations=off"),
     ]
@@ -116,3 +130,20 @@ def test_programs_outlive_a_killed_mount_on_debians_kernel(tmp_path: Path, soak:
     initramfs.unlink()
     print(console)
     assert all(f"PASSED {name}" in console for name in tests)
+
+
+@in_soak
+def test_programs_outlive_a_killed_mount_on_debians_kernel(tmp_path: Path, soak: bool) -> None:
+    run_in_guest(tmp_path, RUN_TESTS, ALWAYS + AT_FULL_LENGTH if soak else ALWAYS)
+
+
+@in_soak
+def test_a_node_survives_a_power_cut_on_debians_kernel(tmp_path: Path) -> None:
+    run_in_guest(tmp_path, RUN_NODE, ("survives_a_power_cut",))
+
+
+@slow
+def test_a_node_survives_a_power_cut_without_io_uring(tmp_path: Path) -> None:
+    if reason := missing_for_mount() or power.missing("ext4"):
+        pytest.skip(reason)
+    lone_node.survives_a_power_cut(tmp_path, has_io_uring=False)
