@@ -6,7 +6,7 @@ at each punch of an object file, and C5 at each drop. With segments, C3 is S4 an
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from contextlib import contextmanager
 from itertools import combinations
 from random import Random
@@ -182,18 +182,20 @@ class Packing:
                         self._fail(f"C3: a header of {other:x} points at punched blocks of {oid:x}")
 
     def _dropping(self, call, _, names):
-        for pg, pack in {name[:2] for name in names}:
+        dropped = defaultdict(set)
+        for pg, pack, _ in names:
             self.adopted.pop(pack, None)
-            copies = copies_of_pack(pack)
+            dropped[copies_of_pack(pack), pg].add(pack)
+        for (copies, pg), packs in dropped.items():
             groups = self.world.map().pools[copies]
             for node in filter(None, map(self.node_of, groups[pg].sync)):
-                named = packs_of_group(node.disk, self.cluster, copies, pg, len(groups))
+                named = packs_of_group(node.disk, self.cluster, copies, pg, len(groups), packs)
                 if node.is_up and (services := self.services.get(node.name)):
                     named.update(
                         services.replica.store.directory.catalog.packs_of_group(copies, pg)
                     )
-                if pack in named and node.disk not in self.world.restored:
-                    self._fail(f"C5: pack {pack:x} is dropped while {node.name} names it")
+                if (lost := packs & named) and node.disk not in self.world.restored:
+                    self._fail(f"C5: pack {min(lost):x} is dropped while {node.name} names it")
         return call()
 
     # -- the state of the whole ---------------------------------------------------------------

@@ -66,21 +66,23 @@ def _packs_in_records(disk, is_wanted):
     for each in filter(has_segments, (disk, cut)):
         with Drive(each).view() as view:
             for stat in answer(view.list, *_NAMES):
-                if stat.packs and is_wanted(stat.name):
+                if stat.packs and is_wanted(stat) and not packs.issuperset(stat.packs):
                     sources = view.table_of(stat.name).sources
                     # A copy in quarantine gets no patch that would shorten its list.
                     packs |= {p for p in stat.packs if p in sources or stat.name >= keys.SHELF}
     return packs
 
 
-def packs_of_group(disk, cluster, copies, pg, pg_count):
-    """Return the packs that a group's objects may name after a power cut."""
+def packs_of_group(disk, cluster, copies, pg, pg_count, among):
+    """Return which packs `among` these a group's objects may name after a power cut."""
 
-    def is_member(name):
-        return name < keys.SHELF and (pool_of(name), pg_of(name, pg_count)) == (copies, pg)
+    def is_wanted(stat):
+        if stat.name >= keys.SHELF or among.isdisjoint(stat.packs):
+            return False
+        return (pool_of(stat.name), pg_of(stat.name, pg_count)) == (copies, pg)
 
     directory = object_path(0, copies, pg).rpartition("/")[0]
-    return _packs_in_files(disk, directory, cluster) | _packs_in_records(disk, is_member)
+    return among & (_packs_in_files(disk, directory, cluster) | _packs_in_records(disk, is_wanted))
 
 
 def all_packs(disk, cluster):
