@@ -8,11 +8,14 @@ Always holds:
 from __future__ import annotations
 
 import logging
+import struct
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import contextmanager, suppress
 
-from sheepfs.core.errors import CorruptError, DiskError, NoSpaceError
+from xxhash import xxh3_64_digest
+
+from sheepfs.core.errors import CorruptError, DiskError, NoSpaceError, ShortageError
 from sheepfs.core.geometry import (
     BLOCK_SIZE,
 )
@@ -21,12 +24,17 @@ from storaged.conversion.old_directory import OldDirectory
 from storaged.segments.sizes import Sizes
 from storaged.segments.store import SegmentStore, create
 from storaged.segments.tasks import Inline
+from storaged.segments.tree import LOST_NODE
 from storaged.store import startup, superblock
 from storaged.store.base_directory import Directory
 from storaged.store.direct_writer import DirectWriter
 from storaged.store.disk import Disk, DiskHealth, FileDisk
 
 log = logging.getLogger(__name__)
+SUSPECTS, _UNFLUSHED = "suspects", "unflushed"
+_INDEX = "index"
+_TRIPLE = struct.Struct("<QQQ")
+Triple = tuple[int, int, int]
 
 
 class SegmentDirectory(Directory):
@@ -65,12 +73,54 @@ class SegmentDirectory(Directory):
         self.direct = _direct_writer(disk)
         with reading_the_store(self.health):
             self.segments = SegmentStore(
-                disk, self.health, Inline(), sizes, direct=self.direct, clock=time.time
-            )
-        self.unflushed = self.segments.unflushed
+                disk, self.health, Inline(), sizes, direct=self.direct, clock=time.time,
+                on_loss=self._note_loss, check_index=_INDEX in self.superblock.lost,
+            )  # fmt: skip
+        if _INDEX in self.superblock.lost:
+            self._record(lost=tuple(part for part in self.superblock.lost if part != _INDEX))
+        self._keep_unflushed()
         self.was_clean = made or bool(self.ended)
         if self.superblock.ended:
             self._record(ended=())
+
+    def _note_loss(self, part: str, reason: str) -> None:
+        log.error("%s: every object is compared with its peers", reason)
+        with suppress(FileNotFoundError):
+            self.disk.unlink(SUSPECTS)
+        self.health.sync(self.disk.fsync_dir, "")
+        self.ended = ()
+        self._record(lost=tuple(sorted({*self.superblock.lost, part})), ended=())
+
+    def _keep_unflushed(self) -> None:
+        """Carry what the replay has found over further starts, until the node is in a new epoch."""
+        noted = self.read_triples(_UNFLUSHED, self.epoch) or ()
+        self.unflushed = {row[:2]: row[2] for row in noted} | self.segments.unflushed
+        if self.segments.unflushed:
+            rows = ((*copy, flushed) for copy, flushed in self.unflushed.items())
+            with suppress(ShortageError):
+                self.write_triples(_UNFLUSHED, rows, self.epoch)
+
+    def read_triples(self, name: str, seed: int = 0) -> Iterator[Triple] | None:
+        """Return the rows of a note; None if it is absent, damaged or of another seed. Blocks."""
+        note = self.note(name)
+        is_good = note[-8:] == xxh3_64_digest(body := note[:-8], seed)
+        return _TRIPLE.iter_unpack(body) if is_good else None
+
+    def write_triples(self, name: str, rows: Iterable[Triple], seed: int = 0) -> None:
+        """Like `write_note`, for `read_triples`."""
+        body = bytearray()
+        for row in rows:
+            body += _TRIPLE.pack(*row)
+        self.write_note(name, bytes(body) + xxh3_64_digest(body, seed))
+
+    def keep_suspects(self, left: Collection[Triple]) -> None:
+        """Record which are not resolved, by id, version and lineage. As `write_note`."""
+        try:
+            if not left:
+                self._record(lost=())
+        except OSError as error:
+            raise self.health.refuse(error, superblock.NAME) from error
+        self.write_triples(SUSPECTS, left)
 
     def end_conversion(self) -> None:
         """Record that no object file is left. Blocks. Raises NoSpaceError, DiskError."""
@@ -91,6 +141,10 @@ class SegmentDirectory(Directory):
             self.direct.close()
         if hasattr(self, "segments"):
             self.segments.close()
+        if LOST_NODE in str(self.health.failed):
+            # A start reads little of the index: it would pass, and the node fail again.
+            with suppress(OSError):
+                self._record(lost=tuple(sorted({*self.superblock.lost, _INDEX})))
 
 
 @contextmanager

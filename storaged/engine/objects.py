@@ -1,6 +1,6 @@
 """A node's objects in the segment store, as far as the event loop uses them without waiting.
 
-Always holds: a crash leaves no suspects. Each object is whole, at the version that it names.
+Always holds: only a loss leaves suspects. Each object is whole, at the version that it names.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from sheepfs.core.geometry import (
     is_map_object,
 )
 from sheepfs.core.room import Room
+from storaged.engine import suspects
 from storaged.engine.directory import SegmentDirectory
 from storaged.engine.mirror import Mirror
 from storaged.engine.sources import layout_of, origins_of
@@ -31,7 +32,7 @@ from storaged.segments.keys import SHELF
 from storaged.segments.kin import Found, Sought
 from storaged.segments.rows import Table
 from storaged.store.base_store import BaseStore, PutAside, Usage
-from storaged.store.entry import StoredObject
+from storaged.store.entry import OK, StoredObject
 from storaged.store.format import (
     SUMS,
     Sources,
@@ -58,6 +59,8 @@ class SegmentObjects(BaseStore):
         self.segments = directory.segments
         self.packed = self.segments.packed
         self.mirror = Mirror(directory, pg_count)
+        if directory.superblock.lost:
+            suspects.mark(directory)
         self._change = self.segments.now.change
         self.segments.kin.on_bequest = self._note_bequest
 
@@ -68,6 +71,16 @@ class SegmentObjects(BaseStore):
     def table(self, oid: int) -> Table:
         """Return a good object's slots."""
         self.good(oid)
+        return self.segments.now.table(oid)
+
+    def comparable(self, oid: int) -> StoredObject:
+        """Like `good`, but also for a suspect."""
+        entry = self.get(oid)
+        return entry if entry and oid not in self.unready else self.good(oid)
+
+    def stored(self, oid: int) -> Table:
+        """Like `table`, but also for a suspect."""
+        self.comparable(oid)
         return self.segments.now.table(oid)
 
     def outline(self, oid: int) -> Table:
@@ -115,7 +128,8 @@ class SegmentObjects(BaseStore):
         replaced = self._catalog.get(row.name) if row.parent else None
         self._change(row, share)
         if replaced:  # A resync that is under way tells by the entry that this is another object.
-            self._catalog.add(replace(replaced, damaged=False))
+            state = OK if replaced.version == row.version else replaced.state
+            self._catalog.add(replace(replaced, damaged=False, state=state))
 
     def _find_room(self, size_bytes: int) -> None:
         space = self._space

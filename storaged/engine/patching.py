@@ -21,6 +21,7 @@ from storaged.engine.waiting import ask, when_ready
 from storaged.segments import rows
 from storaged.segments.record import Slot
 from storaged.segments.rows import Block, Contents, Stat, Table
+from storaged.store.entry import OK
 from storaged.store.format import SUMS, UNKNOWN_SUM, block_sum
 from storaged.store.patch import Patch
 
@@ -33,7 +34,7 @@ _NOTHING = (0,) * BLOCKS_PER_OBJECT
 async def apply_patch(store: SegmentObjects, oid: int, patch: Patch, floor: Floor) -> None:
     """Change or create a held object. Raises RetryableError, NoSpaceError, DiskError."""
     absent = Table(Stat(oid, 0, 0, 0, 0, ()), _NOTHING, _NOTHING, _NOTHING)
-    table = await when_ready(lambda: store.table(oid) if store.has(oid) else absent)
+    table = await when_ready(lambda: store.stored(oid) if store.has(oid) else absent)
     blocks, unsent = _blocks(table, patch)
     if mended := {n: b.data for n, b in blocks.items() if b.data and _is_repair(table, n, b)}:
         await _change(store, rows.Repair(oid, table.stat.version, mended))
@@ -43,7 +44,9 @@ async def apply_patch(store: SegmentObjects, oid: int, patch: Patch, floor: Floo
         raise _changed(oid)
     stamps = table.stat.version, table.stat.lineage, patch.version, patch.lineage
     await put(store, rows.Patch(oid, *stamps, blocks | shared, like=like), floor)
-    store.good(oid).damaged = patch.damaged
+    entry = store.comparable(oid)
+    entry.damaged = patch.damaged
+    store.directory.catalog.judge(entry, OK)
 
 
 async def put(store: SegmentObjects, row: rows.Patch, floor: Floor) -> None:

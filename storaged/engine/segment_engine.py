@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import compress
+
+import trio
 
 from sheepfs.core.errors import (
     CorruptError,
@@ -23,13 +25,14 @@ from sheepfs.core.geometry import (
 from sheepfs.core.wire import Buffer
 from sheepfs.core.withheld import is_tagged
 from sheepfs.turns import Turn
-from storaged.engine import comparison
+from storaged.engine import comparison, suspects
 from storaged.engine.comparison import BLOCKS
 from storaged.engine.engine import Engine
 from storaged.engine.objects import SegmentObjects, kept_name
 from storaged.engine.patching import apply_patch
 from storaged.engine.sources import layout_of, origins_of, places_of
 from storaged.engine.waiting import ask, when_ready
+from storaged.segments.files import SEGMENT
 from storaged.segments.keys import HIDDEN, SHELF
 from storaged.segments.rows import Contents, Table
 from storaged.segments.tasks import Workers
@@ -57,8 +60,12 @@ class SegmentEngine(Engine):
         self._segments = store.segments
         store.segments.serve(workers)
 
+    def start(self, nursery: trio.Nursery, turn: Callable[[int], Awaitable[None]]) -> None:
+        if self._store.directory.superblock.lost:
+            nursery.start_soon(suspects.follow, self._store.directory)
+
     async def _contents(self, oid: int, choose: Callable[[Table], Iterable[int]]) -> Contents:
-        await when_ready(self._store.good, oid)
+        await when_ready(self._store.comparable, oid)
         return await ask(self._segments.contents, oid, choose)
 
     async def read(self, oid: int, offset: int, length: int) -> Sequence[Buffer]:
@@ -110,6 +117,8 @@ class SegmentEngine(Engine):
     ) -> Difference:
         theirs, blocks = _ALL.unpack(digests), range(first, end)
         read = await self._contents(oid, partial(comparison.differing, theirs, blocks))
+        if oid in self._store.suspects:
+            raise self._store.directory.catalog.refusal(oid)
         try:
             return comparison.difference(read, theirs, blocks, self._store.packed, salvage)
         except CorruptError as error:
@@ -118,16 +127,20 @@ class SegmentEngine(Engine):
 
     async def ballot(self, oid: int) -> Ballot | None:
         try:
-            stat, _, checksums, _ = await when_ready(self._store.table, oid)
+            stat, _, checksums, _ = await when_ready(self._store.stored, oid)
         except (ObjectNotFoundError, CorruptError):
             return None
-        if UNKNOWN_SUM in checksums:
+        may_be_old = oid in self._store.suspects and oid in self._store.directory.lost_flushes
+        if may_be_old or UNKNOWN_SUM in checksums:
             return None
         blocks = BLOCKS_PER_OBJECT - checksums.count(0)
         return Ballot(stat.version, stat.lineage, _ALL.pack(*checksums), blocks)
 
     async def doubts(self, oid: int, agreed: bytes) -> Doubts | None:
-        return comparison.doubts(await self._contents(oid, lambda _: BLOCKS), agreed)
+        doubts = comparison.doubts(read := await self._contents(oid, lambda _: BLOCKS), agreed)
+        if doubts and oid in self._store.suspects:  # Its patch is compared with what the drive has.
+            return doubts._replace(table=_ALL.pack(*comparison.digests(read)))
+        return doubts
 
     async def vouch(self, oid: int, doubts: Doubts) -> Difference:
         read = await self._contents(oid, lambda _: doubts.blocks)
@@ -136,7 +149,18 @@ class SegmentEngine(Engine):
     async def accept_unverified(
         self, oid: int, lineage: int, better: Patch | None, withhold: bool
     ) -> None:
-        raise UsageError(f"object {format_oid(oid)} is no suspect")
+        store, directory = self._store, self._store.directory
+        if oid not in store.suspects:
+            raise UsageError(f"object {format_oid(oid)} is no suspect")
+        if withhold:
+            await trio.to_thread.run_sync(directory.allow_withheld)
+        has = (await ask(self._segments.kin.holdings, [oid])).get(oid)
+        # A stale segment may have another disk's data there.
+        rewritable = has.private if has and SEGMENT not in directory.superblock.lost else 0
+        read = await self._contents(oid, lambda _: BLOCKS)
+        patch = suspects.accepted(read, lineage, better, withhold, rewritable)
+        await apply_patch(store, oid, patch, lambda: directory.space.urgent_floor)
+        await ask(self._segments.commit)
 
     async def patch(
         self, oid: int, patch: Patch, floor: Callable[[], int], data_first: bool

@@ -21,6 +21,7 @@ from storaged.offline.readonly import ReadOnlyDisk
 from storaged.offline.segment_records import SegmentRecords
 from storaged.offline.shard_files import ShardFiles
 from storaged.offline.stored_copy import StoredCopy as StoredCopy
+from storaged.segments.files import LOG
 from storaged.store import startup, superblock
 from storaged.store.disk import DiskHealth, disk_error
 from storaged.store.format import (
@@ -56,7 +57,8 @@ class OfflineDirectory:
         self.quarantined = sorted(disk.listdir("quarantine"))
         # The superblock may be borrowed from a node with the other engine.
         has_tables = "tables" in disk.listdir("") and disk.listdir("tables")
-        self._records = SegmentRecords(disk) if block.has_segments or has_tables else None
+        has_store = block.has_segments or has_tables
+        self._records = SegmentRecords(disk, has_lost_log=LOG in block.lost) if has_store else None
         self.clean = bool(block.ended) if self._records else stopped_cleanly(disk)
         # The old logs go with the last file.
         has_files = not self._records or next(startup.object_files(disk), None) is not None

@@ -31,8 +31,9 @@ from storaged.store.format import MAX_BASES, UNKNOWN_SUM, ZERO_BLOCK, Sources, b
 class SegmentRecords:
     """`damage`: the store's files that cannot be read in full, and why."""
 
-    def __init__(self, disk: Disk) -> None:
+    def __init__(self, disk: Disk, *, has_lost_log: bool = False) -> None:
         self._store = DamagedStore(disk)
+        self._store.may_be_behind |= has_lost_log
         self.damage = self._store.damage
 
     def oids(self) -> list[int]:

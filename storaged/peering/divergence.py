@@ -4,6 +4,7 @@ Always holds:
 - Before a node takes a change of a group, resyncs it or frees it, its copies are compared with the
   baseline that the group left for it. Those that the group lacked go to quarantine, as *diverged*.
   A higher version that no flush has covered does not count: any crash may take that (I2).
+  But after a node was voted out, its peers may have completed that flush.
 - They are reported, and no node's quarantine expires, until the group has them, no map names them,
   or an operator gives them up (I4).
 - Higher versions of a node that was behind are merely *overruled* if unflushed writes explain them.
@@ -159,22 +160,23 @@ class Divergence:
         replica = self._replica
         await self._queries.forget_missing(group)
         kept, higher = {}, []
-        # Once the group has served with them, somebody may rely on them.
-        is_unused = self._notes.served.get(group) == self._served_at_start.get(group)
-        unflushed = replica.store.directory.unflushed if is_unused else {}
+        unflushed, doubtful = self._unflushed(group, baseline), {}
         for copy in await replica.local.list_group(*group):
             had = baseline.versions.get(copy.oid)
             if had and had >= unflushed.get((copy.oid, copy.version), copy.version):
+                if had < copy.version and not baseline.has_all_flushes(self._gate.node):
+                    doubtful[copy.oid, copy.version] = Kept(True, copy.suspect)
                 continue
             # A copy without a header (0) waits for this one to vouch for its blocks.
             if copy.version and (had is None or (0 < had < copy.version and not was_behind)):
                 kept[copy.oid, copy.version] = Kept(had is not None, copy.suspect)
             elif had and had < copy.version:
                 higher.append(copy)
-        if not (kept or higher):
+        if not (kept or higher or doubtful):
             return
         diverged, overruled = await self._judge(group, baseline, higher)
         kept |= diverged
+        overruled |= doubtful
         if overruled and not await self._note_overruled(group, overruled):
             kept |= overruled
         if kept:
@@ -196,6 +198,16 @@ class Divergence:
                 log.info("%s: the group went on without this copy; kept", describe_oid(oid))
             await turn.give_way()
         await replica.durability.flush()
+
+    def _unflushed(self, group: Group, baseline: Baseline) -> dict[tuple[int, int], int]:
+        """Return `Directory.unflushed`, if that can explain why a group lacks a version."""
+        served = self._notes.served.get(group, Served())
+        # Once the group has served with them, somebody may rely on them.
+        is_used = served != self._served_at_start.get(group, Served())
+        has_lost_peers = all(each.epoch < served.epoch for each in baseline.witnesses)
+        if is_used or (has_lost_peers and not baseline.has_all_flushes(self._gate.node)):
+            return {}
+        return self._replica.store.directory.unflushed
 
     async def _judge(
         self, group: Group, baseline: Baseline, higher: list[ObjectInfo]

@@ -44,7 +44,8 @@ class Baseline:
 
     Attributes:
         epoch: in which the group went on.
-        witnesses: the records of the nodes that were compared.
+        witnesses: the records of the nodes that were compared. One of epoch 0, which calls nobody
+            behind, has the nodes that have missed no flush according to the map.
         versions: object -> its version then; 0: its header was lost.
     """
 
@@ -57,6 +58,10 @@ class Baseline:
         """Read its JSON. Raises one of MALFORMED."""
         records = [Served.parse(row) for row in witnesses]
         return cls(int(epoch), records, {int(oid): int(version) for oid, version in versions})
+
+    def has_all_flushes(self, node: int) -> bool:
+        """Return whether no flush can have succeeded without a node."""
+        return any(not each.epoch and node in each.sync for each in self.witnesses)
 
     def hides(self, offers: Mapping[int, Offer], own: Mapping[int, int]) -> bool:
         """Return whether the group has written over less than a node offers.

@@ -301,6 +301,7 @@ class Peering:
         # A node that lost objects is no witness that higher versions were never acknowledged.
         records = [served] if own.keys() <= readable else []
         records += [holdings.served for holdings in heard.values() if _has_all(holdings, own)]
+        records.append(Served(0, (*members.sync, *self._gate.map.mark(*group).standby)))
         check_unchanged()
         self._leave_baselines(group, Baseline(members.changed, records, own), heard, compared)
         with _unless_full():

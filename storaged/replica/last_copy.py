@@ -126,11 +126,14 @@ class LastCopy:
         Raises RetryableError: one cannot tell now. Its good copy would become withheld too.
         """
         gate = self._local.gate
+        # Only an object file has taken a later version's blocks by now.
+        takes_later = not self._local.store.directory.superblock.lost
         silent: RetryableError | None = None
         for node in sorted(set(gate.group_of(own.oid).members) - {gate.node}):
             try:
                 header, table = await self._peers.ask(self._peers.link(node), Op.VOUCH, own.oid)
-                if header.version >= own.version and not seems_withheld(bytes(table)):
+                is_later = header.version > own.version and takes_later
+                if (header.version == own.version or is_later) and not seems_withheld(bytes(table)):
                     return True
             except RetryableError as error:
                 silent = error

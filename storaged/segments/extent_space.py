@@ -53,7 +53,7 @@ class ExtentSpace(Space):
         files, blocks = self._files, -len(self._out)
         for index, bitmap in enumerate(self.bitmaps):
             allocated = files.disk.allocated(files.segments[index][0]) // BLOCK_SIZE
-            blocks += allocated - bitmap.used - self._head
+            blocks += max(0, allocated - bitmap.used - self._head)
         self.gaps = max(0, blocks)
 
     def _set_aside(self, start: int, end: int) -> None:

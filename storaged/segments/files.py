@@ -9,10 +9,11 @@ Always holds:
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 
 from xxhash import xxh3_64_intdigest
 
+from sheepfs.core.errors import CorruptError
 from sheepfs.core.geometry import BLOCK_SIZE
 from storaged.store.disk import (
     WRITE_SIZE,
@@ -26,6 +27,8 @@ from storaged.store.disk import (
 )
 
 TABLES = 1 << 48
+LOG, SEGMENT = "log", "segment"
+"""What a start can do without."""
 _WRITE_BLOCKS = WRITE_SIZE // BLOCK_SIZE
 _SYNC_ALL = 16
 """More files than this are written back together, with one flush of the drive's cache."""
@@ -46,6 +49,11 @@ def extents(addresses: Iterable[int]) -> list[list[int]]:
     return found
 
 
+def refuse_loss(part: str, reason: str) -> None:
+    """Serve as `Files.on_loss` for a caller that needs the whole store."""
+    raise CorruptError(reason)
+
+
 class Files:
     """The open files of a store. `span` is the number of blocks in a segment: a power of two."""
 
@@ -61,6 +69,9 @@ class Files:
         self.segments: dict[int, list[int]] = {}
         """Address // span -> the descriptors of its copies."""
         self._opened: dict[str, int] = {}
+        self.watermark: int | None = None
+        self.on_loss: Callable[[str, str], None] = refuse_loss
+        """A start calls it with a part and a reason, before it mends the traces of a loss."""
 
     def open(self, path: str, create: bool = False) -> int:
         """Open a file until `close`."""
@@ -105,6 +116,10 @@ class Files:
         data, bad = read_around(self.disk, fd, count * BLOCK_SIZE, block * BLOCK_SIZE)
         self.health.unreadable += len(bad)
         return data.ljust(count * BLOCK_SIZE, b"\0")
+
+    def reaches(self, fd: int, block: int) -> bool:
+        """Return whether a file is long enough to have a block."""
+        return len(read_around(self.disk, fd, BLOCK_SIZE, block * BLOCK_SIZE)[0]) == BLOCK_SIZE
 
     def read(self, address: int, count: int) -> bytes:
         """Read consecutive blocks, unverified."""

@@ -1,12 +1,15 @@
-"""Restoring a missing manifest or table file from its twin, before a start.
+"""Restoring a missing manifest, or a missing or short table file, from its twin before a start.
 
-Always holds: the file appears whole or not at all, and only with what its twin has durably.
+Always holds: a missing file appears whole or not at all, and only with what its twin has durably.
 """
 
 from __future__ import annotations
 
 import logging
+from bisect import bisect_left
 
+from sheepfs.core.geometry import BLOCK_SIZE
+from storaged.segments.files import Files
 from storaged.store.disk import (
     Disk,
     fits,
@@ -36,6 +39,22 @@ def restore_pairs(disk: Disk) -> None:
             log.warning("%s is missing: it is restored from %s", twin, path)
             # A full drive may have left half of a new pair, which no start needs (I14).
             fits(_copy, disk, path, twin)
+
+
+def even_out(files: Files) -> None:
+    """Give each open table file the end that only its twin has. Blocks. Raises OSError."""
+    step = _STEP // BLOCK_SIZE
+
+    def length(fd: int) -> int:
+        return bisect_left(range(files.span), True, key=lambda at: not files.reaches(fd, at))
+
+    for fds in files.segments.values():
+        if len(fds) > 1:
+            (start, short), (end, long) = sorted((length(fd), fd) for fd in fds)
+            for at in range(start, end, step):
+                data = files.read_file(long, at, min(step, end - at))
+                if not fits(write_all, files.disk, short, data, at * BLOCK_SIZE):
+                    break
 
 
 def _copy(disk: Disk, path: str, twin: str) -> None:

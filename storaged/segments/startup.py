@@ -3,23 +3,27 @@
 Always holds:
 - Every start is a replay: a clean stop only leaves it less to do.
 - A replay frees nothing before its checkpoint, so it can be repeated, and needs no new room (S7).
+- A loss is reported before anything hides it.
 """
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Callable, Iterator
 
 from xxhash import xxh3_64_intdigest
 
+from sheepfs.core.errors import CorruptError
 from storaged.segments.checkpoints import Checkpoint
 from storaged.segments.effects import Effects
-from storaged.segments.files import Files
+from storaged.segments.files import LOG, Files
 from storaged.segments.manifest import Manifest, Manifests
 from storaged.segments.record import EMPTY_PAGE, LOST_PAGE, SLOT, spilled
 from storaged.segments.ring import Ring
 from storaged.segments.sizes import Sizes
 from storaged.segments.state import State
 from storaged.segments.unflushed import Unflushed
+from storaged.segments.watermark import Watermark
 from storaged.store.disk import make_directory
 
 FOLDERS = ("segments", "tables")
@@ -44,42 +48,74 @@ def recover(
     files, sizes = state.files, state.sizes
     for folder in FOLDERS:  # A killed run may have left names that are not durable.
         files.health.sync(files.disk.fsync_dir, folder)
-    unflushed = Unflushed(state.index)
-    tail, is_confirmed, blocks = replay(state, ring, tail, unflushed.follow)
-    state.unflushed = unflushed.versions(state.cache, files)
-    if not is_confirmed:
-        tail = ring.write(tail, ring.encode(tail))
-    unsynced: set[int] = set()
+    tail, blocks = _replay_for_good(state, ring, tail)
+    state.tables.claim(state.taken)
+    unsynced = state.data.mend(state.taken)
     for address, data in blocks:
         unsynced |= files.write({address: data})
     ring.nonce = nonce
     head = ring.write(tail, ring.encode(tail))
-    state.tables.claim(state.taken)
     state.tables.pool += state.tables.provide(state.index.root.pages_for(len(state.index.changes)))
     checkpoint = Checkpoint(state, nonce, tail)
     checkpoint.adopt(checkpoint.write(manifests, unsynced))
     checkpoint.release()
+    Watermark(tail, tail).store(files)
     state.data.punch_leftovers()
     for space in (state.tables, state.data):
         space.pool[:0] = space.provide(sizes.pool - len(space.pool))
     return tail, head
 
 
+def _replay_for_good(
+    state: State, ring: Ring, tail: int
+) -> tuple[int, Iterator[tuple[int, bytes]]]:
+    """Replay what is left of the log, and confirm it; return where to go on, and its data."""
+    files, mark, unflushed = state.files, ring.watermark, Unflushed(state.index)
+    losses: list[CorruptError] = []
+    end, is_confirmed, blocks = replay(state, ring, tail, unflushed.follow, losses)
+    if not losses:
+        state.unflushed = unflushed.versions(state.cache, files)
+        for position, data in ring.corrected.items():
+            ring.write(position, data)
+        return end if is_confirmed else ring.write(end, ring.encode(end)), blocks
+    if mark.tail > tail:  # What they name may belong to others by now.
+        raise CorruptError("both manifests are older than the log")
+    if mark != (tail, tail, ring.nonce):
+        files.on_loss(LOG, str(losses[0]))
+    ring.fill(bisect_left(range(ring.size), True, key=lambda at: not files.reaches(ring.fd, at)))
+    # An append here could close the gap. The later manifest is told by its tail, so that advances.
+    return end + 1, blocks
+
+
 def replay(
-    state: State, ring: Ring, tail: int, follow: Callable[[Effects], None] = lambda _: None
+    state: State,
+    ring: Ring,
+    tail: int,
+    follow: Callable[[Effects], None] = lambda _: None,
+    losses: list[CorruptError] | None = None,
 ) -> tuple[int, bool, Iterator[tuple[int, bytes]]]:
-    """Apply the log in memory; return its end, whether it is confirmed, and its data by address."""
+    """Apply the log in memory; return its end, whether it is confirmed, and its data by address.
+
+    With `losses`, it ends where rows may be missing, and adds the error there instead of raising.
+    """
     state.files.drop_caches()
     latest: dict[int, tuple[int, int]] = {}
     is_confirmed = False
-    for end, payload, blocks in ring.replay(tail):
-        tail, is_confirmed = end, True
-        if payload:
-            effects = Effects.decode(payload)
-            latest.update(zip(effects.logged, blocks, strict=True))
-            is_confirmed = not effects.puts
-            follow(effects)
-            _redo(state, effects)
+    try:
+        for end, payload, blocks in ring.replay(tail):
+            tail, is_confirmed = end, True
+            if payload:
+                effects = Effects.decode(payload)
+                latest.update(zip(effects.logged, blocks, strict=True))
+                is_confirmed = not effects.puts
+                follow(effects)
+                _redo(state, effects)
+        if losses is not None:
+            ring.check_end(tail)
+    except CorruptError as error:
+        if losses is None:
+            raise
+        losses.append(error)
     # Only the last data of each block: if that is damaged in the log, it may well be in place.
     found = ((at, data) for at, block in sorted(latest.items()) if (data := ring.block(*block)))
     return tail, is_confirmed, found

@@ -24,6 +24,7 @@ from sheepfs.core.geometry import BLOCK_SIZE
 from storaged.segments import strings
 from storaged.segments.files import Files
 
+LOST_NODE = "both copies of a page of the index are damaged"
 CHILD = struct.Struct("<QQ")
 Items: TypeAlias = list[tuple[bytes, bytes]]
 _ROOM = BLOCK_SIZE - strings.LENGTH_SIZE
@@ -49,10 +50,17 @@ class Root(NamedTuple):
         return 3 * keys + 2 * min(self.inner, keys * self.height) + keys // 8 + 4
 
 
+def check_all(files: Files, page: tuple[int, int], height: int) -> None:
+    """Read all nodes from one down. Blocks. Raises CorruptError, OSError."""
+    node = unless_lost(files.load(*page))
+    for child in decode_node(node)[1] if height else ():
+        check_all(files, CHILD.unpack(child), height - 1)
+
+
 def unless_lost(page: bytes | None) -> bytes:
     """Return a node. Raises CorruptError for a page that is lost."""
     if page is None:
-        raise CorruptError("both copies of a page of the index are damaged")
+        raise CorruptError(LOST_NODE)
     return page
 
 

@@ -76,6 +76,7 @@ class Superblock:
         has_withheld: tables may withhold blocks.
         has_segments: the objects are in a segment store, or being converted to it.
         is_converting: beside the segment store there may be object files, which overrule it.
+        lost: the parts of the segment store whose loss is not dealt with yet.
     """
 
     cluster: str
@@ -90,6 +91,7 @@ class Superblock:
     has_withheld: bool = False
     has_segments: bool = False
     is_converting: bool = False
+    lost: tuple[str, ...] = ()
 
     @property
     def format(self) -> int:
@@ -120,6 +122,8 @@ def _encode(superblock: Superblock) -> bytes:
         del fields["log"]
     if not superblock.is_converting:
         del fields["is_converting"]
+    if not superblock.lost:
+        del fields["lost"]
     fields["check"] = _checksum(fields)
     return json.dumps(fields, indent=1).encode() + b"\n"
 
@@ -217,6 +221,7 @@ def _decode(data: bytes) -> Superblock:
             bool(fields["has_withheld"]) if found > WITH_WITHHELD else found == WITH_WITHHELD,
             found == WITH_SEGMENTS,
             bool(fields.get("is_converting")),
+            tuple(map(str, fields.get("lost", ()))),
         )
     except MALFORMED as error:
         raise CorruptError(f"{NAME} is damaged: {cause(error)}") from error

@@ -40,12 +40,13 @@ class Rig:
         store.create(self.disk, sizes)
         self.open()
 
-    def open(self):
+    def open(self, **options):
         self.steps, self.health = [], DiskHealth()
         nonce = self.rng.getrandbits(64)
         self.store = store.SegmentStore(
-            self.disk, self.health, self, self.sizes, nonce=nonce, clock=lambda: self.version
-        )
+            self.disk, self.health, self, self.sizes, nonce=nonce, clock=lambda: self.version,
+            **options,
+        )  # fmt: skip
         self.state = self.store._state
 
     def restart(self):

@@ -2,13 +2,16 @@
 
 import errno
 import random
+from pathlib import Path
 
 import pytest
 import trio
 
+from fakes.faulty_disk import FaultyDisk
 from segments.rig import MEDIUM, Rig, block, oid
 from sheepfs.core.errors import DiskError
 from storaged.engine import saved_catalog
+from storaged.engine.opening import SEGMENTS, open_store
 from storaged.engine.saved_catalog import RENEW_EVERY_S, SavedCatalog
 from storaged.segments.keys import record_key
 from storaged.segments.rows import NOTHING, Block, Move, Patch, Write, quarantined
@@ -84,6 +87,31 @@ def test_a_lost_leaf_that_summaries_hide_from_the_start_fails_the_store_when_it_
     with pytest.raises(DiskError, match="page of the index"):
         rig.call(*use)
     assert rig.health.failed
+
+
+def test_a_start_is_refused_for_as_long_as_a_leaf_is_lost_that_has_failed_the_store(monkeypatch):
+    def opened():
+        return open_store(Path("d"), "c", 4, engine=SEGMENTS, disk=disk)
+
+    def flip():
+        for path in "tables/0", "tables/0.second":
+            disk.rot(path, root.address % MEDIUM.segment * 4096)
+
+    monkeypatch.setattr(saved_catalog, "LEAST_OBJECTS", 1)
+    disk = FaultyDisk()
+    (store := opened()).segments.apply([Write(oid(1), 0, block(1), 0, 1, NOTHING)], print)
+    store.close()
+    root = (store := opened()).segments._state.index.root
+    store.segments._state.cache.pages.clear()
+    flip()
+    store.segments.verify(oid(1), print)
+    store.close(clean=False)
+    monkeypatch.setattr("storaged.engine.opening.stored_notes", lambda _: ())  # In the only leaf.
+    for _ in range(2):
+        with pytest.raises(DiskError, match=r"page of the index.*replace the drive"):
+            opened()
+    flip()
+    assert not opened().directory.superblock.lost
 
 
 def test_a_full_drive_keeps_the_former_summaries(rig):

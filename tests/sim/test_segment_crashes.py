@@ -2,6 +2,7 @@
 
 from contextlib import asynccontextmanager, suppress
 from functools import partial
+from pathlib import Path
 from unittest.mock import patch
 
 import pytest
@@ -12,6 +13,7 @@ from fakes.drive import Drive
 from sheepfs.api.analysis.cluster_check import ClusterCheck
 from sheepfs.callbacks import completion, read_bytes
 from sheepfs.core.errors import SheepError
+from sheepfs.core.records import RecoveryRecord
 from sheepfs.core.wire import Op
 from sim import test_logged_flushes, test_lost_writes
 from sim.directories import copy_of
@@ -23,6 +25,7 @@ from sim.test_peering import (
     OLD,
     WAIT_S,
     assert_well,
+    configure,
     content,
     end,
     health,
@@ -31,6 +34,7 @@ from sim.test_peering import (
     start,
 )
 from sim.test_stories import MIB, assert_found, change, tell, write
+from storaged.engine.opening import open_store
 from storaged.recovery.recovery import Recovery
 
 pytestmark = [slow, pytest.mark.segments_engine]
@@ -74,6 +78,9 @@ def test_unflushed_writes_that_only_a_late_node_has_logged_raise_no_alarm(first_
             await start([first], WAIT_S + 10)
         await change(cluster, "v.raw", 4 * MIB, OLD)
         before = await content(cluster)
+        open_store(Path(), "", 1, disk=late.disk).close(
+            clean=False
+        )  # A start that gets no further.
         await start([late])
         await assert_well(world, cluster, before)
         assert not Drive(late.disk).quarantined()
@@ -103,6 +110,33 @@ def test_a_flush_that_only_a_late_node_has_logged_raises_the_alarm(flushed_after
     tell(story, groups=1, nodes=2, as_it_is=True)
 
 
+@pytest.mark.parametrize("is_older", [False, True])
+def test_a_write_that_only_a_lost_peer_has_flushed_is_kept(is_older):
+    async def story(world, cluster):
+        await prepare(world, cluster)
+        configure(world, "recovery", RecoveryRecord(peer_wait_s=1))
+        peer, late = world.nodes
+        before = copy_of(peer.disk)
+        if is_older:
+            await end([late])
+            await start([late], 10)
+        async with losing(cluster) as volume:
+            await write(volume, 0, LATER)
+            await trio.sleep(1)
+            await end([late])
+            await completion(volume.flush)
+        await end([peer])
+        peer.disk = before
+        await start([peer], 10)
+        await change(cluster, "v.raw", 4 * MIB, OLD)
+        await start([late], 10)
+        assert oldest(late) in Drive(late.disk).quarantined()
+        assert ("diverged" in await health(cluster)) == is_older
+        assert is_older or (await ClusterCheck(cluster).run()).overruled
+
+    tell(story, groups=1, nodes=2, as_it_is=True)
+
+
 def test_a_replayed_version_that_was_served_is_not_given_up():
     async def story(world, cluster):
         await prepare(world, cluster)
@@ -123,6 +157,7 @@ def test_a_replayed_version_that_was_served_is_not_given_up():
         good.host.resume()
         await world.wait_whole()
         assert oldest(good) in Drive(good.disk).quarantined()
+        assert not (await ClusterCheck(cluster).run()).overruled
 
     tell(story, groups=1, nodes=2, as_it_is=True)
 

@@ -43,6 +43,7 @@ class ConvertingEngine(SegmentEngine):
         store.worker.serve(work)
 
     def start(self, nursery: trio.Nursery, turn: worker.Turn) -> None:
+        super().start(nursery, turn)
         nursery.start_soon(self._store.run, turn)
 
     async def _evidence(self, name: int, *, with_data: bool = True) -> Evidence | None:

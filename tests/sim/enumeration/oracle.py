@@ -30,12 +30,12 @@ def _without_witness(case: Case, allowed: Allowed) -> Allowed:
     damage = case.harm
     if damage.is_rollback:
         return allowed._replace(outdated=_anywhere, if_accepted=partial(_is_provably_stale, case))
-    if case.damage == "flip-log-data" and (case.ending == "power" or case.engine == SEGMENTS):
-        return allowed._replace(outdated=lambda place: place == LOGGED[-1])
+    if case.damage.endswith("-log") and case.ending != "stop":
+        return allowed._replace(outdated=lambda place: place in LOGGED, if_accepted=_anywhere)
     if case.engine == SEGMENTS:
         return allowed
-    if case.damage == "missing-log":
-        return allowed._replace(outdated=lambda place: place in LOGGED, if_accepted=_anywhere)
+    if case.damage == "flip-log-data" and case.ending == "power":
+        return allowed._replace(outdated=lambda place: place == LOGGED[-1])
     if case.damage == "flip-data" and case.ending in ("kill", "power"):
         return allowed._replace(wrong=lambda place: place == (VM, "busy", TARGET))
     return allowed

@@ -35,6 +35,10 @@ def _confirmed(disk):
         return _logged(disk) - view.unconfirmed()
 
 
+def _whole_log(disk):
+    return [Spot("log", n * BLOCK) for n in disk.stored_blocks("log")]
+
+
 def _slots(disk):
     with Drive(disk).view() as view:
         return {spot for oid in view.oids() if not is_map_object(oid) for spot in view.pages(oid)}
@@ -108,21 +112,23 @@ DAMAGES = {
     "flip-log-confirmed": Damage(_flip(_confirmed), Reach.ALL, needs_crash=True),
     "flip-log-data": Damage(_flip(_logged), Reach.ALL, needs_crash=True),
     "unreadable-data": Damage(_unreadable(_data), Reach.TARGET, while_running=True),
+    "unreadable-log": Damage(_unreadable(_whole_log), Reach.ALL),
     "unreadable-spare": Damage(_unreadable(_spare), while_running=True),
     "lost-write": Damage(_each(_data, _lose_write), Reach.TARGET, while_running=True),
     "stale-manifest": Damage(_stale("manifest")),
     "stale-table": Damage(_stale("tables/0")),
-    "missing-spare": Damage(_missing("manifest", "tables/0")),
+    "missing-spare": Damage(_missing("manifest", "tables/0", "watermark")),
     "truncated-spare": Damage(_truncated("manifest", "tables/0")),
     "flip-index": _fatal(_flip(_both(segment_damage.pages))),
     "stale-manifests": _fatal(_stale(*_MANIFESTS)),
     "stale-tables": _fatal(_stale("tables")),
-    "stale-log": _fatal(_stale("log")),
-    "stale-segments": _fatal(_stale("segments")),
+    "stale-log": Damage(_stale("log"), Reach.ALL),
+    "stale-segments": Damage(_stale("segments"), Reach.ALL),
     "stale-store": Damage(
-        _stale(*_MANIFESTS, "log", "tables", "segments"), Reach.ALL, is_rollback=True
+        _stale(*_MANIFESTS, "log", "watermark", "tables", "segments"), Reach.ALL, is_rollback=True
     ),
-    "missing-log": _fatal(_missing("log")),
-    "missing-segments": _fatal(_missing("segments")),
-    "truncated-segments": _fatal(_truncated("segments")),
+    "missing-log": Damage(_missing("log"), Reach.ALL),
+    "truncated-log": Damage(_truncated("log"), Reach.ALL),
+    "missing-segments": Damage(_missing("segments"), Reach.ALL),
+    "truncated-segments": Damage(_truncated("segments"), Reach.ALL),
 }

@@ -1,0 +1,92 @@
+"""Suspects in a segment store: all objects of one that has lost a segment, or rows of its log.
+
+Always holds:
+- The superblock names a loss from before the store mends it until no suspect is left.
+- Meanwhile each start makes all objects suspects, unless a note shows them durably resolved.
+- Data that does not fit its checksum gets a new one only while it is withheld.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+
+import trio
+
+from sheepfs.core.errors import SheepError, ShortageError
+from sheepfs.core.geometry import BLOCKS_PER_OBJECT
+from sheepfs.core.withheld import WITHHELD_HOLE, withheld_sum
+from storaged.engine import comparison
+from storaged.engine.directory import SUSPECTS, SegmentDirectory, Triple
+from storaged.engine.waiting import ask
+from storaged.segments.files import LOG
+from storaged.segments.rows import Contents
+from storaged.store.entry import SUSPECT
+from storaged.store.format import SUMS, UNKNOWN_SUM, ZERO_BLOCK, block_sum
+from storaged.store.patch import Difference, Patch, PatchBuilder
+
+_ALL = SUMS[BLOCKS_PER_OBJECT]
+_LOOK_EVERY_S = 1.0
+
+
+def mark(directory: SegmentDirectory) -> None:
+    """Make suspects in a catalog that was just filled. Blocks."""
+    catalog, noted = directory.catalog, directory.read_triples(SUSPECTS)
+    for oid, version, lineage in _objects(directory) if noted is None else noted:
+        if (entry := catalog.get(oid)) and (entry.version, entry.lineage) == (version, lineage):
+            catalog.judge(entry, SUSPECT)
+            if LOG in directory.superblock.lost:
+                directory.lost_flushes.add(oid)
+    if noted is None:
+        with suppress(ShortageError):
+            directory.write_triples(SUSPECTS, _objects(directory))
+
+
+def _objects(directory: SegmentDirectory) -> Iterator[Triple]:
+    for oids in directory.catalog.ids():
+        for info in directory.catalog.infos(oids, None):
+            yield info.oid, info.version, info.lineage
+
+
+async def follow(directory: SegmentDirectory) -> None:
+    """Renew the note whenever a quarter of its suspects are resolved, until all are."""
+    suspects = directory.catalog.troubled
+    noted = len(suspects)
+    while directory.superblock.lost and not directory.health.failed:
+        await trio.sleep(_LOOK_EVERY_S)
+        if 4 * len(suspects) <= 3 * noted:
+            with suppress(SheepError):
+                # A crash may undo a resolution, so only those count that the commit covers.
+                left = await trio.to_thread.run_sync(_still_noted, directory)
+                await ask(directory.segments.commit)
+                await trio.to_thread.run_sync(directory.keep_suspects, left)
+                noted = len(left)
+
+
+def _still_noted(directory: SegmentDirectory) -> list[Triple]:
+    noted = directory.read_triples(SUSPECTS) or _objects(directory)
+    return [row for row in noted if row[0] in directory.catalog.troubled]
+
+
+def accepted(
+    read: Contents, lineage: int, better: Patch | None, withhold: bool, rewritable: int
+) -> Patch:
+    """Return the patch for `Engine.accept_unverified`.
+
+    `rewritable`: a mask of the blocks that lost rows may have overwritten in place.
+    """
+    table, content = list(read.table.checksums), dict(better.content()) if better else {}
+    found = comparison.digests(read)
+    bad = {n for n in comparison.BLOCKS if found[n] == UNKNOWN_SUM and n not in content}
+    if withhold:
+        content |= {n: read.data[n] for n in bad if rewritable >> n & 1 and read.found.get(n)}
+    for n, data in content.items():
+        if table[n] != withheld_sum(checksum := block_sum(data or ZERO_BLOCK)):
+            table[n] = checksum
+    if withhold:
+        table = [e if e in (UNKNOWN_SUM, WITHHELD_HOLE) else withheld_sum(e) for e in table]
+    builder, numbers = PatchBuilder(_ALL.pack(*table)), sorted(content)
+    zeros, blocks = [n for n in numbers if not content[n]], filter(None, map(content.get, numbers))
+    builder.add(Difference(0, 0, numbers, zeros, {}, list(blocks)).encode())
+    patch = builder.patch(read.table.stat.version, lineage)
+    return patch._replace(table=_ALL.pack(*table), damaged=not bad <= content.keys())

@@ -1,0 +1,78 @@
+"""Stories in which segment stores lose their logs or their segments."""
+
+from unittest.mock import patch
+
+import pytest
+import trio
+
+from e2e.soak import slow
+from fakes.drive import Drive
+from sheepfs.api.damage import accept_outdated
+from sim.directories import remove_file
+from sim.test_crash_and_damage import BLOCK, IDLE_S, content_after_start, listed, told
+from sim.test_late_witness import after_its_return, go_on_without_the_last
+from sim.test_peering import LATER, NEW, OLD, ZEROS, end, oldest, start
+from sim.test_stories import change
+from storaged.replica.resync_from_peer import Resyncer
+from storaged.scrub.scrubber import NOTE
+from storaged.store import superblock
+
+pytestmark = [slow, pytest.mark.segments_engine]
+FLUSHED = [NEW, NEW, OLD, OLD, ZEROS]
+
+
+async def lose_a_flush(world, cluster, count):
+    """Lose the logs of some nodes, with an overwrite that is in place and a first write."""
+    await trio.sleep(IDLE_S)
+    await change(cluster, "v.raw", 0, NEW + NEW)
+    await trio.sleep(1)
+    await end(world.nodes)
+    for node in world.nodes[:count]:
+        remove_file(node.disk, "log")
+
+
+@pytest.mark.parametrize("copies", [1, 2])
+def test_after_a_loss_of_all_logs_nothing_is_read_until_it_is_accepted(copies):
+    async def story(world, cluster):
+        await lose_a_flush(world, cluster, copies)
+        with patch.object(Resyncer, "accept_unverified", lambda *_: trio.sleep_forever()):
+            await start(world.nodes)
+            await end(world.nodes)
+        for node in world.nodes:
+            if node.disk.exists(NOTE):
+                remove_file(node.disk, NOTE)
+        assert await content_after_start(world, cluster) == [None] * 5
+        assert await listed(cluster) == {"outdated"}
+        await accept_outdated(cluster)
+        await change(cluster, "v.raw", 2 * BLOCK, LATER)
+        await end(world.nodes)
+        assert await content_after_start(world, cluster) == [NEW, ZEROS, LATER, OLD, ZEROS]
+        assert not await listed(cluster)
+        assert not any(superblock.read(node.disk).lost for node in world.nodes)
+
+    told(story, copies)
+
+
+@pytest.mark.parametrize("copies", [2, 3])
+def test_a_late_peer_makes_up_for_lost_logs(copies):
+    async def story(world, cluster):
+        await lose_a_flush(world, cluster, copies - 1)
+        await go_on_without_the_last(world, cluster)
+        assert await after_its_return(world, cluster) == (set(), FLUSHED)
+
+    told(story, copies)
+
+
+@pytest.mark.parametrize("victim", [0, 1])
+def test_a_lost_segment_is_repaired_without_a_read_or_a_scrub(victim):
+    async def story(world, cluster):
+        node = world.nodes[victim]
+        await end(world.nodes, "stop")
+        remove_file(node.disk, "segments/0")
+        await start(world.nodes, IDLE_S)
+        await world.wait_whole()
+        await end(world.nodes, "stop")
+        with Drive(node.disk).view() as view:
+            assert list(view.blocks(oldest(node), range(1))) == [OLD]
+
+    told(story, 2)
