@@ -24,7 +24,7 @@ from sheepfs.core.geometry import (
 from sheepfs.core.stripes import is_pack
 from sheepfs.core.wire import Buffer
 from sheepfs.core.withheld import is_intact
-from storaged.segments import reading
+from storaged.segments import plain_writes, reading
 from storaged.segments.draft import Draft
 from storaged.segments.keys import KEY, RECORD, SHELF, record_key
 from storaged.segments.kin import share_pages
@@ -56,7 +56,9 @@ def _write(draft: Draft, row: Write) -> None:
     blocks: dict[int, tuple[bytes | None, int, int]] = {}
     if isinstance(data, int):
         blocks = dict.fromkeys(range(first, end // BLOCK_SIZE), (None, 0, 0))
-    elif len(data) < state.sizes.large * BLOCK_SIZE or not draft.store_run(record, first, data):
+    elif plain_writes.save_large(draft, record, version, first, data):
+        return
+    else:
         view = memoryview(data)
         for block, at in enumerate(range(0, len(view), BLOCK_SIZE), first):
             checksum = block_sum(new := view[at : at + BLOCK_SIZE].tobytes())

@@ -20,7 +20,9 @@ import struct
 from itertools import starmap
 from typing import TypeAlias
 
+from sheepfs import kernels
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT
+from sheepfs.kernels import block_writes
 from storaged.segments.cache import Cache
 from storaged.store.format import UNKNOWN_SUM
 
@@ -37,9 +39,9 @@ LOST_SLOT = 0, UNKNOWN_SUM, 0
 LOST_PAGE = (SLOT.pack(*LOST_SLOT) * PAGE_SLOTS).ljust(BLOCK_SIZE, b"\0")
 BLOCK_BITS = (1 << BLOCKS_PER_OBJECT) - 1
 MOST_PACKS = 255
-HEAD = struct.Struct("<QIIQBBHB")
-"""Version (low, high), lineage, time of change, and the bytes of the next four parts."""
+HEAD = block_writes.HEAD
 NEW = bytes(HEAD.size)
+spilled = kernels.pick(block_writes.spilled)
 
 
 class Record:
@@ -108,12 +110,3 @@ class Record:
         for position in filter(range(start, end).__contains__, self.slots):
             table[position - start] = SLOT.unpack(self.slots[position])
         return table
-
-
-def spilled(page: bytes, slots: bytes) -> bytes:
-    """Return a page with some `PLACED_SLOT`s replaced."""
-    new = bytearray(page)
-    for position, slot in PLACED_SLOT.iter_unpack(slots):
-        at = position % PAGE_SLOTS * SLOT.size
-        new[at : at + SLOT.size] = slot
-    return bytes(new)
