@@ -24,7 +24,7 @@ class Mirror:
 
     Attributes:
         written: the groups in which a version has changed.
-        changed: set at each change; whoever waits for it replaces it.
+        changed: set and removed at the next change.
     """
 
     def __init__(self, directory: SegmentDirectory, pg_count: int) -> None:
@@ -33,12 +33,14 @@ class Mirror:
         self.saved = SavedCatalog(directory.segments, pg_count)
         self.quarantined = self.saved.load(self._catalog)
         self.written: set[tuple[int, int]] = set()
-        self.changed = trio.Event()
+        self.changed: trio.Event | None = None
         directory.segments.watch(self.follow)
 
     def follow(self, puts: dict[bytes, bytes]) -> None:
         """Take changes of the index."""
-        self.changed.set()
+        if self.changed is not None:
+            self.changed.set()
+            self.changed = None
         objects = []
         for key, value in puts.items():
             kind, _, shelf, oid = KEY.unpack(key)

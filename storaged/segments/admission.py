@@ -76,8 +76,8 @@ class Admission:
             return 0
         state.cache.at_hand = self._at_hand
         try:
-            count = plain_writes.plan(draft := Draft(state), rows)
-            self._journal.accept(draft)
+            if count := plain_writes.plan(draft := Draft(state), rows):
+                self._journal.accept(draft)
         except (ColdError, BacklogError, SheepError):
             return 0
         return count

@@ -13,10 +13,11 @@ from collections.abc import Callable, Iterable, Mapping
 
 from xxhash import xxh3_64_intdigest
 
+from sheepfs import kernels
 from sheepfs.core.errors import CorruptError
 from sheepfs.core.geometry import BLOCK_SIZE
+from sheepfs.kernels import block_writes
 from storaged.store.disk import (
-    WRITE_SIZE,
     Disk,
     DiskHealth,
     FileDisk,
@@ -29,7 +30,7 @@ from storaged.store.disk import (
 TABLES = 1 << 48
 LOG, SEGMENT = "log", "segment"
 """What a start can do without."""
-_WRITE_BLOCKS = WRITE_SIZE // BLOCK_SIZE
+_write = kernels.pick(block_writes.write)
 _SYNC_ALL = 16
 """More files than this are written back together, with one flush of the drive's cache."""
 
@@ -150,19 +151,11 @@ class Files:
 
     def write(self, blocks: Mapping[int, bytes]) -> set[int]:
         """Write blocks to their addresses; return the segments to `sync`."""
-        changed, pwrite = set(), self.disk.pwrite
-        for start, end in extents(blocks):
-            number, first = divmod(start, self.span)
-            changed.add(number)
-            if end - start == 1 and start < TABLES:  # As nearly all of random writes.
-                (fd,) = self.segments[number]
-                if pwrite(fd, blocks[start], first * BLOCK_SIZE) == BLOCK_SIZE:
-                    continue
-            for at in range(start, end, _WRITE_BLOCKS):
-                data = b"".join(map(blocks.__getitem__, range(at, min(end, at + _WRITE_BLOCKS))))
-                for fd in self.segments[number]:
-                    write_all(self.disk, fd, data, at % self.span * BLOCK_SIZE)
-        return changed
+        if self.disk.pwrite is os.pwrite:
+            _write(self.segments, self.span, sorted(blocks), blocks)
+        else:
+            block_writes.write(self.segments, self.span, sorted(blocks), blocks, self.disk.pwrite)
+        return set(map(self.span.__rfloordiv__, blocks))
 
     def sync(self, numbers: Iterable[int]) -> None:
         """Make segments durable. Raises DiskError."""

@@ -83,7 +83,8 @@ class Shelves:
 
     def advance(self, oid: int, version: int, lineage: int, blocks: int) -> tuple[int, ...] | None:
         """Change these fields of an object's record, if it has one; return all former ones."""
-        if shelf := self._shelf(oid):
+        layer = self._layers.get(oid // _LAYER_IDS)  # `_shelf`, without a call.
+        if layer and (shelf := layer.get(oid >> _SHELF_BITS)):
             at = bisect_left(shelf.oids, oid, 0, len(shelf.oids) - 1) * RECORD.size
             if (old := RECORD.unpack_from(shelf.records, at))[0] == oid:
                 _VERSIONED.pack_into(shelf.records, at, oid, version, lineage, blocks)
