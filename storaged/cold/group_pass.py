@@ -38,6 +38,7 @@ from sheepfs.core.geometry import (
     is_map_object,
     layer_of,
     make_layer,
+    place_of,
     serial_of,
     tag_of,
 )
@@ -143,7 +144,8 @@ class GroupPass:
         listed = await self._replica.local.list_group(*self._group)
         objects = [info for info in listed if not is_map_object(info.oid)]
         users: dict[int, list[ObjectInfo]] = defaultdict(list)
-        for info in _rotated(objects):
+        # Family by family: the store remembers who shares blocks for only some large ones.
+        for info in _rotated(sorted(objects, key=lambda info: place_of(info.oid))):
             await turn.give_way()
             await self._try(self._tend_object, info)
         for info in objects:

@@ -32,6 +32,7 @@ from storaged.replica.requests import Requests
 from storaged.replica.sharing import AskLayout, BlockSharing, Check, MakeWay, uncounted
 from storaged.segments import rows
 from storaged.segments.kin import Holdings, positions
+from storaged.segments.record import MOST_PACKS
 from storaged.segments.rows import Block, Table
 from storaged.store.entry import Place, sibling
 from storaged.store.format import EMPTY_TABLE, SUMS
@@ -106,7 +107,8 @@ class SegmentSharing(BlockSharing):
     # -- packing ----------------------------------------------------------------------------
 
     def most_charged(self, oid: int) -> int:
-        return entry.blocks if (entry := self._store.get(oid)) else 0
+        entry = self._store.get(oid)
+        return entry.blocks if entry and len(self._store.packs_of(oid)) < MOST_PACKS else 0
 
     async def charged(self, oid: int) -> tuple[dict[int, int], int]:
         table, blocks = await self._table(oid), positions((await self._holdings(oid)).owned)
@@ -130,8 +132,8 @@ class SegmentSharing(BlockSharing):
             if table.addresses[n] and not has.private >> n & 1
             if has.owned >> n & 1 or table.sources[n] not in bases
         }
-        least = sibling(oid, min(map(table.sources.__getitem__, addresses), default=0))
-        heirs, turn = await ask(self._kin.sharers, least, addresses) if addresses else [], Turn()
+        origins, turn = {layer_of(oid), *map(table.sources.__getitem__, addresses)}, Turn()
+        heirs = await ask(self._kin.sharers, oid, origins, addresses) if addresses else []
         for heir in filter(oid.__ne__, heirs):
             await turn.give_way()
             try:
@@ -233,9 +235,14 @@ def _origins(oid: int, layout: Layout) -> list[int]:
 
 def _to_packs(table: Table, wanted: Mapping[int, Place]) -> Blocks:
     packs = set(filter(is_pack, {place.base for place in wanted.values()}))
-    return {
+    moves = {
         n: Block(None, checksum, base)
         for n, (base, checksum) in wanted.items()
         if base in packs and table.sources[n] != base
         if table.checksums[n] == checksum not in (0, WITHHELD_HOLE)
     }
+    if len(packs.union(table.stat.packs)) > MOST_PACKS:
+        after = {moves[n].source if n in moves else table.sources[n] for n in BLOCKS}
+        if sum(map(is_pack, after)) > MOST_PACKS:
+            return {n: block for n, block in moves.items() if block.source in table.sources}
+    return moves

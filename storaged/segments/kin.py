@@ -10,9 +10,11 @@ Always holds:
 
 from __future__ import annotations
 
+import struct
 from collections import OrderedDict
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from functools import partial
+from itertools import compress
 from operator import eq
 from typing import NamedTuple, TypeAlias, TypeVar
 
@@ -21,8 +23,9 @@ from sheepfs.core.geometry import BLOCKS_PER_OBJECT, layer_of, place_of
 from sheepfs.core.runs import bit_ranges
 from sheepfs.core.stripes import is_pack
 from sheepfs.core.withheld import is_intact
-from storaged.segments import listing
+from storaged.segments import listing, lookup
 from storaged.segments.draft import RETIRED_BLOCK, Draft
+from storaged.segments.heirs import Heirs
 from storaged.segments.keys import HIDDEN, KEY, RETIRED, SHELF
 from storaged.segments.record import BLOCK_BITS, PAGE_SLOTS, PAGES, SLOT, Record, Slot
 from storaged.segments.state import State
@@ -41,6 +44,7 @@ _SMALL_FAMILY = 16
 _STEP = 16
 """Tables that are decoded without a pause."""
 _FEW_SLOTS = 64
+_FIELDS = struct.Struct(f"<{3 * BLOCKS_PER_OBJECT}Q")
 
 
 class Holdings(NamedTuple):
@@ -73,6 +77,13 @@ class Kin:
         self._families: OrderedDict[int, _Family] = OrderedDict()
         self._remembered = 0
         self.on_bequest: Callable[[int], None] = lambda name: None
+        state.on_borrow = self._note_heir
+
+    def _note_heir(self, name: int) -> None:
+        family = self._families.get(place_of(name)) if self._families else None
+        if family and family.heirs.least <= name < SHELF:
+            family.heirs.unseen.add(name)
+            self._count(family)
 
     def note(self, name: int) -> None:
         """Learn that a record may have come to own blocks of others, or to name a pack."""
@@ -80,6 +91,7 @@ class Kin:
             family.unseen.add(name)
             family.notes += 1
             self._count(family)
+            self._note_heir(name)
 
     def bequeathed(self, name: int) -> None:
         """Learn that the sweeper gives blocks to a record."""
@@ -94,20 +106,46 @@ class Kin:
         """Tell which other records store some blocks of an object, which need not be here."""
         self._run(self._find(oid, sought, unready), reply)
 
-    def sharers(self, least: int, addresses: Mapping[int, int], reply: Reply[list[int]]) -> None:
-        """Tell the relatives from the id `least` on that have a block at its given address."""
-        self._run(self._sharers(least, addresses), reply)
+    def sharers(
+        self, oid: int, origins: set[int], addresses: Mapping[int, int], reply: Reply[list[int]]
+    ) -> None:
+        """Tell the relatives that have a block of some origins at its given address."""
+        self._run(self._sharers(oid, origins, addresses), reply)
 
-    def _sharers(self, least: int, addresses: Mapping[int, int]) -> Task[list[int]]:
+    def _sharers(
+        self, oid: int, origins: set[int], addresses: Mapping[int, int]
+    ) -> Task[list[int]]:
         mask = sum(1 << n for n in addresses)
 
         def shares(record: Record) -> bool:
             blocks = positions(mask & (record.inherited | record.shared) & ~record.private)
             return any(slot[0] == addresses[n] for n, slot in self._slots(blocks, record).items())
 
-        names = yield from listing.family(self._state, place_of(least))
-        found = yield from self._each(shares, [name for name in names if least <= name < SHELF])
+        heirs = yield from self._heirs(sibling(oid, min(origins)))
+        found = yield from self._each(shares, heirs.of(origins))
         return list(filter(found.get, found))
+
+    def _heirs(self, least: int) -> Task[Heirs]:
+        def enter(record: Record) -> None:
+            fields = _FIELDS.unpack(lookup.run(self._state, record.name, 0, BLOCKS_PER_OBJECT))
+            heirs.enter(record.name, set(compress(fields[2::3], fields[::3])))
+
+        family = yield from self._occupy(place_of(least))
+        heirs, end = family.heirs, family.heirs.least
+        try:
+            if least < end:
+                heirs.least = least
+                heirs.unseen.update((yield from listing.objects_of_family(self._state, least, end)))
+            while heirs.unseen:
+                names, heirs.unseen = sorted(heirs.unseen), set()
+                yield from self._each(enter, names)
+        except SheepError:
+            family.heirs = Heirs()
+            raise
+        finally:
+            family.is_busy = False
+        self._keep(place_of(least), family, not family.is_listed and heirs.size <= _SMALL_FAMILY)
+        return heirs
 
     def _find(self, oid: int, sought: Sought, unready: Container[int]) -> Task[Found]:
         origins = {origin for origin, _ in sought.values()}
@@ -130,7 +168,7 @@ class Kin:
                         yield from self._state.tasks.pause()
 
         # In this order: the sweeper turns retired blocks into owned ones.
-        retired = yield from self._retired(place_of(oid))
+        retired = (yield from self._retired(place_of(oid))) if left else set()
         owners = yield from self._owners(place_of(oid))
         by_origin: dict[int, list[int]] = {}
         for n, (origin, _) in left.items():
@@ -162,12 +200,17 @@ class Kin:
             found.update(n for _, value in items for n, _ in RETIRED_BLOCK.iter_unpack(value))
         return found
 
-    def _owners(self, place: int) -> Task[_Owners]:
+    def _occupy(self, place: int) -> Task[_Family]:
         family = self._families.setdefault(place, _Family())
         self._families.move_to_end(place)
         if family.is_busy:
             yield lambda: not family.is_busy
-        family.is_busy, is_listed, family.is_listed = True, family.is_listed, False
+        family.is_busy = True
+        return family
+
+    def _owners(self, place: int) -> Task[_Owners]:
+        family = yield from self._occupy(place)
+        is_listed, family.is_listed = family.is_listed, False
         is_small = False
         try:
             if not is_listed:
@@ -180,17 +223,20 @@ class Kin:
             family.is_listed = True
         finally:
             family.is_busy = False
+        self._keep(place, family, is_small)
+        return family.owners
+
+    def _keep(self, place: int, family: _Family, is_small: bool) -> None:
         if self._families.get(place) is family:
             if is_small:
                 self._remembered -= self._families.pop(place).size
             else:
                 self._count(family)
-        return family.owners
 
     def _count(self, family: _Family) -> None:
         before, family.size = (
             family.size,
-            4 + len(family.owners) + len(family.unseen) + family.notes // 16,
+            4 + len(family.owners) + len(family.unseen) + family.notes // 16 + family.heirs.size,
         )
         self._remembered += family.size - before
         while self._remembered > REMEMBERED:
@@ -232,6 +278,7 @@ class _Family:
 
     def __init__(self) -> None:
         self.owners: _Owners = {}
+        self.heirs = Heirs()
         self.unseen: set[int] = set()
         self.size = self.notes = 0
         self.is_listed = self.is_busy = False

@@ -11,8 +11,17 @@ from collections import deque
 from math import gcd
 
 from sheepfs.core.errors import ObjectNotFoundError, SheepError
-from sheepfs.core.geometry import pg_of
-from storaged.segments.keys import BUCKETS, GROUP, KEY, SHELF, family_range, name_in, record_key
+from sheepfs.core.geometry import pg_of, place_of
+from storaged.segments.keys import (
+    BUCKETS,
+    FAMILY,
+    GROUP,
+    KEY,
+    SHELF,
+    family_range,
+    name_in,
+    record_key,
+)
 from storaged.segments.record import BLOCK_BITS, Record
 from storaged.segments.rows import Stat, Table
 from storaged.segments.state import State
@@ -56,9 +65,19 @@ class _Cursor:
         return self._items.popleft() if self._items else None
 
 
+def objects_of_family(state: State, first: int, end: int) -> Task[list[int]]:
+    """Return the ids in [first, end) of the family of `first`."""
+    keys = (KEY.pack(FAMILY, place_of(first), *divmod(name, SHELF)) for name in (first, end))
+    return _names(_Cursor(state, *keys))
+
+
 def family(state: State, place: int) -> Task[list[int]]:
     """Return the names that can share blocks, oldest first, and the quarantine last."""
-    cursor, names = _Cursor(state, *family_range(place)), []
+    return _names(_Cursor(state, *family_range(place)))
+
+
+def _names(cursor: _Cursor) -> Task[list[int]]:
+    names = []
     while item := (yield from cursor.next()):
         names.append(name_in(item[0]))
     return names
