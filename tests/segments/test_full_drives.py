@@ -103,6 +103,16 @@ async def test_a_map_gets_the_last_of_the_reserve():
     await put(store, map_object(7, 0), 0, noise(1))
 
 
+async def test_a_map_gets_pages_when_new_objects_get_none():
+    store = await used(disk := FaultyDisk())
+    answer(store.segments.settle)
+    tables, disk.capacity = store.segments._state.tables, 0
+    del tables.pool[SMALL_STORE.pool // 8 :]
+    with pytest.raises(NoSpaceError):
+        await put(store, data_object(8, 1), 0, noise(0))
+    await put(store, map_object(8, 0), 0, noise(1))
+
+
 async def discard_after_snapshots(disk, take_all, restarts):
     store, (first, *layers) = start(disk), [make_layer(serial, 1, 3) for serial in range(1, 5)]
     await put(store, base := data_object(first, 1), 0, noise(0) * 512)

@@ -57,6 +57,7 @@ def test_a_pack_takes_a_bounded_number_of_lookups(make, most, monkeypatch):
         rig.rest()
     while rig.store.tick():
         rig.rest()
+    rig.rest()
     assert len(lookups) < 60 * count
     assert rig.store.usage().data == rig.used() == 0
 
