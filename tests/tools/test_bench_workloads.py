@@ -190,3 +190,9 @@ def test_an_encrypted_cluster_takes_turns_with_a_plain_one(tmp_path):
     results = measure(tmp_path, "--encrypted --beside-plain --only remote-reads")
     assert [len(job["ratios"]) for job in results["jobs"]] == [1]
     assert [peaks["daemon"] > 0 for peaks in results["peak_mib"]] == [True, True]
+
+
+@in_soak
+def test_a_cluster_takes_turns_with_a_local_file(tmp_path):
+    jobs = measure(tmp_path, "--beside-file --only snapshot-commits remote-reads")["jobs"]
+    assert [(len(job["ratios"]), job["beside"]["calls"]) for job in jobs] == [(1, 0)] * 2

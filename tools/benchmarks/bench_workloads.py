@@ -20,7 +20,7 @@ from typing import Any
 from benchmarks import postgres
 from benchmarks.own_directory import place_for, run_in, say
 from benchmarks.workload_runs import Run, Tally, run_fio, run_pgbench
-from benchmarks.workloads import ON_REQUEST, PGBENCH, WORKLOADS, Testbed, Workload
+from benchmarks.workloads import ON_REQUEST, PGBENCH, WORKLOADS, LocalFiles, Testbed, Workload
 from sheepfs.api.units import format_size, parse_count, parse_duration, parse_size
 from sheepfs.core.geometry import OBJECT_SIZE
 from sheepfs.service import argument_type
@@ -152,13 +152,15 @@ def _cell(values: Sequence[float | None], form: str) -> str:
 def _name_of_other(arguments: argparse.Namespace) -> str | None:
     if arguments.beside_spread:
         return format_size(arguments.beside_spread)
+    if arguments.beside_file:
+        return "a local file"
     if arguments.beside_plain:
         return "plain"
     return "twins" if arguments.beside_twins else arguments.beside
 
 
 def _other(arguments: argparse.Namespace, directory: Path) -> Testbed:
-    testbed = Testbed(
+    testbed = (LocalFiles if arguments.beside_file else Testbed)(
         directory / "beside",
         arguments.size,
         arguments.beside_spread or arguments.spread,
@@ -221,6 +223,7 @@ def build_parser() -> argparse.ArgumentParser:
     beside = parser.add_mutually_exclusive_group().add_argument
     beside("--beside", metavar="COMMIT", help="measure this commit, too, and tell the ratio")
     beside("--beside-spread", type=size, metavar="SIZE", help="compare with another --spread")
+    beside("--beside-file", action="store_true", help="compare with a local file, with direct I/O")
     beside("--beside-twins", action="store_true", help="compare with the kernels' Python twins")
     beside("--beside-plain", action="store_true", help="compare --encrypted with no encryption")
     add("--encrypted", action="store_true", help="encrypt all traffic, as between hosts")

@@ -89,7 +89,7 @@ class Tally:
     @contextmanager
     def watch(self, testbed: Testbed, disk: Path) -> Iterator[None]:
         """Add what the machine, the disk's mount and the nodes do meanwhile."""
-        processes = [testbed.mounts[disk.parent], *testbed.nodes.values()]
+        processes = testbed.serving(disk)
         pids = [_pid(process) for process in processes]
         testbed.sync()
         machine = read_counters(testbed.directory)

@@ -17,6 +17,7 @@ from benchmarks.fio_jobs import MIB, in_use, lay_out
 from benchmarks.machine_counters import peak_mib, processor_s
 from benchmarks.own_directory import say
 from sheepctl.quickstart.local_cluster import LocalCluster
+from sheepctl.quickstart.processes import ManagedProcess
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
 
 DISKS = 8
@@ -89,6 +90,10 @@ class Testbed(LocalCluster):
         self.mount(self.near)
         self.mount(self.far)
 
+    def serving(self, disk: Path) -> list[ManagedProcess]:
+        """Return the processes that a disk's requests pass."""
+        return [self.mounts[disk.parent], *self.nodes.values()]
+
     def attach(self, path: Path) -> None:
         """Hold a disk as a VM does, until `detach_all`."""
         if path not in self._attached:
@@ -156,7 +161,7 @@ class Testbed(LocalCluster):
         """Return the highest resident memory so far of any daemon, and of any mount."""
         kinds = {"daemon": self.nodes.values(), "mount": self.mounts.values()}
         return {
-            kind: max(peak_mib(process.pid) for process in processes if process.pid)
+            kind: max((peak_mib(one.pid) for one in processes if one.pid), default=0)
             for kind, processes in kinds.items()
         }
 
@@ -170,6 +175,20 @@ class Testbed(LocalCluster):
             for folder, _, names in os.walk(self.node_directory(number)):
                 for name in names:
                     _evict(Path(folder, name))
+
+
+class LocalFiles(Testbed):
+    """Plain files on the nodes' file system: one copy, no snapshots, and no cache."""
+
+    def start(self) -> None:
+        for folder in self.near, self.far:
+            folder.mkdir(parents=True)
+
+    def serving(self, disk: Path) -> list[ManagedProcess]:
+        return []
+
+    def snapshotted(self) -> Path:
+        return self.full("snapshotted")
 
 
 def _make(path: Path, size_bytes: int) -> Path:
