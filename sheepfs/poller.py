@@ -84,6 +84,20 @@ class Poller(trio.abc.Clock, trio.abc.Instrument):
         """Raise ClosedResourceError in the task that waits for a descriptor, if one does."""
         self._end(fd, outcome.Error(trio.ClosedResourceError("the descriptor was closed")))
 
+    def watch(self, fd: int, function: Callable[[], None]) -> None:
+        """Like `call_soon`, but in each round that finds `fd` readable, until `unwatch`."""
+
+        def handler() -> bool:
+            self._soon.append(function)
+            return True
+
+        self._watch(fd, handler)
+
+    def unwatch(self, fd: int) -> None:
+        """Stop watching a descriptor. A call that is due in this round is still made."""
+        self._epoll.unregister(fd)
+        del self._handlers[fd]
+
     def call_soon(self, function: Callable[[], None]) -> None:
         """Call a function after this round of handlers or tasks. If it raises, the program ends."""
         self._soon.append(function)
@@ -181,8 +195,7 @@ class Poller(trio.abc.Clock, trio.abc.Instrument):
         self._handlers[fd] = handler
 
     def _forget(self, fd: int) -> trio.lowlevel.Task:
-        self._epoll.unregister(fd)
-        del self._handlers[fd]
+        self.unwatch(fd)
         return self._tasks.pop(fd)
 
     def _end(self, fd: int, result: outcome.Outcome[None]) -> bool:

@@ -8,8 +8,10 @@
 
 #include <errno.h>
 #include <fcntl.h>
+#include <pthread.h>
 #include <stdint.h>
 #include <string.h>
+#include <sys/eventfd.h>
 #include <sys/file.h>
 #include <sys/mman.h>
 #include <sys/uio.h>
@@ -51,6 +53,29 @@ typedef struct {
     Entry record;
     Result result;
 } Row;
+typedef struct Batch {
+    struct Batch *next;
+    PyObject *ranges;
+    Node node;
+    uint64_t epoch;
+    size_t count;
+    Row rows[];
+} Batch;
+/* The twin's `Node`. */
+typedef struct {
+    Py_buffer view, files;
+    PyObject *wanted;
+    int lock;
+} Open;
+/* Its batches form one list: those that have ended, that wait for the disk, and that are new. */
+typedef struct {
+    PyObject_HEAD
+    Open open;
+    int bell, is_closed;
+    pthread_mutex_t mutex;
+    pthread_cond_t changed;
+    Batch *first, *waiting, *new, *last;
+} Reader;
 
 static size_t page_size;
 
@@ -171,26 +196,19 @@ static Result read_row(Node *node, const Row *row, Mode for_pages, Mode for_data
 }
 
 /* Goes on with the rows that have got as far as `stage`. */
-static void advance(Node *node, Row *rows, size_t count, Result stage, Mode pages, Mode data) {
-    for (size_t i = 0; i < count; i++) {
+static void advance(Batch *batch, Result stage, Mode pages, Mode data) {
+    for (size_t i = 0; i < batch->count; i++) {
         /* Who waits for the last one first is mostly woken only once. */
-        Row *row = &rows[data == WAIT ? count - 1 - i : i];
-        if (row->result == stage) row->result = read_row(node, row, pages, data);
+        Row *row = &batch->rows[data == WAIT ? batch->count - 1 - i : i];
+        if (row->result == stage) row->result = read_row(&batch->node, row, pages, data);
     }
 }
 
-static void read_rows(Node *node, Row *rows, size_t count, int lock, uint64_t epoch, int wait) {
-    if (wait) {
-        Py_BEGIN_ALLOW_THREADS
-        advance(node, rows, count, COLD, HINT, HINT);
-        advance(node, rows, count, COLD_PAGE, WAIT, HINT);
-        advance(node, rows, count, COLD, WAIT, WAIT);
-        Py_END_ALLOW_THREADS
-    } else
-        advance(node, rows, count, COLD, CACHED, CACHED);
-    int is_alive = flock(lock, LOCK_SH | LOCK_NB) && errno == EWOULDBLOCK;
-    for (Row *row = rows; row < rows + count; row++)
-        if (!is_alive || word(node, EPOCH) != epoch || !lasts(node, &RECORDS, &row->record))
+static void validate(Batch *batch, int lock) {
+    const Node *node = &batch->node;
+    int is_alive = batch->count && flock(lock, LOCK_SH | LOCK_NB) && errno == EWOULDBLOCK;
+    for (Row *row = batch->rows; row < batch->rows + batch->count; row++)
+        if (!is_alive || word(node, EPOCH) != batch->epoch || !lasts(node, &RECORDS, &row->record))
             row->result = DECLINED;
 }
 
@@ -219,7 +237,7 @@ static int prepare(const Node *node, PyObject *ranges, Row *rows, size_t *count)
 }
 
 static int deliver(const Row *row, PyObject *ranges, PyObject *served, PyObject *cold) {
-    if (row->result == DECLINED) return 0;
+    if (row->result == DECLINED || (row->result != GOOD && !cold)) return 0;
     if (PyDict_DelItem(ranges, row->key) < 0) return -1;
     if (row->result != GOOD) return PyDict_SetItem(cold, row->key, row->range);
     if (row->length == row->count * BLOCK) return PyDict_SetItem(served, row->key, row->data);
@@ -236,39 +254,166 @@ static int want(PyObject *wanted, uint64_t file) {
     return status;
 }
 
+static void release(Open *open) {
+    PyBuffer_Release(&open->view);
+    PyBuffer_Release(&open->files);
+    Py_CLEAR(open->wanted);
+}
+
+static int take_open(PyObject *node, Open *open) {
+    PyObject *wanted;
+    if (!PyArg_Parse(node, "(y*iy*O!)", &open->view, &open->lock, &open->files, &PySet_Type, &wanted))
+        return -1;
+    open->wanted = Py_NewRef(wanted);
+    if (open->view.len == SIZE) return 0;
+    release(open);
+    PyErr_SetString(PyExc_ValueError, "not a view");
+    return -1;
+}
+
+static void drop(Batch *batch) {
+    for (Row *row = batch->rows; row < batch->rows + batch->count; row++) {
+        Py_DECREF(row->key);
+        Py_DECREF(row->range);
+        Py_DECREF(row->data);
+    }
+    Py_DECREF(batch->ranges);
+    PyMem_Free(batch);
+}
+
+static Batch *begin(const Open *open, uint64_t epoch, PyObject *ranges) {
+    Batch *batch = PyMem_Malloc(sizeof *batch + (size_t)PyDict_Size(ranges) * sizeof(Row));
+    if (!batch) return (Batch *)PyErr_NoMemory();
+    Node node = {.view = open->view.buf, .files = open->files.buf};
+    node.file_count = (uint64_t)open->files.len / 16;
+    node.span = word(&node, SPAN);
+    *batch = (Batch){.ranges = Py_NewRef(ranges), .node = node, .epoch = epoch};
+    if (prepare(&node, ranges, batch->rows, &batch->count) == 0) return batch;
+    drop(batch);
+    return NULL;
+}
+
+static int end(const Open *open, const Batch *batch, PyObject *served, PyObject *cold) {
+    for (size_t i = 0; i < batch->count; i++)
+        if (deliver(&batch->rows[i], batch->ranges, served, cold) < 0) return -1;
+    for (unsigned i = 0; i < batch->node.wanted_count; i++)
+        if (want(open->wanted, batch->node.wanted[i]) < 0) return -1;
+    return 0;
+}
+
 static PyObject *read_ranges(PyObject *Py_UNUSED(module), PyObject *args) {
-    Py_buffer view, files;
-    PyObject *wanted, *ranges, *served;
+    PyObject *node, *ranges, *served, *cold = NULL;
     unsigned long long epoch;
-    int lock, wait;
-    if (!PyArg_ParseTuple(args, "(y*iy*O!)KO!O!p:read_ranges", &view, &lock, &files, &PySet_Type,
-                          &wanted, &epoch, &PyDict_Type, &ranges, &PyDict_Type, &served, &wait))
+    Open open;
+    if (!PyArg_ParseTuple(args, "OKO!O!:read_ranges", &node, &epoch, &PyDict_Type, &ranges,
+                          &PyDict_Type, &served) || take_open(node, &open) < 0)
         return NULL;
-    Node node = {.view = view.buf, .files = files.buf, .file_count = (uint64_t)files.len / 16};
-    PyObject *cold = PyDict_New();
-    Row *rows = PyMem_Malloc((size_t)PyDict_Size(ranges) * sizeof *rows);
-    size_t count = 0;
-    int status = -1;
-    if (!cold || !rows) PyErr_NoMemory();
-    else if (view.len != SIZE) PyErr_SetString(PyExc_ValueError, "not a view");
-    else {
-        node.span = word(&node, SPAN);
-        status = prepare(&node, ranges, rows, &count);
+    Batch *batch = begin(&open, epoch, ranges);
+    if (batch) {
+        advance(batch, COLD, CACHED, CACHED);
+        validate(batch, open.lock);
+        if ((cold = PyDict_New()) && end(&open, batch, served, cold) < 0) Py_CLEAR(cold);
+        drop(batch);
     }
-    if (!status && count) read_rows(&node, rows, count, lock, epoch, wait);
-    for (size_t i = 0; i < count; i++) {
-        if (!status) status = deliver(&rows[i], ranges, served, cold);
-        Py_DECREF(rows[i].key);
-        Py_DECREF(rows[i].range);
-        Py_DECREF(rows[i].data);
-    }
-    for (unsigned i = 0; !status && i < node.wanted_count; i++) status = want(wanted, node.wanted[i]);
-    PyMem_Free(rows);
-    PyBuffer_Release(&view);
-    PyBuffer_Release(&files);
-    if (status) Py_CLEAR(cold);
+    release(&open);
     return cold;
 }
+
+static PyObject *reader_new(PyTypeObject *type, PyObject *args, PyObject *Py_UNUSED(keywords)) {
+    PyObject *node;
+    Reader *self = (Reader *)PyType_GenericAlloc(type, 0);
+    if (!self) return NULL;
+    self->mutex = (pthread_mutex_t)PTHREAD_MUTEX_INITIALIZER;
+    self->changed = (pthread_cond_t)PTHREAD_COND_INITIALIZER;
+    if (!PyArg_ParseTuple(args, "Oi:Reader", &node, &self->bell) || take_open(node, &self->open) < 0)
+        Py_CLEAR(self);
+    return (PyObject *)self;
+}
+
+static void reader_dealloc(Reader *self) {
+    PyTypeObject *type = Py_TYPE((PyObject *)self);
+    for (Batch *batch; (batch = self->first); drop(batch)) self->first = batch->next;
+    release(&self->open);
+    PyObject_Free(self);
+    Py_DECREF(type);
+}
+
+static PyObject *reader_start(Reader *self, PyObject *args) {
+    PyObject *ranges;
+    unsigned long long epoch;
+    if (!PyArg_ParseTuple(args, "KO!:start", &epoch, &PyDict_Type, &ranges)) return NULL;
+    Batch *batch = begin(&self->open, epoch, ranges);
+    if (!batch) return NULL;
+    pthread_mutex_lock(&self->mutex);
+    *(self->first ? &self->last->next : &self->first) = batch;
+    self->last = batch;
+    if (!self->waiting) self->waiting = batch;
+    if (!self->new) self->new = batch;
+    pthread_mutex_unlock(&self->mutex);
+    pthread_cond_signal(&self->changed);
+    Py_RETURN_NONE;
+}
+
+/* Starts the disk for a new batch, or else waits for the oldest. Returns 0 once it is closed. */
+static int step(Reader *self) {
+    pthread_mutex_lock(&self->mutex);
+    while (!self->waiting && !self->is_closed) pthread_cond_wait(&self->changed, &self->mutex);
+    Batch *new = self->new, *oldest = self->waiting;
+    if (new) self->new = new->next;
+    pthread_mutex_unlock(&self->mutex);
+    if (new) advance(new, COLD, HINT, HINT);
+    else if (oldest) {
+        advance(oldest, COLD_PAGE, WAIT, HINT);
+        advance(oldest, COLD, WAIT, WAIT);
+        validate(oldest, self->open.lock);
+        pthread_mutex_lock(&self->mutex);
+        self->waiting = oldest->next;
+        pthread_mutex_unlock(&self->mutex);
+        eventfd_write(self->bell, 1);
+    }
+    return oldest != NULL;
+}
+
+static PyObject *reader_work(Reader *self, PyObject *Py_UNUSED(none)) {
+    Py_BEGIN_ALLOW_THREADS
+    while (step(self)) continue;
+    Py_END_ALLOW_THREADS
+    Py_RETURN_NONE;
+}
+
+static PyObject *reader_collect(Reader *self, PyObject *Py_UNUSED(none)) {
+    pthread_mutex_lock(&self->mutex);
+    Batch *batch = self->first == self->waiting ? NULL : self->first;
+    if (batch) self->first = batch->next;
+    pthread_mutex_unlock(&self->mutex);
+    if (!batch) Py_RETURN_NONE;
+    PyObject *served = PyDict_New();
+    if (served && end(&self->open, batch, served, NULL) < 0) Py_CLEAR(served);
+    drop(batch);
+    return served;
+}
+
+static PyObject *reader_close(Reader *self, PyObject *Py_UNUSED(none)) {
+    pthread_mutex_lock(&self->mutex);
+    self->is_closed = 1;
+    pthread_mutex_unlock(&self->mutex);
+    pthread_cond_signal(&self->changed);
+    Py_RETURN_NONE;
+}
+
+static PyMethodDef reader_methods[] = {
+    {"start", (PyCFunction)reader_start, METH_VARARGS, NULL},
+    {"work", (PyCFunction)reader_work, METH_NOARGS, NULL},
+    {"collect", (PyCFunction)reader_collect, METH_NOARGS, NULL},
+    {"close", (PyCFunction)reader_close, METH_NOARGS, NULL},
+    {NULL, NULL, 0, NULL},
+};
+static PyType_Slot reader_slots[] = {
+    {Py_tp_new, reader_new}, {Py_tp_dealloc, reader_dealloc}, {Py_tp_methods, reader_methods}, {0},
+};
+static PyType_Spec reader_spec = {
+    "sheepfs.kernels._local_blocks.Reader", sizeof(Reader), 0, Py_TPFLAGS_DEFAULT, reader_slots,
+};
 
 static PyMethodDef methods[] = {
     {"read_ranges", read_ranges, METH_VARARGS, NULL},
@@ -280,5 +425,8 @@ static struct PyModuleDef module = {
 
 PyMODINIT_FUNC PyInit__local_blocks(void) {
     page_size = (size_t)sysconf(_SC_PAGESIZE);
-    return PyModule_Create(&module);
+    PyObject *made = PyModule_Create(&module), *type = PyType_FromSpec(&reader_spec);
+    if (made && (!type || PyModule_AddObjectRef(made, "Reader", type) < 0)) Py_CLEAR(made);
+    Py_XDECREF(type);
+    return made;
 }

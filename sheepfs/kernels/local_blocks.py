@@ -4,7 +4,7 @@ Always holds:
 - A range is served only if none of its addresses was busy before it was read, and if afterwards its
   record has the same position, the epoch is the reader's, and the node still runs. Checksums then
   only have to find damage (I11): a guest can craft them.
-- Without `wait`, only pages that mincore(2) has just found in memory are read.
+- Outside `Reader.work`, only pages that mincore(2) has just found in memory are read.
 """
 
 from __future__ import annotations
@@ -12,9 +12,11 @@ from __future__ import annotations
 import fcntl
 import os
 from array import array
+from collections import deque
 from contextlib import suppress
 from itertools import compress, count, pairwise
 from operator import sub
+from queue import SimpleQueue
 from typing import NamedTuple, TypeAlias
 
 from sheepfs.core import segment_view as layout
@@ -60,37 +62,99 @@ class _ColdError(Exception):
     """The disk is needed."""
 
 
-def read_ranges(node: Node, epoch: int, ranges: Ranges, served: Served, wait: bool, /) -> Ranges:
-    """Move ranges to `served`, or to the result if they need `wait`. The node reads the rest."""
-    words = node.words
-    if words.nbytes != layout.SIZE:
-        raise ValueError("not a view")
-    shown = {
-        key: entry
-        for key, (oid, offset, length) in ranges.items()
-        if 0 < length <= OBJECT_SIZE - offset and (entry := _find(words, layout.RECORDS, oid))
-    }
-    found: dict[int, Buffer | None] = {}
-    for mode in (_HINT, _WAIT) if wait else (_CACHED,):
-        found.clear()
-        for key, (_, _, record) in shown.items():
+class _Batch:
+    def __init__(self, node: Node, epoch: int, ranges: Ranges) -> None:
+        if node.words.nbytes != layout.SIZE:
+            raise ValueError("not a view")
+        self._node, self._epoch, self._ranges = node, epoch, ranges
+        self._shown = {
+            key: entry
+            for key, (oid, offset, length) in ranges.items()
+            if 0 < length <= OBJECT_SIZE - offset
+            and (entry := _find(node.words, layout.RECORDS, oid))
+        }
+        self._found: dict[int, Buffer | None] = {}
+
+    def read(self, mode: int) -> None:
+        node, words = self._node, self._node.words
+        found: dict[int, Buffer | None] = {}
+        for key, (_, _, record) in self._shown.items():
             try:
-                found[key] = _read(node, record, *ranges[key][1:], mode)
+                found[key] = _read(node, record, *self._ranges[key][1:], mode)
             except _ColdError:
                 found[key] = None
             except (_DeclinedError, OSError):
                 pass
-    cold = {}
-    if found and _is_locked(node.lock) and words[layout.EPOCH] == epoch:
-        for key, data in found.items():
-            word, position, _ = shown[key]
-            if words[word] == position >= words[layout.RECORDS.oldest]:
-                if data is None:
-                    cold[key] = ranges[key]
-                else:
-                    served[key] = data
-                del ranges[key]
-    return cold
+        if found and mode != _HINT and _is_locked(node.lock) and words[layout.EPOCH] == self._epoch:
+            for key, data in found.items():
+                word, position, _ = self._shown[key]
+                if words[word] == position >= words[layout.RECORDS.oldest]:
+                    self._found[key] = data
+
+    def deliver(self, served: Served) -> Ranges:
+        cold = {}
+        for key, data in self._found.items():
+            if data is None:
+                cold[key] = self._ranges[key]
+            else:
+                served[key] = data
+            del self._ranges[key]
+        return cold
+
+
+def read_ranges(node: Node, epoch: int, ranges: Ranges, served: Served, /) -> Ranges:
+    """Move ranges to `served`, or to the result if they need a `Reader`. The rest stay."""
+    batch = _Batch(node, epoch, ranges)
+    batch.read(_CACHED)
+    return batch.deliver(served)
+
+
+class Reader:
+    """Waits for one node's disk in a thread which, if compiled, never takes the GIL.
+
+    Args:
+        bell: an eventfd, to which each batch that ends adds 1.
+    """
+
+    def __init__(self, node: Node, bell: int, /) -> None:
+        self._node, self._bell = node, bell
+        self._new: SimpleQueue[_Batch | None] = SimpleQueue()
+        self._ended: deque[_Batch] = deque()
+
+    def start(self, epoch: int, ranges: Ranges, /) -> None:
+        """Begin a batch. Only `collect` may change `ranges`."""
+        self._new.put(_Batch(self._node, epoch, ranges))
+
+    def work(self) -> None:
+        """Be that thread: start the disk for all new batches, and then wait for the oldest."""
+        waiting: deque[_Batch] = deque()
+        while True:
+            if waiting and self._new.empty():
+                self._end(waiting.popleft())
+            elif new := self._new.get():
+                new.read(_HINT)
+                waiting.append(new)
+            else:
+                break
+        for batch in waiting:
+            self._end(batch)
+
+    def _end(self, batch: _Batch) -> None:
+        batch.read(_WAIT)
+        self._ended.append(batch)
+        os.eventfd_write(self._bell, 1)
+
+    def collect(self) -> Served | None:
+        """If the oldest batch has ended, take what was read out of its ranges, and return that."""
+        if not self._ended:
+            return None
+        served: Served = {}
+        self._ended.popleft().deliver(served)
+        return served
+
+    def close(self) -> None:
+        """Let `work` return when all batches have ended."""
+        self._new.put(None)
 
 
 def _is_locked(fd: int) -> bool:

@@ -19,7 +19,6 @@ from array import array
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
-from queue import SimpleQueue
 from threading import Thread
 from time import monotonic
 from typing import TypeAlias
@@ -52,6 +51,7 @@ _FILES = 1 << 16
 Answer: TypeAlias = Callable[[Served, Iterable[int]], None]
 """Gets the data of some reads by their keys, and the keys of those that need the general path."""
 _read_ranges = kernels.pick(local_blocks.read_ranges)
+_Reader = kernels.pick(local_blocks.Reader)
 _open_files: set[CachedFile] = set()
 
 
@@ -60,6 +60,11 @@ class LocalNode:
 
     def __init__(self, link: Link) -> None:
         fd, words = _open_view(**{key: link.view[key] for key in ("layout", "pid", "fd", "name")})
+        try:
+            self._bell = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
+        except OSError:
+            os.close(fd)
+            raise
         self.open = local_blocks.Node(words, fd, array("Q", bytes(16 * _FILES)), set())
         self.overdue = 0
         """Batches that were given back, and still wait for the disk: the node is left alone."""
@@ -72,10 +77,10 @@ class LocalNode:
         self._poller = poller.current()
         self._reader: Thread | None = None
         self._waiting = 0
-        self._queue: SimpleQueue[tuple[int, int, Ranges] | None] = SimpleQueue()
+        self._queue = _Reader(self.open, self._bell)
         self._batches: dict[int, tuple[Ranges, Answer]] = {}
-        self._started = 0
-        self._is_watched = False
+        self._started = self._ended = 0
+        self._is_watched = self._is_closed = False
 
     def open_wanted(self) -> None:
         """Begin to open the files that reads have lacked."""
@@ -104,7 +109,9 @@ class LocalNode:
     def start(self, epoch: int, cold: Ranges, answer: Answer) -> Ranges:
         """Read from the disk; return the ranges that are left to the node."""
         if self._poller and not self._reader:
-            self._reader = _start(partial(self._work, self._poller))
+            self._reader = _start(self._queue.work)
+            if self._reader:
+                self._poller.watch(self._bell, self._collect)
         if not (self._poller and self._reader) or self._waiting >= DEPTH:
             return cold
         left = {}
@@ -116,34 +123,19 @@ class LocalNode:
             self._waiting += len(cold)
             self._started += 1
             self._batches[self._started] = cold, answer
-            self._queue.put((self._started, epoch, cold))
+            self._queue.start(epoch, cold)
             if not self._is_watched:
                 self._watch(self._poller, 0)
         return left
 
-    def _work(self, loop: poller.Poller) -> None:
-        """Read all batches that have gathered as one: a change of threads costs several reads."""
-        while True:
-            taken = [self._queue.get()]
-            while not self._queue.empty():
-                taken.append(self._queue.get())
-            if batches := list(filter(None, taken)):
-                ranges = dict(enumerate([r for _, _, each in batches for r in each.values()]))
-                found: Served = {}
-                # The newest epoch is good for all: it has become this mount's during their reads.
-                _read_ranges(self.open, batches[-1][1], ranges, found, True)
-                loop.call_from_thread(partial(self._ended, batches, found))
-            if None in taken:
-                return
-
-    def _ended(self, batches: list[tuple[int, int, Ranges]], found: Served) -> None:
-        first = 0
-        for number, _, ranges in batches:
-            served = {key: found[n] for n, key in enumerate(ranges, first) if n in found}
-            first += len(ranges)
-            self._waiting -= len(ranges)
-            if batch := self._batches.pop(number, None):
-                batch[1](served, ranges.keys() - served.keys())
+    def _collect(self) -> None:
+        for _ in range(0 if self._is_closed else os.eventfd_read(self._bell)):
+            served = self._queue.collect() or {}
+            self._ended += 1
+            if batch := self._batches.pop(self._ended, None):
+                left, answer = batch
+                self._waiting -= len(served) + len(left)
+                answer(served, left)
             else:
                 self.overdue -= 1
 
@@ -156,6 +148,7 @@ class LocalNode:
     def _give_back(self, last: int) -> None:
         for number in [each for each in self._batches if each <= last]:
             ranges, answer = self._batches.pop(number)
+            self._waiting -= len(ranges)
             self.overdue += 1
             answer({}, ranges)
 
@@ -169,8 +162,12 @@ class LocalNode:
             for file in self._files:
                 file.close()
             os.close(self.open.lock)
+            os.close(self._bell)
 
-        self._queue.put(None)
+        self._is_closed = True
+        if self._poller and self._reader:
+            self._poller.unwatch(self._bell)
+        self._queue.close()
         _start(close)
         self._give_back(self._started)
 
@@ -179,11 +176,13 @@ class LocalSegments:
     """The nodes on this host that one router has links to. All its VDIs share them.
 
     Attributes:
+        here: all of them, whether or not they can be read directly.
         with_files: those that have object files instead (local_copies.py).
     """
 
     def __init__(self, router: Router) -> None:
         self.nodes: dict[Link, LocalNode] = {}
+        self.here: set[Link] = set()
         self.with_files: set[Link] = set()
         router.on_link.append(self._add)
         router.on_lost.append(self._remove)
@@ -198,13 +197,15 @@ class LocalSegments:
         served: Served = {}
         for node in self.nodes.values():
             if ranges and not node.overdue:
-                if cold := _read_ranges(node.open, epoch, ranges, served, False):
+                if cold := _read_ranges(node.open, epoch, ranges, served):
                     ranges |= node.start(epoch, cold, answer) if answer else cold
                 if node.open.wanted:
                     node.open_wanted()
         return served
 
     def _add(self, link: Link) -> None:
+        if link.directory:
+            self.here.add(link)
         if link.directory and link.is_readable:
             self.with_files.add(link)
         elif link.directory and link.view:
@@ -214,6 +215,7 @@ class LocalSegments:
                 log.info("node %d is on this host, but is not read directly: %s", link.node, error)
 
     def _remove(self, link: Link) -> None:
+        self.here.discard(link)
         self.with_files.discard(link)
         if node := self.nodes.pop(link, None):
             node.close()

@@ -3,7 +3,6 @@
 import fcntl
 import os
 import random
-import sys
 import threading
 from types import SimpleNamespace
 
@@ -37,12 +36,25 @@ def crafted(n):
 
 
 class Rig:
-    def __init__(self, path, kernel):
-        self.path, self.kernel, self.versions = path, kernel, {}
+    def __init__(self, path, module):
+        self.path, self.module, self.versions = path, module, {}
         create(disk := FileDisk(path), SMALL_STORE)
         self.store = SegmentStore(disk, DiskHealth(), Inline(), SMALL_STORE._replace(reserve=0))
         self.view = self.store.open_view()
         self.node = LocalNode(SimpleNamespace(view=self.view.address, directory=path))
+
+    def kernel(self, node, epoch, ranges, served, wait, meanwhile=lambda: None):
+        if not wait:
+            return self.module.read_ranges(node, epoch, ranges, served)
+        reader = self.module.Reader(node, self.node._bell)
+        reader.start(epoch, ranges)
+        meanwhile()
+        assert reader.collect() is None
+        reader.close()
+        reader.work()
+        assert os.eventfd_read(self.node._bell) == 1
+        served |= reader.collect()
+        return {}
 
     def apply(self, row):
         assert answer(self.store.apply, [row]) == [None]
@@ -74,7 +86,7 @@ class Rig:
 @pytest.fixture(params=["compiled", "twin"])
 def rig(request, tmp_path):
     module = local_blocks if request.param == "twin" else kernels.compiled("local_blocks")
-    yield (rig := Rig(tmp_path, module.read_ranges))
+    yield (rig := Rig(tmp_path, module))
     rig.node.close()
     rig.store.close()
 
@@ -138,23 +150,28 @@ def test_a_reused_block_is_not_taken_for_its_former_content(rig):
 def test_a_change_during_a_read_voids_it(rig, change):
     rig.show(data=b"a" * OBJECT_SIZE)
     assert rig.read(length=OBJECT_SIZE)
-    key, interval_s = record_key(OID), sys.getswitchinterval()
-    puts = {key: rig.store._state.index.get(key)}
-    sys.setswitchinterval(60)  # So this thread runs only once the reader waits for the disk.
-    try:
-        for _ in range(100):
-            ranges, served = dict.fromkeys(range(4), (OID, 0, OBJECT_SIZE)), {}
-            reader = threading.Thread(
-                target=rig.kernel, args=(rig.node.open, EPOCH, ranges, served, True)
-            )
-            reader.start()
-            if not served:
-                rig.view.follow(puts, {}) if change == "row" else rig.view.clear()
-                break
-    finally:
-        sys.setswitchinterval(interval_s)
-    reader.join()
+    puts = {record_key(OID): rig.store._state.index.get(record_key(OID))}
+    ranges, served = dict.fromkeys(range(4), (OID, 0, OBJECT_SIZE)), {}
+    meanwhile = (lambda: rig.view.follow(puts, {})) if change == "row" else rig.view.clear
+    rig.kernel(rig.node.open, EPOCH, ranges, served, True, meanwhile)
     assert (len(ranges), len(served)) == (4, 0)
+
+
+def test_batches_end_in_their_order_while_more_are_started(rig):
+    blocks = [bytes([n + 1]) * BLOCK for n in range(200)]
+    rig.show(data=b"".join(blocks))
+    assert rig.read(length=OBJECT_SIZE)
+    evict(rig.path / "segments/0")
+    reader, found = rig.module.Reader(rig.node.open, rig.node._bell), []
+    (thread := threading.Thread(target=reader.work)).start()
+    for n in range(2000):
+        reader.start(EPOCH, {n: (OID, n % 200 * BLOCK, BLOCK), -1: (OTHER, 0, 1)})
+        found += iter(reader.collect, None)
+    reader.close()
+    thread.join()
+    assert [*found, *iter(reader.collect, None)] == [{n: blocks[n % 200]} for n in range(2000)]
+    assert os.eventfd_read(rig.node._bell) == 2000
+    reader.start(EPOCH, {0: (OID, 0, BLOCK)})  # It goes with the reader.
 
 
 def test_only_a_running_node_of_the_same_epoch_is_read(rig):

@@ -175,11 +175,12 @@ async def test_a_damaged_block_comes_from_another_member_and_is_repaired(tmp_pat
 @pytest.mark.parametrize("end", ["patience", "voted out"])
 @polled
 async def test_a_hung_disk_keeps_no_read(tmp_path, monkeypatch, end):
-    gets_on, read = threading.Event(), local_segments._read_ranges
+    gets_on, start = threading.Event(), local_segments._start
 
-    def hang(*arguments):
-        assert not arguments[-1] or arguments[0] is not host.local.open or gets_on.wait(BLOCKED_S)
-        return read(*arguments)
+    def start_late(work):
+        if work != host.local._queue.work:
+            return start(work)
+        return start(lambda: gets_on.wait(BLOCKED_S) and work())
 
     async def vote_out():
         await wait_until(lambda: host.local._batches)
@@ -188,7 +189,7 @@ async def test_a_hung_disk_keeps_no_read(tmp_path, monkeypatch, end):
 
     monkeypatch.setattr(local_segments, "PATIENCE_S", 0.01 if end == "patience" else BLOCKED_S)
     async with holding(tmp_path) as host:
-        monkeypatch.setattr(local_segments, "_read_ranges", hang)
+        monkeypatch.setattr(local_segments, "_start", start_late)
         host.make_cold()
         host.node.server.handlers |= dict.fromkeys((Op.READ, Op.READS), lambda *_: None)
         if end == "voted out":
@@ -200,7 +201,10 @@ async def test_a_hung_disk_keeps_no_read(tmp_path, monkeypatch, end):
             assert host.local.overdue == 1
         finally:
             gets_on.set()
-        await wait_until(lambda: not host.local.overdue)
+        if end == "patience":
+            await wait_until(lambda: not host.local.overdue)
+        else:
+            await wait_until(lambda: local_segments._open_files.isdisjoint(host.local._files))
 
 
 async def test_a_restarted_node_is_let_go_and_read_anew(tmp_path):
@@ -231,3 +235,21 @@ async def test_a_node_whose_view_is_of_no_use_is_asked(tmp_path, view):
         assert not host.link.is_readable, "released mounts would look for object files"
         assert (await host.burst(9, 4, 2), host.asked) == ([ZEROS, A, A], 1)
         assert not host.node.store.segments._state.view
+
+
+@pytest.mark.parametrize("near", [0, 1, 3])
+async def test_a_burst_goes_to_one_of_the_nearest_members(tmp_path, near):
+    async with holding(tmp_path, layout=99) as host:
+        for index in 1, 2:
+            await host.mount.write(index * OBJECT_SIZE, A)
+        await host.mount.flush()
+        for link in list(host.mount.router.links.values())[near:]:
+            host.mount.held.objects.segments.here.discard(link)
+            link.directory = ""
+        nodes = [node.server.traffic.read for node in host.cluster.nodes.values()]
+        before, asked = [meter.bytes for meter in nodes], host.asked
+        for blocks in (0, 1024, 2048), (1024, 2048, 0), (2048, 0, 1024):
+            assert await host.burst(*blocks) == [A] * 3
+        assert host.asked == asked + 3
+        read = sorted((now.bytes - old) // BLOCK for now, old in zip(nodes, before, strict=True))
+        assert read == ([0, 0, 9] if near == 1 else [3, 3, 3])
