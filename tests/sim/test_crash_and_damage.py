@@ -1,6 +1,6 @@
 """Stories in which all nodes crash, and the first one back has damage too.
 
-They are about suspects and the intent log. For segments, see `test_segment_crashes.py`.
+They are about suspects and lost logs. For segments, see also `test_lost_store_files.py`.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from storaged.scrub.scrubber import NOTE
 from storaged.space.compaction import Compaction
 from storaged.store import dirtylog, intent_format, replay, superblock
 
-pytestmark = [slow, pytest.mark.files_engine]
+pytestmark = slow
 BLOCK = 4096
 IDLE_S = 7
 
@@ -67,6 +67,7 @@ async def content_after_start(world, cluster):
 
 
 @pytest.mark.parametrize(("copies", "is_former_log"), [(2, False), (3, False), (3, True)])
+@pytest.mark.files_engine
 def test_a_stale_file_with_a_current_log_does_not_win(copies, is_former_log, monkeypatch):
     if is_former_log:
         monkeypatch.setattr(replay, "_builds_on", lambda *_: True)
@@ -93,6 +94,7 @@ async def listed(cluster):
 
 @pytest.mark.parametrize(("copies", "hit"), [(1, 1), (2, 1), (2, 2)])
 @pytest.mark.parametrize("loss", ["file", "table", "stopped file", "log"])
+@pytest.mark.files_engine
 def test_lost_flushes_that_no_node_has_are_errors_until_accepted(loss, copies, hit):
     async def story(world, cluster):
         before = {node: copy_of(node.disk) for node in world.nodes[:hit]}
@@ -138,6 +140,7 @@ async def roll_back(world, cluster, *, then=trio.lowlevel.checkpoint, how="stop"
 
 
 @pytest.mark.parametrize("room", [0, 1000])
+@pytest.mark.files_engine
 def test_an_heir_of_an_outdated_object_is_withheld_and_listed(room, monkeypatch):
     monkeypatch.setattr("storaged.replica.damage.MAX_PROBLEMS", room)
 
@@ -161,6 +164,7 @@ def test_an_heir_of_an_outdated_object_is_withheld_and_listed(room, monkeypatch)
     told(story, 1)
 
 
+@pytest.mark.files_engine
 def test_a_crash_does_not_make_an_heir_accept_a_stale_base():
     async def story(world, cluster):
         async def inherit():
@@ -173,6 +177,7 @@ def test_a_crash_does_not_make_an_heir_accept_a_stale_base():
     told(story, 1)
 
 
+@pytest.mark.files_engine
 def test_a_member_that_missed_the_acceptance_gets_it_when_it_rejoins():
     async def story(world, cluster):
         await lose_logs(world, 2)
@@ -192,11 +197,14 @@ def test_a_member_that_missed_the_acceptance_gets_it_when_it_rejoins():
 
 
 async def lose_logs(world, count):
+    if world.nodes[0].disk.exists("log"):
+        await trio.sleep(IDLE_S)  # Before a checkpoint, a segment store would lose whole objects.
     await end(world.nodes)
     for node in world.nodes[:count]:
-        remove_file(node.disk, intent_format.NAME)
+        remove_file(node.disk, "log" if node.disk.exists("log") else intent_format.NAME)
 
 
+@pytest.mark.files_engine
 def test_a_crash_before_the_record_is_saved_does_not_hide_withheld_blocks():
     async def story(world, cluster):
         await roll_back(world, cluster)
@@ -262,6 +270,7 @@ def test_after_a_lost_log_a_peer_that_comes_too_late_loses_nothing():
     told(story, 2)
 
 
+@pytest.mark.files_engine
 def test_overwriting_an_outdated_object_ends_its_report():
     async def story(world, cluster):
         await roll_back(world, cluster)
@@ -274,6 +283,7 @@ def test_overwriting_an_outdated_object_ends_its_report():
 
 
 @pytest.mark.parametrize("error", [UnreachableError, CorruptError, ObjectNotFoundError])
+@pytest.mark.files_engine
 def test_a_truncated_last_copy_is_not_zeros_while_the_maps_cannot_be_read(error):
     async def story(world, cluster):
         (node,) = world.nodes
@@ -299,6 +309,7 @@ def test_a_truncated_last_copy_is_not_zeros_while_the_maps_cannot_be_read(error)
     told(story, 1)
 
 
+@pytest.mark.files_engine
 def test_a_clean_copy_does_not_overrule_two_suspects_that_agree():
     async def story(world, cluster):
         await end(world.nodes)
@@ -313,6 +324,7 @@ def test_a_clean_copy_does_not_overrule_two_suspects_that_agree():
 
 
 @pytest.mark.parametrize("copies", [1, 2, 3])
+@pytest.mark.files_engine
 def test_rot_in_zeros_and_holes_of_a_suspect_is_undone(copies):
     async def story(world, cluster):
         await end(world.nodes)
@@ -324,6 +336,7 @@ def test_rot_in_zeros_and_holes_of_a_suspect_is_undone(copies):
 
 
 @pytest.mark.parametrize("copies", [1, 2])
+@pytest.mark.files_engine
 def test_rot_in_all_copies_of_an_idle_object_stays_an_error(copies):
     async def story(world, cluster):
         for _ in range(IDLE_S):
@@ -338,6 +351,7 @@ def test_rot_in_all_copies_of_an_idle_object_stays_an_error(copies):
 
 
 @pytest.mark.parametrize(("copies", "is_retired"), [(1, False), (1, True), (2, False)])
+@pytest.mark.files_engine
 def test_rot_in_what_a_suspect_inherits_is_not_accepted(copies, is_retired, monkeypatch):
     monkeypatch.setattr(Compaction, "_merge", lambda *_: trio.sleep_forever())
 
@@ -363,6 +377,7 @@ def test_rot_in_what_a_suspect_inherits_is_not_accepted(copies, is_retired, monk
 
 
 @pytest.mark.parametrize(("copies", "hit"), [(1, 1), (2, 1), (2, 2)])
+@pytest.mark.files_engine
 def test_rot_in_a_logged_block_does_not_bring_back_older_data(copies, hit):
     async def story(world, cluster):
         before = {node: copy_of(node.disk) for node in world.nodes[:hit]}
@@ -379,6 +394,7 @@ def test_rot_in_a_logged_block_does_not_bring_back_older_data(copies, hit):
     told(story, copies)
 
 
+@pytest.mark.files_engine
 def test_an_unflushed_write_after_a_pause_is_no_error():
     async def story(world, cluster):
         await trio.sleep(IDLE_S)

@@ -4,6 +4,7 @@ import pytest
 import trio
 
 from e2e.soak import slow
+from fakes.drive import Drive
 from sheepfs.api.damage import list_damage
 from sheepfs.core.errors import NoSpaceError
 from sheepfs.core.records import RecoveryRecord
@@ -24,7 +25,12 @@ from storaged.replica.local import Local
 from storaged.store import intent_format
 from storaged.store.unlogged import LAYER_BLOCKS
 
-pytestmark = [slow, pytest.mark.files_engine]
+pytestmark = slow
+
+
+def first_block(node):
+    with Drive(node.disk).view() as view:
+        return view.places(min(view.oids()))[0]
 
 
 async def go_on_without_the_last(world, cluster):
@@ -48,10 +54,14 @@ def test_a_late_witness_ends_the_errors(copies, is_written):
         if is_written:
             await trio.sleep(IDLE_S)  # So the map is not withheld.
             await change(cluster, "v.raw", 8 * BLOCK, OLD * (LAYER_BLOCKS + 1))  # Not logged.
+        spots = {node: first_block(node) for node in world.nodes if Drive(node.disk).has_segments}
         await lose_logs(world, copies - 1)
         for node in world.nodes[:-1]:
             for block in 0, 1:
-                node.disk.replace_block(oldest_file(node), block, NEW)
+                if Drive(node.disk).has_segments:
+                    node.disk.replace_block(spots[node].path, spots[node].offset // BLOCK, NEW)
+                else:
+                    node.disk.replace_block(oldest_file(node), block, NEW)
         await go_on_without_the_last(world, cluster)
         if is_written:
             await change(cluster, "v.raw", 2 * BLOCK, LATER)
@@ -82,6 +92,7 @@ def test_a_late_witness_keeps_its_copy_while_the_member_has_no_room(monkeypatch)
 
 
 @pytest.mark.parametrize("loss", ["both logs", "log and file", "file and directory"])
+@pytest.mark.files_engine
 def test_a_node_that_may_have_lost_the_same_flush_is_no_witness(loss):
     async def story(world, cluster):
         late = world.nodes[1]
@@ -106,6 +117,7 @@ def test_a_node_that_may_have_lost_the_same_flush_is_no_witness(loss):
 
 
 @pytest.mark.parametrize("left_in", ["its own crash", "an earlier outage"])
+@pytest.mark.files_engine
 def test_a_node_that_missed_the_lost_flush_is_no_witness(left_in):
     async def story(world, cluster):
         configure(world, "recovery", RecoveryRecord(peer_wait_s=1, out_after_s=5))
