@@ -48,7 +48,10 @@ async def after_its_return(world, cluster):
     return causes, await content_after_start(world, cluster)
 
 
-@pytest.mark.parametrize(("copies", "is_written"), [(2, False), (3, False), (3, True)])
+@pytest.mark.parametrize(
+    ("copies", "is_written"),
+    [(2, False), (3, False), pytest.param(3, True, marks=pytest.mark.files_engine)],
+)
 def test_a_late_witness_ends_the_errors(copies, is_written):
     async def story(world, cluster):
         if is_written:
