@@ -103,7 +103,12 @@ class SpaceGuard:
 
         Raises NoSpaceError: only the reserve is left; nothing changed.
         """
-        self._take(need_bytes, -self._reserve // 2 if early else 0)
+        self._take(need_bytes, self.early_floor if early else 0)
+
+    @property
+    def early_floor(self) -> int:
+        """The floor of `check` for a write that was already acknowledged."""
+        return -self._reserve // 2
 
     def take_to_overwrite(self, oid: int, fd: int, size_bytes: int) -> None:
         """Like `take`, for an overwrite on a file system that `copies_on_write`."""

@@ -110,6 +110,18 @@ def test_on_a_full_disk_a_copy_goes_back_to_what_it_was_but_does_not_grow(
         level(store, A, C, version + 1)
 
 
+def test_an_acknowledged_creation_may_use_half_the_reserve(disk: FaultyDisk) -> None:
+    disk.capacity = 4 << 20
+    store = open_store(disk, reserve_bytes=1 << 20)
+    put(store, A, 0, _DATA, create=True)
+    store.mark([B])
+    _fill(store)
+    with pytest.raises(NoSpaceError):
+        store.write(B, 0, b"x" * (600 << 10), 1, create=True, pool=1, early=True)
+    store.write(B, 0, b"x" * 8192, 1, create=True, pool=1, early=True)
+    assert get(store, B, 0, 8192) == b"x" * 8192
+
+
 def test_the_default_reserve_is_five_percent(disk: FaultyDisk) -> None:
     disk.capacity = 1 << 30
     store = open_store(disk)
