@@ -17,7 +17,7 @@ import logging
 import math
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, TypeVar
+from typing import Protocol, TypeVar
 
 import trio
 
@@ -25,6 +25,7 @@ from sheepfs.callbacks import in_task
 from sheepfs.core.backend import ReadDone
 from sheepfs.core.errors import FencedError, HeldElsewhereError, UnreachableError, VdiNotFoundError
 from sheepfs.core.geometry import MAP_ENTRIES_PER_OBJECT, OBJECT_SIZE, map_object
+from sheepfs.core.records import VdiRecord
 from sheepfs.core.wire import Buffer
 from sheepfs.metadata.store import NO_ANSWER
 from sheepfs.net.epoch_checks import ask_group, take_mark
@@ -35,9 +36,6 @@ from sheepfs.volume.attacher import Attacher
 from sheepfs.volume.read_lease import READER_LEASE_S, Lease
 from sheepfs.volume.reading import MapReader, failed
 from sheepfs.volume.vdimap import VdiMap
-
-if TYPE_CHECKING:
-    from sheepfs.volume.volume import Volume
 
 log = logging.getLogger(__name__)
 
@@ -54,6 +52,34 @@ ReaderToken = Callable[[int], Awaitable[tuple[int, int]]]
 """Returns a VDI's generation, and a token that nodes accept until its next attach."""
 
 
+class Owner(Protocol):
+    """What these reads need of their open volume."""
+
+    name: str
+    handles: int
+
+    @property
+    def attached(self) -> object:
+        """None unless this mount holds the VDI."""
+
+    @property
+    def record(self) -> VdiRecord:
+        """The record, as far as this mount knows."""
+
+    @property
+    def size(self) -> int:
+        """Current size in bytes."""
+
+    def refresh(self, name: str, record: VdiRecord) -> None:
+        """Take a record read from etcd."""
+
+    def read(self, offset: int, length: int, done: ReadDone) -> None:
+        """Read, as the holder or not."""
+
+    async def begin_resync(self) -> None:
+        """Attach to resync the replicas; return once the VDI can be read."""
+
+
 class StoredReads:
     """The reads of one open volume while it is not attached.
 
@@ -66,7 +92,7 @@ class StoredReads:
 
     def __init__(
         self,
-        volume: Volume,
+        volume: Owner,
         router: Router,
         attacher: Attacher,
         nursery: trio.Nursery,

@@ -13,5 +13,4 @@ def test_the_modules_form_no_circle():
         for path in Path(sheepfs.volume.__file__).parent.glob("*.py")
         if (text := path.read_text())
     }
-    imports["stored_reads"].discard("volume")  # It names the type of its owner.
     TopologicalSorter(imports).prepare()
