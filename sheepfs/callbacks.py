@@ -64,7 +64,7 @@ def in_task(
     nursery.start_soon(task)
 
 
-async def completion(start: Callable[[Completed], None]) -> None:
+async def completion(start: Callable[[Completed], object]) -> None:
     """Await a callback-style operation; its errno becomes an OperationError."""
     finished = trio.Event()
     outcome: list[int] = []

@@ -22,6 +22,8 @@ ReadDone = Callable[[int, Sequence[Buffer]], None]
 """Called once with (errno or 0, buffers that concatenate to the bytes read)."""
 Done = Callable[[int], None]
 """Called once with errno or 0."""
+ManyDone = Callable[[int, int, int], None]
+"""Called with (first, end, errno or 0) for the writes [first, end) of a batch; names each once."""
 
 
 @dataclass(frozen=True, slots=True)

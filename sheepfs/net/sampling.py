@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 import trio
 
 from sheepfs.core.wire import Header
@@ -31,6 +33,11 @@ class Sample:
         else:
             self._ended = self._began
 
+    @property
+    def owner(self) -> Sample:
+        """See PendingChange."""
+        return self
+
     def end(self) -> float:
         """Return the seconds that the request has waited; an answer is not awaited any longer."""
         if self._ended is not None:
@@ -51,10 +58,10 @@ class Sample:
         self._ended = trio.current_time()
         self._change.answer(link, header, payload)
 
-    def accepted(self, request: int) -> None:
-        """See PendingChange."""
+    def accepted(self, attempts: Mapping[int, object]) -> None:
+        """See ChangeOwner."""
         self._ended = trio.current_time()
-        self._change.accepted(request)
+        self._change.owner.accepted({self._request: self._change})
 
 
 _NONE = 1 << 32

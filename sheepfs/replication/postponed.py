@@ -45,14 +45,14 @@ class Postponed:
         self.on_refused: Callable[[ObjectState, int], None] = lambda state, code: None
         self._replicator = replicator
         self._nursery = nursery
-        self._since: dict[ObjectWrite, float] = {}
+        self.since: dict[ObjectWrite, float] = {}
         """Changes that have not ended -> when they were first postponed."""
         self._full_nodes: set[int] = set()
         self._is_retrying = False
 
     def refused(self, writes: list[ObjectWrite], node: int) -> None:
         """Postpone withdrawn writes of one object; `node` had no room for the first."""
-        if not self._since:
+        if not self.since:
             self._full_nodes.clear()
         self._full_nodes.add(node)
         for write in writes:
@@ -71,27 +71,25 @@ class Postponed:
 
     def _add(self, write: ObjectWrite) -> None:
         write.state.postponed.append(write)
-        if write in self._since:
+        if write in self.since:
             return
-        self._since[write] = trio.current_time()
-        done = write.done
-
-        def ended(code: int) -> None:
-            del self._since[write]
-            done(code)
-
-        write.done = ended
+        self.since[write] = trio.current_time()
         if not self._is_retrying:
             self._is_retrying = True
             self._nursery.start_soon(self._retry)
 
+    def ended(self, writes: Iterable[ObjectWrite]) -> None:
+        """Forget changes that are complete or have failed."""
+        for write in writes:
+            self.since.pop(write, None)
+
     def _is_overdue(self, write: ObjectWrite) -> bool:
-        return trio.current_time() - self._since[write] >= PATIENCE_S
+        return trio.current_time() - self.since[write] >= PATIENCE_S
 
     async def _retry(self) -> None:
-        while self._since:
+        while self.since:
             await trio.sleep(RETRY_S)
-            for state in {write.state: None for write in self._since}:
+            for state in {write.state: None for write in self.since}:
                 if state.opening:
                     continue  # The changes that queued behind the last attempt come first.
                 _apply_discards(state.postponed)
@@ -102,7 +100,7 @@ class Postponed:
     @property
     def oldest(self) -> ObjectWrite | None:
         """Return the change that has waited longest; None if none waits."""
-        return next(iter(self._since), None)
+        return next(iter(self.since), None)
 
     def why_stalled(self) -> str:
         """Return why it waits."""

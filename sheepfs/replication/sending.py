@@ -11,14 +11,25 @@ Always holds:
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from operator import attrgetter
 
 import trio
+from xxhash import xxh3_64_intdigest
 
 from sheepfs import poller
 from sheepfs.core.clustermap import ClusterMap
-from sheepfs.core.wire import FLAG_COPY, FLAG_EARLY, HEADER, Buffer, prepare, prepare_writes
+from sheepfs.core.wire import (
+    BASE,
+    FLAG_BEHIND,
+    FLAG_EARLY,
+    HEADER,
+    Buffer,
+    Op,
+    prepare,
+    prepare_writes,
+)
 from sheepfs.net.link import Link, next_request, next_requests
 from sheepfs.net.router import Router
 from sheepfs.replication.object_writes import Group, ObjectState, ObjectWrite
@@ -29,9 +40,12 @@ BATCH_WRITES = 32
 BATCH_BYTES = 256 << 10
 GATHER_S = 0.01
 """Gathered writes are sent when any of these three limits is reached."""
+LARGEST_ROW = 32 << 10
+"""An uncached write of more bytes has its own frame, which saves copying them."""
 MOST_UNREPORTED_BYTES = 16 << 20
 """A quarter of the least room that a node reports."""
 
+_WRITE, _FLUSH = int(Op.WRITE), int(Op.FLUSH)
 _by_version = attrgetter("version")
 _pack_header = HEADER.pack
 _Part = tuple[bytes, Buffer]
@@ -65,6 +79,9 @@ class Sender:
         self._retry = trio.Event()
         self._gathered: dict[ObjectWrite, None] = {}
         self._gathered_bytes = 0
+        self._gathers_all = False
+        self._is_awaited = False
+        """An uncached write is among those gathered."""
         self._is_timed = False
         """What is gathered will be sent within `GATHER_S`."""
         self._timer_wanted = trio.Event()
@@ -77,16 +94,30 @@ class Sender:
         An early acknowledged write is held back briefly, to share a frame with others.
         """
         for write in writes:
-            if not write.flags & FLAG_EARLY:
+            if write.flags & FLAG_EARLY:
+                if not self._is_timed:
+                    self._start_timer()
+            elif self._gathers_all and write.op == _WRITE and 0 < write.span <= LARGEST_ROW:
+                self._is_awaited = True
+            else:
                 if self._gathered:
                     self.send_gathered()
                 self._send_one(write)
                 continue
-            if not self._is_timed:
-                self._start_timer()
             self._gathered[write] = None
             self._gathered_bytes += write.span
             if len(self._gathered) >= BATCH_WRITES or self._gathered_bytes >= BATCH_BYTES:
+                self.send_gathered()
+
+    @contextmanager
+    def gathering(self) -> Iterator[None]:
+        """Let the small uncached writes of the block share frames too. It must not await."""
+        self._gathers_all = self._takes_commits
+        try:
+            yield
+        finally:
+            self._gathers_all = False
+            if self._is_awaited:
                 self.send_gathered()
 
     def _start_timer(self) -> None:
@@ -101,23 +132,36 @@ class Sender:
         self.send_gathered()
 
     def send_gathered(self) -> None:
-        """Send the gathered writes now: a frame of overwrites and one of creations for each node.
-
-        A node is fastest with a frame of overwrites alone. The order between the kinds is free,
-        since a cached write that makes an object is the only change of it.
-        """
+        """Send the gathered writes now, in one frame for each node."""
         gathered, self._gathered = self._gathered, {}
-        self._gathered_bytes = 0
-        kinds: defaultdict[int, list[ObjectWrite]] = defaultdict(list)
-        for write in gathered:
-            kinds[write.flags].append(write)
-        for flags, writes in kinds.items():
-            # A row of WRITES has no place for the layer that a copy names.
-            if len(writes) > 1 and self.takes_batches and not flags & FLAG_COPY:
-                self._send_batch(writes)
-            else:
-                for write in writes:
-                    self._send_one(write)
+        self._gathered_bytes, self._is_awaited = 0, False
+        if len(gathered) > 1 and self.takes_batches:
+            self._send_batch(gathered)
+        else:
+            for write in gathered:
+                self._send_one(write)
+
+    def send_flush(self, links: list[Link], layer: int, is_behind: bool) -> int:
+        """Send a flush of a layer, and return its number.
+
+        Args:
+            is_behind: it covers unanswered writes too, and goes with those that are gathered.
+        """
+        if is_behind and self._gathered and self._takes_commits:
+            gathered, self._gathered = self._gathered, {}
+            self._gathered_bytes, self._is_awaited = 0, False
+            links = links.copy()
+            request = self._send_batch(gathered, links, layer)
+        else:
+            if is_behind:
+                self.send_gathered()
+            request = next_request()
+        if links:
+            flags, vdi, token = FLAG_BEHIND if is_behind else 0, self._vdi, self._token
+            header = prepare(_FLUSH, flags, request, 0, vdi, 0, 0, token, 0, 0, 0, 0, layer, 0, 0)
+            for link in links:
+                link.connection.send_prepared(header)
+        return request
 
     def _send_one(self, write: ObjectWrite) -> None:
         links = self._links_for(write)
@@ -127,17 +171,22 @@ class Sender:
         write.epoch = epoch = self._router.map.epoch
         write.left = len(links)
         state, payload = write.state, write.payload
+        if write.base is not None:
+            payload = BASE.pack(write.base.layer) + payload
         pool, pg = state.group
         unsealed = prepare(
             write.op, write.flags, request, epoch, self._vdi, pool, pg, self._token,
             state.oid, write.offset, write.span, write.prev, write.version,
-            len(payload), write.checksum,
+            len(payload), xxh3_64_intdigest(payload) if payload else 0,
         )  # fmt: skip
         for link in links:
             link.changes[request] = write
             link.connection.send_prepared(unsealed, payload)
 
-    def _send_batch(self, writes: Iterable[ObjectWrite]) -> None:
+    def _send_batch(
+        self, writes: Iterable[ObjectWrite], to_flush: list[Link] | None = None, layer: int = 0
+    ) -> int:
+        """Return the number of the frames. Links whose frame is their flush leave `to_flush`."""
         request = next_request()  # Lower than those in it: numbers only grow.
         shares: defaultdict[Link, list[_Part]] = defaultdict(list)
         for links, numbered, parts in self._pack(writes):
@@ -146,10 +195,15 @@ class Sender:
                 shares[link] += parts
         former = None
         for link, share in shares.items():
+            flush = None
+            if to_flush and link in to_flush:
+                to_flush.remove(link)
+                flush = self._vdi, self._token, layer
             # With as many nodes as copies all get the same: it is hashed and encrypted once.
-            if share != former:
-                former, frame = share, prepare_writes(request, share)
+            if (share, flush) != former:
+                former, frame = (share, flush), prepare_writes(request, share, flush)
             link.connection.send_prepared(*frame)
+        return request
 
     def _pack(self, writes: Iterable[ObjectWrite]) -> list[_Run]:
         """Number and encode writes, or park them; neighbours with the same members form a run."""
@@ -170,9 +224,10 @@ class Sender:
             write.epoch = epoch
             write.left = len(links)
             numbered[request] = write
+            parent = 0 if write.base is None else write.base.layer
             header = _pack_header(
-                0, write.op, write.flags, 0, 0, request, epoch, vdi, pool, pg, token, state.oid,
-                write.offset, write.span, write.prev, write.version,
+                0, write.op, write.flags, 0, parent, request, epoch, vdi, pool, pg, token,
+                state.oid, write.offset, write.span, write.prev, write.version,
             )  # fmt: skip
             parts.append((header, write.payload))
         return runs
@@ -238,7 +293,9 @@ class Sender:
         """Invalidate the cached links of all groups."""
         self._routes.clear()
         self._shared_routes.clear()
-        self.takes_batches = all(link.takes_batches for link in self._router.links.values())
+        links = self._router.links.values()
+        self.takes_batches = all(link.takes_batches for link in links)
+        self._takes_commits = all(link.takes_commits for link in links)
 
     def take_back(self, write: ObjectWrite) -> None:
         """Withdraw a write; replies to it are ignored from now on."""

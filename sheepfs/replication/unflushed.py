@@ -12,33 +12,33 @@ Always holds:
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Protocol
 
 import trio
 
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import FencedError, LostWritesError, Status
-from sheepfs.core.wire import FLAG_BEHIND, Header, Op, prepare
+from sheepfs.core.wire import Header
 from sheepfs.monitoring.logs import fields
-from sheepfs.net.link import Link, describe, next_request
+from sheepfs.net.link import Link, describe
 from sheepfs.net.router import Router
 from sheepfs.replication.object_writes import Group, ObjectState, ObjectWrite
+from sheepfs.replication.sending import Sender
 
 log = logging.getLogger(__name__)
 
 RETRY_S = 0.02
 ALL_LAYERS = 0
 """In place of a layer: everything that the nodes have not flushed."""
-_FLUSH = int(Op.FLUSH)
 
 
 class Writer(Protocol):
     """What a flush needs of the replicator."""
 
     router: Router
+    sender: Sender
     vdi: int
-    token: int
     fenced: bool
 
     def fence(self, reason: str) -> None:
@@ -46,6 +46,37 @@ class Writer(Protocol):
 
     def fail_groups(self, groups: set[Group]) -> None:
         """Fail the writes in flight in these groups."""
+
+
+class _Flush:
+    """One that is sent: a `PendingChange`. `done` is told once whether all nodes did it."""
+
+    __slots__ = ("done", "is_good", "left", "links", "owner", "request")
+
+    def __init__(
+        self, owner: Unflushed, request: int, links: list[Link], done: Callable[[bool], None]
+    ) -> None:
+        self.owner = owner
+        self.request = request
+        self.links = links
+        self.left = len(links)
+        self.is_good = True
+        self.done = done
+
+    def answer(self, link: Link, header: Header | None, payload: memoryview | None) -> None:
+        if header is None or header.status:
+            self.is_good = False
+            if header is not None and header.status == Status.FENCED:
+                self.owner.replicator.fence(describe(bytes(payload or b"")))
+        self.left -= 1
+        if not self.left:
+            self.done(self.is_good)
+
+    def give_up(self) -> None:
+        """End as failed, unless it has ended; later answers count below zero."""
+        if self.left > 0:
+            self.left = 0
+            self.done(False)
 
 
 class Unflushed:
@@ -76,24 +107,25 @@ class Unflushed:
         self._is_over = False
         self.on_intact: Callable[[int], None] = lambda epoch: None
         """Called with each epoch up to which no loss is left to repair."""
-        self._replicator = replicator
+        self.replicator = replicator
         self._flushing: set[Group] = set()
-        self._unanswered: set[int] = set()
-        """Nodes that the running flush waits for."""
+        self._last: _Flush | None = None
         self._ahead: dict[ObjectWrite, int] = {}
         """Incomplete writes that were sent ahead of the running flush -> their request numbers."""
 
-    def completed(self, write: ObjectWrite) -> None:
-        """Every member has accepted a write."""
-        state = write.state
-        if self._ahead and self._ahead.get(write) == write.request:
-            del self._ahead[write]
-            self._flushing.add(state.group)
-            state.flush = max(state.flush, self._begun - 1)
-        else:
-            self.groups.add(state.group)
-            self.layers.add(state.layer)
-            state.flush = self._begun
+    def completed(self, writes: Iterable[ObjectWrite]) -> None:
+        """Every member has accepted these writes."""
+        ahead = self._ahead
+        for write in writes:
+            state = write.state
+            if ahead and write.request and ahead.get(write) == write.request:
+                del ahead[write]
+                self._flushing.add(state.group)
+                state.flush = max(state.flush, self._begun - 1)
+            else:
+                self.groups.add(state.group)
+                self.layers.add(state.layer)
+                state.flush = self._begun
 
     def add(self, state: ObjectState) -> None:
         """An object has changed, on all its members or some."""
@@ -103,7 +135,7 @@ class Unflushed:
 
     def add_everything(self, pools: set[int]) -> None:
         """Flush all groups of these pools next time, to cover a previous holder's writes."""
-        known = self._replicator.router.map.pools
+        known = self.replicator.router.map.pools
         self.groups.update((pool, pg) for pool in pools for pg in range(len(known.get(pool, ()))))
         self.layers.add(ALL_LAYERS)
 
@@ -116,7 +148,7 @@ class Unflushed:
             intact: called with each such epoch from now on.
         """
         self.on_intact = intact
-        now = self._replicator.router.map
+        now = self.replicator.router.map
         self.map_changed(since or now.epoch, now)
 
     def map_changed(self, since: int, new: ClusterMap) -> None:
@@ -125,8 +157,8 @@ class Unflushed:
         for pool, pg in sorted(lost):
             log.error(
                 "VDI %d: group %d of pool %d lost every member with unflushed writes",
-                self._replicator.vdi, pg, pool,
-                extra=fields(event="lost-writes", vdi=self._replicator.vdi),
+                self.replicator.vdi, pg, pool,
+                extra=fields(event="lost-writes", vdi=self.replicator.vdi),
             )  # fmt: skip
         if lost:
             self.lose(lost)
@@ -138,7 +170,7 @@ class Unflushed:
         self.losses += 1
         self.lost |= groups
         self._turn(is_losing=not self._is_over)
-        self._replicator.fail_groups(groups)
+        self.replicator.fail_groups(groups)
 
     async def wait_lost(self) -> None:
         """Wait until writes are lost, and the map is to be repaired."""
@@ -149,7 +181,7 @@ class Unflushed:
         """The map names only what the first `losses` losses have left; more may have come since."""
         if losses == self.losses:
             self.lost = set()
-            self.on_intact(self._replicator.router.map.epoch)
+            self.on_intact(self.replicator.router.map.epoch)
             self._turn(is_losing=False)
 
     def end(self) -> None:
@@ -181,14 +213,14 @@ class Unflushed:
             FencedError: another holder took over.
             LostWritesError: unflushed changes may have been lost with the nodes that had them.
         """
-        router = self._replicator.router
+        router = self.replicator.router
         self._flushing, self.groups = self.groups, set()
         layers, self.layers = self.layers, set()
         self._begun = number = self._begun + 1
         try:
             while self._flushing:
                 cluster_map = router.map
-                if await self._flushed(self._members(self._flushing), _one(layers)):
+                if await self._flushed(self._flushing, layers):
                     now = router.map.pools
                     self._flushing = {
                         (pool, pg)
@@ -208,10 +240,14 @@ class Unflushed:
         self.covered = number
 
     def _members(self, groups: set[Group]) -> set[int]:
-        pools = self._replicator.router.map.pools
-        return {node for pool, pg in groups for node in pools[pool][pg].members}
+        pools = self.replicator.router.map.pools
+        nodes: set[int] = set()
+        for pool, pg in groups:
+            group = pools[pool][pg]
+            nodes.update(group.sync, group.joining)
+        return nodes
 
-    async def _flushed(self, nodes: set[int], layer: int) -> bool:
+    async def _flushed(self, groups: set[Group], layers: set[int]) -> bool:
         finished = trio.Event()
         outcome: list[bool] = []
 
@@ -219,14 +255,39 @@ class Unflushed:
             outcome.append(good)
             finished.set()
 
-        if not self._flush_nodes(nodes, layer, done):
+        if not self._send(groups, layers, done):
             return False
         await finished.wait()
         return outcome[0]
 
+    async def flush_behind(self, submit: Callable[[], Collection[ObjectWrite]]) -> bool:
+        """Have `submit` start writes, and try to make them durable in the same round trip.
+
+        Cancellation, ordering: as `make_durable`.
+
+        Returns:
+            False: `make_durable` must do it, once they are complete.
+        """
+        finished = trio.Event()
+        outcome: list[bool] = []
+
+        def done(good: bool) -> None:
+            outcome.append(good)
+            finished.set()
+
+        with self.replicator.sender.gathering():
+            flush = self._last if self.flush_directly(done, submit()) else None
+        if flush is None:
+            return False
+        try:
+            await finished.wait()
+        finally:
+            flush.give_up()
+        return outcome[0] and self._intact and not self.replicator.fenced
+
     def _check_usable(self) -> None:
-        vdi = self._replicator.vdi
-        if self._replicator.fenced:
+        vdi = self.replicator.vdi
+        if self.replicator.fenced:
             raise FencedError(f"VDI {vdi} was taken over by another holder")
         if not self._intact:
             raise LostWritesError(f"VDI {vdi}: unflushed writes were lost with their nodes")
@@ -237,22 +298,23 @@ class Unflushed:
         """Start what `make_durable` does, without a task; only while no other flush runs.
 
         Args:
-            behind: writes that are sent and not complete. They are made durable, too.
+            behind: writes that are not complete. They are made durable, too.
 
         Returns:
             False: the fast path does not apply; nothing was started. Else `done` is called once,
             with False if `make_durable` must do it after all, once these writes are complete.
         """
-        if not (self.groups or behind) or self._replicator.fenced or not self._intact:
+        if not (self.groups or behind) or self.replicator.fenced or not self._intact:
             return False
-        router = self._replicator.router
+        router, sender = self.replicator.router, self.replicator.sender
         taken, layers = self.groups, self.layers
         groups, began_with = taken.copy(), router.map
         for write in behind:
+            if not (sender.takes_batches and write in sender.under_way):
+                return False
             state = write.state
             groups.add(state.group)
             layers.add(state.layer)
-            self._ahead[write] = write.request
         self._begun = number = self._begun + 1
 
         def flushed(good: bool) -> None:
@@ -268,10 +330,12 @@ class Unflushed:
             done(good)
 
         self._flushing, self.groups, self.layers = taken, set(), set()
-        if not self._flush_nodes(self._members(groups), _one(layers), flushed):
-            self._flushing, self._ahead = set(), {}
+        if not self._send(groups, layers, flushed, bool(behind)):
+            self._flushing = set()
             self._give_back(taken, layers)
             return False
+        for write in behind:
+            self._ahead[write] = write.request
         return True
 
     def _give_back(self, groups: set[Group], layers: set[int]) -> None:
@@ -285,45 +349,44 @@ class Unflushed:
 
     def why_stalled(self) -> str:
         """Return why the flush in flight is stalled."""
-        router = self._replicator.router
+        router = self.replicator.router
         away = {node for node in self._members(self._flushing) if router.link(node) is None}
-        if nodes := ", ".join(map(str, sorted(self._unanswered | away))):
+        if last := self._last:
+            away.update(link.node for link in last.links if last.request in link.changes)
+        if nodes := ", ".join(map(str, sorted(away))):
             return f"a flush waits for node {nodes}"
         return "a flush waits for a stable cluster map"
 
-    def _flush_nodes(self, nodes: set[int], layer: int, done: Callable[[bool], None]) -> bool:
-        """Send FLUSH to all `nodes`, if all are linked; `done` is told whether all did it."""
-        replicator = self._replicator
-        links = list(filter(None, map(replicator.router.link, nodes)))
-        if len(links) < len(nodes):
+    def _send(
+        self,
+        groups: set[Group],
+        layers: set[int],
+        done: Callable[[bool], None],
+        is_behind: bool = False,
+    ) -> bool:
+        """Flush on all members, if all are linked; `done` is told whether all did it."""
+        links = []
+        for link in map(self.replicator.router.links.get, self._members(groups)):
+            if link is None or link.lost:
+                return False
+            links.append(link)
+        if not links:
             return False
-        unanswered = self._unanswered = set(nodes)
-        good = True
-
-        def answer(link: Link, header: Header | None, payload: memoryview | None) -> None:
-            nonlocal good
-            unanswered.discard(link.node)
-            if header is None or header.status:
-                good = False
-                if header is not None and header.status == Status.FENCED:
-                    replicator.fence(describe(bytes(payload or b"")))
-            if not unanswered:
-                done(good)
-
-        flags = FLAG_BEHIND if self._ahead else 0
-        request, vdi, token = next_request(), replicator.vdi, replicator.token
-        unsealed = prepare(_FLUSH, flags, request, 0, vdi, 0, 0, token, 0, 0, 0, 0, layer, 0, 0)
+        layer = next(iter(layers)) if len(layers) == 1 else ALL_LAYERS
+        request = self.replicator.sender.send_flush(links, layer, is_behind)
+        self._last = flush = _Flush(self, request, links, done)
         for link in links:
-            link.pending[request] = answer
-            link.connection.send_prepared(unsealed)
+            link.changes[request] = flush
         return True
+
+    def accepted(self, attempts: Mapping[int, _Flush]) -> None:
+        """A node has done these flushes."""
+        for flush in attempts.values():
+            flush.left -= 1
+            if not flush.left:
+                flush.done(flush.is_good)
 
 
 def lost_groups(groups: Iterable[Group], since: int, new: ClusterMap) -> set[Group]:
     """Return the groups that lost, since an epoch, every member that had their unflushed writes."""
     return {(pool, pg) for pool, pg in groups if new.pools[pool][pg].lost > since}
-
-
-def _one(layers: set[int]) -> int:
-    """Return the one layer to flush, or `ALL_LAYERS`."""
-    return next(iter(layers)) if len(layers) == 1 else ALL_LAYERS

@@ -3,6 +3,8 @@
 Always holds:
 - Only whole blocks do, since they cannot run into a damaged one; and only if the replicas of the
   object that they build on are known to be equal.
+- No copy of a frozen object does. Only the attempt shows whether any node can make it, and a write
+  that fails after its acknowledgement fails every later flush.
 """
 
 from __future__ import annotations
@@ -24,15 +26,14 @@ def cacheable(
     end: int,
     offsets: Sequence[int],
     data: Sequence[Buffer],
-) -> tuple[list[ObjectState], dict[int, int]]:
+) -> tuple[list[ObjectState], set[int]]:
     """Admit the writes at the front of a batch, up to one that cannot be cached or passes `end`.
 
     Returns:
-        Their objects in `layer`. And for those that make their object: position in the batch ->
-        the layer to copy, or 0.
+        Their objects in `layer`, and the positions in the batch of those that go to a hole.
     """
     states: list[ObjectState] = []
-    sources: dict[int, int] = {}
+    firsts: set[int] = set()
     replicator, vdi_map = first_writes.replicator, first_writes.map
     objects, pages, creating = replicator.objects, vdi_map.pages, vdi_map.creating
     first_oid = data_object(layer, 0)
@@ -53,9 +54,9 @@ def cacheable(
                 if state is None:
                     break
         else:
-            state = first_writes.admit(index, owner, layer)
+            state = None if owner else first_writes.admit(index, first_oid + index)
             if state is None or state in states:
                 break
-            sources[len(states)] = owner
+            firsts.add(len(states))
         states.append(state)
-    return states, sources
+    return states, firsts

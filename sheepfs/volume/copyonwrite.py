@@ -4,6 +4,7 @@ Always holds:
 - Until all members have the whole copy, reads go to the old object, and later changes of the same
   index wait. So nobody sees a change before it is acknowledged.
 - The frozen object is never changed; its replicas are equal before they are copied.
+- The first attempt needs no task. At any disagreement a task begins anew.
 """
 
 from __future__ import annotations
@@ -11,6 +12,8 @@ from __future__ import annotations
 import errno
 import logging
 from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
 
 import trio
 
@@ -20,14 +23,28 @@ from sheepfs.core.geometry import BLOCK_SIZE, copies_of, data_object, describe_o
 from sheepfs.core.runs import bit_ranges
 from sheepfs.core.wire import FLAG_CREATE, Buffer, Op
 from sheepfs.replication.object_reader import ObjectReader
-from sheepfs.replication.object_writes import ObjectState
+from sheepfs.replication.object_writes import EQUAL, ObjectState
 from sheepfs.replication.replicator import Replicator
+from sheepfs.replication.stalls import why_silent
 from sheepfs.volume.vdimap import VdiMap
 from sheepfs.volume.write_gate import WriteGate
 
 log = logging.getLogger(__name__)
 
 COPY_TRIES = 5
+
+
+@dataclass(slots=True)
+class _Copy:
+    """One in progress: the ids of both objects, and the change's op, offset, span and data."""
+
+    index: int
+    base: int
+    oid: int
+    is_in_place: bool
+    change: tuple[int, int, int, Buffer]
+    done: Completed
+    losses: int
 
 
 class CopyOnWrite:
@@ -82,37 +99,73 @@ class CopyOnWrite:
         """
         self.waiting[index] = []
         self._gate.enter()
-        losses = self._replicator.unflushed.losses
-        self._nursery.start_soon(self._run, index, target, op, within, span, data, done, losses)
+        replicator, source = self._replicator, self._map.get(index) or 0
+        copy = _Copy(
+            index, data_object(source, index), data_object(target, index),
+            can_copy_in_place(source, target), (op, within, span, data), done,
+            replicator.unflushed.losses,
+        )  # fmt: skip
+        if not copy.is_in_place:
+            self._nursery.start_soon(self._run, copy)
+        elif replicator.look_up(base := replicator.state(copy.base)):
+            self._send(copy, base, None)
+        else:
+            base.waiters.append(partial(self._send, copy, base))
+            replicator.resyncer.open_for_write(base)
 
-    async def _run(
-        self, index: int, target: int, op: int, within: int, span: int, data: Buffer,
-        done: Completed, losses: int,
-    ) -> None:  # fmt: skip
-        source = self._map.get(index) or 0
-        base = data_object(source, index)
-        state = self._replicator.state(data_object(target, index))
+    def _send(self, copy: _Copy, base: ObjectState, failure: SheepError | None) -> None:
+        def copied(code: int) -> None:
+            if code == errno.ESTALE:
+                self._nursery.start_soon(self._run, copy)
+            else:
+                self._end(copy, state, code)
+
+        if failure is None and base.replicas is EQUAL:
+            state = self._replicator.state(copy.oid)
+            self._replicator.make_copy(state, base, *copy.change, copied)
+        else:
+            self._nursery.start_soon(self._run, copy)
+
+    async def _run(self, copy: _Copy) -> None:
+        state = self._replicator.state(copy.oid)
         code = 0
         try:
-            if can_copy_in_place(source, target):
-                await copy_in_place(self._replicator, state, base, op, within, span, data)
+            if copy.is_in_place:
+                await copy_in_place(self._replicator, state, copy.base, *copy.change)
             else:
-                await self._copy_over(state, base, op, within, span, data)
+                await self._copy_over(state, copy.base, *copy.change)
         except SheepError as error:
             code = to_errno(error)
-            log.warning("VDI %d: object %d: %s", self._replicator.vdi, index, error)
-        if self._replicator.unflushed.losses != losses:
+            log.warning("VDI %d: object %d: %s", self._replicator.vdi, copy.index, error)
+        self._end(copy, state, code)
+
+    def _end(self, copy: _Copy, state: ObjectState, code: int) -> None:
+        if self._replicator.unflushed.losses != copy.losses:
             code = errno.EIO  # The map goes back to what it named before.
         if code:
             self._failed(state.oid, state.version)
         else:
-            self._map.replace(index, target)
+            self._map.replace(copy.index, state.layer)
             self.copied += 1
-        waiting = self.waiting.pop(index)
-        done(code)
+        waiting = self.waiting.pop(copy.index)
+        copy.done(code)
         for again in waiting:
             again()
         self._gate.leave()
+
+    @property
+    def oldest(self) -> ObjectState | None:
+        """Return the frozen object whose opening a copy has waited for longest, if any does."""
+        for index in self.waiting:
+            base = self._replicator.objects.get(data_object(self._map.get(index) or 0, index))
+            if base is not None and base.opening:
+                return base
+        return None
+
+    def why_stalled(self) -> str:
+        """Return why that object is not open yet."""
+        base = self.oldest
+        return "" if base is None else why_silent(self._replicator.router, base.group)
 
     async def _copy_over(
         self, state: ObjectState, base: int, op: int, within: int, span: int, data: Buffer

@@ -90,7 +90,6 @@ async def move_map(
         pages = {n: format_pages(page) for n, page in vdi_map.pages.items() if any(page)}
         moved = VdiMap(layer, 0, held.objects)
         await store_pages(held.replicator, moved, pages)
-        await held.replicator.unflushed.make_durable()
         # Anything not saved yet, such as the size, is saved by the next flush.
         record = await _surely(held, lambda: commit(moved.existing))
         vdi_map.layer, vdi_map.existing = record.map, record.maps

@@ -200,13 +200,14 @@ class VdiMap:
         self._born.setdefault(index // MAP_ENTRIES_PER_BLOCK, {})[index] = after
         self.creating.add(index)
 
-    def end_create(self, index: int, created: bool) -> None:
-        """The object exists on all members now; or its creation failed, and it is a hole again."""
-        self.creating.discard(index)
+    def end_create(self, *indexes: int, created: bool) -> None:
+        """The objects exist on all members now; or their creation failed: they are holes again."""
+        self.creating.difference_update(indexes)
         if created:
-            self.replace(index, self.get(index) or 0)
+            self.replace_all({index: self.get(index) or 0 for index in indexes})
         else:
-            self._set(index, 0)
+            for index in indexes:
+                self._set(index, 0)
 
     def replace(self, index: int, layer: int) -> None:
         """Point `index` at another layer's object, which exists on all members."""

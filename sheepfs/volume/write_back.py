@@ -17,18 +17,19 @@ from __future__ import annotations
 import errno
 import logging
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from functools import partial
+from itertools import islice
 from typing import NamedTuple
 
-from sheepfs.core.backend import Done
+from sheepfs.core.backend import Done, ManyDone
 from sheepfs.core.geometry import OBJECT_SIZE
 from sheepfs.core.wire import FLAG_EARLY, Buffer, Op
 from sheepfs.replication.object_writes import ObjectState, ObjectWrite
 from sheepfs.replication.replicator import Replicator
 from sheepfs.volume.cacheable import LARGEST as LARGEST
 from sheepfs.volume.cacheable import cacheable
-from sheepfs.volume.first_writes import FirstWrite, FirstWrites
+from sheepfs.volume.first_writes import FirstWrites
 from sheepfs.volume.flusher import Flusher
 from sheepfs.write_cache import Unfinished, WriteCache
 
@@ -39,6 +40,8 @@ MOST_AHEAD = 64
 _WRITE = int(Op.WRITE)
 _Row = tuple[int, ObjectState, int, Buffer]
 """A write's place in the cache, its object, its offset in the VDI, and its data."""
+_Untold = tuple[ManyDone, int]
+"""Who waits for a write, and its position in their batch."""
 
 
 class _Waiting(NamedTuple):
@@ -63,15 +66,15 @@ class WriteBack:
         self._replicator = replicator
         self._cache = cache
         self._flusher = flusher
-        self._number = 0
-        self._under_way: dict[int, None] = {}
-        """Numbers of writes that are not complete, in their order."""
+        self._under_way: dict[ObjectWrite, None] = {}
+        """The writes that are not complete, in their order."""
         self._waiting: deque[_Waiting] = deque()
-        self._untold: dict[int, Done] = {}
+        self._untold: dict[ObjectWrite, _Untold] = {}
         """Writes beyond `MOST_AHEAD`, acknowledged as earlier ones complete."""
         self._flushes: dict[object, Done] = {}
         """The callers of flushes that wait for writes."""
         replicator.postponed.on_timeout = self._time_out
+        replicator.on_cached = self._ended
 
     def write_many(
         self,
@@ -79,67 +82,81 @@ class WriteBack:
         end: int,
         offsets: Sequence[int],
         data: Sequence[Buffer],
-        done_of: Callable[[int], Done],
-    ) -> tuple[int, int]:
-        """Cache and send the writes at the front of a batch that are `cacheable` and find room.
+        done: ManyDone,
+        first: int = 0,
+    ) -> int:
+        """Cache and send the writes at the front that are `cacheable` and find room.
+
+        Args:
+            first: the position that `done` knows the first one by.
 
         Returns:
-            How many may be acknowledged now, and how many were taken. Those in between are
-            acknowledged later, through `done_of(index)`.
+            How many were taken.
         """
         replicator = self._replicator
         if replicator.is_over or not self._cache.is_used:
-            return 0, 0
-        states, sources = cacheable(self._first_writes, layer, end, offsets, data)
+            return 0
+        states, firsts = cacheable(self._first_writes, layer, end, offsets, data)
         told = taken = 0
         if states and (count := replicator.sender.count_with_room(states)):
-            places = self._cache.add_all(replicator.vdi, offsets[:count], data, sources)
+            places = self._cache.add_all(replicator.vdi, offsets[:count], data, firsts)
             taken = len(places)
             told = min(taken, max(MOST_AHEAD - len(self._under_way), 0))
+            writes = self._track(zip(places, states, offsets, data, strict=False), firsts)
             for index in range(told, taken):
-                self._untold[self._number + 1 + index] = done_of(index)
-            self._send(zip(places, states, offsets, data, strict=False), sources)
+                self._untold[writes[index]] = done, first + index
+            replicator.submit(writes)
         if replicator.table.newcomers:
             replicator.table.evict()
-        return told, taken
+        if told:
+            done(first, first + told, 0)
+        return taken
 
-    def _send(self, rows: Iterable[_Row], sources: Mapping[int, int]) -> None:
-        replicator, under_way, completed = self._replicator, self._under_way, self._completed
-        writes = []
-        for position, (place, state, offset, data) in enumerate(rows):
-            self._number = number = self._number + 1
+    def _track(self, rows: Iterable[_Row], firsts: Container[int]) -> list[ObjectWrite]:
+        owner, under_way = self._replicator, self._under_way
+        writes: list[ObjectWrite] = []
+        for place, state, offset, data in rows:
             within, length = offset % OBJECT_SIZE, len(data)
-            under_way[number] = None
-            state.early[number] = within, within + length, data
-            done = partial(completed, state, number, place)
-            if position in sources:
-                self._first_writes.begin(FirstWrite(state, sources[position], offset, data, done))
-            else:
-                writes.append(
-                    ObjectWrite(replicator, state, _WRITE, FLAG_EARLY, within, length, data, done)
-                )
-        if writes:
-            replicator.submit(writes)
+            write = ObjectWrite(owner, state, _WRITE, FLAG_EARLY, within, length, data, None, place)
+            under_way[write] = None
+            state.early[write.number] = within, within + length, data
+            if firsts and len(writes) in firsts:
+                self._first_writes.begin(write, offset)
+            writes.append(write)
+        return writes
 
-    def _completed(self, state: ObjectState, number: int, place: int, code: int) -> None:
-        del self._under_way[number]
-        if self._untold and (untold := self._untold.pop(number, None)):
-            self._cache.remove(place)
-            untold(code)
-        elif not code:
-            self._cache.remove(place)
-        elif self._replicator.is_over:
-            self._cache.leave(self._replicator.vdi, place)
-        else:
-            self.lose(place)
-        del state.early[number]
-        if state.later:
+    def _ended(self, writes: list[ObjectWrite], code: int) -> None:
+        """All of them leave the cache before anybody is told, who might change their bytes."""
+        under_way, untold, first_writes = self._under_way, self._untold, self._first_writes
+        changes = first_writes.end(writes, code) if first_writes.pending else ()
+        if code == errno.ECANCELED:
+            code = 0  # A discard has replaced it.
+        places, told, read = [], [], []
+        for write in writes:
+            state = write.state
+            del under_way[write], state.early[write.number]
+            if state.later:
+                read.append(state)
+            if untold and write in untold:
+                told.append(untold.pop(write))
+                places.append(write.place)
+            elif not code:
+                places.append(write.place)
+            elif self._replicator.is_over:
+                self._cache.leave(self._replicator.vdi, write.place)
+            else:
+                self.lose(write.place)
+        self._cache.remove(*places)
+        if untold and not code and (room := MOST_AHEAD - len(under_way) + len(untold)) > 0:
+            told += map(untold.pop, list(islice(untold, room)))
+        if told:
+            _tell(told, code)
+        for state in read:
             state.wake_reads()
-        if self._untold and not code and len(self._under_way) - len(self._untold) < MOST_AHEAD:
-            # One for each that is complete: all wait alike, and none for all the others.
-            self._untold.pop(next(iter(self._untold)))(0)
         if self._waiting:
             self._begin_waiting()
+        for wake in changes:
+            wake(errno.EIO if self._replicator.fenced else 0)
 
     def lose(self, place: int) -> None:
         """Give up an acknowledged write. The loss is journaled first: a kill must not hide it."""
@@ -170,21 +187,19 @@ class WriteBack:
 
         return finish
 
-    def resume(self, state: ObjectState, write: Unfinished, source: int | None = None) -> None:
-        """Send an unfinished write again. It keeps its place in the cache, and so its order.
-
-        Args:
-            source: if it has to make its object, the layer to copy, or 0.
-        """
+    def resume(self, state: ObjectState, write: Unfinished, *, makes: bool = False) -> None:
+        """Send an unfinished write again. It keeps its place in the cache, and so its order."""
         self._cache.adopt(write.place)
-        sources = {} if source is None else {0: source}
-        self._send([(write.place, state, write.offset, write.data)], sources)
+        row = write.place, state, write.offset, write.data
+        self._replicator.submit(self._track([row], {0} if makes else ()))
 
     def flush(self, done: Done) -> None:
         """Make every acknowledged write durable (I1), in one round trip if possible."""
         after_writes = partial(self._flush_after_writes, done)
-        sent = self.send_all()
-        if not (sent and self._flusher.flush_directly(done, after_writes, sent)):
+        # New objects are durable then, but the map has yet to name them.
+        flushed = (lambda code: after_writes()) if self._first_writes.pending else done
+        ahead = self._under_way
+        if not (ahead and self._flusher.flush_directly(flushed, after_writes, ahead)):
             after_writes()
 
     def _flush_after_writes(self, done: Done) -> None:
@@ -200,27 +215,32 @@ class WriteBack:
         flushes, self._flushes = self._flushes, {}
         self._waiting = deque(each for each in self._waiting if each.begin not in flushes)
         untold, self._untold = self._untold, {}
-        for done in untold.values():
-            done(0)
+        if untold:
+            _tell(list(untold.values()), 0)
         for done in flushes.values():
             done(errno.ENOSPC)
-
-    def send_all(self) -> list[ObjectWrite]:
-        """Send what was gathered; return all incomplete writes if a flush may follow, else none."""
-        sender = self._replicator.sender
-        sender.send_gathered()
-        sent = [write for write in sender.under_way if write.flags == FLAG_EARLY and write.request]
-        return sent if sender.takes_batches and len(sent) == len(self._under_way) else []
 
     def when_complete(self, begin: Callable[[], None]) -> None:
         """Call `begin` once all writes are complete that were acknowledged until now."""
         if self._under_way:
             self._replicator.sender.send_gathered()
-            self._waiting.append(_Waiting(self._number, begin))
+            self._waiting.append(_Waiting(next(reversed(self._under_way)).number, begin))
         else:
             begin()
 
     def _begin_waiting(self) -> None:
-        oldest = next(iter(self._under_way), self._number + 1)
-        while self._waiting and self._waiting[0].last < oldest:
-            self._waiting.popleft().begin()
+        waiting, under_way = self._waiting, self._under_way
+        while waiting and not (under_way and next(iter(under_way)).number <= waiting[0].last):
+            waiting.popleft().begin()
+
+
+def _tell(untold: list[_Untold], code: int) -> None:
+    """Answer one or more writes; neighbours in a batch share a call."""
+    done, first = untold[0]
+    end = first
+    for its_done, index in untold:
+        if its_done is not done or index != end:
+            done(first, end, code)
+            done, first = its_done, index
+        end = index + 1
+    done(first, end, code)

@@ -54,10 +54,10 @@ async def test_each_write_of_a_batch_gets_its_own_reply(nursery, monkeypatch):
     async with writing(nursery, monkeypatch) as (tap, handle, replies):
         node, batches, later = handle.node, [], []
 
-        def write_many(offsets, data, done_of):
+        def write_many(offsets, data, done):
             batches.append(dict(zip(offsets, data, strict=True)))
-            later.extend(map(done_of, (2, 3)))
-            return 2
+            later.append(done)
+            done(0, 2, 0)
 
         monkeypatch.setattr(node.volume, "write_many", write_many, raising=False)
         changes = node.holder.changes
@@ -67,8 +67,8 @@ async def test_each_write_of_a_batch_gets_its_own_reply(nursery, monkeypatch):
         assert batches == [{n: b"x" * n for n in (2, 3, 4, 5)}]
         assert all(map(replies.pop, (6, 7))), "no such file is open"
         assert (replies, node.holder.in_flight) == ({2: 0, 3: 0}, 2)
-        later[0](errno.ENOSPC)
-        later[1](0)
+        later[0](2, 3, errno.ENOSPC)
+        later[0](3, 4, 0)
         assert replies == {2: 0, 3: 0, 4: errno.ENOSPC, 5: 0}
         assert (node.holder.in_flight, node.holder.changes - changes) == (0, 4)
         assert (node.traffic.write.bytes, tap._requests.data_bytes) == (1 + 2 + 3 + 5, 0)

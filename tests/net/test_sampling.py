@@ -25,10 +25,10 @@ async def test_the_oldest_request_is_timed_until_its_answer(autojump_clock):
     busy = link(changes={7: change}, pending={8: later})
     sample = Sample(busy)
     await trio.sleep(0.25)
-    busy.changes.pop(7).accepted(7)
+    busy.changes.pop(7).owner.accepted({7: sample})
     await trio.sleep(0.25)
     assert sample.end() == 0.25
-    change.accepted.assert_called_once_with(7)
+    change.owner.accepted.assert_called_once_with({7: change})
     assert busy.pending == {8: later}
 
 

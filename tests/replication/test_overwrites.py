@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 import trio
-from volume.test_write_back import BLOCK, held_up, written_once
+from volume.test_write_back import BLOCK, burst, held_up, written_once
 
 from fakes.static_cluster import StaticCluster
 from fakes.static_mount import StaticMount
@@ -24,13 +24,9 @@ from sheepfs.volume.write_back import MOST_AHEAD
 
 async def write_many(mount: StaticMount, writes: list[tuple[int, bytes]]) -> list[int]:
     """Return the errno of each write, once all have one."""
-    offsets, data = zip(*writes, strict=True)
-    codes: list[list[int]] = [[] for _ in writes]
-    told = mount.volume.write_many(offsets, data, lambda index: codes[index].append)
-    for each in codes[:told]:
-        each.append(0)
-    await wait_until(lambda: all(codes))
-    return [code for [code] in codes]
+    codes = burst(mount, *zip(*writes, strict=True))
+    await wait_until(lambda: None not in codes)
+    return codes
 
 
 def copies(cluster: StaticCluster, oid: int, length: int) -> set[bytes]:
@@ -81,13 +77,13 @@ async def test_plain_overwrites_are_counted_but_need_no_request_of_their_own(tmp
 
 async def test_a_batch_is_acknowledged_only_as_far_as_the_cache_allows(tmp_path: Path) -> None:
     async with written_once(tmp_path) as (cluster, mount):
-        count, later = MOST_AHEAD + 5, []
+        count = MOST_AHEAD + 5
         with held_up(cluster):
             offsets, data = [0] * count, [b"b" * BLOCK] * count
-            assert mount.volume.write_many(offsets, data, lambda _: later.append) == MOST_AHEAD
-            assert not later
+            codes = burst(mount, offsets, data)
+            assert codes == [0] * MOST_AHEAD + [None] * 5
         await mount.flush()
-        assert later == [0] * 5
+        assert codes == [0] * count
 
 
 @pytest.mark.parametrize(
@@ -156,10 +152,9 @@ async def test_a_write_of_a_batch_that_fails_half_way_is_repaired(tmp_path):
 
 async def test_a_batch_waits_while_the_gate_is_held(tmp_path: Path) -> None:
     async with written_once(tmp_path) as (_, mount):
-        codes: list[int] = []
         async with mount.held.gate.held():
-            assert not mount.volume.write_many([0, 0], [b"b" * BLOCK] * 2, lambda _: codes.append)
-            assert not codes
+            codes = burst(mount, [0, 0], [b"b" * BLOCK] * 2)
+            assert codes == [None, None]
             assert not mount.held.replicator.busy
         await wait_until(lambda: codes == [0, 0])
 
@@ -177,10 +172,9 @@ async def test_a_batch_leaves_a_snapshot_as_it_is(tmp_path: Path) -> None:
 
 async def test_no_batch_is_acknowledged_early_while_a_node_is_nearly_full(tmp_path: Path) -> None:
     async with written_once(tmp_path) as (_, mount):
-        codes: list[int] = []
         mount.router.links[2].has_room = False
-        assert not mount.volume.write_many([0, 0], [b"b" * BLOCK] * 2, lambda _: codes.append)
-        assert not codes
+        codes = burst(mount, [0, 0], [b"b" * BLOCK] * 2)
+        assert codes == [None, None]
         await wait_until(lambda: codes == [0, 0])
 
 

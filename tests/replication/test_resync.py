@@ -96,7 +96,7 @@ async def test_a_write_asks_again_when_the_link_to_a_silent_node_is_replaced(tmp
         done = []
         with held_up(cluster, Op.STAT):
             mount.volume.write(0, B, done.append)
-            assert mount.held.replicator._resyncer.oldest.oid == oid
+            assert mount.held.replicator.resyncer.oldest.oid == oid
             mount.router.link(1).give_up()
             await wait_until(lambda: tasks)
         await wait_until(lambda: done)

@@ -90,9 +90,9 @@ class _Process(Replies):
         """See `Tap._read`. Here even a single write may be a batch."""
         for request in burst:
             if request.op not in (Op.READ, Op.WRITE):
-                self._requests.write_gathered(least=1)
+                self._requests.write_gathered()
             self._take_one(request)
-        self._requests.write_gathered(least=1)
+        self._requests.write_gathered()
 
     def _take_one(self, request: _Request) -> None:
         self.taken[request.unique] = request
@@ -107,7 +107,7 @@ class _Process(Replies):
                 # Four of five writes take the way of a burst.
                 if request.unique % 5 and requests.gather_write(request.unique, message, size):
                     return
-                requests.write_gathered(least=1)
+                requests.write_gathered()
             requests.answers[request.op](request.unique, message)
         else:
             self._nursery.start_soon(self._call, request.unique, request.body)

@@ -237,7 +237,7 @@ def free_deleted_objects_in_the_loop(put: Put) -> None:
 def flush_before_early_writes(put: Put) -> None:
     """A flush does not wait for what programs were told is written."""
     put(write_back.WriteBack, "when_complete", lambda self, begin: begin())
-    put(write_back.WriteBack, "send_all", lambda self: [])
+    put(write_back.WriteBack, "flush", write_back.WriteBack._flush_after_writes)
 
 
 def free_the_disks_of_a_dead_process(put: Put) -> None:

@@ -1,4 +1,4 @@
-"""First writes to a hole or a frozen object that are acknowledged before their object exists."""
+"""First writes to a hole that are acknowledged before their object exists."""
 
 import random
 from contextlib import asynccontextmanager
@@ -16,9 +16,8 @@ from sheepfs.volume.mapping import rewrite
 from sheepfs.volume.vdimap import VdiMap
 from volume.test_broken_snapshots import give_up_snapshot
 from volume.test_cache_faults import ZEROS, B, C, Space, answer_writes, restart
-from volume.test_write_back import BLOCK, held_up, written_once
+from volume.test_write_back import BLOCK, burst, held_up, written_once
 
-A = b"a" * BLOCK
 AT = OBJECT_SIZE
 OBJECTS = 6
 
@@ -28,19 +27,10 @@ def quick_retries(monkeypatch):
     monkeypatch.setattr(postponed, "RETRY_S", 0.01)
 
 
-@pytest.fixture(params=[ZEROS, A], ids=["hole", "frozen"])
-def old(request):
-    """What the first two blocks at `AT` hold."""
-    return request.param
-
-
 @asynccontextmanager
-async def disk(path, old):
+async def disk(path):
     async with written_once(path) as (cluster, mount):
         await mount.volume.resize(OBJECTS * OBJECT_SIZE)
-        if any(old):
-            await mount.write(AT, 2 * old)
-            await mount.snapshot()
         with trio.fail_after(DEADLINE_S):
             yield cluster, mount
 
@@ -58,22 +48,22 @@ async def refuse(cluster, mount):
     return space
 
 
-async def test_reads_and_seeks_see_it_and_its_index_is_not_shared(tmp_path, old):
-    async with disk(tmp_path, old) as (cluster, mount):
+async def test_reads_and_seeks_see_it_and_its_index_is_not_shared(tmp_path):
+    async with disk(tmp_path) as (cluster, mount):
         with held_up(cluster):
             write_at_once(mount, AT + 2 * BLOCK)
             write_at_once(mount, 2 * AT, C)
-            assert await mount.read(AT - 1, 4 * BLOCK + 1) == b"\0" + old + old + B + ZEROS
+            assert await mount.read(AT - 1, 4 * BLOCK + 1) == b"\0" + ZEROS + ZEROS + B + ZEROS
             assert await mount.read(AT + 3 * BLOCK - 1, 2) == b"b\0"
             assert await mount.read(2 * AT - 1, 2) == b"\0c"
-            assert await mount.volume.seek_data(AT) == AT + (0 if any(old) else 2 * BLOCK)
+            assert await mount.volume.seek_data(AT) == AT + 2 * BLOCK
             assert await mount.volume.seek_data(AT + 3 * BLOCK) == 2 * AT
             assert await mount.volume.seek_hole(AT + 2 * BLOCK) == AT + 3 * BLOCK
             assert list(await mount.volume.entries(0, 3)) == [0]
 
 
-async def test_no_map_names_its_object_and_no_flush_ends_before_all_have_it(tmp_path, old):
-    async with disk(tmp_path, old) as (cluster, mount):
+async def test_no_map_names_its_object_and_no_flush_ends_before_all_have_it(tmp_path):
+    async with disk(tmp_path) as (cluster, mount):
         held, flushed = mount.held, []
 
         async def stored():
@@ -93,30 +83,30 @@ async def test_no_map_names_its_object_and_no_flush_ends_before_all_have_it(tmp_
 
 
 async def test_creations_share_a_frame(tmp_path, monkeypatch):
-    async with disk(tmp_path, ZEROS) as (_, mount):
+    async with disk(tmp_path) as (_, mount):
         rows, prepare = [], sending.prepare_writes
         monkeypatch.setattr(
-            sending, "prepare_writes", lambda n, share: rows.append(len(share)) or prepare(n, share)
+            sending, "prepare_writes", lambda *frame: rows.append(len(frame[1])) or prepare(*frame)
         )
-        assert mount.volume.write_many([AT, 0, 2 * AT, BLOCK, 3 * AT], [B] * 5, None) == 5
+        assert burst(mount, [AT, 0, 2 * AT, BLOCK, 3 * AT], [B] * 5) == [0] * 5
         await mount.flush()
-        assert rows == [3, 2]
+        assert rows == [5, 1], "the writes, then the page of the map"
 
 
-async def test_a_second_write_of_the_batch_does_not_make_the_object_again(tmp_path, old):
-    async with disk(tmp_path, old) as (_, mount):
-        codes = []
-        assert mount.volume.write_many([AT, AT + 2 * BLOCK], [B, C], lambda _: codes.append) == 1
-        await wait_until(lambda: codes == [0])
+async def test_a_second_write_of_the_batch_does_not_make_the_object_again(tmp_path):
+    async with disk(tmp_path) as (_, mount):
+        codes = burst(mount, [AT, AT + 2 * BLOCK, 0], [B, C, C])
+        assert codes == [0, None, 0]
+        await wait_until(lambda: codes == [0] * 3)
         await mount.flush()
-        assert await mount.read(AT, 3 * BLOCK) == B + old + C
+        assert await mount.read(AT, 3 * BLOCK) == B + ZEROS + C
 
 
 @pytest.mark.parametrize("then", ["snapshot", "rewrite", "punch", "discard"])
-async def test_other_changes_come_after_it(tmp_path, old, then):
-    async with disk(tmp_path, old) as (_, mount):
+async def test_other_changes_come_after_it(tmp_path, then):
+    async with disk(tmp_path) as (_, mount):
         write_at_once(mount)
-        expected = B + old
+        expected = B + ZEROS
         if then == "snapshot":
             await mount.rollback(await mount.snapshot())
         elif then == "rewrite":
@@ -130,8 +120,8 @@ async def test_other_changes_come_after_it(tmp_path, old, then):
 
 
 @pytest.mark.parametrize("reached", ["nobody", "some", "the journal", "a snapshot"])
-async def test_the_next_processes_make_the_object(tmp_path, old, reached):
-    async with disk(tmp_path, old) as (cluster, mount):
+async def test_the_next_processes_make_the_object(tmp_path, reached):
+    async with disk(tmp_path) as (cluster, mount):
         if reached == "a snapshot":
             await give_up_snapshot(mount)
         if reached == "the journal":
@@ -150,16 +140,16 @@ async def test_the_next_processes_make_the_object(tmp_path, old, reached):
         answer_writes(cluster)
         for _ in range(2):
             mount = await restart(mount)
-            assert await mount.read(AT, 2 * BLOCK) == B + old
+            assert await mount.read(AT, 2 * BLOCK) == B + ZEROS
         await mount.flush()
         await mount.held.crash_resync.ended.wait()
         await mount.volume.detach()
-        assert await mount.read(AT, 2 * BLOCK) == B + old
+        assert await mount.read(AT, 2 * BLOCK) == B + ZEROS
 
 
-async def test_it_waits_for_room_and_only_changes_give_up(tmp_path, monkeypatch, old):
+async def test_it_waits_for_room_and_only_changes_give_up(tmp_path, monkeypatch):
     monkeypatch.setattr(postponed, "PATIENCE_S", 0.1)
-    async with disk(tmp_path, old) as (cluster, mount):
+    async with disk(tmp_path) as (cluster, mount):
         space = await refuse(cluster, mount)
         for request in (
             mount.flush,
@@ -170,18 +160,17 @@ async def test_it_waits_for_room_and_only_changes_give_up(tmp_path, monkeypatch,
         ):
             with pytest.raises(OperationError, match="ENOSPC"):
                 await request()
-        assert await mount.read(AT, 2 * BLOCK) == B + old
+        assert await mount.read(AT, 2 * BLOCK) == B + ZEROS
         monkeypatch.setattr(postponed, "PATIENCE_S", 60)
         space.is_full = False
         await mount.flush()
-        assert await mount.read(AT, 2 * BLOCK) == B + old
+        assert await mount.read(AT, 2 * BLOCK) == B + ZEROS
 
 
 @pytest.mark.parametrize("patience_s", [0, 60])
-async def test_one_that_waits_for_room_can_be_discarded(tmp_path, monkeypatch, old, patience_s):
+async def test_one_that_waits_for_room_can_be_discarded(tmp_path, monkeypatch, patience_s):
     monkeypatch.setattr(postponed, "PATIENCE_S", patience_s)
-    async with disk(tmp_path, old) as (cluster, mount):
-        # A map page that a snapshot shares would need the reserve, which `Space` takes too.
+    async with disk(tmp_path) as (cluster, mount):
         await mount.write(2 * AT, C)
         await mount.flush()
         await refuse(cluster, mount)
@@ -193,17 +182,17 @@ async def test_one_that_waits_for_room_can_be_discarded(tmp_path, monkeypatch, o
         assert await mount.read(AT, 2 * BLOCK) == 2 * ZEROS
 
 
-async def test_a_disk_is_released_although_it_finds_no_room(tmp_path, monkeypatch, old):
+async def test_a_disk_is_released_although_it_finds_no_room(tmp_path, monkeypatch):
     monkeypatch.setattr(postponed, "PATIENCE_S", 0.1)
-    async with disk(tmp_path, old) as (cluster, mount):
+    async with disk(tmp_path) as (cluster, mount):
         await refuse(cluster, mount)
         with pytest.raises(NoSpaceError):
             await mount.volume.detach()
-        assert await mount.read(AT, 2 * BLOCK) == 2 * old
+        assert await mount.read(AT, 2 * BLOCK) == 2 * ZEROS
 
 
 async def test_an_old_report_of_room_is_not_trusted(tmp_path):
-    async with disk(tmp_path, ZEROS) as (cluster, mount):
+    async with disk(tmp_path) as (cluster, mount):
         mount.router.link(1).unreported_bytes = sending.MOST_UNREPORTED_BYTES + 1
         Space(cluster)
         with pytest.raises(OperationError, match="ENOSPC"):
@@ -211,9 +200,9 @@ async def test_an_old_report_of_room_is_not_trusted(tmp_path):
 
 
 @pytest.mark.parametrize("how", ["refused", "lost"])
-async def test_every_process_reports_its_failure(tmp_path, old, how):
-    async with disk(tmp_path, old) as (cluster, mount):
-        status = Status.STALE_OBJECT if any(old) else Status.BAD_REQUEST
+async def test_every_process_reports_its_failure(tmp_path, how):
+    async with disk(tmp_path) as (cluster, mount):
+        status = Status.BAD_REQUEST
         answer_writes(cluster, lambda peer, header, _: peer.reply(header, b"", status))
         write_at_once(mount)
         pending = mount.held.first_writes.pending
@@ -222,18 +211,10 @@ async def test_every_process_reports_its_failure(tmp_path, old, how):
         await wait_until(lambda: not pending)
         answer_writes(cluster)
         for _ in range(2):
-            assert await mount.read(AT, 2 * BLOCK) == 2 * old
+            assert await mount.read(AT, 2 * BLOCK) == 2 * ZEROS
             with pytest.raises(OperationError, match="EIO"):
                 await mount.flush()
             mount = await restart(mount)
-
-
-async def test_a_member_that_lacks_the_frozen_object_gets_it_first(tmp_path):
-    async with disk(tmp_path, A) as (cluster, mount):
-        cluster.nodes[1].probe.delete(data_object(mount.held.map.get(1), 1))
-        write_at_once(mount)
-        await mount.flush()
-        assert await mount.read(AT, 2 * BLOCK) == B + A
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -266,40 +247,8 @@ async def test_a_mix_with_discards_snapshots_and_restarts_reads_as_a_model(tmp_p
             assert await mount.read(index * OBJECT_SIZE, 3 * BLOCK) == b"".join(blocks)
 
 
-async def test_a_block_that_it_replaces_is_read_although_the_frozen_one_is_damaged(tmp_path):
-    async with disk(tmp_path, A) as (cluster, mount):
-        for node in cluster.nodes.values():
-            await node.probe.spoil(data_object(mount.held.map.get(1), 1))
-        read = []
-        with held_up(cluster):
-            write_at_once(mount)
-            mount.volume.read(AT, 2 * BLOCK, lambda code, data: read.append(code or b"".join(data)))
-            await wait_until(lambda: read or mount.held.first_writes.pending[1].waiting)
-        await wait_until(lambda: read)
-        assert read == [B + A]
-        await mount.flush()
-
-
-async def test_it_does_not_outlive_its_attach_while_its_parent_is_opened(tmp_path):
-    async with disk(tmp_path, A) as (cluster, mount):
-        cluster.nodes[1].probe.delete(data_object(mount.held.map.get(1), 1))
-        former = mount.held
-        with held_up(cluster, Op.STAT):
-            write_at_once(mount)
-            await wait_until(lambda: former.replicator.is_repairing)
-            mount.volume.fence("another mount took it over")
-            await mount.volume.detach()
-            cluster.nursery.start_soon(mount.volume.attach)
-            await wait_until(lambda: mount.volume.attached)
-        await wait_until(lambda: not former.gate.is_busy)
-        await mount.write(AT, C)
-        await mount.flush()
-        mount = await restart(mount)
-        assert await mount.read(AT, 2 * BLOCK) == C + A
-
-
 async def test_a_discard_that_waits_for_it_fails_when_the_holder_is_fenced(tmp_path):
-    async with disk(tmp_path, ZEROS) as (cluster, mount), trio.open_nursery() as nursery:
+    async with disk(tmp_path) as (cluster, mount), trio.open_nursery() as nursery:
 
         async def fence():
             await wait_until(lambda: mount.held.first_writes.pending[1].waiting)
@@ -310,3 +259,18 @@ async def test_a_discard_that_waits_for_it_fails_when_the_holder_is_fenced(tmp_p
             nursery.start_soon(fence)
             with pytest.raises(OperationError, match="EIO"):
                 await mount.volume.punch(AT, BLOCK)
+
+
+async def test_a_successor_that_knows_no_first_writes_reports_the_loss(tmp_path, monkeypatch):
+    """As 31ff734b after a kill (docs/upgrade.md)."""
+    async with disk(tmp_path) as (cluster, mount):
+        answer_writes(cluster, lambda *request: None)
+        write_at_once(mount)
+        await mount.end()
+        answer_writes(cluster)
+        monkeypatch.setattr("sheepfs.write_cache.WriteCache.is_first", lambda *_: False)
+        for _ in range(2):
+            mount = await restart(mount)
+            assert await mount.read(0, 1) + await mount.read(AT, 1) == b"a\0"
+            with pytest.raises(OperationError, match="EIO"):
+                await mount.flush()

@@ -55,6 +55,10 @@ class Recorder:
         done(self.problem is None)
         return True
 
+    async def flush_behind(self, submit: Callable[[], object]) -> bool:
+        submit()
+        return False
+
     async def make_durable(self) -> None:
         await self.gate.wait()
         self.events.append("flush")

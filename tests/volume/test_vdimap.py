@@ -97,7 +97,7 @@ def test_the_map_is_what_was_made_and_stored_is_only_what_is_complete(
                 vdi_map.begin_create(index, LAYER)
                 creating.add(index)
             elif step in ("created", "failed") and index in creating:
-                vdi_map.end_create(index, step == "created")
+                vdi_map.end_create(index, created=step == "created")
                 creating.remove(index)
                 if step == "created":
                     owned.add(index)

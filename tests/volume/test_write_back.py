@@ -34,6 +34,18 @@ async def written_once(path: Path) -> AsyncIterator[tuple[StaticCluster, StaticM
         yield cluster, mount
 
 
+def burst(mount: StaticMount, offsets, data) -> list[int | None]:
+    """Begin a batch of writes; return a list that has each one's errno once it is answered."""
+    codes: list[int | None] = [None] * len(offsets)
+
+    def done(first: int, end: int, code: int) -> None:
+        assert set(codes[first:end]) == {None}
+        codes[first:end] = [code] * (end - first)
+
+    mount.volume.write_many(offsets, data, done)
+    return codes
+
+
 @contextmanager
 def held_up(cluster: StaticCluster, op: Op = Op.WRITE) -> Iterator[Run]:
     """Have node 1 do nothing with requests of one kind, until what this gives is called."""
