@@ -11,8 +11,9 @@ from __future__ import annotations
 import struct
 from array import array
 from bisect import bisect_left
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import islice, pairwise
 from typing import NamedTuple
 
@@ -20,7 +21,7 @@ from xxhash import xxh3_64_intdigest
 
 from sheepfs.core.errors import CorruptError
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, OBJECT_SIZE, RETIRED, format_oid
-from sheepfs.core.runs import runs
+from sheepfs.core.runs import ranges, runs
 from sheepfs.core.stripes import is_pack
 from storaged.conversion.inventory import Inventory, OldFile
 from storaged.conversion.notes import Fact, Note
@@ -198,7 +199,24 @@ class OldDirectory:
 
     def verified(self, file: OldFile, offset: int, length: int) -> bytes | None:
         """Read a range of an object; None unless its files have all of it, and that is good."""
-        meta, first = self.meta(file), offset // BLOCK_SIZE
+        return self._verified(file, self.meta(file), offset, length)
+
+    def verified_blocks(
+        self, file: OldFile, meta: Meta, numbers: Iterable[int]
+    ) -> dict[int, bytes] | None:
+        """Like `verified`, for ascending blocks, and from the drive."""
+        found: dict[int, bytes] = {}
+        for start, end in ranges(numbers):
+            span = start * BLOCK_SIZE, (end - start) * BLOCK_SIZE
+            if (data := self._verified(file, meta, *span, is_cold=True)) is None:
+                return None
+            found.update(enumerate(struct.unpack(f"{BLOCK_SIZE}s" * (end - start), data), start))
+        return found
+
+    def _verified(
+        self, file: OldFile, meta: Meta, offset: int, length: int, *, is_cold: bool = False
+    ) -> bytes | None:
+        first, read = offset // BLOCK_SIZE, partial(self._read, is_cold=is_cold)
         if not (meta.is_trusted and meta.sources):
             return None
         (numbers, layers), pieces = meta.sources, []
@@ -208,11 +226,11 @@ class OldDirectory:
             if number < 0:
                 pieces.append(bytes(size))
             elif not number:
-                pieces.append(self._read(file, size, at)[0])
+                pieces.append(read(file, size, at)[0])
             elif not is_pack(layers[number - 1]):
                 base = file._replace(oid=sibling(file.oid, layers[number - 1]))
                 retired = base._replace(suffix=RETIRED)
-                pieces.append(self._read(base, size, at)[0] or self._read(retired, size, at)[0])
+                pieces.append(read(base, size, at)[0] or read(retired, size, at)[0])
         data = b"".join(pieces)
         is_good = old.block_sums(memoryview(data)) == [*meta.table[first : blocks.stop]]
         return data[offset % BLOCK_SIZE :][:length] if is_good else None
@@ -228,13 +246,15 @@ class OldDirectory:
                     found[n] = Block(view[n * BLOCK_SIZE : (n + 1) * BLOCK_SIZE], checksum)
         return found | dict.fromkeys(bad, Block(None, old.UNKNOWN_SUM))
 
-    def _read(self, file: OldFile, length: int, offset: int) -> tuple[bytes, list[int], int | None]:
+    def _read(
+        self, file: OldFile, length: int, offset: int, *, is_cold: bool = False
+    ) -> tuple[bytes, list[int], int | None]:
         """Return whole blocks, those that are unreadable or cut off, and the time of change."""
         data, bad, changed = b"", list[int](), None
         try:
             fd = self.disk.open(file.path)
             try:
-                if self.is_marked(file.oid):
+                if is_cold or self.is_marked(file.oid):
                     self.disk.drop_cache(fd)  # It may hide a failed sync (I5).
                 prefetcher(self.disk)(fd, length, offset)
                 data, bad = read_around(self.disk, fd, length, offset)

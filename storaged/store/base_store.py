@@ -65,6 +65,8 @@ class BaseStore(ABC):
     """Returns the groups that were written to since the last call."""
     status: Callable[[], dict[str, object]] = dict
     """Returns further fields for STATUS."""
+    own_work: Callable[[], int] = int
+    """Returns how many requests' worth of work it has had that its peers do not have."""
 
     def __init__(self, directory: Directory) -> None:
         self.directory = directory

@@ -13,7 +13,7 @@ from conversion.serving import outcome, serving
 from conversion.test_model import Dying
 from e2e.soak import SOAK
 from fakes.faulty_disk import UNFILLED, FaultyDisk
-from sheepfs.core.errors import NoSpaceError, RecoveringError, RetryableError
+from sheepfs.core.errors import CorruptError, NoSpaceError, RecoveringError, RetryableError
 from sheepfs.core.geometry import BLOCK_SIZE, layer_of, object_path
 from storaged.conversion.inventory import NOTED, SUSPECT
 from storaged.engine.objects import SegmentObjects
@@ -308,10 +308,12 @@ async def test_without_room_for_a_store_the_files_are_served():
     assert "log" not in disk.listdir("")
 
 
-async def test_a_drive_that_fills_up_deletes_and_goes_on_later(autojump_clock):
+async def test_a_drive_that_fills_up_serves_peers_deletes_and_goes_on_later(autojump_clock):
     store = family(disk := FaultyDisk())
     make(store, OTHER, {0: NEW})
+    make(store, rotten := OTHER + 4, {0: NEW})
     store.close()
+    before = twin(disk)
     async with serving(disk) as node:
         disk.fill(0)
         await when_ready(node.store.write, Write(OTHER + 1, 0, NEW * SIZES.pool, 0, 1, NOTHING))
@@ -321,6 +323,14 @@ async def test_a_drive_that_fills_up_deletes_and_goes_on_later(autojump_clock):
             await when_ready(node.store.write, Write(HEIR, 0, NEW, 0, 1 << 50))
         await node.finish()
         assert node.store.status()["conversion"]["problem"]
+        async with serving(twin(before)) as peer:
+            await when_ready(peer.store.delete, HEIR)
+            await pull(peer, HEIR, node)
+            assert await peer.content(HEIR) == HEIRS
+        assert (await node.engine.check(HEIR)).is_good
+        assert await node.engine.digests(HEIR) == await node.engine.sums(HEIR)
+        disk.rot(object_path(rotten, 3, 0), 0)
+        assert await outcome(node.engine.difference(rotten, bytes(8192))) is CorruptError
         await when_ready(node.store.delete, OTHER)
         disk.capacity = UNFILLED
         with trio.fail_after(60):

@@ -6,26 +6,29 @@ import json
 import random
 import subprocess
 from hashlib import sha256
+from itertools import count
 from pathlib import Path
 from unittest.mock import patch
 
 import pytest
-import trio
 from conversion.serving import Work
 from store import helpers
-from store.packs import BASE
+from store.packs import BASE, HEIR
+from xxhash import xxh3_64_intdigest
 
 from e2e.committing import Machine
 from e2e.guest import build_guest, missing_for_guest
 from e2e.mounted_cluster import QuickCluster, missing_for_mount, running
-from e2e.power import missing
+from e2e.power import LosableDisk, missing
 from e2e.soak import in_soak, slow
+from e2e.stamped_writer import Writer, check
+from e2e.test_failing_disk import until_fsyncs
 from e2e.test_former_cluster import SHA256
 from e2e.test_upgrade import OURS, replace_mount, replace_node
 from releases import unpack
 from sheepctl.quickstart.processes import wait_for
-from storaged.engine.opening import SEGMENTS, VARIABLE, open_store, segment_engine
-from storaged.store.disk import FileDisk
+from storaged.engine.opening import FILES, SEGMENTS, VARIABLE, open_store, segment_engine
+from storaged.store.disk import DiskHealth, FileDisk
 
 pytestmark = [slow, pytest.mark.skipif(bool(missing_for_mount()), reason=missing_for_mount())]
 CONVERTING = {VARIABLE: SEGMENTS}
@@ -114,31 +117,86 @@ def test_a_cluster_with_snapshots_and_packs_converts_under_a_committing_guest(tm
 
 
 @in_soak
-async def test_a_drive_that_is_nine_tenths_full_is_converted(tmp_path):
-    if reason := missing("ext4"):
+@pytest.mark.parametrize(("release", "edition"), [("65b9b00", 2), ("31ff734b", 4)])
+def test_a_release_whose_nodes_all_crashed_is_converted(release, edition, tmp_path):
+    """A stored directory has the crash in format 3 (tests/conversion/test_fixtures.py)."""
+    cluster = QuickCluster(tmp_path / "data", has_zones=True)
+    cluster.env, cluster.node_options = {VARIABLE: FILES}, ["--pgs=8"]
+    with running(cluster, tmp_path / "mnt") as mounted:
+        for number in cluster.nodes:
+            replace_node(mounted, number, unpack(release, tmp_path / "former"))
+        expected = make_packed_family(mounted) if edition == 4 else {}
+        writer = Writer(path := mounted.create("vm", "32M"), tmp_path / "writer", 1, 0)
+        until_fsyncs(writer, 20)
+        cluster.sheepctl("vdi", "snapshot", "vm", "--tag", "before")
+        until_fsyncs(writer, 20)
+        for node in cluster.nodes.values():
+            node.kill()
+        for number, node in cluster.nodes.items():
+            block = (cluster.node_directory(number) / "sheepfs.json").read_text()
+            assert json.loads(block)["format"] == edition
+            node.env = CONVERTING
+            cluster.start_node(number, wait=False)
+        wait_converted(cluster)
+        mounted.wait_healthy()
+        until_fsyncs(writer, 20)
+        written, _ = writer.end()
+        check(path, written)
+        assert digests(mounted, expected) == expected
+        mounted.assert_replicas_agree("vm")
+
+
+def fill_nine_tenths(disk):
+    """Return object -> digest. Every eighth has an heir."""
+    store, data, expected = helpers.open_store(disk), random.Random(0).randbytes(5 * MIB), {}
+    while (space := disk.space()).free > space.total // 10:
+        own = data[(n := len(expected)) : n + 4 * MIB]
+        helpers.put(store, BASE + n, 0, own, create=True)
+        expected[BASE + n] = xxh3_64_intdigest(own)
+        if not n % 8:
+            helpers.flush(store)
+            helpers.copy(store, BASE + n, HEIR + n, 0, own[-MIB:])
+            expected[HEIR + n] = xxh3_64_intdigest(own[-MIB:] + own[MIB:])
+    store.close()
+    return expected
+
+
+@in_soak
+@pytest.mark.parametrize("kind", ["ext4", "xfs"])
+async def test_a_drive_that_is_nine_tenths_full_is_converted_between_power_cuts(kind, tmp_path):
+    def sync_or_cut(health, *arguments):
+        if next(syncs) in (3, 30, 101, 202, 303):
+            drive.cut()
+            raise helpers.Killed
+        sync(health, *arguments)
+
+    async def turn(_):
+        assert not store.worker.problem
+
+    if reason := missing(kind):
         pytest.skip(reason)
-    (path := tmp_path / "disk").mkdir()
-    await trio.run_process(["mkfs.ext4", "-q", image := tmp_path / "image", "3G"])
-    await trio.run_process(["mount", "-o", "loop", image, path])
+    drive = LosableDisk(tmp_path / "image", tmp_path / "disk", kind, "2G")
+    syncs, sync, store, cuts = count(), DiskHealth._sync, None, 0
     try:
-        disk, data, oids = FileDisk(path), random.Random(0).randbytes(4 * MIB), []
-        store = helpers.open_store(disk)
-        while (space := disk.space()).free > space.total // 10:
-            oids.append(BASE + len(oids))
-            helpers.put(store, oids[-1], 0, data, create=True)
-        store.close()
-        with patch("storaged.engine.directory._direct_writer", lambda _: None):
-            store = open_store(path, "", 4, engine=SEGMENTS)
-        assert store.status() == {"conversion": {"files_left": len(oids), "problem": ""}}
-        engine = segment_engine(store, Work())
-
-        async def turn(_):
-            assert not store.worker.problem
-
-        await store.run(turn)
-        assert not [*path.glob("objects/*/*/*")]
-        assert all([await engine.read(oid, 0, len(data)) == [data] for oid in oids])
-        store.close()
+        expected = fill_nine_tenths(FileDisk(drive.path))
+        with (
+            patch("storaged.engine.directory._direct_writer", lambda _: None),
+            patch.object(DiskHealth, "_sync", sync_or_cut),
+        ):
+            while not store:
+                try:
+                    store = open_store(drive.path, "", 4, engine=SEGMENTS)
+                    engine = segment_engine(store, Work())
+                    await store.run(turn)
+                except* helpers.Killed:
+                    store, cuts = store and store.close(clean=False), cuts + 1
+                if not store:
+                    drive.unmount()
+                    drive.mount()
+        assert (cuts, [*drive.path.glob("objects/*/*/*")]) == (5, [])
+        for oid, digest in expected.items():
+            assert xxh3_64_intdigest(*await engine.read(oid, 0, 4 * MIB)) == digest
     finally:
-        await trio.run_process(["umount", "--lazy", path])
-        image.unlink()
+        if store:
+            store.close()
+        drive.unmount()

@@ -11,13 +11,18 @@ from e2e.soak import SOAK, in_soak, slow
 from sheepctl.commands.node import print_nodes
 from sheepfs.api.nodes import node_statuses
 from sheepfs.callbacks import completion, read_bytes
+from sheepfs.cluster.connecting import join
+from sheepfs.core.records import Patience
 from sheepfs.core.wire import Op
 from sim import test_crash_and_damage as crashes
 from sim import test_peering as peering
 from sim.converting import RESUMED, Conversions
+from sim.machine import HOST
 from sim.running import simulate
 from sim.test_peering import LATER, NEW, OLD, assert_well, end, start
-from sim.test_stories import MIB, change, tell
+from sim.test_sick_nodes import change_setting
+from sim.test_stories import MIB, change, tell, write
+from sim.world import CLUSTER
 
 pytestmark = [slow, pytest.mark.files_engine]
 NEVER_S = 1e9
@@ -130,12 +135,47 @@ def test_a_full_node_serves_its_files_and_converts_at_a_start_with_room(conversi
             await end([node], "stop")
             node.disk.fill(capacity if has_room else 8 * MIB)
             await start([node])
-            await assert_well(world, cluster, [NEW, OLD, OLD])
+            await world.wait_whole()
+            assert await peering.content(cluster) == [NEW, OLD, OLD]
+            assert ("cannot convert" in await peering.health(cluster)) != has_room
             (told,) = [s for s in (await statuses(cluster)).values() if "conversion" in s]
             assert ("make room" in told["conversion"]["problem"]) != has_room
+        await assert_well(world, cluster, [NEW, OLD, OLD])
         await conversions.finish(world)
 
     tell(story, groups=1, as_it_is=True)
+
+
+def test_a_node_that_first_writes_make_slow_is_not_taken_out(conversions):
+    async def story(world, cluster):
+        world.network.latency_s, world.network.far = 0.0002, (1.0,)
+        world.network._factors.clear()
+        node, offsets = world.nodes[2], range(0, 12 * 4 * MIB, 4 * MIB)
+        record = await cluster.catalog.vdis.create("v.raw", offsets.stop, 3)
+        for offset in offsets:
+            await change(cluster, "v.raw", offset, OLD)
+        await end([node], "stop")
+        await start([node])
+        await world.wait_whole()
+        change_setting(world, "patience", Patience())
+        HOST.set(host := world.network.host("vm"))
+        async with (
+            join(world.etcd_client(host), CLUSTER, "vm", stays=True, network=host) as mount,
+            mount.opened(record.id) as volume,
+        ):
+            await volume.attach()
+            world.threads.delay_s[node.name] = 0.3  # The simulation knows no load.
+            for offset in offsets:
+                await write(volume, offset, NEW)
+                await completion(volume.flush)
+                assert not world.map().sick
+            with trio.fail_after(60):  # Now nothing explains it.
+                while not world.map().sick:
+                    await write(volume, 0, NEW)
+                    await completion(volume.flush)
+            world.threads.delay_s.clear()
+
+    tell(story, groups=2, as_it_is=True)
 
 
 OF_FILES = [

@@ -80,6 +80,12 @@ def test_a_node_that_is_out_because_its_disk_hangs_says_so() -> None:
     assert "node 3 at 10.0.0.3:7000 is down: its disk hangs, for 31 s now" in health.reasons
 
 
+def test_a_conversion_is_a_reason_only_while_it_does_not_get_on() -> None:
+    told = [answer(conversion={"files_left": 9, "problem": each}) for each in ("", "full", "")]
+    (reason,) = assess(cluster(*THREE), dict(enumerate(told, 1))).reasons
+    assert reason == "node 2 cannot convert its object files: full"
+
+
 def test_a_disk_that_fails_to_read_again_and_again_is_to_be_replaced() -> None:
     answers = {1: answer(unreadable_blocks=1), 2: answer(unreadable_blocks=16), 3: answer()}
     (reason,) = assess(cluster(*THREE), answers).reasons

@@ -340,6 +340,8 @@ def _node_reasons(
             f"the disk of node {node.id} could not read blocks {count} times since its daemon"
             " started: replace it"
         )
+    if problem := (status.get("conversion") or {}).get("problem"):
+        reasons.append(f"node {node.id} cannot convert its object files: {problem}")
     return reasons
 
 

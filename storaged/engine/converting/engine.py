@@ -6,30 +6,32 @@ Always holds: one row gives a suspect all its blocks, so a crash leaves it resol
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 
 import trio
 
 from sheepfs.core.errors import ObjectNotFoundError, RetryableError
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, format_oid
+from sheepfs.core.withheld import is_tagged
 from sheepfs.turns import Turn
 from storaged.conversion.converter import BORROW
-from storaged.engine.comparison import BLOCKS
+from storaged.engine.comparison import BLOCKS, digests, packed_among
 from storaged.engine.converting import worker
 from storaged.engine.converting.evidence import Evidence
-from storaged.engine.converting.objects import ConvertingObjects
+from storaged.engine.converting.objects import ConvertingObjects, outline_of
 from storaged.engine.objects import kept_name
 from storaged.engine.segment_engine import SegmentEngine
 from storaged.engine.sources import layout_of, places_of
 from storaged.engine.waiting import ask, when_ready
 from storaged.segments import rows
 from storaged.segments.keys import SHELF
-from storaged.segments.rows import Block
+from storaged.segments.rows import Block, Contents, Table
 from storaged.store.base_store import PutAside
 from storaged.store.doubts import Ballot, Doubts
 from storaged.store.entry import CORRUPT, Place
 from storaged.store.format import SUMS, Sources
 from storaged.store.patch import Difference, Patch, nothing_but_damage
+from storaged.store.reader import Checked
 
 
 class ConvertingEngine(SegmentEngine):
@@ -59,10 +61,41 @@ class ConvertingEngine(SegmentEngine):
         is_current = name in self._ledger.notes
         return Evidence(note.facts, own, read, self._store.packed) if is_current else None
 
+    async def _from_files(
+        self, oid: int, choose: Callable[[Table], Iterable[int]]
+    ) -> Contents | None:
+        """Read a good file as it is, if the conversion waits for room.
+
+        So a full node can be drained, and a scrub leaves the reserve to writers (I14).
+        """
+        store, old = self._store, self._store.directory.old
+        if not (old and store.worker.problem and (file := store.good_file(oid))):
+            return None
+        if not (meta := await self._work.read(old.meta, file)).is_trusted:
+            return None
+        table = outline_of(oid, meta)
+        packed = packed_among(table, BLOCKS)
+        wanted = sorted(n for n in choose(table) if table.checksums[n] and n not in packed)
+        data = await self._work.read(old.verified_blocks, file, meta, wanted)
+        if data is None or store.good_file(oid) != file:
+            return None
+        return Contents(table, data, {n: table.checksums[n] for n in data})
+
+    async def _contents(self, oid: int, choose: Callable[[Table], Iterable[int]]) -> Contents:
+        return await self._from_files(oid, choose) or await super()._contents(oid, choose)
+
+    async def check(self, oid: int) -> Checked:
+        read = await self._from_files(oid, lambda _: BLOCKS)
+        if read and not any(map(is_tagged, read.table.checksums)):
+            return Checked((), False, len(read.data) * BLOCK_SIZE, False)
+        return await super().check(oid)
+
     async def places(self, oid: int) -> dict[int, Place]:
         return places_of(await when_ready(self._store.outline, oid))
 
     async def digests(self, oid: int, trusted: Mapping[int, Place] | None = None) -> bytes:
+        if read := await self._from_files(oid, lambda _: BLOCKS):
+            return SUMS[BLOCKS_PER_OBJECT].pack(*digests(read, trusted))
         if evidence := await self._evidence(oid):
             return SUMS[BLOCKS_PER_OBJECT].pack(*evidence.digests(trusted))
         return await super().digests(oid, trusted)

@@ -41,6 +41,7 @@ class ConvertingObjects(SegmentObjects):
         self.unready = ledger
         self.worker = Worker(directory, ledger)
         self.status = self.worker.status
+        self.own_work = lambda: self.worker.awaited_blocks
         self._peeked: dict[int, Table] = {}
         self._moving: dict[int, int] = {}
         """Suspects on their way to quarantine -> their names there."""
@@ -95,7 +96,7 @@ class ConvertingObjects(SegmentObjects):
     def _peek(self, oid: int, retry: Retry) -> None:
         async def read() -> None:
             if (meta := await self.worker.meta(oid)) and meta.is_trusted:
-                self._peeked[oid] = _outline_of(oid, meta)
+                self._peeked[oid] = outline_of(oid, meta)
             else:
                 await self.worker.make_ready(oid)
 
@@ -172,7 +173,8 @@ class ConvertingObjects(SegmentObjects):
         return usage._replace(quarantined=usage.quarantined + len(self.ledger.kept))
 
 
-def _outline_of(oid: int, meta: Meta) -> Table:
+def outline_of(oid: int, meta: Meta) -> Table:
+    """Return a trusted file's table, without addresses."""
     assert meta.sources, "it is trusted"
     layers = (0, *meta.sources.layers)
     pairs = zip(meta.table, meta.sources.sources, strict=True)

@@ -13,7 +13,7 @@ from typing import Any, Protocol, TypeAlias
 import trio
 
 from sheepfs.core.errors import SheepError
-from sheepfs.core.geometry import BLOCK_SIZE
+from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT
 from sheepfs.monitoring.logs import fields
 from storaged.conversion.converter import Converter, Work
 from storaged.conversion.notes import ANY_VERSION, forgetting
@@ -51,6 +51,8 @@ class Worker:
         self._total = self._left
         self._logged_at = -math.inf
         self.problem = ""
+        self.awaited_blocks = 0
+        """Of the objects that were converted while a call waited."""
 
     @property
     def _left(self) -> int:
@@ -80,6 +82,7 @@ class Worker:
         converter, dying = self._converter, self._ledger.dying
         if converter and name not in dying:
             await converter.convert(name)
+            self.awaited_blocks += BLOCKS_PER_OBJECT
         if converter and name in dying:
             async with self._deleting:  # A second deletion could meet a new object.
                 if name in dying:
