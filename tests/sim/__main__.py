@@ -50,6 +50,8 @@ def _run(size: Size, seed: str) -> Outcome:
     if kind == "a":
         return run(int(number), replace(size, nodes=3, packs=False), KINDS[kind], ageing.prepare)
     size = replace(size, harsh=bool(kind), draws_sizes=size.engine != FILES)
+    if kind == "f":
+        return run(int(number), size, KINDS[kind], segment_stores.fit_whole_objects)
     return run(int(number), size, KINDS[kind])
 
 

@@ -20,7 +20,7 @@ MIXED = "mixed"
 CONVERTING = "converting"
 ENGINES = FILES, SEGMENTS, MIXED, CONVERTING
 _SIZES = {
-    # No object of a seed has over 64 blocks.
+    # Only family seeds have objects of over 64 blocks.
     "log": (176, 176, 512, SMALL_STORE.log),
     "pool": (96, 256, SMALL_STORE.pool),
     "segment": (64, 512, 4096),
@@ -47,6 +47,12 @@ def drawn(seed: int) -> tuple[Sizes, float]:
     rng = Random(f"sizes {seed}")
     sizes = SMALL_STORE._replace(**{name: rng.choice(values) for name, values in _SIZES.items()})
     return sizes, rng.choice((0.0, 0.2, 0.9))
+
+
+def fit_whole_objects(world):
+    """Undo the drawn sizes that are too small for a row with a whole object."""
+    fitting = {name: getattr(SMALL_STORE, name) for name in ("log", "pool", "segment")}
+    world.sizes = world.sizes._replace(**fitting)
 
 
 @contextmanager
