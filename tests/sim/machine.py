@@ -114,9 +114,11 @@ class ProcessDisk:
             it succeeds, ...
         may_spoil: ... provided that this says so then.
         is_evicted: whether the next read of a segment store misses the page cache.
+        has_slow_punches: whether blocks of a segment take as long to free as an object file.
     """
 
     root = ""
+    has_slow_punches = False
 
     def __init__(
         self,
@@ -204,6 +206,13 @@ class ProcessDisk:
         if is_removed(path.removeprefix("tmp/")):
             self._on_wait(FREE_S)
 
+    def punch(self, fd: int, offset: int, length: int, /) -> None:
+        """See Disk."""
+        self._before("punch")
+        self.disk.punch(fd, offset, length)
+        if self.has_slow_punches and fd in self._segments:
+            self._on_wait(FREE_S)
+
     def close(self, fd: int, /) -> None:
         """See Disk. What a dead process had open is closed already."""
         if self.alive:
@@ -220,7 +229,7 @@ def _passed_on(name: str) -> Callable[..., Any]:
 
 
 for _name in (
-    "pread", "punch", "truncate", "fdatasync", "drop_cache", "fsync_dir",
+    "pread", "truncate", "fdatasync", "drop_cache", "fsync_dir",
     "syncfs", "rename", "mkdir", "listdir", "space", "allocated", "activity",
     "lock", "write_out", "changed", "set_changed",
 ):  # fmt: skip

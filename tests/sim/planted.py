@@ -21,7 +21,7 @@ from sheepfs.replication import object_writes
 from sheepfs.volume import stored_reads, write_back
 from sim import planted_sharing
 from sim.planted_damage import IN_ENUMERATION
-from sim.planted_packs import IN_PACKS
+from sim.planted_packs import IN_PACKS, edit
 from sim.planted_segments import IN_SEGMENTS
 from storaged.leader import decision as leader
 from storaged.leader import liveness
@@ -31,6 +31,7 @@ from storaged.recovery import recovery
 from storaged.replica import checkpoints, diskwork, durability, gate
 from storaged.replica import joining as catchup
 from storaged.replica import resync_from_peer as resync
+from storaged.segments.checkpoints import Checkpoints
 from storaged.space import compaction, reclaim
 from storaged.store import dirtylog, disk, flush, intent_log, lifecycle, removed
 
@@ -232,6 +233,8 @@ def free_deleted_objects_in_the_loop(put: Put) -> None:
 
     original = removed.RemovedFiles.take
     put(removed.RemovedFiles, "take", take)
+    old = "yield from state.tasks.write(checkpoint.release, "
+    edit(put, Checkpoints, "_checkpoint", old, "checkpoint.release(")
 
 
 def flush_before_early_writes(put: Put) -> None:

@@ -116,7 +116,9 @@ TOLD: dict[str, Callable[[], None]] = {
 """Planted bugs that these stories find."""
 
 
-@pytest.mark.parametrize("bug", TOLD)
-@pytest.mark.files_engine
+@pytest.mark.parametrize(
+    "bug",
+    [pytest.param(b, marks=[pytest.mark.files_engine] * (b == "forget_dirty_marks")) for b in TOLD],
+)
 def test_a_planted_bug_is_found_by_its_story(bug: str) -> None:
     assert_found(bug, TOLD[bug])

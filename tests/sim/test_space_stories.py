@@ -194,9 +194,11 @@ def test_nobody_waits_for_the_space_of_a_large_discard() -> None:
             for index in range(OBJECTS):
                 await write(volume, index * 4 * MIB, b"a" * 4096)
             await completion(volume.flush)
+            for node in world.nodes:
+                node.process.has_slow_punches = True
             await volume.punch(0, OBJECTS * 4 * MIB)
             await completion(volume.flush)
-            for _ in range(50):
+            for _ in range(100):
                 with trio.fail_after(QUIET.io.seconds):
                     await write(volume, OBJECTS * 4 * MIB, b"b" * 4096)
                 await trio.sleep(0.1)
@@ -204,7 +206,6 @@ def test_nobody_waits_for_the_space_of_a_large_discard() -> None:
     tell(story, as_it_is=True)
 
 
-@pytest.mark.files_engine
 def test_the_planted_bug_is_found_by_its_story() -> None:
     assert_found(
         "free_deleted_objects_in_the_loop", test_nobody_waits_for_the_space_of_a_large_discard
