@@ -9,8 +9,9 @@ from collections.abc import Awaitable, Callable, Sequence
 
 import trio
 
-from sheepfs import poller
+from sheepfs import kernels, poller
 from sheepfs.core.wire import Buffer
+from sheepfs.kernels import fuse_bursts
 from sheepfs.mount import protocol
 from sheepfs.mount.handles import code_of
 from sheepfs.mount.interrupts import Interrupts
@@ -21,6 +22,7 @@ AT_ONCE = 8
 """After a round with a single reply, this many replies are written without delay."""
 Work = Callable[[bytes], Awaitable[bytes | None]]
 """Returns a reply's payload; None if it has seen to the reply itself."""
+_write_each = kernels.pick(fuse_bursts.write_each)
 _header = protocol.OUT_HEADER.unpack_from
 
 
@@ -81,16 +83,14 @@ class Replies:
         self._write(*replies)
 
     def _write(self, *replies: bytes) -> None:
-        device, on_ended = self._device, self.on_ended
-        for reply in replies:
-            try:
-                os.write(device, reply)
-            except OSError as error:
-                self._refused(error, reply)
-                continue
-            self.answered += 1
-            if on_ended:
-                on_ended(_header(reply)[2])
+        refused = _write_each(self._device, replies)
+        self.answered += len(replies) - len(refused)
+        if refused or self.on_ended:
+            for index, reply in enumerate(replies):
+                if code := refused.get(index):
+                    self._refused(OSError(code, os.strerror(code)), reply)
+                elif self.on_ended:
+                    self.on_ended(_header(reply)[2])
 
     def send(self, parts: Sequence[Buffer]) -> bool:
         """Write a reply to the kernel; False if the request is gone (interrupted, unmounted)."""

@@ -18,15 +18,10 @@ def request(op, unique, fh, offset=0, data=b"", flags=0):
 
 
 def burst(tap, *requests):
-    left = list(requests)
-
-    def read(buffer):
-        if not left:
-            return None
-        buffer[: len(left[0])] = left[0]
-        return len(left.pop(0))
-
-    assert tap._read(read, memoryview(bytearray(4096)))
+    for each in requests:
+        tap._socket.send(each)  # Here it is the other end of the tap's device.
+    with open(tap._device, "rb", 0, closefd=False) as device:
+        assert tap._read(device.readinto, memoryview(bytearray(4096)))
 
 
 @asynccontextmanager
