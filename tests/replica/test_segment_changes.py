@@ -11,7 +11,15 @@ from fakes.waiting import wait_until
 from sheepfs import poller
 from sheepfs.core.errors import Status, UsageError
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, pg_of
-from sheepfs.core.wire import FLAG_BEHIND, FLAG_CREATE, FLAG_EARLY, Op, encode, prepare_writes
+from sheepfs.core.wire import (
+    FLAG_BEHIND,
+    FLAG_COPY,
+    FLAG_CREATE,
+    FLAG_EARLY,
+    Op,
+    encode,
+    prepare_writes,
+)
 from sheepfs.net.link import next_request
 from storaged.engine.waiting import ask
 
@@ -74,6 +82,16 @@ async def test_creations_holes_and_overwrites_need_no_request_and_show_in_lists(
         assert store.usage().used_by_objects == 48 * BLOCK_SIZE
         wanted = b"".join(map(block, [*range(41, 61), *range(21, 41)]))
         assert await ask(store.segments.read, [(name, 0, len(wanted))]) == [wanted]
+
+
+async def test_an_unusual_row_leaves_the_others_of_its_frame_in_the_batch(tmp_path):
+    async with holder_of(tmp_path) as holder:
+        handlers = holder.node.replica.handlers
+        handlers[Op.WRITE] = single = Mock(wraps=handlers[Op.WRITE])
+        copy_of_nothing = row(oid(3), 1, flags=FLAG_COPY)
+        holder.write(row(oid(1), 1, flags=0), copy_of_nothing, row(oid(2), 0, flags=FLAG_CREATE))
+        assert await holder.answers() == [Status.OK, Status.BAD_REQUEST, Status.OK]
+        assert single.call_count == 1
 
 
 async def test_each_write_of_a_frame_is_checked_like_any_other(tmp_path, monkeypatch):
