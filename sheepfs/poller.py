@@ -51,6 +51,8 @@ class Poller(trio.abc.Clock, trio.abc.Instrument):
         self._handlers: dict[int, Handler] = {}
         self._tasks: dict[int, trio.lowlevel.Task] = {}
         self._soon: deque[Callable[[], None]] = deque()
+        self.call_soon = self._soon.append
+        """Call a function after this round of handlers or tasks. If it raises, the program ends."""
         self._later: list[tuple[float, int, Callable[[], None]]] = []
         """A heap of (when it is due, a number that breaks ties, the function)."""
         self._numbers = count()
@@ -98,10 +100,6 @@ class Poller(trio.abc.Clock, trio.abc.Instrument):
         self._epoll.unregister(fd)
         del self._handlers[fd]
 
-    def call_soon(self, function: Callable[[], None]) -> None:
-        """Call a function after this round of handlers or tasks. If it raises, the program ends."""
-        self._soon.append(function)
-
     def call_later(self, delay_s: float, function: Callable[[], None]) -> None:
         """Like `call_soon`, but after a delay. Unlike a task that sleeps, it costs trio no turn."""
         heappush(self._later, (monotonic() + delay_s, next(self._numbers), function))
@@ -135,7 +133,8 @@ class Poller(trio.abc.Clock, trio.abc.Instrument):
             return deadline - self.current_time()
         until = min(deadline - _START_S, monotonic() + _LONGEST_WAIT_S)
         self._is_trios_turn = False
-        self._call_due()
+        if self._soon:
+            self.serve([])
         later = self._later
         while not self._is_trios_turn and (left_s := until - (now := monotonic())) > 0:
             self._has_polled = True
@@ -169,10 +168,6 @@ class Poller(trio.abc.Clock, trio.abc.Instrument):
                     log.exception("a handler failed after its task had stopped waiting")
         while self._later and self._later[0][0] <= monotonic():
             self._soon.append(heappop(self._later)[2])
-        if self._soon:
-            self._call_due()
-
-    def _call_due(self) -> None:
         while self._soon:
             try:
                 self._soon.popleft()()
