@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+import gc
 import json
 import random
 import subprocess
 from hashlib import sha256
 from itertools import count
 from pathlib import Path
-from unittest.mock import patch
 
 import pytest
+import trio
 from conversion.serving import Work
 from store import helpers
 from store.packs import BASE, HEIR
@@ -28,6 +29,7 @@ from e2e.test_upgrade import OURS, replace_mount, replace_node
 from releases import unpack
 from sheepctl.quickstart.processes import wait_for
 from storaged.engine.opening import FILES, SEGMENTS, VARIABLE, open_store, segment_engine
+from storaged.segments.sizes import PREALLOCATE
 from storaged.store.disk import DiskHealth, FileDisk
 
 pytestmark = [slow, pytest.mark.skipif(bool(missing_for_mount()), reason=missing_for_mount())]
@@ -146,6 +148,10 @@ def test_a_release_whose_nodes_all_crashed_is_converted(release, edition, tmp_pa
         mounted.assert_replicas_agree("vm")
 
 
+class PowerCutError(Exception):
+    pass
+
+
 def fill_nine_tenths(disk):
     """Return object -> digest. Every eighth has an heir."""
     store, data, expected = helpers.open_store(disk), random.Random(0).randbytes(5 * MIB), {}
@@ -161,42 +167,50 @@ def fill_nine_tenths(disk):
     return expected
 
 
-@in_soak
-@pytest.mark.parametrize("kind", ["ext4", "xfs"])
-async def test_a_drive_that_is_nine_tenths_full_is_converted_between_power_cuts(kind, tmp_path):
-    def sync_or_cut(health, *arguments):
-        if next(syncs) in (3, 30, 101, 202, 303):
-            drive.cut()
-            raise helpers.Killed
-        sync(health, *arguments)
-
+async def convert_and_check(path, expected):
     async def turn(_):
         assert not store.worker.problem
+
+    store = open_store(path, "", 4, engine=SEGMENTS)
+    try:
+        engine = segment_engine(store, Work())
+        await store.run(turn)
+        assert not [*path.glob("objects/*/*/*")]
+        for oid, digest in expected.items():
+            assert xxh3_64_intdigest(*await engine.read(oid, 0, 4 * MIB)) == digest
+    finally:
+        store.close(clean=False)
+
+
+@in_soak
+@pytest.mark.parametrize("kind", ["ext4", "xfs"])
+def test_a_drive_that_is_nine_tenths_full_converts_between_power_cuts(kind, tmp_path, monkeypatch):
+    def sync_or_cut(health, *arguments):
+        if next(syncs) in cuts:
+            drive.cut()
+            raise PowerCutError
+        sync(health, *arguments)
 
     if reason := missing(kind):
         pytest.skip(reason)
     drive = LosableDisk(tmp_path / "image", tmp_path / "disk", kind, "2G")
-    syncs, sync, store, cuts = count(), DiskHealth._sync, None, 0
+    syncs, sync, cuts = count(), DiskHealth._sync, (3, 30, 101, 202, 303)
     try:
         expected = fill_nine_tenths(FileDisk(drive.path))
-        with (
-            patch("storaged.engine.directory._direct_writer", lambda _: None),
-            patch.object(DiskHealth, "_sync", sync_or_cut),
-        ):
-            while not store:
-                try:
-                    store = open_store(drive.path, "", 4, engine=SEGMENTS)
-                    engine = segment_engine(store, Work())
-                    await store.run(turn)
-                except* helpers.Killed:
-                    store, cuts = store and store.close(clean=False), cuts + 1
-                if not store:
-                    drive.unmount()
-                    drive.mount()
-        assert (cuts, [*drive.path.glob("objects/*/*/*")]) == (5, [])
-        for oid, digest in expected.items():
-            assert xxh3_64_intdigest(*await engine.read(oid, 0, 4 * MIB)) == digest
+        monkeypatch.setenv(PREALLOCATE, "64")
+        monkeypatch.setattr("storaged.engine.directory._direct_writer", lambda _: None)
+        monkeypatch.setattr(DiskHealth, "_sync", sync_or_cut)
+        for _ in cuts:
+            try:
+                trio.run(convert_and_check, drive.path, expected)
+                pytest.fail("it ended before the cut")
+            except* PowerCutError:
+                pass
+            while gc.collect():  # A `FileDisk` keeps its directory open.
+                pass
+            drive.unmount()
+            drive.mount()
+        trio.run(convert_and_check, drive.path, expected)
     finally:
-        if store:
-            store.close()
-        drive.unmount()
+        drive.cut()
+        subprocess.run(["umount", "--lazy", drive.path], check=False)
