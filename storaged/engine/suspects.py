@@ -15,6 +15,7 @@ import trio
 
 from sheepfs.core.errors import SheepError, ShortageError
 from sheepfs.core.geometry import BLOCKS_PER_OBJECT
+from sheepfs.core.wire import Buffer
 from sheepfs.core.withheld import WITHHELD_HOLE, withheld_sum
 from storaged.engine import comparison
 from storaged.engine.directory import SUSPECTS, SegmentDirectory, Triple
@@ -75,7 +76,8 @@ def accepted(
 
     `rewritable`: a mask of the blocks that lost rows may have overwritten in place.
     """
-    table, content = list(read.table.checksums), dict(better.content()) if better else {}
+    table = list(read.table.checksums)
+    content: dict[int, Buffer | None] = dict(better.content()) if better else {}
     found = comparison.digests(read)
     bad = {n for n in comparison.BLOCKS if found[n] == UNKNOWN_SUM and n not in content}
     if withhold:
