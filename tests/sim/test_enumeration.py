@@ -35,7 +35,6 @@ def assert_clean(*arguments):
 
 
 @slow
-@pytest.mark.files_engine
 def test_a_sample_of_the_enumeration_is_clean():
     move_while_peering = "3.head.stale-directory.power.peer-dies.move-import"
     drain_outdated = "1.head.missing-log.power.together.drain"
