@@ -87,6 +87,16 @@ class StaticNode:
 
     async def _run(self, task_status: trio.TaskStatus[None]) -> None:
         self._open()
+        is_stopped = False
+        try:
+            await self._serve(task_status)
+            is_stopped = True
+        finally:
+            # Also at the end of a test: open files would keep their space for the whole run.
+            self.store.close(clean=is_stopped and self.clean)
+        self._ended.set()
+
+    async def _serve(self, task_status: trio.TaskStatus[None]) -> None:
         with trio.CancelScope() as self.scope:
             async with trio.open_nursery() as nursery:
                 self.router = Router(self.cluster.uuid, self.cluster.fetch, self.node)
@@ -113,8 +123,6 @@ class StaticNode:
                 nursery.start_soon(self.recovery.run)
                 nursery.start_soon(self.server.serve, listener)
                 task_status.started()
-        self.store.close(clean=self.clean)
-        self._ended.set()
 
     def take(self, cluster_map: ClusterMap) -> None:
         """See a new map."""
