@@ -38,6 +38,7 @@ class VolatileDevice:
             server = [sys.executable, "-IS", __file__, image]
             self._server = subprocess.Popen(server, stdin=fuse, start_new_session=True)
         try:
+            served.stat()  # Linux 6.1 gives a loop device the size that it has cached.
             losetup = ["losetup", "--find", "--show", served]
             self.path = subprocess.check_output(losetup, text=True).strip()
         finally:
