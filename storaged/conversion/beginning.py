@@ -49,4 +49,6 @@ def create_beside(disk: Disk, sizes: Sizes, space: SpaceGuard) -> None:
 def _remove_store(disk: Disk) -> None:
     for name in _NEW_FILES:
         with suppress(FileNotFoundError):
+            # XFS frees an unlinked file only in the background.
+            disk.close(disk.open(name, truncate=True))
             disk.unlink(name)

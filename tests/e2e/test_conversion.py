@@ -173,6 +173,7 @@ async def convert_and_check(path, expected):
 
     store = open_store(path, "", 4, engine=SEGMENTS)
     try:
+        assert not store.status()["conversion"]["problem"]
         engine = segment_engine(store, Work())
         await store.run(turn)
         assert not [*path.glob("objects/*/*/*")]
