@@ -155,8 +155,9 @@ class SegmentEngine(Engine):
         if withhold:
             await trio.to_thread.run_sync(directory.allow_withheld)
         has = (await ask(self._segments.kin.holdings, [oid])).get(oid)
-        # A stale segment may have another disk's data there.
-        rewritable = has.private if has and SEGMENT not in directory.superblock.lost else 0
+        # Another disk's data may be in a stale segment, or in a block that lost rows passed on.
+        own = has.private & ~has.inherited if has else 0
+        rewritable = 0 if SEGMENT in directory.superblock.lost else own
         read = await self._contents(oid, lambda _: BLOCKS)
         patch = suspects.accepted(read, lineage, better, withhold, rewritable)
         await apply_patch(store, oid, patch, lambda: directory.space.urgent_floor)

@@ -52,16 +52,18 @@ def _objects(directory: SegmentDirectory) -> Iterator[Triple]:
 async def follow(directory: SegmentDirectory) -> None:
     """Renew the note whenever a quarter of its suspects are resolved, until all are."""
     suspects = directory.catalog.troubled
-    noted = len(suspects)
+    noted = most = 0
     while directory.superblock.lost and not directory.health.failed:
         await trio.sleep(_LOOK_EVERY_S)
-        if 4 * len(suspects) <= 3 * noted:
+        # A conversion has further ones, which may stay.
+        most = max(most, count := len(suspects))
+        if 4 * (most - count) >= noted or not count:
             with suppress(SheepError):
                 # A crash may undo a resolution, so only those count that the commit covers.
                 left = await trio.to_thread.run_sync(_still_noted, directory)
                 await ask(directory.segments.commit)
                 await trio.to_thread.run_sync(directory.keep_suspects, left)
-                noted = len(left)
+                noted, most = len(left), count
 
 
 def _still_noted(directory: SegmentDirectory) -> list[Triple]:

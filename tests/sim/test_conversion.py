@@ -17,6 +17,7 @@ from sheepfs.core.wire import Op
 from sim import test_crash_and_damage as crashes
 from sim import test_peering as peering
 from sim.converting import RESUMED, Conversions
+from sim.directories import remove_file
 from sim.machine import HOST
 from sim.running import simulate
 from sim.test_peering import LATER, NEW, OLD, assert_well, end, start
@@ -174,6 +175,30 @@ def test_a_node_that_first_writes_make_slow_is_not_taken_out(conversions):
                     await write(volume, 0, NEW)
                     await completion(volume.flush)
             world.threads.delay_s.clear()
+
+    tell(story, groups=2, as_it_is=True)
+
+
+@pytest.mark.parametrize("path", ["log", "segments/0"])
+@pytest.mark.parametrize("down", [1, 3])
+def test_peers_make_up_for_a_file_that_is_lost_during_a_conversion(conversions, path, down):
+    async def story(world, cluster):
+        await fill(cluster)
+        await end(world.nodes, "stop")
+        await start(world.nodes)
+        await world.wait_whole()
+        await change(cluster, "v.raw", 4 * MIB, LATER)
+        await end(world.nodes[:down])
+        remove_file(world.nodes[0].disk, path)
+        await start(world.nodes[:1])
+        await start(world.nodes[1:down])
+        await world.wait_whole()
+        await conversions.finish(world)
+        await assert_well(world, cluster, [NEW, LATER, OLD])
+        await end(world.nodes[1:], "stop")
+        async with cluster.opened((await cluster.lookup("v@s.raw")).id) as snapshot:
+            for place in range(3):
+                assert await read_bytes(snapshot, place * 4 * MIB, 2 * len(OLD)) == OLD + OLD
 
     tell(story, groups=2, as_it_is=True)
 

@@ -114,7 +114,9 @@ class ConvertingEngine(SegmentEngine):
 
     async def ballot(self, oid: int) -> Ballot | None:
         evidence = await self._evidence(oid, with_data=False)
-        return evidence.ballot() if evidence else await super().ballot(oid)
+        if not evidence:
+            return await super().ballot(oid)
+        return None if oid in self._store.directory.lost_flushes else evidence.ballot()
 
     async def doubts(self, oid: int, agreed: bytes) -> Doubts | None:
         evidence = await self._evidence(oid)

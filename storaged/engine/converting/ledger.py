@@ -22,6 +22,7 @@ from storaged.conversion.inventory import NOTED, OldFile
 from storaged.conversion.notes import Fact, Note, is_placeholder
 from storaged.conversion.old_directory import Indexed, Meta, OldDirectory
 from storaged.engine.directory import SegmentDirectory
+from storaged.segments.files import LOG
 from storaged.segments.keys import HIDDEN, RECORD, SHELF, name_in
 from storaged.segments.listing import stat_of
 from storaged.segments.record import Record
@@ -60,6 +61,7 @@ class Ledger:
         self.resolved: list[int] = []
         self.has_work = trio.Event()
         if directory.old:
+            directory.lost_flushes -= set(filter(self.is_old, directory.lost_flushes))
             self._load_files(directory.old)
         for stat in stored_notes(directory):
             if not self.is_old(name := stat.name - NOTED):
@@ -121,7 +123,9 @@ class Ledger:
             state = SUSPECT if Fact.SUSPECT in note.facts else CORRUPT
             if note.named:
                 directory.indexed[oid] = note.named
-            if Fact.LOST_FLUSHES in note.facts:
+            # Its file may have been punched for a staged record that only the log had.
+            has_lost_log = state == SUSPECT and LOG in directory.superblock.lost
+            if Fact.LOST_FLUSHES in note.facts or has_lost_log:
                 directory.lost_flushes.add(oid)
             may_be_packed = directory.superblock.has_packs and not is_map_object(oid)
             if Fact.LOST_SOURCES in note.facts and may_be_packed:
