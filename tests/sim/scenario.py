@@ -33,6 +33,8 @@ from sim.verdict import check
 from sim.vm import Visitor, Vm
 from sim.world import CLUSTER, HistoryLog, ScrubWatch, World, determined
 from storaged.engine.opening import FILES, SEGMENTS
+from storaged.segments import files
+from storaged.store import flush
 
 LIMIT_S = 1000.0
 """Of simulated time."""
@@ -124,6 +126,7 @@ def _world_of(seed: int, size: Size) -> World:
     world.engines = [FILES, SEGMENTS][:: 1 if seed % 2 else -1] if is_mixed else [size.engine]
     if size.draws_sizes:
         world.sizes, world.cold_share = segment_stores.drawn(seed)
+        world.knobs[files, "_SYNC_ALL"] = world.knobs[flush, "_SYNC_ALL"]
     return world
 
 
