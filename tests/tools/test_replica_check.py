@@ -11,14 +11,14 @@ from typing import cast
 import pytest
 import trio
 
-from fakes.static_cluster import PG_COUNT, StaticCluster, static_cluster
+from fakes.static_cluster import StaticCluster, static_cluster
 from fakes.static_mount import LAYER, StaticMount, StaticRecord
 from sheepfs.api.analysis import replica_check
 from sheepfs.api.analysis.replica_check import Checker, Report
 from sheepfs.api.session import Session
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import RetryableError
-from sheepfs.core.geometry import OBJECT_SIZE, data_object, describe_oid, pg_of
+from sheepfs.core.geometry import OBJECT_SIZE, data_object, describe_oid
 
 BLOCK = 4096
 A, B = b"a" * BLOCK, b"b" * BLOCK
@@ -64,8 +64,7 @@ async def test_a_replica_that_holds_other_bytes_differs(tmp_path: Path, deep: bo
         store = cluster.nodes[2].store
         entry = store.get(oid)
         assert entry is not None
-        store.mark([oid])
-        store.write(oid, 0, B, entry.version, create=True, pool=3, pg=pg_of(oid, PG_COUNT))
+        cluster.nodes[2].probe.write(oid, 0, B, entry.version, create=True)
         report = await check(cluster, mount, deep=deep)
         (answers,) = report.differences.values()
         assert answers[1] == answers[3] != answers[2]

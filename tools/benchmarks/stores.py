@@ -152,7 +152,8 @@ class Objects:
         """Do what a guest's flush asks for."""
 
         def ask(reply: Callable[[object], None]) -> None:
-            client: Any = SimpleNamespace(hold=int, reply=reply, received_ns=0)
+            connection = SimpleNamespace(received_ns=0)
+            client: Any = SimpleNamespace(hold=int, reply=reply, connection=connection)
             header: Any = SimpleNamespace(version=layer, flags=0, token=0, vdi=0)
             self.durability.flush_for(client, header, b"")
 
