@@ -29,7 +29,7 @@ FILES, SEGMENTS = "files", "segments"
 
 def chosen_engine() -> str:
     """Return the engine that the environment asks for. Raises UsageError."""
-    engine = os.environ.get(VARIABLE) or FILES
+    engine = os.environ.get(VARIABLE) or SEGMENTS
     if engine not in (FILES, SEGMENTS):
         raise UsageError(f"{VARIABLE} must be {FILES} or {SEGMENTS}, not {engine!r}")
     return engine

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import platform
 import shutil
 import subprocess
 from collections.abc import Iterator
@@ -24,6 +25,7 @@ from sheepfs import kernels
 from sheepfs.identity.authority import Authority
 from sheepfs.identity.credentials import describe
 from sheepfs.identity.files import CERTIFICATE
+from sheepfs.kernels import block_reads
 
 WAIT_S = 240.0
 PLUGIN = "./usr/share/perl5/PVE/Storage/Custom/SheepfsPlugin.pm"
@@ -37,6 +39,13 @@ id sheepfs
 systemd-analyze verify /usr/lib/systemd/system/sheepfs-*
 grep -q SHEEPFS_ETCD /etc/default/sheepfs
 touch /var/lib/sheepfs/data
+"""
+READ_LOCALLY = """
+disk=/mnt/vdis/imported.raw
+exec 3<>$disk
+dd if=/dev/urandom bs=1M seek=2 count=1 conv=notrunc,fsync status=none >&3
+dd if=$disk of=/dev/null bs=4k skip=512 count=256 iflag=direct status=none
+cat /proc/$(systemctl show --property=MainPID --value sheepfs-mount@mnt-vdis)/maps
 """
 
 CREATE_VOLUME = """
@@ -90,9 +99,21 @@ def pack_it(host: System) -> None:
     assert "libisal" not in host.journal("sheepfs-storaged@*")
 
 
+def has_io_uring() -> bool:
+    try:
+        kernels.pick(block_reads.Ring)()
+    except OSError:
+        return False
+    return True
+
+
 def read_it(host: System) -> None:
     assert_kernels_are_compiled(host, "sheepfs-mount@*")
     assert host.type("head -c 4 /mnt/vdis/imported.raw") == "xxxx"
+    # A unit that forbids a fast path would only be slower.
+    assert "instead of" not in host.journal("sheepfs-storaged@*") or not has_io_uring()
+    if platform.machine() == "x86_64":
+        wait_for(lambda: "/segments/0" in host.type(READ_LOCALLY), WAIT_S, "local reads")
 
 
 def create_a_volume(host: System) -> None:

@@ -16,6 +16,10 @@ from sheepfs.metadata.identities import Identities
 from sheepfs.version import age_key
 
 POLL_S = 1.0
+CONVERSION = (
+    "a node that still has object files converts them at its restart, and older versions then"
+    " refuse its directory. SHEEPFS_ENGINE=files puts that off: see docs/upgrade.md"
+)
 Hosts = dict[str, list[int]]
 """Address of a host -> nodes there."""
 
@@ -26,6 +30,8 @@ async def cluster_upgrade(arguments: Namespace) -> int:
         if arguments.json:
             return answer(arguments, {"version": __version__, "left": left})
         await Identities(session.store, session.keys).follow_version()
+        if left:
+            say(CONVERSION)
         while left:
             await _lead_through(session, *next(iter(left.items())))
             left = await _behind(session)
