@@ -61,7 +61,7 @@ class Ledger:
         self.resolved: list[int] = []
         self.has_work = trio.Event()
         if directory.old:
-            directory.lost_flushes -= set(filter(self.is_old, directory.lost_flushes))
+            directory.lost_flushes -= {oid for oid in directory.lost_flushes if self.is_old(oid)}
             self._load_files(directory.old)
         for stat in stored_notes(directory):
             if not self.is_old(name := stat.name - NOTED):
