@@ -76,3 +76,16 @@ def test_a_lost_segment_is_repaired_without_a_read_or_a_scrub(victim):
             assert list(view.blocks(oldest(node), range(1))) == [OLD]
 
     told(story, 2)
+
+
+def test_a_node_that_was_voted_out_makes_up_for_a_lost_segment():
+    async def story(world, cluster):
+        await change(cluster, "v.raw", 0, NEW + NEW)
+        await end(world.nodes[1:], "stop")
+        await trio.sleep(IDLE_S)
+        await end(world.nodes[:1], "stop")
+        remove_file(world.nodes[0].disk, "segments/0")
+        assert await content_after_start(world, cluster) == FLUSHED
+        assert not await listed(cluster)
+
+    told(story, 2)
