@@ -548,8 +548,8 @@ def test_another_format_or_damaged_superblock_is_refused(tmp_path: Path) -> None
     _open(tmp_path, create=True).close()
     path = tmp_path / "sheepfs.json"
     text = path.read_text()
-    path.write_text('{"format": 8}')
-    with pytest.raises(WrongClusterError, match="format 8"):
+    path.write_text('{"format": 99}')
+    with pytest.raises(WrongClusterError, match="format 99"):
         _open(tmp_path)
     path.write_text('{"format": 1}')
     with pytest.raises(WrongClusterError, match="never released"):
