@@ -22,7 +22,6 @@ from storaged.segments.sizes import PREALLOCATE
 if TYPE_CHECKING:
     from fakes.s3_server import S3Server
 
-ENGINES = "files", "segments"
 
 pytest_plugins = [
     f"harness.{name}" for name in ("leftovers", "prerequisites", "reporting", "selection", "stalls")
@@ -59,24 +58,6 @@ def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo) -> None:
     error = call.excinfo and call.excinfo.value
     if isinstance(error, BaseExceptionGroup) and error.subgroup(KeyboardInterrupt):
         item.session.shouldstop = "Ctrl-C"
-
-
-def _pinned_engine(node):
-    return next((each for each in ENGINES if node.get_closest_marker(f"{each}_engine")), None)
-
-
-def pytest_generate_tests(metafunc):
-    test = metafunc.definition
-    if test.get_closest_marker("both_engines") and not _pinned_engine(test):
-        metafunc.parametrize("_marked_engine", ENGINES, indirect=True)
-
-
-@pytest.fixture(autouse=True)
-def _marked_engine(request):
-    with pytest.MonkeyPatch.context() as patch:
-        if engine := _pinned_engine(request.node) or getattr(request, "param", None):
-            patch.setenv("SHEEPFS_ENGINE", engine)
-        yield
 
 
 @pytest.fixture

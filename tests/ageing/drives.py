@@ -13,7 +13,7 @@ from storaged.segments.files import Files
 from storaged.segments.manifest import Manifests
 from storaged.store.disk import Disk, DiskHealth, FileDisk
 
-LOGS_MIB = {"intent.log": 65, "dirty.log": 2, "changes": 1, "tokens.log": 1, "tokens.second": 1}
+LOGS_MIB = {"tokens.log": 1, "tokens.second": 1}
 """They grow up to limits that would hide all else in a small cluster, so each has its own check."""
 STORE = ("log", "manifest", "segments/", "tables/")
 """The paths of a segment store begin so."""

@@ -4,9 +4,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from storaged.engine.directory import SegmentDirectory
 from storaged.peering.evidence import Baseline, Served
 from storaged.peering.peering_notes import Kept, Notes
-from storaged.store.directory import DataDirectory
 
 FILES = {
     "served": b'{"format":1,"content":[[[3,7,[12,[1,2]]]],[[3,7,9]]]}\n7db75355809d657c\n',
@@ -18,7 +18,7 @@ FILES["overruled"] = FILES["overruled.second"] = FILES["diverged.second"] = FILE
 
 @pytest.fixture
 def local(tmp_path):
-    directory = DataDirectory.open(tmp_path, cluster="c", create=True)
+    directory = SegmentDirectory.open(tmp_path, cluster="c", create=True)
     for name, data in FILES.items():
         directory.write_note(name, data)
     yield SimpleNamespace(store=SimpleNamespace(directory=directory))

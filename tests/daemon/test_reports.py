@@ -19,7 +19,6 @@ from sheepfs.core.errors import UsageError
 from sheepfs.core.geometry import OBJECT_SIZE
 from sheepfs.core.traffic import Meter, Traffic
 from sheepfs.core.wire import MAX_PAYLOAD
-from sheepfs.replication import local_copies
 from storaged.reports import MAX_TEXT, MAX_VDIS, MountReports
 from storaged.server import Client
 
@@ -27,7 +26,7 @@ from storaged.server import Client
 async def test_a_write_counts_once_on_each_of_its_nodes_and_a_read_on_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(local_copies, "READS_BEFORE", 100)  # No node counts what it does not do.
+    # No node counts what it does not do.
     monkeypatch.setattr("storaged.segments.view.View.show", lambda *_: None)
     async with static_cluster(tmp_path) as (cluster, _):
         mount = StaticMount(cluster, StaticRecord())

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import threading
 import time
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import pytest
 import trio
@@ -17,13 +15,12 @@ from fakes.static_cluster import PG_COUNT, StaticNode, static_cluster
 from fakes.waiting import DEADLINE_S, wait_until
 from sheepfs import turns
 from sheepfs.core.geometry import data_object, make_layer, pg_of
-from sheepfs.core.wire import FLAG_CREATE, Buffer, Header, Op
+from sheepfs.core.wire import Buffer, Header, Op
 from sheepfs.net.link import next_request
 from storaged.server import Client
 from storaged.space.leftovers import Leftovers
 from storaged.space.live import Order
 from storaged.space.removal import Removal
-from storaged.store.disk import FileDisk
 
 LAYER = make_layer(2, 2, 2)
 COUNT = 20
@@ -122,41 +119,6 @@ async def test_what_nobody_else_has_any_more_gives_others_their_turn(
 
         ran = await turns_during(node, 0.003, monkeypatch, catch_up, "quarantine")
         assert ran >= OFTEN if slow else not ran
-
-
-@pytest.mark.files_engine
-async def test_nobody_waits_until_the_space_of_deleted_objects_is_free(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    may_end = threading.Event()
-    unlink = FileDisk.unlink
-
-    def slowly(disk: FileDisk, path: str) -> None:
-        if "removed" in path:
-            assert may_end.wait(DEADLINE_S), "the event loop waits for a file to be freed"
-        unlink(disk, path)
-
-    monkeypatch.setattr(FileDisk, "unlink", slowly)
-    async with static_cluster(tmp_path, nodes=1, copies=1) as (cluster, router):
-        node = cluster.nodes[1]
-        link = router.link(1)
-        assert link is not None
-        oids = [data_object(make_layer(2, 2, 1), index) for index in range(COUNT)]
-        at: list[dict[str, Any]] = [
-            {"oid": oid, "pool": 1, "pg": pg_of(oid, PG_COUNT), "epoch": 1, "vdi": 2, "token": 1}
-            for oid in oids
-        ]
-        for where in at:
-            await link.call(Op.WRITE, b"a" * 4096, span=4096, version=5, flags=FLAG_CREATE, **where)
-        for where in at[1:]:
-            await link.call(Op.DELETE, prev=5, version=6, **where)
-        assert len(await link.call_json(Op.LIST, pool=1, pg=at[0]["pg"], epoch=1)) == 1
-        await link.call(Op.FLUSH)
-        assert node.store.removed.left
-        may_end.set()
-        with trio.fail_after(DEADLINE_S):
-            while node.store.removed.left:
-                await trio.sleep(0.005)
 
 
 async def test_requests_that_came_together_give_others_their_turn(tmp_path: Path) -> None:

@@ -67,7 +67,7 @@ def verify_cold(fd, model, directory):
 def survives_a_power_cut(directory, has_io_uring=True):
     disk = LosableDisk(directory / "image", directory / "disk", "ext4", "512M")
     cluster, mount, writer = LoneNode(directory / "cluster", 1), directory / "mnt", None
-    cluster.has_io_uring, cluster.env = has_io_uring, {"SHEEPFS_ENGINE": "segments"}
+    cluster.has_io_uring = has_io_uring
     data, path = disk.path / "data", mount / "vm.raw"
     try:
         cluster.directory.mkdir()

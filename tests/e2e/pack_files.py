@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
-from contextlib import suppress
 from pathlib import Path
 
 from fakes.drive import Drive, answer
@@ -15,8 +14,7 @@ from storaged.engine.comparison import BLOCKS, packed_among
 from storaged.segments.store import OBJECTS, QUARANTINE
 from storaged.store import superblock
 from storaged.store.disk import FileDisk
-from storaged.store.entry import open_overlay
-from storaged.store.format import META_OFFSET, META_SIZE, cluster_hash, decode_header
+from storaged.store.format import cluster_hash
 
 
 def files_in(directories: Iterable[Path], *parts: str) -> list[Path]:
@@ -45,16 +43,9 @@ def _cluster(directory: Path) -> int:
 def named_packs(directories: Sequence[Path], part: str = "objects") -> set[int]:
     """Return the packs that objects, or the copies in quarantine, name."""
     packs: set[int] = set()
-    cluster = _cluster(directories[0])
     for drive in map(Drive, directories):
         if drive.has_segments:
             packs |= drive._look(lambda view: _packs_in(view, part))
-    for path in files_in(directories, part):
-        # It may be deleted or written just now.
-        with suppress(FileNotFoundError, CorruptError), path.open("rb") as file:
-            oid, meta = int(path.name[:16], 16), os.pread(file.fileno(), META_SIZE, META_OFFSET)
-            if overlay := open_overlay(oid, decode_header(oid, cluster, meta)[1]):
-                packs.update(overlay.packed().values())
     return packs
 
 

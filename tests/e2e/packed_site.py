@@ -131,9 +131,8 @@ class Scales:
         return int(output.splitlines()[-1].split()[0])
 
     def _in_use(self):
-        stores = [each for each in self._site.directories if Drive(each).has_segments]
-        rest = self._du("--exclude=intent.log", "--exclude=segments", "--exclude=tables")
-        return rest + sum(map(object_space, stores))
+        rest = self._du("--exclude=segments", "--exclude=tables")
+        return rest + sum(map(object_space, self._site.directories))
 
     def expect(self, what, size, most):
         self._site.wait_tidy()
@@ -170,7 +169,7 @@ class Scales:
     def delete(self, name):
         site = self._site
         site.ask(f"vdi delete {name} --now")
-        parts = "objects", "packs", "quarantine", "quarantine.packs"
+        parts = "packs", "quarantine.packs"
         wait_for(lambda: not pack_files.files_in(site.directories, *parts), WAIT_S, "all to go")
         drives = list(map(Drive, site.directories))
         wait_for(lambda: not any(d.objects() or d.quarantined() for d in drives), WAIT_S, "objects")

@@ -1,12 +1,10 @@
-"""The objects in a running cluster's data directories, with either engine."""
+"""The objects in a running cluster's data directories."""
 
 from __future__ import annotations
 
-from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from e2e.pack_files import files_in
 from fakes.drive import BLOCK, Drive
 from fakes.waiting import DEADLINE_S
 from sheepctl.quickstart.processes import wait_for
@@ -60,13 +58,8 @@ def new_data(cluster, before):
 
 def object_space(directory):
     """Return the bytes that objects and their tables take, without what is allocated ahead."""
-    if (drive := Drive(directory)).has_segments:
-        return drive._look(_space_in_use)
-    total = 0
-    for path in files_in([directory], "objects"):
-        with suppress(FileNotFoundError):
-            total += path.stat().st_blocks * 512
-    return total
+    drive = Drive(directory)
+    return drive._look(_space_in_use) if drive.has_segments else 0
 
 
 def _space_in_use(view):

@@ -91,13 +91,8 @@ def test_a_lost_object_is_never_read_as_zeros_and_is_restored(
     mounted: Mounted, victim: tuple[Path, Copy]
 ) -> None:
     path, replica = victim
-    has_segments = replica.drive.has_segments
-    if not has_segments:
-        # A daemon keeps files open: what it lost it only sees after a restart.
-        replica.drive.lose(replica.oid)
     mounted.cluster.nodes[replica.node].stop()
-    if has_segments:
-        replica.drive.lose(replica.oid)
+    replica.drive.lose(replica.oid)
     mounted.cluster.start_node(replica.node)
     mounted.wait_healthy()
     assert path.read_bytes() == PATTERN
@@ -105,10 +100,8 @@ def test_a_lost_object_is_never_read_as_zeros_and_is_restored(
     mounted.assert_replicas_agree(path.stem)
     replica.wait_for(PATTERN)
     status = mounted.status()
-    if has_segments:  # Its list lacks the object, so it comes back with the node's recovery.
-        assert sum(node["pulled_bytes"] for node in status["nodes"]) >= OBJECT_SIZE
-    else:
-        assert status["restored_objects"] > 0
+    # Its list lacks the object, so it comes back with the node's recovery.
+    assert sum(node["pulled_bytes"] for node in status["nodes"]) >= OBJECT_SIZE
 
 
 def scrub_status(mounted: Mounted) -> dict[str, Any]:

@@ -165,10 +165,8 @@ def read_all(path: Path) -> tuple[bytes, float]:
 
 
 def sectors_in(copy: Copy, step: int) -> list[int]:
-    """Return the first sector of every `step`-th block, and of an object file's header."""
+    """Return the first sector of every `step`-th block."""
     spots = [spot for block, spot in copy.places().items() if not block % step]
-    if not copy.drive.has_segments:
-        spots.append(spots[0]._replace(offset=OBJECT_SIZE))
     return [each for path, at in spots for each in sectors_of(copy.directory / path, at // BLOCK)]
 
 
@@ -227,7 +225,7 @@ def test_a_daemon_that_hangs_in_a_write_or_at_its_start_says_so_and_stops_nobody
         other.write(b"a" * 4096)
         os.fsync(other.fileno())
         with site.disk.frozen():
-            # The writer may wait for the intent log, which blocks only a thread.
+            # The writer may wait for the log, which blocks only a thread.
             other.write(b"b" * 4096)
             until_fsyncs(writer, 100)
             assert mounted.state_of(VICTIM) == "down"
@@ -263,12 +261,10 @@ def test_what_a_disk_cannot_read_is_served_from_others_and_written_anew(
         # Not the file system's own blocks: without them it cannot write, once they leave the cache.
         copies = [Copy(VICTIM, root, oid) for oid in Drive(root).objects() - before]
         sectors = [sector for copy in copies for sector in sectors_in(copy, PIECE // BLOCK)]
-        logs = () if Drive(root).has_segments else ("dirty.log", "tmp/changes")
-        for name in *logs, "tokens.log":
-            # The link keeps other files off the bad sectors if the daemon replaces this one.
-            link = site.disk.path / Path(name).name
-            link.hardlink_to(root / name)
-            sectors += sectors_of(link)
+        # The link keeps other files off the bad sectors if the daemon replaces this one.
+        link = site.disk.path / "tokens.log"
+        link.hardlink_to(root / link.name)
+        sectors += sectors_of(link)
         site.disk.fail("read", sectors=sectors)
         site.disk.forget()
         found, stall_s = read_all(path)
@@ -277,7 +273,7 @@ def test_what_a_disk_cannot_read_is_served_from_others_and_written_anew(
             DEADLINE_S,
             "the daemon to say so",
         )
-        # A new holder adds to the unreadable logs.
+        # A new holder adds to the unreadable log.
         with site.mounted.create("beside", "4M").open("r+b", buffering=0) as other:
             other.write(data[:PIECE])
             os.fsync(other.fileno())
@@ -333,8 +329,8 @@ def test_what_a_failed_sync_left_in_memory_only_comes_from_others_when_the_daemo
         (copies,) = new_data(site.cluster, before)
         (victim,) = (copy for copy in copies if copy.node == VICTIM)
         victim.wait_for(old)
-        # What is overwritten in place: too little to get new blocks, or too much for an intent log.
-        length = PIECE if victim.drive.has_segments else 3 * MIB
+        # What is overwritten in place: too little to get new blocks.
+        length = PIECE
         expected = new[:length] + old[length:]
         # Pages whose write-back failed count as clean: the kernel may drop them at any time.
         name, offset = victim.places()[0]

@@ -11,7 +11,6 @@ from e2e.mounted_cluster import QuickCluster, missing_for_mount, running
 from e2e.soak import slow
 from harness.prerequisites import needs
 from sheepctl.quickstart.processes import wait_for
-from storaged.engine.opening import SEGMENTS, VARIABLE
 
 pytestmark = [slow, pytest.mark.skipif(bool(missing_for_mount()), reason=missing_for_mount())]
 JOB = (
@@ -23,7 +22,6 @@ JOB = (
 @needs("fio")
 def test_verified_reads_go_on_when_a_local_node_is_killed(tmp_path):
     cluster = QuickCluster(tmp_path / "cluster", node_count=3)
-    cluster.env = {VARIABLE: SEGMENTS}
     with running(cluster, tmp_path / "mnt") as mounted:
         path, (mount,) = mounted.create("disk", "24M"), cluster.mounts.values()
         job, maps = [*JOB.split(), f"--filename={path}"], Path(f"/proc/{mount.pid}/maps")

@@ -19,17 +19,11 @@ from e2e.test_failing_disk import until_fsyncs
 from releases import FIRST, LATEST, RELEASES, unpack
 from sheepctl.quickstart.processes import wait_for
 from sheepfs import __version__
-from storaged.engine.opening import FILES, SEGMENTS, VARIABLE
-from storaged.store import superblock
-from storaged.store.disk import FileDisk
 
 pytestmark = slow
 
 OURS: dict[str, str] = {}
 """Environment of programs of this version."""
-UNCONVERTED = {VARIABLE: FILES}
-"""That of a daemon whose directory the former version can open again."""
-CONVERTING = {VARIABLE: SEGMENTS}
 
 
 @pytest.fixture(scope="module")
@@ -49,10 +43,10 @@ def mounted(tmp_path: Path, former: dict[str, str]) -> Iterator[Mounted]:
         yield mounted
 
 
-def replace_node(mounted: Mounted, number: int, version: dict[str, str]) -> None:
+def replace_node(mounted: Mounted, number: int, version: dict[str, str], node_id: int = 0) -> None:
     """Restart a storage daemon in another version, as soon as that stops nobody."""
     cluster = mounted.cluster
-    cluster.sheepctl("node", "ok-to-stop", str(number), "--wait")
+    cluster.sheepctl("node", "ok-to-stop", str(node_id or number), "--wait")
     cluster.nodes[number].stop()
     cluster.nodes[number].env = version
     cluster.start_node(number)
@@ -96,20 +90,20 @@ def go_there_and_back(
 ) -> None:
     """Change the version of one program after the other; after each, `go_on` has to return."""
     go_on()
-    replace_node(mounted, 1, UNCONVERTED)
+    replace_node(mounted, 1, OURS)
     assert not_upgraded(mounted) == [2, 3]
     go_on()
     replace_mount(mounted, OURS)
     go_on()
-    replace_node(mounted, 2, CONVERTING)
+    replace_node(mounted, 2, OURS)
     go_on()
     if soak:
-        replace_node(mounted, 3, UNCONVERTED)
+        replace_node(mounted, 3, OURS)
         go_on()
     mounted.cluster.sheepctl("vdi", "snapshot", "vm", "--tag", "ours")
     # And back: whoever regrets it loses nothing.
     for number in (1, 3) if soak else (1,):
-        replace_node(mounted, number, former)
+        refill_node(mounted, number, former)
         go_on()
     replace_mount(mounted, former)
     go_on()
@@ -132,57 +126,26 @@ def test_versions_work_side_by_side_and_no_commit_is_lost(
 
 @only_at_full_length
 @pytest.mark.parametrize("former", [FIRST], indirect=True)
-def test_the_daemons_of_the_first_release_are_replaced_and_come_back(former, tmp_path):
+def test_the_daemons_of_the_first_release_are_replaced(former, tmp_path):
     """Its mount cannot hand over open files, so the mount is ours throughout."""
     if reason := missing_for_mount():
         pytest.skip(reason)
     cluster = QuickCluster(tmp_path / "data")
-    cluster.env = UNCONVERTED
     with running(cluster, tmp_path / "mnt") as mounted:
         path = mounted.create("vm", "32M")
         writer = Writer(path, tmp_path / "writer", 1, 0)
-        for env, version in ((former, RELEASES[FIRST]), (OURS, __version__)):
-            for number in (1, 2, 3):
-                replace_node(mounted, number, env)
-                assert version_of(mounted, number) == version
-                until_fsyncs(writer, 20)
+        for number in 1, 2, 3:
+            refill_node(mounted, number, former)
+            assert version_of(mounted, 3 + number) == RELEASES[FIRST]
+            until_fsyncs(writer, 20)
+        for number in 1, 2, 3:
+            replace_node(mounted, number, OURS, node_id=3 + number)
+            assert version_of(mounted, 3 + number) == __version__
+            until_fsyncs(writer, 20)
         written, _ = writer.end()
         assert not writer.errors()
         check(path, written)
         mounted.assert_replicas_agree("vm")
-
-
-@only_at_full_length
-@pytest.mark.parametrize("former", ["b71d4b1"], indirect=True)
-def test_the_former_version_refuses_an_intent_log_and_starts_after_a_clean_stop(
-    mounted: Mounted, former: dict[str, str], tmp_path: Path
-) -> None:
-    cluster = mounted.cluster
-    node, directory = cluster.nodes[1], cluster.node_directory(1)
-    path = mounted.create("vm", "32M")
-    replace_node(mounted, 1, UNCONVERTED)
-    writer = Writer(path, tmp_path / "writer", 1, 0)
-    wait_for(lambda: superblock.read(FileDisk(directory)).log, 30, "an intent log")
-    until_fsyncs(writer, 20)
-    node.kill()
-    written, _ = writer.end()
-
-    def files() -> dict[Path, tuple[int, int]]:
-        return {p: (p.stat().st_ino, p.stat().st_ctime_ns) for p in directory.rglob("*")}
-
-    before = files()
-    node.env = former
-    cluster.start_node(1, wait=False)
-    wait_for(lambda: node.exit_code is not None, 30, "the former daemon to end")
-    assert node.exit_code
-    assert "format 6" in node.last_words()
-    assert files() == before
-    node.env = UNCONVERTED
-    cluster.start_node(1)
-    mounted.wait_healthy()
-    replace_node(mounted, 1, former)
-    check(path, written)
-    mounted.assert_replicas_agree("vm")
 
 
 @only_at_full_length

@@ -15,18 +15,14 @@ from storaged.store.base_store import BaseStore
 class BadSectors:
     """Blocks of one object that a store on a real file system cannot read.
 
-    `left`: their numbers; in an object's file, those behind the data are of header and table.
-    With segments, wait for `Drive.is_in_place` first.
+    `left`: their numbers. Wait for `Drive.is_in_place` first.
     """
 
     def __init__(self, store: BaseStore, oid: int, *blocks: int) -> None:
         self.left = set(blocks)
         disk = store.directory.disk
         drive = Drive(disk.root)
-        self._spots = {
-            n: drive.spots(oid, n)[0] if drive.has_segments else (f"{oid:016x}", n * BLOCK_SIZE)
-            for n in blocks
-        }
+        self._spots = {n: drive.spots(oid, n)[0] for n in blocks}
         self._pread, self._pwrite = disk.pread, disk.pwrite
         for name in ("pread", "pread_nowait", "pwrite"):
             setattr(disk, name, getattr(self, name))

@@ -1,7 +1,7 @@
-"""A node's objects as its drive has them, with either engine, and ways to damage them.
+"""A node's objects as its drive has them, and ways to damage them.
 
 Always holds: looking changes nothing, and works while the daemon runs. It shows what a start would
-find, so with segments only what has reached the log: at a flush, or else after 0.1 s.
+find, so only what has reached the log: at a flush, or else after 0.1 s.
 """
 
 from __future__ import annotations
@@ -18,7 +18,6 @@ from typing import Any, NamedTuple
 from fakes.faulty_disk import BLOCK, FaultyDisk
 from fakes.small_store import SMALL_STORE
 from sheepfs.core.errors import CorruptError, ObjectNotFoundError, SheepError
-from sheepfs.core.geometry import BLOCKS_PER_OBJECT
 from storaged.segments.effects import Effects
 from storaged.segments.files import TABLES
 from storaged.segments.keys import SHELF
@@ -29,12 +28,7 @@ from storaged.segments.tasks import Inline
 from storaged.store import superblock
 from storaged.store.disk import Disk, DiskHealth, FileDisk
 from storaged.store.format import (
-    META_OFFSET,
-    META_SIZE,
-    SUMS,
     block_sum,
-    cluster_hash,
-    decode_meta,
 )
 
 _ALL = 1 << 30
@@ -116,48 +110,6 @@ class SegmentView(ReadOnlyStore):
         return set(self._appends[-1].values())
 
 
-class FileView:
-    """Object files, without their bases and the intent log."""
-
-    def __init__(self, disk: Disk, cluster: str) -> None:
-        self._disk, self._cluster = disk, cluster_hash(cluster)
-        paths = ["objects"]
-        for _ in range(3):
-            paths = [f"{path}/{name}" for path in paths for name in disk.listdir(path)]
-        self._paths = {int(path[-16:], 16): path for path in paths if path[-17] == "/"}
-
-    def oids(self) -> set[int]:
-        return set(self._paths)
-
-    def quarantined(self) -> list[int]:
-        return [int(name[:16], 16) for name in self._disk.listdir("quarantine")]
-
-    def path(self, oid: int) -> str:
-        if oid not in self._paths:
-            raise ObjectNotFoundError(f"object {oid:016x} is not here")
-        return self._paths[oid]
-
-    def _meta(self, oid: int) -> Any:
-        meta = _read(self._disk, Spot(self.path(oid), META_OFFSET), META_SIZE)
-        return decode_meta(oid, self._cluster, meta)
-
-    def version(self, oid: int) -> int:
-        return self._meta(oid)[0].version
-
-    def sums(self, oid: int) -> tuple[int, ...]:
-        return SUMS[BLOCKS_PER_OBJECT].unpack(self._meta(oid)[1])
-
-    def places(self, oid: int) -> dict[int, Spot]:
-        path = self.path(oid)
-        return {block: Spot(path, block * BLOCK) for block in range(BLOCKS_PER_OBJECT)}
-
-    def logged(self, oid: int) -> dict[int, Spot]:
-        return {}
-
-    def close(self) -> None:
-        pass
-
-
 def _read(disk: Disk, spot: Spot, length: int = BLOCK) -> bytes:
     fd = disk.open(spot.path)
     try:
@@ -184,21 +136,16 @@ class Drive:
 
     @property
     def has_segments(self) -> bool:
-        """Whether it has a segment store."""
+        """Whether it has a segment store yet."""
         with self._disk() as disk:
             block = superblock.read(disk)
         return bool(block and block.has_segments)
 
     @contextmanager
-    def view(self) -> Iterator[SegmentView | FileView]:
+    def view(self) -> Iterator[SegmentView]:
         """Open it once for many questions: each opening of a segment store reads its whole log."""
-        with self._disk() as disk:
-            block = superblock.read(disk)
-            assert block is not None
-            is_new = block.has_segments
-            view = SegmentView(disk, SMALL_STORE) if is_new else FileView(disk, block.cluster)
-            with closing(view):
-                yield view
+        with self._disk() as disk, closing(SegmentView(disk, SMALL_STORE)) as view:
+            yield view
 
     def _look(self, question: Callable[[Any], Any]) -> Any:
         for _ in range(0 if isinstance(self._where, FaultyDisk) else 5):
@@ -221,9 +168,9 @@ class Drive:
         return self._look(lambda view: view.version(oid))
 
     def spots(self, oid: int, block: int = 0) -> list[Spot]:
-        """Return a block's place, and then its copy in a segment store's log, if any.
+        """Return a block's place, and then its copy in the log, if any.
 
-        With segments, a hole or a packed block has neither: KeyError.
+        A hole or a packed block has neither: KeyError.
         """
         found = self._look(lambda view: (view.places(oid)[block], view.logged(oid).get(block)))
         return list(filter(None, found))
@@ -246,7 +193,7 @@ class Drive:
     def wait_in_place(self, oid: int, block: int = 0) -> None:
         """Block until a daemon in another process has put a block in its place."""
         deadline = time.monotonic() + 30
-        while self.has_segments and not self.is_in_place(oid, block):
+        while not self.is_in_place(oid, block):
             assert time.monotonic() < deadline, f"block {block} of {oid:016x} is not in place"
             time.sleep(0.05)
 
@@ -260,6 +207,12 @@ class Drive:
 
         for spot in self._look(spots):
             self.flip(spot)
+
+    def lose_page(self, oid: int) -> None:
+        """Damage both copies of an object's first page of slots."""
+        path, offset = self._look(lambda view: view.pages(oid)[0])
+        for each in path, f"{path}.second":
+            self.flip(Spot(each, offset))
 
     def flip(self, spot: Spot) -> None:
         """Flip a bit of any file."""
@@ -282,13 +235,6 @@ class Drive:
         A segment store must not be running: no accident takes just an object from one. There,
         `rot(oid)` is the nearest, or `store.delete(oid)` within the daemon's process.
         """
-        with self._disk() as disk:
-            disk = self._where if isinstance(self._where, FaultyDisk) else disk
-            if not self.has_segments:
-                for path in self._look(lambda view: list(map(view.path, oids))):
-                    disk.unlink(path)
-                    disk.fsync_dir(path.rpartition("/")[0])
-                return
         self.apply(self._look(lambda view: [Delete(oid, view.version(oid)) for oid in oids]))
 
     def apply(self, rows: list[Row]) -> None:

@@ -1,4 +1,4 @@
-"""A layer whose writes do not become durable for a while, with either engine."""
+"""A layer whose writes do not become durable for a while."""
 
 from contextlib import contextmanager
 from threading import Event
@@ -12,10 +12,7 @@ from sheepfs.core.geometry import data_object
 def slow_layer(node, layer):
     """Write much to a layer; yield an event that is set once the node waits for the drive."""
     store, begun, may_end = node.store, Event(), Event()
-    if hasattr(store, "segments"):
-        slow = store.segments._journal, "_write_durably"
-    else:
-        slow = store.directory.disk, "syncfs"
+    slow = store.segments._journal, "_write_durably"
     real = getattr(*slow)
 
     def slowly(*arguments):

@@ -8,6 +8,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
+from functools import partial
 from pathlib import Path
 from unittest.mock import patch
 from uuid import uuid4
@@ -15,12 +16,14 @@ from uuid import uuid4
 import trio
 
 from fakes.small_store import SMALL_STORE
-from fakes.store_probe import probe_of
+from fakes.store_probe import Probe
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
 from sheepfs.core.errors import SheepError
 from sheepfs.core.geometry import MAX_SERIAL
+from sheepfs.core.wire import Op
 from sheepfs.net.router import Router
 from sheepfs.net.transport import TCP
+from storaged.engine.objects import SegmentObjects
 from storaged.engine.opening import open_store
 from storaged.membership.hearsay import Hearsay
 from storaged.recovery.recovery import Recovery
@@ -29,7 +32,6 @@ from storaged.replica.local import Local
 from storaged.replica.replica import Replica
 from storaged.segments.sizes import Sizes
 from storaged.server import Server
-from storaged.store.objects import ObjectStore
 
 PG_COUNT = 4
 
@@ -57,7 +59,7 @@ class StaticNode:
         self.address = ""
         self.joined: list[JoinedGroup] = []
         self.disk_errors: list[SheepError] = []
-        self.store: ObjectStore
+        self.store: SegmentObjects
         self.replica: Replica
         self.scope: trio.CancelScope | None = None
         self._ended = trio.Event()
@@ -65,20 +67,24 @@ class StaticNode:
 
     async def start(self) -> None:
         """Run as a new incarnation, once the former one has closed its store."""
-        await self._ended.wait()
+        await self.ended()
         self._ended = trio.Event()
         self.incarnation += 1
         await self.cluster.nursery.start(self._run)
 
+    async def ended(self) -> None:
+        """Wait until a stopped node has closed its store."""
+        await self._ended.wait()
+
     def _open(self) -> None:
         with patch.object(Sizes, "of_drive", lambda _: SMALL_STORE):
             self.store = open_store(self.path, self.cluster.uuid, PG_COUNT, reserve_bytes=0)
-        self.probe = probe_of(self.store, PG_COUNT)
+        self.probe = Probe(self.store)
 
     @asynccontextmanager
     async def at_rest(self, clean: bool = True) -> AsyncIterator[None]:
         """Open the store of a stopped node for `probe`."""
-        await self._ended.wait()
+        await self.ended()
         self._open()
         try:
             yield
@@ -249,3 +255,16 @@ async def static_cluster(
             yield cluster, router
         finally:
             nursery.cancel_scope.cancel()
+
+
+def counted(cluster: StaticCluster, op: Op = Op.READ) -> list[int]:
+    """Return a list that gets the number of each node that is asked to read."""
+    asked: list[int] = []
+
+    def note(number, handle, *request):
+        asked.append(number)
+        handle(*request)
+
+    for number, node in cluster.nodes.items():
+        node.server.handlers[op] = partial(note, number, node.server.handlers[op])
+    return asked

@@ -1,15 +1,13 @@
-"""Reading, changing and damaging an open store behind its daemon's back, with either engine."""
+"""Reading, changing and damaging an open store behind its daemon's back."""
 
 from __future__ import annotations
 
 from pathlib import Path
-from unittest.mock import Mock, patch
-
-from store import helpers
+from unittest.mock import patch
 
 from fakes.drive import Drive, answer
-from sheepfs.core.errors import NoSpaceError, SheepError
-from sheepfs.core.geometry import BLOCK_SIZE, pg_of, pool_of
+from sheepfs.core.errors import SheepError
+from sheepfs.core.geometry import BLOCK_SIZE
 from storaged.engine.waiting import ask
 from storaged.segments import rows
 from storaged.segments.tasks import Inline
@@ -17,10 +15,9 @@ from storaged.store.base_store import NotReadyError
 
 
 class Probe:
-    """What is the same for both engines."""
-
-    def __init__(self, store, pg_count):
-        self._store, self._pg_count = store, pg_count
+    def __init__(self, store):
+        self._store, self._segments, self._state = store, store.segments, store.segments._state
+        self._withheld = []
         self._space = store.directory.space
 
     async def overwrite(self, oid, offset, data):
@@ -33,70 +30,6 @@ class Probe:
     async def spoil(self, oid, offset=0):
         """Damage a byte of data."""
         await self.overwrite(oid, offset, b"\xaa")
-
-    def fill(self, blocks=0):
-        """Leave only the reserve, and room for writes of so many new blocks."""
-        self._space._reserve, self._space._budget = 1 << 60, blocks * BLOCK_SIZE
-        self._space.has_room = False
-
-    def free(self):
-        """Undo `fill` or `fill_unnoticed`."""
-        self._space._reserve = 0
-
-
-class FileProbe(Probe):
-    """For a file for each object."""
-
-    def read(self, oid, offset=0, length=BLOCK_SIZE):
-        """Return verified bytes."""
-        return helpers.get(self._store, oid, offset, length)
-
-    def write(self, oid, offset, data, version, *, create=False, base=None):
-        """Write under any version, not durably; with `create`, to zeros or a copy of `base`."""
-        self._store.mark([oid])
-        pool, pg = pool_of(oid), pg_of(oid, self._pg_count)
-        self._store.write(oid, offset, data, version, create=create, pool=pool, pg=pg, base=base)
-
-    def delete(self, oid):
-        if self._store.has(oid):
-            self._store.delete(oid)
-
-    def set_lineage(self, oid, lineage):
-        self._store.accept_unverified(oid, lineage)
-
-    @property
-    def is_flushed(self):
-        """Whether every change is durable."""
-        return helpers.is_flushed(self._store)
-
-    async def flush(self):
-        helpers.flush(self._store)
-
-    async def put_in_place(self):
-        """Have reads go to each block's place on the drive, so that damage there shows."""
-
-    async def cool(self, oid):
-        """Make the next change of a flushed object wait: for its mark, or for its record."""
-        for _ in range(2):
-            self._store.trim_marks()
-        assert not self._store.is_marked(oid)
-
-    def fill_unnoticed(self):
-        """Refuse new blocks, but go on telling mounts that there is room."""
-        self._space.take = Mock(side_effect=NoSpaceError("full to the last byte"))
-
-    def free(self):
-        super().free()
-        vars(self._space).pop("take", None)
-
-
-class SegmentProbe(Probe):
-    """The same for the segment store."""
-
-    def __init__(self, store, pg_count):
-        super().__init__(store, pg_count)
-        self._segments, self._state = store.segments, store.segments._state
-        self._withheld = []
 
     def _blocking(self, operation, *arguments):
         with patch.object(self._state.tasks.workers, "start_read", Inline().start_read):
@@ -116,6 +49,7 @@ class SegmentProbe(Probe):
         return bytes(data)
 
     def write(self, oid, offset, data, version, *, create=False, base=None):
+        """Write under any version, not durably; with `create`, to zeros or a copy of `base`."""
         if create:
             self.delete(oid)  # Or it might count as a retry.
         prev = entry.version if (entry := self._store.get(base or oid)) else 0
@@ -140,38 +74,33 @@ class SegmentProbe(Probe):
         await ask(self._segments.flush)
 
     async def put_in_place(self):
+        """Have reads go to each block's place on the drive, so that damage there shows."""
         await ask(self._segments.settle)
 
     async def cool(self, oid):
+        """Make the next change of an object wait for its record."""
         await self.put_in_place()
         self._state.cache.pages.clear()
 
     def fill(self, blocks=0):
-        super().fill(blocks)
+        """Leave only the reserve, and room for writes of so many new blocks."""
+        self._space._reserve, self._space._budget = 1 << 60, blocks * BLOCK_SIZE
+        self._space.has_room = False
         self.fill_unnoticed(blocks)
 
     def fill_unnoticed(self, blocks=0):
+        """Refuse new blocks, but go on telling mounts that there is room."""
         data = self._state.data
         data.provide = lambda *_: []
         self._withheld += data.pool[blocks:]
         del data.pool[blocks:]
 
     def free(self):
-        super().free()
+        """Undo `fill` or `fill_unnoticed`."""
+        self._space._reserve = 0
         vars(self._state.data).pop("provide", None)
         self._state.data.pool += self._withheld
         self._withheld = []
-
-
-def probe_of(store, pg_count):
-    """Return the probe for a store's engine."""
-    return (SegmentProbe if store.directory.superblock.has_segments else FileProbe)(store, pg_count)
-
-
-def spoil_file(directory, oid, offset, data=b"\xaa" * 4):
-    """Change an object's file anywhere: in its header or a hole, or while its daemon is stopped."""
-    (path,) = directory.glob(f"objects/*/*/{oid:016x}")
-    _put(path, offset, data)
 
 
 def _put(path, offset, data):

@@ -14,7 +14,7 @@ from trio.testing import MockClock
 
 from fakes.drive import Drive
 from fakes.memory_etcd import FakeEtcd, FakeServer
-from fakes.store_probe import probe_of
+from fakes.store_probe import Probe
 from fakes.waiting import DEADLINE_S, wait_until
 from sheepctl.commandline.parser import build_parser
 from sheepctl.commands.vdi import vdi_create
@@ -29,9 +29,9 @@ from sheepfs.core.records import LayerRecord, VdiRecord
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.transfer import accept, propose_acceptance
 from storaged.daemon import Daemon, Machine, Options
+from storaged.engine.directory import SegmentDirectory
 from storaged.engine.opening import open_store
 from storaged.membership.epoch_memory import EpochMemory, refuse_restored
-from storaged.store.directory import DataDirectory
 
 KEYS = Keys("test")
 MESSAGE = "sheepctl metadata accept"
@@ -190,9 +190,9 @@ class OneNode:
     async def write_to_new_vdi(self) -> tuple[VdiRecord, int]:
         """Make a VDI and an object of it while the daemon does not run; give record and id."""
         made = await Catalog(self.server.client(), KEYS).vdis.create("late.raw", 1 << 30, copies=1)
-        store = open_store(self.path, DataDirectory.cluster_of(self.path), 4)
+        store = open_store(self.path, SegmentDirectory.cluster_of(self.path), 4)
         oid = data_object(made.layer, 0)
-        probe_of(store, 4).write(oid, 0, b"x", 1, create=True)
+        Probe(store).write(oid, 0, b"x", 1, create=True)
         store.close()
         return made, oid
 
@@ -235,7 +235,7 @@ async def test_a_daemon_with_objects_of_layers_that_etcd_does_not_know_is_refuse
     node.server.restore(older, 1 << 30)
     etcd = node.server.client()
     # Even if the map were no older.
-    cluster = DataDirectory.cluster_of(node.path)
+    cluster = SegmentDirectory.cluster_of(node.path)
     await put(etcd, KEYS.map, ClusterMap(node.remembered(), cluster).encoded)
     assert "last layer" in await node.refused()
 

@@ -10,10 +10,9 @@ from typing import Any
 import pytest
 import trio
 from replication.test_cached_file import evict
-from replication.test_local_copies import counted
 
 from fakes.drive import Drive
-from fakes.static_cluster import StaticCluster, static_cluster
+from fakes.static_cluster import StaticCluster, counted, static_cluster
 from fakes.static_mount import LAYER, StaticMount, StaticRecord
 from fakes.waiting import wait_until
 from replica.test_cold_reads import make_cold, put_in_place
@@ -23,7 +22,6 @@ from sheepfs.core.errors import SheepError
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, data_object, map_object
 from sheepfs.core.wire import MAX_READS, READS_ROW, Op
 from sheepfs.kernels import block_reads
-from sheepfs.replication.local_copies import READS_BEFORE, LocalCopies
 from storaged.replica import batched_reads
 from storaged.replica.batched_reads import BatchedReads
 from storaged.store.format import block_sum
@@ -34,11 +32,6 @@ BLOCKS = [bytes([n]) * BLOCK_SIZE for n in range(MAX_READS + 6)]
 """The first one is a hole."""
 ALL = range(len(BLOCKS) - 1, -1, -1)
 """Backwards, because streams are not batched."""
-
-
-@pytest.fixture(autouse=True)
-def _no_local_reads(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(LocalCopies, "_begin_soon", lambda *_: None)
 
 
 @pytest.fixture(params=[poller.run, trio.run], ids=["ring", "threads"])
@@ -81,16 +74,7 @@ def source(cluster: StaticCluster, mount: StaticMount) -> Any:
     return cluster.nodes[link.node]
 
 
-@pytest.mark.parametrize(
-    "state",
-    [
-        "cached",
-        "cold",
-        "partly cold",
-        pytest.param("closed", marks=pytest.mark.files_engine),
-        "inherited",
-    ],
-)
+@pytest.mark.parametrize("state", ["cached", "cold", "partly cold", "inherited"])
 def test_blocks_that_are_read_together_share_frames(tmp_path: Path, run: Any, state: str) -> None:
     async def main() -> None:
         async with written(tmp_path) as (cluster, mount):
@@ -100,9 +84,7 @@ def test_blocks_that_are_read_together_share_frames(tmp_path: Path, run: Any, st
                 await mount.write(BLOCK_SIZE, BLOCKS[1])
             elif state != "cached":
                 evict(node.path / Drive(node.path).spots(OID, 1)[0].path)
-            if state == "closed":
-                node.store.directory.files.drop(node.store.get(OID))
-            elif state == "partly cold":
+            if state == "partly cold":
                 await read_together(mount, ALL[::3])
             single, batches = counted(cluster), counted(cluster, Op.READS)
             before = node.server.traffic.read.count
@@ -173,21 +155,6 @@ async def test_a_malformed_request_is_refused(tmp_path: Path, size: int) -> None
     async with written(tmp_path) as (_, mount):
         with pytest.raises(SheepError, match="reads in a payload"):
             await mount.router.links[1].call(Op.READS, bytes(size))
-
-
-@pytest.mark.files_engine
-@pytest.mark.parametrize("is_cold", [False, True])
-async def test_only_cached_reads_lead_to_local_reads(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_cold: bool
-) -> None:
-    opened: list[int] = []
-    monkeypatch.setattr(LocalCopies, "_begin_soon", lambda _, oid: opened.append(oid))
-    async with written(tmp_path) as (cluster, mount):
-        if is_cold:
-            make_cold(source(cluster, mount), monkeypatch)
-        for block in ALL[:READS_BEFORE]:
-            assert await read_bytes(mount.volume, block * BLOCK_SIZE, BLOCK_SIZE) == BLOCKS[block]
-        assert opened == ([] if is_cold else [OID])
 
 
 class HungRing:

@@ -8,16 +8,14 @@ import pytest
 import trio
 
 from fakes.bad_sectors import BadSectors
+from fakes.drive import Drive
 from fakes.static_cluster import StaticCluster, static_cluster
-from fakes.store_probe import spoil_file
 from fakes.waiting import DEADLINE_S, wait_until
 from sheepfs.core.errors import CorruptError
 from sheepfs.core.geometry import data_object, make_layer, pg_of
 from sheepfs.core.wire import FLAG_CREATE, Op
 from sheepfs.net.router import Router
-from storaged.store.format import META_OFFSET
-
-pytestmark = pytest.mark.both_engines
+from storaged.segments.record import PAGE_SLOTS
 
 BLOCK = 4096
 OID, OTHER = (data_object(make_layer(1, 2, 3), i) for i in range(2))
@@ -138,15 +136,17 @@ async def test_what_one_damaged_copy_lacks_comes_from_another(tmp_path: Path) ->
         assert [read(cluster, 3, OID, i) for i in range(8)] == [b"a" * BLOCK] * 8
 
 
-@pytest.mark.files_engine
-async def test_a_last_copy_with_a_damaged_header_keeps_no_other_object_from_its_second(
+async def test_a_last_copy_with_a_lost_page_keeps_no_other_object_from_its_second(
     tmp_path: Path,
 ) -> None:
     async with static_cluster(tmp_path, 3) as (cluster, router):
         cluster.nodes[2].stop()
         await lone(cluster, router)
+        await change(cluster, router, OID, b"b" * PAGE_SLOTS * BLOCK, V, V + 1)
+        await cluster.nodes[1].probe.put_in_place()
         cluster.nodes[1].stop()
-        spoil_file(cluster.nodes[1].path, OID, META_OFFSET + 20)
+        await cluster.nodes[1].ended()
+        Drive(cluster.nodes[1].path).lose_page(OID)
         await cluster.nodes[1].start()
         await cluster.nodes[3].start()
         cluster.publish([1], [3])

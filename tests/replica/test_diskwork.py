@@ -34,7 +34,6 @@ async def test_writes_do_not_wait_for_the_many_reads_of_a_busy_disk() -> None:
             reads_end.set()
 
 
-@pytest.mark.both_engines
 async def test_nobody_waits_for_what_is_read_before_the_first_write_to_an_object(
     tmp_path: Path,
 ) -> None:
@@ -62,7 +61,6 @@ async def test_nobody_waits_for_what_is_read_before_the_first_write_to_an_object
 
 
 @pytest.mark.usefixtures("only_flushes_sync")
-@pytest.mark.both_engines
 async def test_a_daemon_that_stops_waits_for_the_last_flush(tmp_path: Path) -> None:
     """Its thread uses files that are closed next."""
     async with static_cluster(tmp_path, 1) as (cluster, router):

@@ -1,4 +1,4 @@
-"""Flushes side by side, and what a node does ahead of and behind a stream of writes."""
+"""Flushes side by side."""
 
 from __future__ import annotations
 
@@ -10,22 +10,16 @@ from unittest.mock import patch
 import pytest
 import trio
 import trio.testing
-from store.helpers import flush, put
 
 from fakes.slow_layer import slow_layer
 from fakes.static_cluster import static_cluster
-from fakes.static_mount import StaticMount, StaticRecord
 from fakes.waiting import BLOCKED_S, DEADLINE_S, wait_until
 from replica.test_damaged_source import BLOCK, OID
 from sheepfs.core.errors import DiskError
-from sheepfs.core.geometry import OBJECT_SIZE, data_object, layer_of, make_layer
+from sheepfs.core.geometry import layer_of, make_layer
 from sheepfs.core.wire import Op
-from storaged.replica import checkpoints, durability
 from storaged.replica.requests import TASK_BYTES
-from storaged.store import dirtylog
 from storaged.store.disk import DiskHealth
-
-MIB = 1 << 20
 
 
 async def test_no_vdi_waits_for_the_flush_of_another(tmp_path: Path) -> None:
@@ -61,43 +55,6 @@ async def test_two_syncs_of_one_file_both_fail_though_linux_tells_only_one() -> 
         may_end.set()
 
 
-@pytest.mark.files_engine
-async def test_a_stream_is_marked_ahead_and_written_behind(tmp_path: Path) -> None:
-    async with static_cluster(tmp_path) as (cluster, _):
-        mount, node = StaticMount(cluster, StaticRecord()), cluster.nodes[1]
-        await mount.start()
-        disk = node.store.directory.disk
-        with (
-            patch.object(node.store, "mark", wraps=node.store.mark) as mark,
-            patch.object(disk, "write_out", wraps=disk.write_out) as write_out,
-        ):
-            for offset in range(0, 3 * OBJECT_SIZE, MIB):
-                await mount.write(offset, b"a" * MIB)
-            assert mark.call_count == 1
-            await wait_until(lambda: write_out.call_count == 3)
-            # No sync would tell of this error again.
-            write_out.side_effect = OSError(errno.EIO, "lost")
-            for offset in (3 * OBJECT_SIZE, 4 * OBJECT_SIZE - MIB):
-                await mount.write(offset, b"b" * MIB)
-            await wait_until(lambda: bool(node.disk_errors))
-        node.clean = False
-
-
-@pytest.mark.files_engine
-async def test_small_first_writes_share_marks_that_do_not_crowd_out_others(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(dirtylog, "MAX_MARKS", 4)
-    async with static_cluster(tmp_path) as (cluster, _):
-        mount, store = StaticMount(cluster, StaticRecord()), cluster.nodes[1].store
-        await mount.start()
-        with patch.object(store, "mark", wraps=store.mark) as mark:
-            for index in (3, 0, 2, 1):
-                await mount.write(index * OBJECT_SIZE, b"a")
-        assert mark.call_count == 1
-        assert not store.needs_trim
-
-
 async def test_who_waits_for_a_sync_of_everything_shares_the_next_one() -> None:
     health, may_end, calls = DiskHealth(), Event(), list[None]()
 
@@ -127,29 +84,3 @@ async def test_flushes_that_wait_count_as_held_for_their_client(tmp_path: Path) 
                 await wait_until(lambda: node.server.statistics()["held_bytes"] >= 100 * TASK_BYTES)
                 may_end.set()
         await wait_until(lambda: not node.server.statistics()["held_bytes"])
-
-
-@pytest.mark.files_engine
-async def test_what_a_flush_logs_after_it_had_to_wait_gets_its_checkpoint(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(durability, "FLUSHES", 1)
-    monkeypatch.setattr(checkpoints, "LONGEST_S", 0.01)
-    async with static_cluster(tmp_path, 1) as (cluster, router):
-        node, link, may_end = cluster.nodes[1], router.links[1], Event()
-        store, other = node.store, make_layer(5, 6, 3)
-        put(store, OID, 0, b"a" * BLOCK, create=True)
-        flush(store)
-        store.grow_log()
-        put(store, OID, 0, b"b" * BLOCK)
-        for oid in OID + 1, data_object(other, 0):
-            put(store, oid, 0, b"c" * BLOCK, create=True)
-        with patch.object(store.directory.disk, "fdatasync", lambda fd: may_end.wait(BLOCKED_S)):
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(lambda: link.call(Op.FLUSH, version=other))
-                await wait_until(lambda: node.server.statistics()["held_bytes"] >= TASK_BYTES)
-                nursery.start_soon(lambda: link.call(Op.FLUSH, version=layer_of(OID)))
-                await wait_until(lambda: node.server.statistics()["held_bytes"] >= 2 * TASK_BYTES)
-                may_end.set()
-        assert store.log.count
-        await wait_until(lambda: store.log.is_empty)

@@ -24,7 +24,7 @@ from sheepfs.replication.object_reader import ObjectReader
 from sheepfs.replication.replicator import Replicator
 from storaged.replica.pacing import PIECE
 
-pytestmark = [pytest.mark.both_engines, pytest.mark.usefixtures("short_pieces")]
+pytestmark = pytest.mark.usefixtures("short_pieces")
 
 VDI, LAYER = 2, make_layer(2, 2, 3)
 OID = data_object(LAYER, 0)

@@ -3,7 +3,6 @@
 from contextlib import asynccontextmanager
 from unittest.mock import Mock
 
-import pytest
 from segments.rig import block, oid
 
 from fakes.static_cluster import PG_COUNT, Credulous, static_cluster
@@ -22,8 +21,6 @@ from sheepfs.core.wire import (
 )
 from sheepfs.net.link import next_request
 from storaged.engine.waiting import ask
-
-pytestmark = pytest.mark.segments_engine
 
 
 class Holder:

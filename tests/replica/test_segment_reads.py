@@ -2,7 +2,6 @@
 
 import os
 
-import pytest
 import trio
 
 from fakes.drive import Drive
@@ -14,8 +13,6 @@ from replica.test_damaged_source import BLOCK, OID, V, change
 from sheepfs import poller
 from sheepfs.core.wire import FLAG_AHEAD, Op
 from storaged.replica import batched_reads
-
-pytestmark = pytest.mark.segments_engine
 
 
 def test_a_batch_in_the_ring_keeps_its_blocks_and_later_ones_see_memory(tmp_path, monkeypatch):

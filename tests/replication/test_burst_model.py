@@ -3,7 +3,6 @@
 import random
 from functools import partial
 
-import pytest
 import trio
 from replica.test_cold_reads import put_in_place
 
@@ -43,7 +42,6 @@ async def burst(mount, reads, breaks):
     return found
 
 
-@pytest.mark.both_engines
 @polled
 async def test_bursts_agree_with_a_model(tmp_path):
     rng, model, batched = random.Random(0), bytearray(SIZE), 0

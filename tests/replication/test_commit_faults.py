@@ -10,8 +10,6 @@ from sheepfs.core.errors import Status
 from sheepfs.core.geometry import OBJECT_SIZE, is_map_object
 from sheepfs.core.wire import Op
 
-pytestmark = pytest.mark.both_engines
-
 B, C = b"b" * BLOCK, b"c" * BLOCK
 
 

@@ -10,11 +10,10 @@ import trio
 from replica.test_cold_reads import put_in_place
 
 from fakes.drive import Drive
-from fakes.static_cluster import static_cluster
+from fakes.static_cluster import counted, static_cluster
 from fakes.static_mount import LAYER, StaticMount, StaticRecord
 from fakes.waiting import BLOCKED_S, DEADLINE_S, wait_until
 from replication.test_cached_file import evict
-from replication.test_local_copies import counted
 from sheepfs import poller
 from sheepfs.core.geometry import BLOCK_SIZE as BLOCK
 from sheepfs.core.geometry import OBJECT_SIZE, data_object
@@ -22,7 +21,6 @@ from sheepfs.core.wire import Op
 from sheepfs.replication import local_segments
 from storaged.replica.batched_reads import BatchedReads
 
-pytestmark = pytest.mark.segments_engine
 OID = data_object(LAYER, 0)
 A, B, ZEROS = b"a" * BLOCK, b"b" * BLOCK, bytes(BLOCK)
 
@@ -232,7 +230,6 @@ async def test_a_restarted_node_is_let_go_and_read_anew(tmp_path):
 @pytest.mark.parametrize("view", [{"layout": 99}, {"name": "sheepfs-view-0"}, {"pid": "self"}])
 async def test_a_node_whose_view_is_of_no_use_is_asked(tmp_path, view):
     async with holding(tmp_path, **view) as host:
-        assert not host.link.is_readable, "released mounts would look for object files"
         assert (await host.burst(9, 4, 2), host.asked) == ([ZEROS, A, A], 1)
         assert not host.node.store.segments._state.view
 
@@ -253,3 +250,28 @@ async def test_a_burst_goes_to_one_of_the_nearest_members(tmp_path, near):
         assert host.asked == asked + 3
         read = sorted((now.bytes - old) // BLOCK for now, old in zip(nodes, before, strict=True))
         assert read == ([0, 0, 9] if near == 1 else [3, 3, 3])
+
+
+@pytest.mark.parametrize("near", [1, 2, 3])
+async def test_the_member_on_this_host_is_asked(tmp_path, near):
+    async with holding(tmp_path, layout=99) as host:
+        for node in {1, 2, 3} - {near}:
+            host.mount.held.objects.segments.here.discard(link := host.mount.router.links[node])
+            link.directory = ""
+        asked = counted(host.cluster)
+        for _ in range(3):
+            assert await host.mount.read(0, 2) == b"aa"
+        assert asked == [near] * 3
+
+
+async def test_after_a_snapshot_the_member_with_the_cached_blocks_is_still_asked(tmp_path):
+    async with holding(tmp_path, layout=99) as host:
+        asked = []
+        for _ in range(4):
+            await host.mount.snapshot()
+            await host.mount.write(BLOCK, B)
+            await host.mount.flush()
+            now = counted(host.cluster)
+            assert await host.mount.read(0, BLOCK) == A
+            asked += now
+        assert asked == asked[:1] * 4 != []

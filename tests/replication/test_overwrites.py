@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import errno
 import random
 from pathlib import Path
 
 import pytest
-import trio
 from volume.test_write_back import BLOCK, burst, held_up, written_once
 
 from fakes.static_cluster import StaticCluster
 from fakes.static_mount import StaticMount
-from fakes.waiting import DEADLINE_S, wait_until
+from fakes.waiting import wait_until
 from sheepfs.callbacks import read_bytes
 from sheepfs.core.errors import Status
 from sheepfs.core.geometry import OBJECT_SIZE, data_object
@@ -128,26 +126,6 @@ async def test_a_batch_waits_for_an_object_that_is_held(tmp_path: Path) -> None:
             await wait_until(lambda: len(node.replica.requests.waiting[oid]) == 2)
         await mount.flush()
         assert copies(cluster, oid, BLOCK) == {b"c" * BLOCK}
-
-
-@pytest.mark.files_engine
-async def test_a_write_of_a_batch_that_fails_half_way_is_repaired(tmp_path):
-    async with written_once(tmp_path) as (cluster, mount):
-        await mount.write(0, b"a" * BLOCK)
-        disk = cluster.nodes[1].store.directory.disk
-        pwrite = disk.pwrite
-
-        def fail_once(fd, data, offset):
-            disk.pwrite = pwrite
-            pwrite(fd, data[:512], offset)
-            raise OSError(errno.ENOSPC, "no space")
-
-        disk.pwrite = fail_once
-        await write_many(mount, [(0, b"b" * BLOCK), (BLOCK, b"c" * BLOCK)])
-        with trio.fail_after(DEADLINE_S):
-            await mount.flush()
-        assert disk.pwrite is pwrite
-        assert copies(cluster, only_object(mount).oid, 2 * BLOCK) == {b"b" * BLOCK + b"c" * BLOCK}
 
 
 async def test_a_batch_waits_while_the_gate_is_held(tmp_path: Path) -> None:

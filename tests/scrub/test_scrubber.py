@@ -13,9 +13,9 @@ import pytest
 import trio
 
 from fakes.bad_sectors import BadSectors
+from fakes.drive import Drive
 from fakes.memory_etcd import FakeEtcd
 from fakes.static_cluster import PG_COUNT, StaticCluster, static_cluster
-from fakes.store_probe import spoil_file
 from fakes.waiting import wait_until
 from sheepfs.core.errors import RetryableError, UsageError
 from sheepfs.core.geometry import data_object, index_of, layer_of, make_layer, map_object, pg_of
@@ -28,8 +28,8 @@ from storaged.scrub import agreement, selfcheck
 from storaged.scrub import scrubber as scrub
 from storaged.scrub.schedule import Kind
 from storaged.scrub.scrubber import Scrubber
+from storaged.segments.record import PAGE_SLOTS
 from storaged.settings import Setting
-from storaged.store.format import META_OFFSET
 
 pytestmark = pytest.mark.usefixtures("short_pieces")
 
@@ -158,7 +158,6 @@ async def test_what_is_good_is_found_good(tmp_path: Path) -> None:
             assert told["checked_objects"] == 4
 
 
-@pytest.mark.both_engines
 async def test_a_bad_block_is_mended_durably_from_another_member(tmp_path: Path) -> None:
     async with scrubbed(tmp_path) as whole:
         await whole.nodes[2].probe.spoil(OID, 3 * BLOCK + 7)
@@ -169,28 +168,33 @@ async def test_a_bad_block_is_mended_durably_from_another_member(tmp_path: Path)
         assert whole.nodes[2].probe.is_flushed
 
 
-@pytest.mark.files_engine
-async def test_a_bad_header_is_mended_whether_the_object_is_open_or_not(tmp_path: Path) -> None:
+async def give_a_page(whole) -> None:
+    """Make the object too large for its record."""
+    for node in whole.nodes.values():
+        node.probe.write(OID, 0, b"a" * PAGE_SLOTS * BLOCK, node.store.get(OID).version + 1)
+        await node.probe.put_in_place()
+
+
+@pytest.mark.parametrize("is_cached", [False, True])
+async def test_a_lost_page_of_slots_is_mended(tmp_path: Path, is_cached: bool) -> None:
     async with scrubbed(tmp_path) as whole:
-        spoil_file(whole.nodes[1].path, OID, META_OFFSET + 20)
-        spoil_file(whole.nodes[3].path, OTHER, META_OFFSET + BLOCK + 1)
+        await give_a_page(whole)
+        node = whole.nodes[1]
+        node.probe.read(OID)
+        if not is_cached:
+            await node.probe.cool(OID)
+        Drive(node.path).lose_page(OID)
         await whole.run(Kind.DEEP)
-        assert whole.total("repaired") == 2
-        for number in (1, 3):
-            node = whole.nodes[number]
-            node.stop()
-            await node.start()
-            for oid in (OID, OTHER):
-                assert node.store.check(oid).is_good
+        assert whole.total("repaired") == 1
+        await node.probe.cool(OID)
+        assert (await node.replica.local.engine.check(OID)).is_good
+        assert whole.contents(OID, PAGE_SLOTS * BLOCK) == {b"a" * PAGE_SLOTS * BLOCK}
 
 
-@pytest.mark.parametrize(
-    "blocks", [(3, 5), pytest.param([META_OFFSET // BLOCK], marks=pytest.mark.files_engine)]
-)
-async def test_bad_sectors_are_written_anew(tmp_path: Path, blocks: Sequence[int]) -> None:
+async def test_bad_sectors_are_written_anew(tmp_path: Path) -> None:
     async with scrubbed(tmp_path) as whole:
         await whole.nodes[1].probe.put_in_place()
-        sectors = BadSectors(whole.nodes[1].store, OID, *blocks)
+        sectors = BadSectors(whole.nodes[1].store, OID, 3, 5)
         await whole.run(Kind.DEEP)
         await wait_until(lambda: whole.total("repaired") == 1)
         await whole.nodes[1].probe.put_in_place()
@@ -199,23 +203,17 @@ async def test_bad_sectors_are_written_anew(tmp_path: Path, blocks: Sequence[int
         assert not any(node.disk_errors for node in whole.nodes.values())
 
 
-@pytest.mark.files_engine
-async def test_the_bad_header_of_an_only_copy_is_written_anew_from_memory(tmp_path: Path) -> None:
+async def test_the_bad_page_of_an_only_copy_is_written_anew_from_its_twin(tmp_path: Path) -> None:
     async with scrubbed(tmp_path) as whole:
+        await give_a_page(whole)
         whole.cluster.publish([1])
-        sectors = BadSectors(whole.nodes[1].store, OID, META_OFFSET // BLOCK)
-        await whole.run(Kind.DEEP, 1)
-        assert not sectors.left
-        assert whole.status(1)["problems"] == []
-
-
-@pytest.mark.files_engine
-async def test_rot_in_a_hole_of_an_only_copy_is_repaired(tmp_path: Path) -> None:
-    async with scrubbed(tmp_path) as whole:
-        whole.cluster.publish([1])
-        spoil_file(whole.nodes[1].path, OID, 20 * BLOCK)
-        await whole.run(Kind.DEEP, 1)
-        assert (whole.total("repaired"), whole.status(1)["problems"]) == (1, [])
+        with (drive := Drive(whole.nodes[1].path)).view() as view:
+            (page,) = view.pages(OID)
+        for path in page.path, f"{page.path}.second":
+            drive.flip(page._replace(path=path))
+            await whole.run(Kind.DEEP, 1)
+            assert whole.status(1)["problems"] == []
+        assert (await whole.nodes[1].replica.local.engine.check(OID)).is_good
 
 
 async def test_members_that_are_damaged_in_different_places_mend_each_other(
@@ -232,7 +230,6 @@ async def test_members_that_are_damaged_in_different_places_mend_each_other(
         assert whole.total("unrepairable") == 0
 
 
-@pytest.mark.both_engines
 async def test_a_block_that_is_bad_everywhere_is_named_until_it_is_overwritten(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -262,7 +259,6 @@ async def test_a_block_that_is_bad_everywhere_is_named_until_it_is_overwritten(
         assert whole.total("repaired") == 0
 
 
-@pytest.mark.both_engines
 async def test_a_copy_that_a_map_names_and_a_member_lost_comes_back(tmp_path: Path) -> None:
     async with scrubbed(tmp_path, clean=False) as whole:
         for number in (1, 3):
@@ -329,7 +325,6 @@ async def test_good_copies_with_other_bytes_at_one_version_are_an_alarm_and_stay
         assert whole.total("unrepairable") == 0
 
 
-@pytest.mark.both_engines
 async def test_two_copies_that_agree_repair_a_third_of_their_version(tmp_path: Path) -> None:
     async with scrubbed(tmp_path, clean=False) as whole:
         version = await whole.fill(OID, b"b" * BLOCK, nodes=(2, 3))
@@ -350,7 +345,6 @@ async def test_of_copies_with_other_tables_the_one_with_bad_data_is_no_source(
         assert whole.total("repaired") == 1
 
 
-@pytest.mark.both_engines
 async def test_an_older_copy_never_takes_the_place_of_a_damaged_newer_one(tmp_path: Path) -> None:
     async with scrubbed(tmp_path) as whole:
         await whole.fill(OID, b"b" * BLOCK, nodes=(2,))
@@ -375,7 +369,6 @@ async def test_a_repair_that_may_not_go_back_leaves_a_newer_copy(tmp_path: Path)
         assert whole.contents(OID) == {b"a" * BLOCK}
 
 
-@pytest.mark.both_engines
 async def test_writes_beside_both_passes_are_never_taken_for_damage(tmp_path: Path) -> None:
     async with scrubbed(tmp_path, clean=False) as whole, trio.open_nursery() as nursery:
         links = [whole.nodes[1].router.link(2), whole.nodes[1].router.link(3)]

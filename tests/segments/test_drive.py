@@ -19,7 +19,7 @@ def test_damage_to_a_logged_block_survives_a_replay(is_real, tmp_path, monkeypat
     drive = Drive(disk or tmp_path)
 
     def opened():
-        return open_store(tmp_path, "c", 1, engine="segments", disk=disk).directory
+        return open_store(tmp_path, "c", 1, disk=disk).directory
 
     directory = opened()
     store = directory.segments

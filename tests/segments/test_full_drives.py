@@ -34,7 +34,7 @@ def _small(monkeypatch):
 
 
 def start(disk):
-    return open_store(Path("/drive"), "c", 4, engine="segments", disk=disk)
+    return open_store(Path("/drive"), "c", 4, disk=disk)
 
 
 async def put(store, oid, offset, data):

@@ -3,12 +3,12 @@
 import pytest
 
 from sheepfs.core.errors import UsageError
-from storaged.engine.opening import SEGMENTS, open_store
+from storaged.engine.opening import open_store
 from storaged.segments.sizes import PREALLOCATE, Sizes
 
 
 def taken_mib(path):
-    open_store(path, "c", 4, engine=SEGMENTS).close()
+    open_store(path, "c", 4).close()
     return sum(file.stat().st_blocks for file in path.rglob("*")) >> 11
 
 

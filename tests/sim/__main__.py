@@ -23,7 +23,6 @@ from sim import ageing, converting, family, segment_stores
 from sim.packing import EXPECTED
 from sim.planted import ALL
 from sim.scenario import Outcome, Size, harsh, one_by_one, run
-from storaged.engine.opening import FILES, chosen_engine
 
 KINDS = {"": one_by_one, "h": harsh, "f": family.scenario, "a": ageing.scenario}
 """What stands in front of a seed's number -> what it does."""
@@ -49,7 +48,7 @@ def _run(size: Size, seed: str) -> Outcome:
     kind, number = _split(seed)
     if kind == "a":
         return run(int(number), replace(size, nodes=3, packs=False), KINDS[kind], ageing.prepare)
-    size = replace(size, harsh=bool(kind), draws_sizes=size.engine != FILES)
+    size = replace(size, harsh=bool(kind), draws_sizes=True)
     if kind == "f":
         return run(int(number), size, KINDS[kind], segment_stores.fit_whole_objects)
     return run(int(number), size, KINDS[kind])
@@ -81,7 +80,7 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument("--only", default="", metavar="FAULT,…", help="leave all others out")
     parser.add_argument("--writethrough", action="store_true", help="mounts without a write cache")
     parser.add_argument("--packing", action="store_true", help="data moves to cold pools and back")
-    parser.add_argument("--engine", default=chosen_engine(), choices=segment_stores.ENGINES)
+    parser.add_argument("--converting", action="store_true", help="nodes restart on old files")
     parser.add_argument("--first", action="store_true", help="end with the first seed that fails")
     parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1)
     parser.add_argument("--history", metavar="FILE", help="write the last seed's history there")
@@ -115,7 +114,7 @@ def main() -> int:
         only=_names(arguments.only),
         bug=arguments.bug,
         has_write_cache=not arguments.writethrough,
-        engine=arguments.engine,
+        converts=arguments.converting,
         packs=arguments.packing,
         runs=arguments.runs,
     )
@@ -140,14 +139,13 @@ def main() -> int:
         if arguments.history:
             Path(arguments.history).write_text("\n".join(outcome.history))
     if failed:
-        again = f"python -m sim {failed[0]} --engine {size.engine}"
+        again = f"python -m sim {failed[0]}" + " --converting" * size.converts
         print(f"failed: {' '.join(failed)}; again: {again}", file=sys.stderr)
     is_untested = size.packs and _is_untested(seen, EXPECTED, len(seeds) >= 5)
-    if size.engine != FILES:
-        are_enough = sum(seed.startswith("h") for seed in seeds) >= 20 and not size.only
-        is_untested |= _is_untested(seen, segment_stores.EXPECTED, are_enough)
-        if size.engine == segment_stores.CONVERTING:
-            is_untested |= _is_untested(seen, converting.EXPECTED, are_enough)
+    are_enough = sum(seed.startswith("h") for seed in seeds) >= 20 and not size.only
+    is_untested |= _is_untested(seen, segment_stores.EXPECTED, are_enough)
+    if size.converts:
+        is_untested |= _is_untested(seen, converting.EXPECTED, are_enough)
     return int(bool(failed) or is_untested)
 
 

@@ -33,21 +33,15 @@ from sim.world import CLUSTER, PORT, World, down
 from storaged import presence, reports
 from storaged.cold import policies
 from storaged.segments import kin, store
-from storaged.store import dirtylog, index, intent_log, open_files, streams, token_log
+from storaged.store import streams, token_log
 
 MONDAY = datetime(2024, 1, 1, tzinfo=UTC)
 WEEK_S = 600.0
 RECLAIM_S = 0.1
 """About as long as the work that follows a deletion."""
 LIMITS = {
-    (intent_log, "MIN_BLOCKS"): 32,
-    (intent_log, "MAX_BLOCKS"): 32,
-    (dirtylog, "MAX_MARKS"): 16,
-    (dirtylog, "MAX_BYTES"): 16 * KIB,
-    (index, "MAX_CHANGES"): 32,
     (token_log, "_SLACK"): 32,
     (streams, "_MOST_STREAMS"): 8,
-    (open_files, "_MAX_OPEN"): 64,
     (accounts, "KEPT"): 16,
     (presence, "REMEMBERED"): 16,
     (reports, "MAX_VDIS"): 1,

@@ -35,20 +35,14 @@ def put_file(disk: FaultyDisk, path: str, source: FaultyDisk | None) -> None:
 def roll_back(disk: FaultyDisk, oid: int, earlier: FaultyDisk) -> None:
     """Make one object of a stopped node what it was on an earlier disk."""
     with Drive(earlier).view() as old, Drive(disk).view() as new:
-        if not Drive(disk).has_segments:
-            put_file(disk, old.path(oid), earlier)
-            return
         blocks = dict(enumerate(map(Block, old.blocks(oid, range(BLOCKS_PER_OBJECT)))))
         row = Patch(oid, new.version(oid), 0, old.version(oid), 0, blocks)
     Drive(disk).apply([row])
 
 
 def lose_content(disk: FaultyDisk, oid: int) -> None:
-    """Truncate an object's file, or turn its blocks into zeros."""
+    """Turn an object's blocks into zeros."""
     with Drive(disk).view() as view:
-        if not Drive(disk).has_segments:
-            put_file(disk, view.path(oid), None)
-            return
         for path, offset in (*view.places(oid).values(), *view.logged(oid).values()):
             disk.replace_block(path, offset // BLOCK, bytes(BLOCK))
 

@@ -15,8 +15,7 @@ from functools import partial
 import trio
 
 from fakes.drive import Drive
-from fakes.faulty_disk import BLOCK, FaultyDisk
-from sheepfs.core.geometry import BLOCKS_PER_OBJECT as OBJECT_BLOCKS
+from fakes.faulty_disk import FaultyDisk
 from sheepfs.core.records import RecoveryRecord
 from sim import damage, segment_damage
 from sim.clients import SimClient
@@ -224,12 +223,12 @@ class Faults:
                 await self._back_with_less(node, "stale", partial(setattr, node, "disk", snapshot))
 
     async def incomplete_directory(self) -> None:
-        """A node comes back without some of its object files, or without their content."""
+        """A node comes back without some of its objects, or without their content."""
 
         def lose_files(node: SimNode) -> None:
             if Drive(node.disk).has_segments:
                 segment_damage.lose_some(node.disk, self.world.rng)
-            for path in node.disk.paths("objects"):
+            for path in node.disk.paths("objects"):  # Not converted yet.
                 if not path.startswith(ONLY_COPIES) and (chance := self.world.rng.random()) < 0.6:
                     if chance < 0.4:
                         remove_file(node.disk, path)
@@ -388,24 +387,18 @@ class Faults:
         """A bit of stored data flips."""
         rng = self.world.rng
         self._rot_spare_copies(self.world.nodes)
-        if (node := self._to_spoil()) and Drive(node.disk).has_segments:
-            if found := list(segment_damage.replicated(node.disk)):
-                self._hit(node, *rng.choice(found)[:2])
-        elif node:
-            objects = node.disk.paths("objects")
-            path = rng.choice(objects) if objects else ""
-            blocks = [n for n in node.disk.stored_blocks(path) if n < OBJECT_BLOCKS] if path else []
-            if blocks and not path.startswith(ONLY_COPIES):
-                self._flip(node, path, rng.choice(blocks))
+        if (
+            (node := self._to_spoil())
+            and Drive(node.disk).has_segments
+            and (found := list(segment_damage.replicated(node.disk)))
+        ):
+            self._hit(node, *rng.choice(found)[:2])
         await trio.lowlevel.checkpoint()
 
     def _rot_at_rest(self) -> None:
         if spot := damage.at_rest(self.world):
             self.world.spoiled = spot.node
-            if Drive(spot.node.disk).has_segments:
-                self._hit(spot.node, int(spot.path[-16:], 16), spot.block)
-            else:
-                self._flip(*spot)
+            self._hit(*spot)
 
     def _hit(self, node: SimNode, oid: int, block: int) -> None:
         what = segment_damage.hit(node.disk, Drive(node.disk).spots(oid, block), self.world.rng)
@@ -419,10 +412,6 @@ class Faults:
                 part = rng.choice(segment_damage.KEPT_TWICE)
                 what = segment_damage.hit(node.disk, part(node.disk), rng)
                 self.say(f"{what} of {node.name}: its {part.__name__}")
-
-    def _flip(self, node: SimNode, path: str, block: int) -> None:
-        self.say(f"flip a bit of block {block} of {path} of {node.name}")
-        node.disk.rot(path, block * BLOCK + self.world.rng.randrange(BLOCK))
 
     async def spoil_write(self) -> None:
         """A write that the disk says it has done, and has not, or has elsewhere."""

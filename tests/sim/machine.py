@@ -20,12 +20,10 @@ import trio
 from fakes.faulty_disk import BLOCK, FaultyDisk
 from fakes.memory_etcd import FakeEtcd, FakeServer
 from sheepfs.core.errors import UnreachableError
-from sheepfs.core.geometry import OBJECT_SIZE
 from sheepfs.core.kv import Transaction
 from sheepfs.core.wire import Buffer
 from sim.network import SimHost
 from sim.segment_damage import BITMAP_BLOCKS
-from storaged.store.removed import is_removed
 
 HOST: ContextVar[SimHost | None] = ContextVar("HOST", default=None)
 """Whose program the current task is a part of."""
@@ -114,7 +112,7 @@ class ProcessDisk:
             it succeeds, ...
         may_spoil: ... provided that this says so then.
         is_evicted: whether the next read of a segment store misses the page cache.
-        has_slow_punches: whether blocks of a segment take as long to free as an object file.
+        has_slow_punches: whether blocks of a segment take long to free.
     """
 
     root = ""
@@ -140,11 +138,9 @@ class ProcessDisk:
         self.fail_next: dict[str, int] = {}
         self.spoil_next = ""
         self.may_spoil: Callable[[], bool] = lambda: True
-        self._objects: set[int] = set()
-        """Descriptors of object files."""
         self.is_evicted: Callable[[], bool] = lambda: False
         self._segments: set[int] = set()
-        """Of segments, and of the first copies of table files."""
+        """Descriptors of segments, and of the first copies of table files."""
         self._on_death = on_death
         self._on_loss = on_loss
         self._on_wait = on_wait
@@ -170,9 +166,7 @@ class ProcessDisk:
         """See Disk."""
         self._before("open")
         fd = self.disk.open(path, create=create, truncate=truncate)
-        if path.startswith("objects/"):
-            self._objects.add(fd)
-        elif path.startswith(("segments/", "tables/")) and not path.endswith(".second"):
+        if path.startswith(("segments/", "tables/")) and not path.endswith(".second"):
             self._segments.add(fd)
         return fd
 
@@ -186,25 +180,14 @@ class ProcessDisk:
     def pwrite(self, fd: int, data: Buffer, offset: int, /) -> int:
         """See Disk."""
         self._before("pwrite")
-        end = offset + len(data)
-        is_data = fd in self._objects and not (offset % BLOCK or end % BLOCK) and end <= OBJECT_SIZE
-        astray = (offset + OBJECT_SIZE // 2) % OBJECT_SIZE
-        if self.spoil_next and fd in self._segments:
-            astray = BITMAP_BLOCKS * BLOCK
-            is_data = offset >= astray and any(data[:BLOCK])  # Zeros only allocate.
-        if self.spoil_next and is_data and self.may_spoil():
+        astray = BITMAP_BLOCKS * BLOCK
+        is_hit = self.spoil_next and fd in self._segments and offset >= astray
+        if is_hit and any(data[:BLOCK]) and self.may_spoil():  # Zeros only allocate.
             how, self.spoil_next = self.spoil_next, ""
             if how == "misdirected":
                 self.disk.pwrite(fd, data, astray)
             return len(data)
         return self.disk.pwrite(fd, data, offset)
-
-    def unlink(self, path: str) -> None:
-        """See Disk. An object's space takes long to free."""
-        self._before("unlink")
-        self.disk.unlink(path)
-        if is_removed(path.removeprefix("tmp/")):
-            self._on_wait(FREE_S)
 
     def punch(self, fd: int, offset: int, length: int, /) -> None:
         """See Disk."""
@@ -216,7 +199,6 @@ class ProcessDisk:
     def close(self, fd: int, /) -> None:
         """See Disk. What a dead process had open is closed already."""
         if self.alive:
-            self._objects.discard(fd)
             self.disk.close(fd)
 
 
@@ -230,7 +212,7 @@ def _passed_on(name: str) -> Callable[..., Any]:
 
 for _name in (
     "pread", "truncate", "fdatasync", "drop_cache", "fsync_dir",
-    "syncfs", "rename", "mkdir", "listdir", "space", "allocated", "activity",
+    "syncfs", "rename", "unlink", "mkdir", "listdir", "space", "allocated", "activity",
     "lock", "write_out", "changed", "set_changed",
 ):  # fmt: skip
     setattr(ProcessDisk, _name, _passed_on(_name))

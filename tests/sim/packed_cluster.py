@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import replace
 from random import Random
@@ -25,7 +24,6 @@ from sim.stored_blocks import data_blocks
 from sim.test_stories import MIB, change
 from sim.world import CLUSTER, POLL_S, SimNode, World, determined, down
 from storaged.cold import group_pass
-from storaged.engine.objects import SegmentObjects
 
 POOL = POOLS[0]
 GROUP = (3, 0)
@@ -33,8 +31,6 @@ GROUP = (3, 0)
 DISK = "v.raw"
 BLOCKS = 16
 OUT_AFTER_S = 5.0
-ENGINES = os.environ.get("SHEEPFS_STORY_ENGINES", "").split(",")
-"""Such as files,segments; an empty one is that of SHEEPFS_ENGINE."""
 
 
 def noise(seed, blocks=1):
@@ -152,12 +148,10 @@ class PackedCluster(Packing):
 
     def hot_blocks(self, node):
         """Count the blocks of data that a node stores for its data objects."""
-        if isinstance(store := self.at(node).replica.store, SegmentObjects):
-            if store.segments._state.may_have_retired or store.segments._sweeper.is_running:
-                return len(data_blocks(node.disk))  # Slow, but it sees blocks without an owner.
-            return sum(store.get(oid).blocks for oid in self.objects(node))
-        paths = (store.get(oid).path for oid in self.objects(node))
-        return sum(n < 4 * MIB // BLOCK_SIZE for p in paths for n in node.disk.blocks_of(p))
+        store = self.at(node).replica.store
+        if store.segments._state.may_have_retired or store.segments._sweeper.is_running:
+            return len(data_blocks(node.disk))  # Slow, but it sees blocks without an owner.
+        return sum(store.get(oid).blocks for oid in self.objects(node))
 
     def cold_blocks(self):
         """Count the blocks of all shards, with their headers."""
@@ -235,17 +229,15 @@ def within(seconds, what):
     assert not scope.cancelled_caught, f"{what} takes over {seconds:g} s"
 
 
-def with_packs(story, code="2+1", nodes=3, zones="", engines=()):
+def with_packs(story, code="2+1", nodes=3, zones=""):
     """Run a story, with the oracles of `Packing`, on a cluster that has one VDI with data.
 
     Args:
         zones: a letter for each node; by default each is a zone of its own.
-        engines: the nodes take them in turn; by default, `ENGINES`.
     """
     world = World(0, nodes=nodes, harsh=False)
     world.pg_count, world.scrub_every_s = 1, 0.0
     world.knobs.clear()
-    world.engines = engines or ENGINES
     cold = PackedCluster(world, code)
     start = SimNode.start
 

@@ -1,7 +1,7 @@
 """Packing beside any seed: cold pools, policies that change, and what must hold for packs.
 
-The oracles look at what a power cut may leave of the fake disks: C2 at a pack's first adoption, C3
-at each punch of an object file, and C5 at each drop. With segments, C3 is S4 and S5.
+The oracles look at what a power cut may leave of the fake disks: C2 at a pack's first adoption, and
+C5 at each drop. C3 follows from S4 and S5.
 """
 
 from __future__ import annotations
@@ -16,14 +16,13 @@ import trio
 from offline.rescuing import salvage_of
 
 from sheepfs.core.cold_records import NO_POOL, ColdPolicy, ColdPoolRecord, PackingRecord
-from sheepfs.core.geometry import RETIRED, index_of
 from sheepfs.core.kv import Put, Transaction
 from sheepfs.core.records import NodeWish
 from sheepfs.core.stripe_placement import is_writable, nodes_in
 from sheepfs.core.stripes import is_pack
 from sheepfs.core.wire import Op
 from sim.machine import HOST
-from sim.stored_blocks import all_packs, headers, packs_of_group
+from sim.stored_blocks import all_packs, packs_of_group
 from sim.world import DEADLINE_S, PORT
 from storaged import daemon
 from storaged.cold import galois, group_pass, tiering
@@ -36,7 +35,6 @@ from storaged.replica.packed_requests import PackedRequests
 from storaged.store.disk import read_if_good
 from storaged.store.format import cluster_hash
 from storaged.store.packed import Fetched
-from storaged.store.rebasing import Rebasing
 
 POOLS = (129, 130)
 EXPECTED = ("packs", "repacked", "unpacked", "degraded_reads", "partial_writes", "dropped")
@@ -119,9 +117,7 @@ class Packing:
             patch.setattr(group_pass, "BATCH", self.rng.choice((2, 32)))
             patch.setattr(tiering, "LONGEST_RETRY_S", 10.0)
             for owner, name, oracle in (
-                (Rebasing, "rebase", self._adopting),
                 (patching, "put", self._putting),
-                (Rebasing, "shed", self._shedding),
                 (ShardServer, "drop", self._dropping),
                 (PackedRequests, "fetch_first", self._fetching),
             ):
@@ -137,10 +133,6 @@ class Packing:
     def _fetching(self, call, _, client, header, *more):
         self._seen["partial_writes"] += header.op != Op.READ
         return call()
-
-    def _adopting(self, call, rebasing, oid, *_):
-        call()
-        self._check_new_packs(rebasing._catalog.get(oid))
 
     async def _putting(self, call, store, row, *_):
         await call()
@@ -167,19 +159,6 @@ class Packing:
             if None in outcomes or len(outcomes) > 1:
                 missing.append(index)
         return missing
-
-    def _shedding(self, call, rebasing, oid, *_):
-        entry, disk = rebasing._catalog.get(oid), rebasing._directory.disk.disk
-        before = disk.blocks_of(entry.path)
-        call()
-        punched = before - disk.blocks_of(entry.path)
-        for name in disk.listdir(entry.directory):
-            other = int(name[:16], 16)
-            if index_of(other) == index_of(oid) and not name.endswith(RETIRED):
-                for overlay in headers(disk, f"{entry.directory}/{name}", self.cluster):
-                    bases = [other, *(overlay.bases if overlay else ())]
-                    if any(bases[overlay.sources[i] if overlay else 0] == oid for i in punched):
-                        self._fail(f"C3: a header of {other:x} points at punched blocks of {oid:x}")
 
     def _dropping(self, call, _, names):
         dropped = defaultdict(set)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from collections.abc import Set as AbstractSet
 from contextlib import contextmanager
 from typing import Any
@@ -19,21 +19,21 @@ from sheepfs.metadata import claims, outcomes
 from sheepfs.net import epoch_checks, fencing, router
 from sheepfs.replication import object_writes
 from sheepfs.volume import stored_reads, write_back
-from sim import planted_sharing
 from sim.planted_damage import IN_ENUMERATION
 from sim.planted_packs import IN_PACKS, edit
 from sim.planted_segments import IN_SEGMENTS
+from sim.planted_sharing import copy_a_deleted_base_into_each_heir, never_sweep
 from storaged.leader import decision as leader
 from storaged.leader import liveness
 from storaged.leader.decision import Groups
 from storaged.peering import peering
 from storaged.recovery import recovery
-from storaged.replica import checkpoints, diskwork, durability, gate
+from storaged.replica import diskwork, gate
 from storaged.replica import joining as catchup
 from storaged.replica import resync_from_peer as resync
 from storaged.segments.checkpoints import Checkpoints
-from storaged.space import compaction, reclaim
-from storaged.store import dirtylog, disk, flush, intent_log, lifecycle, removed
+from storaged.space import reclaim
+from storaged.store import disk
 
 Put = Callable[[Any, str, Any], None]
 
@@ -76,17 +76,6 @@ def trust_the_first_node_back(put: Put) -> None:
     put(peering.Peering, "_begin", lambda self, group, wait: None)
 
 
-def forget_dirty_marks(put: Put) -> None:
-    """What is being written is not noted: after a power cut nothing is suspect."""
-
-    def mark(self: dirtylog.DirtyLog, oids: Sequence[int], ahead: Any = ()) -> None:
-        with self.lock:
-            self.marked.update(oids)
-            self._fresh.update(oids)
-
-    put(dirtylog.DirtyLog, "mark", mark)
-
-
 def take_each_end_for_a_clean_stop(put: Put) -> None:
     """Who was killed, or lost power, counts as one that has all that it acknowledged."""
     put(leader, "_has_all", lambda known, record, ended: known is not None)
@@ -110,47 +99,6 @@ def retry_failed_sync(put: Put) -> None:
             call(target)
 
     put(disk.DiskHealth, "sync", sync)
-
-
-def answer_before_the_append(put: Put) -> None:
-    """A flush is answered while its record is on the way to the intent log."""
-
-    def append(self: durability.Durability) -> None:
-        requests, self._logged = self._logged, []
-        self._disk.start_write(self._log.commit, lambda error: None)
-        self._answer(requests, None)
-
-    put(durability.Durability, "_append_for_waiting", append)
-
-
-def replay_over_newer_data(put: Put) -> None:
-    """A flush that syncs an object's file leaves its older entries in the intent log."""
-    put(intent_log.IntentLog, "revoke", lambda self, oids, before: None)
-
-
-def free_the_log_too_early(put: Put) -> None:
-    """A checkpoint empties the intent log first, and syncs the object files then."""
-
-    async def checkpoint(self: checkpoints.Checkpoints) -> None:
-        self._log.revoke(self._log.objects(), self._log.count)
-        await self._disk.write(self._log.commit)
-        await original(self)
-
-    original = checkpoints.Checkpoints._checkpoint
-    put(checkpoints.Checkpoints, "_checkpoint", checkpoint)
-
-
-def trust_syncfs_alone(put: Put) -> None:
-    """A flush of many files ends with syncfs, which leaves their data in the disk's cache."""
-
-    def run(self: flush.FlushJob) -> None:
-        if len(self.files) + len(self.directories) > flush._SYNC_ALL and not self.in_background:
-            self.health.sync_all(self.disk.syncfs)
-        else:
-            original(self)
-
-    original = flush.FlushJob.run
-    put(flush.FlushJob, "run", run)
 
 
 def delete_strays_unconfirmed(put: Put) -> None:
@@ -226,13 +174,6 @@ def take_lost_answers_for_failures(put: Put) -> None:
 
 def free_deleted_objects_in_the_loop(put: Put) -> None:
     """All that a daemon serves waits while the disk frees what was deleted."""
-
-    def take(self: removed.RemovedFiles, path: str) -> None:
-        original(self, path)
-        self.free()
-
-    original = removed.RemovedFiles.take
-    put(removed.RemovedFiles, "take", take)
     old = "yield from state.tasks.write(checkpoint.release, "
     edit(put, Checkpoints, "_checkpoint", old, "checkpoint.release(")
 
@@ -281,33 +222,6 @@ IN_FAMILIES: dict[str, Callable[[Put], None]] = {
 """What only the operations of `family.py` find."""
 
 
-def copy_a_deleted_base_into_each_heir(put: Put) -> None:
-    """Every heir gets its own copy of what it inherits from an object that is deleted."""
-    delete = lifecycle.Lifecycle.delete
-
-    def copy_and_delete(self: lifecycle.Lifecycle, oid: int) -> None:
-        if entry := self._catalog.get(oid):
-            self._sharing.before_change(entry)
-        delete(self, oid)
-
-    put(lifecycle.Lifecycle, "delete", copy_and_delete)
-    planted_sharing.copy_into_heirs(put)
-
-
-def never_compact(put: Put) -> None:
-    """A deleted base keeps all its blocks."""
-
-    async def compact(self: compaction.Compaction, *_: Any) -> None: ...
-
-    put(compaction.Compaction, "_trim_some", compact)
-    planted_sharing.never_sweep(put)
-
-
-def never_merge(put: Put) -> None:
-    """Each deleted snapshot leaves a file, as long as one of its blocks lives."""
-    put(compaction, "plan_merge", lambda uses, frozen: {})
-
-
 def never_forget_a_layer(put: Put) -> None:
     """The record of an empty layer stays, and each reclaim tells all nodes about it."""
     put(reclaim, "is_forgettable", lambda order: False)
@@ -327,28 +241,25 @@ PLANTED: dict[str, Callable[[Put], None]] = {
 IN_STORIES: dict[str, Callable[[Put], None]] = {
     plant.__name__: plant
     for plant in (
-        take_each_end_for_a_clean_stop, forget_dirty_marks, retry_failed_sync,
+        take_each_end_for_a_clean_stop, retry_failed_sync,
         free_deleted_objects_in_the_loop, skip_epoch_check, delete_strays_unconfirmed,
         level_from_the_stale_side, keep_links_to_the_voted_out, acknowledge_early,
         ask_nobody_about_doubts, flush_before_early_writes,
-        trust_the_map_for_a_second, answer_before_the_append, replay_over_newer_data,
-        free_the_log_too_early, attach_within_a_readers_lease,
+        trust_the_map_for_a_second, attach_within_a_readers_lease,
     )
 }  # fmt: skip
 """What a story finds in a second; most need what few seeds bring, like the loss of all copies."""
 
-IN_POWER_CUTS = {trust_syncfs_alone.__name__: trust_syncfs_alone}
-"""What only seeds that cut the power of all nodes find."""
 
 IN_AGEING = {
     plant.__name__: plant
     for plant in (
-        copy_a_deleted_base_into_each_heir, never_compact, never_merge, never_forget_a_layer,
+        copy_a_deleted_base_into_each_heir, never_sweep, never_forget_a_layer,
     )
 }  # fmt: skip
 """What costs space or requests, and no byte of data."""
 
-ALL = {**IN_AGEING, **IN_POWER_CUTS, **PLANTED, **IN_FAMILIES, **IN_STORIES, **IN_PACKS}
+ALL = {**IN_AGEING, **PLANTED, **IN_FAMILIES, **IN_STORIES, **IN_PACKS}
 ALL |= IN_ENUMERATION | IN_SEGMENTS
 
 

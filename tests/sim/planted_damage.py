@@ -16,12 +16,8 @@ from storaged.cold.shard_recovery import ShardRecovery
 from storaged.cold.shards import ShardStore
 from storaged.leader import decision
 from storaged.membership import membership
-from storaged.peering.flush_witness import FlushWitness
 from storaged.replica.damage import DamageRecord
-from storaged.replica.mark_expiry import MarkExpiry
-from storaged.store import replay
-from storaged.store.doubts import Doubter
-from storaged.store.patcher import Patcher
+from storaged.replica.last_copy import LastCopy
 
 IN_ENUMERATION: dict[str, Callable[[Put], None]] = {}
 
@@ -36,33 +32,9 @@ async def _nothing(*_, **__):
 
 
 @bug
-def replay_onto_any_version(put):
-    """A replay gives a stale file the version of the log."""
-    put(replay, "_builds_on", lambda *_: True)
-
-
-@bug
-def accept_rot_in_zeros(put):
-    """After a crash, rot in a block of zeros passes for an interrupted write."""
-    put(Doubter, "_spoilt_zeros", lambda *_: frozenset())
-
-
-@bug
-def keep_idle_objects_marked(put):
-    """A crash excuses rot in objects that nothing was writing."""
-    put(MarkExpiry, "_trim", lambda *_: [])
-
-
-@bug
-def take_a_truncated_file_for_holes(put):
-    """After a crash, a file that has lost its content passes for one that was never flushed."""
-    put(FlushWitness, "was_flushed", _nothing)
-
-
-@bug
 def serve_an_outdated_copy(put):
-    """A last copy is served although the index shows that it is stale."""
-    put(Patcher, "_withhold", lambda *_: None)
+    """A last copy is served although its node has lost its log."""
+    put(LastCopy, "is_outdated", _nothing)
 
 
 @bug

@@ -15,7 +15,6 @@ from typing import Any
 
 from sheepfs.core import stripe_placement
 from sheepfs.core.errors import RetryableError, SheepError
-from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT
 from storaged.cold import packing
 from storaged.cold.adoption import Adoption
 from storaged.cold.census import Census
@@ -30,14 +29,8 @@ from storaged.leader import cold_decision
 from storaged.recovery.recovery import Recovery
 from storaged.replica import segment_sharing
 from storaged.replica.comparing import Comparing
-from storaged.replica.rebaser import Rebaser
 from storaged.replica.segment_sharing import SegmentSharing
 from storaged.segments import planning
-from storaged.store import rebasing
-from storaged.store.doubts import Doubter
-from storaged.store.packed import Fetched
-from storaged.store.rebasing import Rebasing
-from storaged.store.writer import Writer
 
 Put = Callable[[Any, str, Any], None]
 
@@ -103,29 +96,13 @@ def wrong_parity_unchecked(put):
 @bug
 def adopt_other_version(put):
     """A block moves into a pack although it was written since the pack was made."""
-    edit(put, Rebasing, "rebase", "sums[block] == place.checksum != 0", "sums[block]")
     edit(put, segment_sharing, "_to_packs", "table.checksums[n] == checksum", "checksum")
 
 
 @bug
-def punch_before_header(put):
-    """An adoption does not flush. Second guard: only a clean object is punched."""
-    edit(put, Rebaser, "rebase", "await self._flush(oid)\n", "pass\n")
-    edit(put, Rebasing, "shed", "self._tracker.is_unclean(entry)", "False")
-
-
-@bug
-def base_and_sources_in_one_write(put):
-    """The header gets a new base and the sources that name it at once."""
-    edit(put, rebasing, "_moved", "Overlay(sources, bases, pending)", "Overlay(sources, bases, {})")
-
-
-@bug
 def heir_forgotten_at_punch(put):
-    """Heirs do not adopt. Second guard: they get copies of what is punched."""
-    edit(put, Rebaser, "adopt", "sorted(heirs - {oid})", "()")
+    """Heirs do not adopt."""
     edit(put, SegmentSharing, "adopt", "if addresses else", "if False else")
-    edit(put, Rebasing, "shed", "self._sharing.before_change(entry, blocks)", "pass")
 
 
 @bug
@@ -211,36 +188,8 @@ def census_waits_for_a_full_node(put):
 @bug
 def partial_write_filled_with_zeros(put):
     """The rest of a packed block is not fetched."""
-    widen = Writer._widened
-
-    def widened(self, entry, file, offset, data):
-        end = offset + len(data)
-        if file.overlay is None or not file.overlay.packed([offset // BLOCK_SIZE]):
-            return widen(self, entry, file, offset, data)
-        skip = offset % BLOCK_SIZE
-        return offset - skip, b"".join((bytes(skip), data, bytes(-end % BLOCK_SIZE)))
-
-    put(Writer, "_need_edges", lambda *_: None)
-    put(Writer, "_widened", widened)
     old = "record.slot(state.cache, block)"
     edit(put, planning, "_widened", old, f"{old} if {old}[0] else (0, 0, 0)")
-
-
-@bug
-def suspect_accepted_without_shards(put):
-    """A pack whose checksums are out of reach counts as lost, and a suspect forgets its own."""
-    fetch = PackReader._fetch
-
-    async def fetch_or_guess(self, pg, pack, blocks):
-        try:
-            return await fetch(self, pg, pack, blocks)
-        except RetryableError:
-            if blocks:
-                raise
-            return Fetched(pack, {}, [0] * BLOCKS_PER_OBJECT)
-
-    put(PackReader, "_fetch", fetch_or_guess)
-    put(Doubter, "_unexplained", lambda *_: set())
 
 
 @bug

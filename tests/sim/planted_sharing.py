@@ -1,4 +1,4 @@
-"""The segment store's side of the bugs that cost only space (planted.py)."""
+"""Planted bugs that cost only space."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from storaged.segments.rows import Block, Patch
 from storaged.segments.sweeper import Sweeper
 
 
-def copy_into_heirs(put):
+def copy_a_deleted_base_into_each_heir(put):
     delete = SegmentObjects.delete
 
     def copy_and_delete(self, oid):
@@ -28,4 +28,5 @@ def copy_into_heirs(put):
 
 
 def never_sweep(put):
+    """A deleted base keeps all its blocks."""
     put(Sweeper, "_settle", lambda *_: iter(()))

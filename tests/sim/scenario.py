@@ -32,9 +32,6 @@ from sim.tolerated import Tolerated
 from sim.verdict import check
 from sim.vm import Visitor, Vm
 from sim.world import CLUSTER, HistoryLog, ScrubWatch, World, determined
-from storaged.engine.opening import FILES, SEGMENTS
-from storaged.segments import files
-from storaged.store import flush
 
 LIMIT_S = 1000.0
 """Of simulated time."""
@@ -94,8 +91,8 @@ class Size:
     bug: str = ""
     """Name of a planted one."""
     has_write_cache: bool = True
-    engine: str = ""
-    """One of `segment_stores.ENGINES`; empty: as the environment says."""
+    converts: bool = False
+    """See converting.py."""
     draws_sizes: bool = False
     """Segment stores may be too small for a full object."""
     packs: bool = False
@@ -122,11 +119,8 @@ def _world_of(seed: int, size: Size) -> World:
     if not size.harsh:
         # Each take-over would read the map in 1,024 requests, for disks that fill one page.
         del world.knobs[vdimap, "PAGES_PER_LOAD"]
-    is_mixed = size.engine == segment_stores.MIXED
-    world.engines = [FILES, SEGMENTS][:: 1 if seed % 2 else -1] if is_mixed else [size.engine]
     if size.draws_sizes:
         world.sizes, world.cold_share = segment_stores.drawn(seed)
-        world.knobs[files, "_SYNC_ALL"] = world.knobs[flush, "_SYNC_ALL"]
     return world
 
 
@@ -136,7 +130,6 @@ def run(
     """Run a seed; `prepare` may overrule what it has drawn."""
     size = size.of(seed)
     length = size.runs / Size.runs
-    is_converting = size.engine == segment_stores.CONVERTING
     world = _world_of(seed, size)
     prepare(world)
     handlers = [HistoryLog(world.history), *[ScrubWatch(world)] * size.watches_scrubs]
@@ -171,7 +164,7 @@ def run(
             determined(world, seed),
             planted(size.bug),
             segment_stores.counting(outcome.stores),
-            converting.drawn(seed, outcome.stores) if is_converting else nullcontext(),
+            converting.drawn(seed, outcome.stores) if size.converts else nullcontext(),
             packing.installed() if size.packs else nullcontext(),
         ):
             trio.run(main, clock=SimClock(world.network))

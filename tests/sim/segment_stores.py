@@ -9,16 +9,12 @@ from random import Random
 from unittest.mock import patch
 
 from fakes.small_store import SMALL_STORE
-from storaged.engine.opening import FILES, SEGMENTS
 from storaged.segments import draft, startup
 from storaged.segments.cache import ColdError
 from storaged.segments.checkpoints import Checkpoints
 from storaged.segments.journal import Journal
 from storaged.segments.sizes import Sizes
 
-MIXED = "mixed"
-CONVERTING = "converting"
-ENGINES = FILES, SEGMENTS, MIXED, CONVERTING
 _SIZES = {
     # Only family seeds have objects of over 64 blocks.
     "log": (176, 176, 512, SMALL_STORE.log),

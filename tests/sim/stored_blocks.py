@@ -1,4 +1,4 @@
-"""The blocks and the names of packs that a fake disk holds, with either engine."""
+"""The blocks and the names of packs that a fake disk holds."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ from sheepfs.core.geometry import (
     pg_of,
     pool_of,
 )
+from sheepfs.core.stripes import is_pack
 from sim.directories import copy_of
 from storaged.segments import keys
 from storaged.segments.draft import RETIRED_BLOCK
-from storaged.store.entry import open_overlay
 from storaged.store.format import META_SIZE, decode_header
 
 _NAMES = range(4 * keys.HIDDEN), 1 << 30
@@ -36,26 +36,21 @@ def has_segments(disk):
     return disk.exists("manifest") and Drive(disk).has_segments
 
 
-def headers(disk, path, cluster):
-    """Return the overlays that a power cut may leave of an object file; None for a plain one."""
-    oid, found = int(path.rpartition("/")[2][:16], 16), []
-    for block in filter(None, disk.after_power_cut(path, BLOCKS_PER_OBJECT)):
-        with suppress(CorruptError):
-            sources = decode_header(oid, cluster, block.ljust(META_SIZE, b"\0"))[1]
-            found.append(open_overlay(oid, sources))
-    return found
-
-
 def _packs_in_files(disk, directory, cluster):
+    """Return the packs that files name which are not converted yet."""
+    packs = set()
     with suppress(FileNotFoundError):
-        return {
-            pack
-            for name in disk.names_after_power_cut(directory)
-            if not name.endswith(RETIRED)
-            for overlay in filter(None, headers(disk, f"{directory}/{name}", cluster))
-            for pack in overlay.packed().values()
-        }
-    return set()
+        for name in disk.names_after_power_cut(directory):
+            blocks = disk.after_power_cut(f"{directory}/{name}", BLOCKS_PER_OBJECT)
+            for block in () if name.endswith(RETIRED) else filter(None, blocks):
+                with suppress(CorruptError):
+                    meta = block.ljust(META_SIZE, b"\0")
+                    if found := decode_header(int(name[:16], 16), cluster, meta)[1]:
+                        used = (
+                            layer for n, layer in enumerate(found.layers, 1) if n in found.sources
+                        )
+                        packs.update(filter(is_pack, used))
+    return packs
 
 
 def _packs_in_records(disk, is_wanted):
@@ -98,13 +93,7 @@ def data_blocks(disk):
 
     Those of deleted bases and of the quarantine count, and those that no sweep has freed yet.
     """
-    found = {
-        Spot(path, n * BLOCK_SIZE): (n, None)
-        for path in disk.paths("objects") + disk.paths("quarantine")
-        if not is_map_object(int(path.rpartition("/")[2][:16], 16))
-        for n in disk.blocks_of(path)
-        if n < BLOCKS_PER_OBJECT
-    }
+    found = {}
     if has_segments(disk):
         with Drive(disk).view() as view:
             span = view._state.files.span

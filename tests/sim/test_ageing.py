@@ -19,10 +19,7 @@ def test_nothing_grows_while_the_live_data_does_not(runs):
     ("bug", "runs", "finding"),
     [
         ("copy_a_deleted_base_into_each_heir", "100", "raises the usage"),
-        pytest.param("never_compact", "100", r"holds .* allow", marks=in_soak),
-        pytest.param(
-            "never_merge", "200", r"files, n\d: from", marks=[in_soak, pytest.mark.files_engine]
-        ),
+        pytest.param("never_sweep", "100", r"holds .* allow", marks=in_soak),
         pytest.param("never_forget_a_layer", "100", "etcd keys, layers: from", marks=in_soak),
     ],
 )

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from functools import partial
 from itertools import count
-from unittest.mock import patch
 
 import pytest
 import trio
@@ -13,10 +12,8 @@ from fakes.drive import Drive
 from sheepfs.callbacks import completion, read_bytes
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.core.geometry import data_object
-from sim.test_stories import MIB, assert_found, change, tell
+from sim.test_stories import MIB, change, tell
 from sim.world import World
-from storaged.store import dirtylog
-from storaged.store.format import META_OFFSET
 
 
 @pytest.mark.parametrize("copies", [1, 2, 3])
@@ -53,26 +50,16 @@ def test_daemons_that_stop_in_good_order_lose_nothing(copies: int, gap_s: float)
     tell(story)
 
 
-@pytest.mark.parametrize(
-    "place",
-    [4096 + 7, pytest.param(META_OFFSET + 20, marks=pytest.mark.files_engine)],
-    ids=["data", "header"],
-)
-@pytest.mark.parametrize("marks", [1, 4096], ids=["at rest", "in use"])
-def test_a_damaged_block_is_no_match_for_two_good_ones_after_a_power_cut(
-    place: int, marks: int
-) -> None:
+def test_a_damaged_block_is_no_match_for_two_good_ones_after_a_power_cut() -> None:
     async def story(world: World, cluster: Cluster) -> None:
         await cluster.catalog.vdis.create("v1.raw", 16 * MIB, 3)
-        with patch.object(dirtylog, "MAX_MARKS", marks):
-            await change(cluster, "v1.raw", 0, b"a" * 8192)
+        await change(cluster, "v1.raw", 0, b"a" * 8192)
         oid = data_object((await cluster.catalog.vdis.get("v1.raw"))[0].layer, 0)
         first, *others = world.nodes
         drive = Drive(first.disk)
-        while drive.has_segments and not drive.is_in_place(oid, 1):
+        while not drive.is_in_place(oid, 1):
             await trio.sleep(0.1)
-        for path, offset in drive.spots(oid, 1):
-            first.disk.rot(path, offset - 4096 + place)
+        drive.rot(oid, 1)
         for node in others:
             node.kept_down += 1
         async with trio.open_nursery() as nursery:
@@ -96,16 +83,6 @@ def test_a_damaged_block_is_no_match_for_two_good_ones_after_a_power_cut(
         await read()
 
     tell(story)
-
-
-@pytest.mark.files_engine
-def test_the_planted_bug_is_found_by_its_story() -> None:
-    assert_found(
-        "ask_nobody_about_doubts",
-        partial(
-            test_a_damaged_block_is_no_match_for_two_good_ones_after_a_power_cut, 4096 + 7, 4096
-        ),
-    )
 
 
 def is_waited_for(world: World) -> bool:

@@ -10,9 +10,6 @@ from sim.planted_damage import IN_ENUMERATION
 from sim.running import simulate
 
 SYMPTOMS = {
-    "replay_onto_any_version": "OUTDATED BYTES",
-    "accept_rot_in_zeros": "WRONG BYTES",
-    "keep_idle_objects_marked": "WRONG BYTES",
     "let_a_read_make_history": "OUTDATED BYTES",
     "wait_for_the_first_node_back": "no answer",
     "read_without_a_lease": "OUTDATED BYTES",
@@ -21,7 +18,6 @@ SYMPTOMS = {
     "count_shards_by_the_map": "ok-to-stop",
     "serve_an_outdated_copy": "UNACCEPTED",
     "record_no_damage": "health is ok",
-    "take_a_truncated_file_for_holes": "ZEROS",
     "take_the_first_manifest": "reads give",
     "end_the_log_at_any_damage": "reads give",
     "take_lost_slots_for_holes": "health was ok",
@@ -38,25 +34,17 @@ def assert_clean(*arguments):
 def test_a_sample_of_the_enumeration_is_clean():
     move_while_peering = "3.head.stale-directory.power.peer-dies.move-import"
     drain_outdated = "1.head.missing-log.power.together.drain"
-    assert_clean("*", move_while_peering, drain_outdated, "--sample", "--jobs", "1")
-
-
-@slow
-def test_some_damage_to_segments_is_clean():
-    cases_of_a_pair = "2.head.stale-log.kill.first.none", "2.head.flip-log-data.power.first.none"
-    assert_clean(*cases.SEGMENT_FINDERS.values(), *cases_of_a_pair, "--engine=segments", "--jobs=1")
+    of_a_pair = "2.head.stale-log.kill.first.none", "2.head.flip-log-data.power.first.none"
+    assert_clean("*", move_while_peering, drain_outdated, *of_a_pair, "--sample", "--jobs", "1")
 
 
 @only_at_full_length
-@pytest.mark.parametrize("engine", cases.DAMAGES)
-def test_the_whole_enumeration_is_clean(engine):
-    assert_clean("--engine", engine)
+def test_the_whole_enumeration_is_clean():
+    assert_clean()
 
 
 @in_soak
 @pytest.mark.parametrize("bug", sorted({*IN_ENUMERATION, *SYMPTOMS}))
 def test_the_enumeration_finds_a_planted_bug(bug):
-    case = (cases.FINDERS | cases.SEGMENT_FINDERS)[bug]
-    engine = "files" if bug in cases.FINDERS else "segments"
-    done = simulate("damage", case, "--bug", bug, "--engine", engine)
+    done = simulate("damage", cases.FINDERS[bug], "--bug", bug)
     assert re.search(f"FAILED: .*{SYMPTOMS[bug]}", done.stdout), done.stdout[-2000:] + done.stderr

@@ -73,7 +73,6 @@ def test_a_cluster_without_a_free_byte_resyncs_and_frees_space(free):
     tell(story, groups=2)
 
 
-@pytest.mark.segments_engine
 def test_without_a_free_byte_a_discard_after_a_snapshot_is_flushed():
     async def story(world, cluster):
         await two_disks(cluster)

@@ -306,7 +306,7 @@ def test_a_voted_out_node_quarantines_what_is_newer_than_a_stale_suspect(late_s)
         await trio.sleep(7)
         async with await opened(cluster) as volume:
             await volume.attach()
-            await write(volume, 4096, LATER * 256)  # Too large for the intent log.
+            await write(volume, 4096, LATER * 256)  # Too large for the log.
             await completion(volume.flush)
         await end([stale])
         roll_back(stale.disk, oid, before[stale])
@@ -326,9 +326,9 @@ async def overrule(world, cluster, late_s=0, written=0, disk="v.raw"):
     await change(cluster, "v.raw", 0, NEW)
     await end([good])
     await trio.sleep(70 if written else 7)
-    await change(cluster, disk, written + 4096, LATER * 256)  # Too large for the intent log.
-    # Segments have no suspects, so only a clean stop lets a flushed copy be overruled.
-    await end([stale], "stop" if Drive(stale.disk).has_segments and not written else "kill")
+    await change(cluster, disk, written + 4096, LATER * 256)  # Too large for the log.
+    # A crash leaves no suspects, so only a clean stop lets a flushed copy be overruled.
+    await end([stale], "kill" if written else "stop")
     roll_back(stale.disk, oid, before[stale])
     await start([stale], late_s)
     await start([good], 15)
@@ -409,22 +409,22 @@ def test_too_many_overruled_copies_raise_the_alarm(monkeypatch):
 
 
 @pytest.mark.parametrize("late_s", [0, WAIT_S + 10])
-@pytest.mark.files_engine
 def test_unflushed_writes_that_only_a_voted_out_node_has_raise_no_alarm(late_s):
     async def story(world, cluster):
         await prepare(world, cluster)
-        await trio.sleep(70)  # Until no checkpoint is due, which would flush the writes.
         out, last = world.nodes
         with suppress(SheepError):  # The holder learns of the loss.
             async with await opened(cluster) as volume:
                 await volume.attach()
-                await write(volume, 4096, LATER * 256)
-                await volume.attached.replicator.settle()
-                await end([out], "stop")
-                await write(volume, 0, NEW)
-                await trio.sleep(1)
+                with world.threads.hanging(last.name):
+                    await write(volume, 4096, LATER)
+                    await trio.sleep(0.5)
+                    await end([out])
+                    await trio.sleep(1)
+                    while len(world.map().pools[2][0].sync) > 1:
+                        await trio.sleep(0.1)
+                    last.process.alive = False
                 await end([last])
-                last.disk.replace_block(min(last.disk.paths("objects")), 5, ZEROS)  # Not synced.
                 await start([last], late_s)
                 await start([out], 15)
         await assert_well(world, cluster, [NEW] * 3)

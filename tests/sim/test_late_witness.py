@@ -16,14 +16,11 @@ from sim.test_crash_and_damage import (
     content_after_start,
     listed,
     lose_logs,
-    oldest_file,
     told,
 )
 from sim.test_peering import LATER, NEW, OLD, ZEROS, configure, end, start
 from sim.test_stories import change
 from storaged.replica.local import Local
-from storaged.store import intent_format
-from storaged.store.unlogged import LAYER_BLOCKS
 
 pytestmark = slow
 
@@ -48,23 +45,16 @@ async def after_its_return(world, cluster):
     return causes, await content_after_start(world, cluster)
 
 
-@pytest.mark.parametrize(
-    ("copies", "is_written"),
-    [(2, False), (3, False), pytest.param(3, True, marks=pytest.mark.files_engine)],
-)
-def test_a_late_witness_ends_the_errors(copies, is_written):
+@pytest.mark.parametrize(("copies", "is_written"), [(2, False), (3, False), (3, True)])
+def test_a_late_witness_ends_the_errors(copies, is_written, request):
+    if is_written:
+        request.getfixturevalue("current_maps")
+
     async def story(world, cluster):
-        if is_written:
-            await trio.sleep(IDLE_S)  # So the map is not withheld.
-            await change(cluster, "v.raw", 8 * BLOCK, OLD * (LAYER_BLOCKS + 1))  # Not logged.
-        spots = {node: first_block(node) for node in world.nodes if Drive(node.disk).has_segments}
+        spots = {node: first_block(node) for node in world.nodes}
         await lose_logs(world, copies - 1)
         for node in world.nodes[:-1]:
-            for block in 0, 1:
-                if Drive(node.disk).has_segments:
-                    node.disk.replace_block(spots[node].path, spots[node].offset // BLOCK, NEW)
-                else:
-                    node.disk.replace_block(oldest_file(node), block, NEW)
+            node.disk.replace_block(spots[node].path, spots[node].offset // BLOCK, NEW)
         await go_on_without_the_last(world, cluster)
         if is_written:
             await change(cluster, "v.raw", 2 * BLOCK, LATER)
@@ -94,25 +84,21 @@ def test_a_late_witness_keeps_its_copy_while_the_member_has_no_room(monkeypatch)
     told(story, 2)
 
 
-@pytest.mark.parametrize("loss", ["both logs", "log and file", "file and directory"])
-@pytest.mark.files_engine
+@pytest.mark.parametrize("loss", ["missing", "stale"])
+@pytest.mark.usefixtures("current_maps")
 def test_a_node_that_may_have_lost_the_same_flush_is_no_witness(loss):
     async def story(world, cluster):
-        late = world.nodes[1]
-        await end(world.nodes, "stop")
-        before = {node: copy_of(node.disk) for node in world.nodes}
-        await start(world.nodes)
+        first, late = world.nodes
+        await trio.sleep(IDLE_S)
+        before = copy_of(late.disk)
         await change(cluster, "v.raw", 0, NEW)
-        await end(world.nodes, "stop")
-        if "log" in loss:
-            await start(world.nodes)
-            await change(cluster, "v.raw", 0, LATER)
-            await change(cluster, "v.raw", 0, NEW)
-            await lose_logs(world, 2 if loss == "both logs" else 1)
-        for node, disk in before.items():
-            put_file(node.disk, oldest_file(node), disk)
-        if loss == "file and directory":
-            late.disk = before[late]
+        await trio.sleep(1)
+        await end(world.nodes)
+        remove_file(first.disk, "log")
+        if loss == "missing":
+            remove_file(late.disk, "log")
+        else:
+            put_file(late.disk, "log", before)
         await go_on_without_the_last(world, cluster)
         assert await after_its_return(world, cluster) == ({"outdated"}, [None] * 5)
 
@@ -120,7 +106,7 @@ def test_a_node_that_may_have_lost_the_same_flush_is_no_witness(loss):
 
 
 @pytest.mark.parametrize("left_in", ["its own crash", "an earlier outage"])
-@pytest.mark.files_engine
+@pytest.mark.usefixtures("current_maps")
 def test_a_node_that_missed_the_lost_flush_is_no_witness(left_in):
     async def story(world, cluster):
         configure(world, "recovery", RecoveryRecord(peer_wait_s=1, out_after_s=5))
@@ -128,12 +114,10 @@ def test_a_node_that_missed_the_lost_flush_is_no_witness(left_in):
         restarted = others if left_in == "an earlier outage" else []
         await end([*restarted, world.nodes[2]])
         await start(restarted, 30)
-        before = {node: copy_of(node.disk) for node in others}
         await change(cluster, "v.raw", 0, NEW)
         await end(others)
-        for node, disk in before.items():
-            put_file(node.disk, oldest_file(node), disk)
-            remove_file(node.disk, intent_format.NAME)
+        for node in others:
+            remove_file(node.disk, "log")
         await go_on_without_the_last(world, cluster)
         assert await after_its_return(world, cluster) == ({"outdated"}, [None] * 5)
 

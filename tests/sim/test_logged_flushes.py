@@ -1,4 +1,4 @@
-"""Stories about flushes that the nodes answer from their intent logs."""
+"""Stories about flushes that the nodes answer from their logs."""
 
 import errno
 from contextlib import asynccontextmanager, suppress
@@ -12,22 +12,17 @@ from sheepfs.callbacks import completion, read_bytes
 from sheepfs.core.errors import SheepError
 from sim.test_lost_writes import SIZE, cut_power, is_flushed
 from sim.test_stories import MIB, assert_found, change, tell, write
-from storaged.store import superblock
-from storaged.store.replay import Replay
 
 
 def has_entries(node):
     """Return whether a start would replay anything."""
-    if (drive := Drive(node.disk)).has_segments:
-        with drive.view() as view:
-            return any(payload for _, payload, _ in view.ring.replay(view.tail))
-    nonce = superblock.read(node.disk).log
-    return bool(Replay(node.disk, 0, nonce).objects)
+    with Drive(node.disk).view() as view:
+        return any(payload for _, payload, _ in view.ring.replay(view.tail))
 
 
 @asynccontextmanager
 async def logged(world, cluster):
-    """Have a disk whose "a" is in the object files, and a "b" in its place only in the logs."""
+    """Have a disk whose "a" was overwritten by a "b" that a start would replay."""
     await cluster.catalog.vdis.create("v1.raw", 16 * MIB, len(world.nodes))
     await change(cluster, "v1.raw", 0, b"a" * SIZE)
     volume = await cluster.open((await cluster.lookup("v1.raw")).id)
@@ -112,14 +107,8 @@ def test_a_flush_fails_when_no_log_can_be_synced():
 
 
 TOLD = {
-    "answer_before_the_append": partial(
+    "leave_flushes_to_the_tick": partial(
         test_a_commit_survives_a_power_cut_of_all_nodes_at_its_answer, 3
-    ),
-    "replay_over_newer_data": (
-        test_a_replay_does_not_undo_a_later_flush_that_was_too_large_for_the_log
-    ),
-    "free_the_log_too_early": (
-        test_a_commit_survives_a_power_cut_as_soon_as_a_checkpoint_has_freed_the_log
     ),
     "retry_failed_sync": test_a_flush_fails_when_no_log_can_be_synced,
 }
@@ -127,6 +116,5 @@ TOLD = {
 
 
 @pytest.mark.parametrize("bug", TOLD)
-@pytest.mark.files_engine
 def test_a_planted_bug_is_found_by_its_story(bug):
     assert_found(bug, TOLD[bug])

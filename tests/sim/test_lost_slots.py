@@ -4,30 +4,27 @@ from __future__ import annotations
 
 import pytest
 
-from fakes.drive import Drive, Spot
+from fakes.drive import Drive
+from sheepfs.callbacks import OperationError
 from sim.packed_cluster import noise, with_packs
-from storaged.engine.opening import FILES, SEGMENTS
+from sim.test_peering import NEW, OLD, ZEROS, content, end, oldest, start
+from sim.test_stories import MIB, change, tell
 from storaged.engine.waiting import ask
 from storaged.segments.record import PAGE_SLOTS
 from storaged.store.entry import sibling
 
-pytestmark = [pytest.mark.segments_engine, pytest.mark.usefixtures("final_drops")]
+pytestmark = pytest.mark.usefixtures("final_drops")
 
 
 async def lose_page(cold, node, oid):
     replica, drive = cold.at(node).replica, Drive(node.disk)
     await cold.on(node, ask, replica.store.segments.settle)
-    with drive.view() as view:
-        path, offset = view.pages(oid)[0]
-    for copy in path, f"{path}.second":
-        drive.flip(Spot(copy, offset))
+    drive.lose_page(oid)
     assert not (await cold.on(node, replica.local.engine.check, oid)).is_good
 
 
-@pytest.mark.parametrize(
-    ("engine", "state"), [(FILES, "packed"), (SEGMENTS, "packed"), (SEGMENTS, "lost")]
-)
-def test_a_resync_takes_nothing_from_a_lost_page(engine, state):
+@pytest.mark.parametrize("state", ["packed", "lost"])
+def test_a_resync_takes_nothing_from_a_lost_page(state):
     async def story(world, cold):
         await cold.write(0, noise(1, PAGE_SLOTS))
         if state == "packed":
@@ -48,7 +45,7 @@ def test_a_resync_takes_nothing_from_a_lost_page(engine, state):
             await cold.on(each, cold.at(each).replica.durability.flush)
         await cold.check_copies()
 
-    with_packs(story, engines=(SEGMENTS, SEGMENTS, engine))
+    with_packs(story)
 
 
 def test_nothing_is_unpacked_into_the_layer_of_lost_sources():
@@ -63,4 +60,21 @@ def test_nothing_is_unpacked_into_the_layer_of_lost_sources():
         await cold.check_copies()
         assert await cold.on(node, adoption.places, oid) == places
 
-    with_packs(story, engines=(FILES,))
+    with_packs(story)
+
+
+@pytest.mark.parametrize("new", [NEW, ZEROS], ids=["written", "discarded"])
+def test_a_stale_copy_does_not_overrule_one_that_lost_a_page(new):
+    async def story(world, cluster):
+        await cluster.catalog.vdis.create("v.raw", 12 * MIB, 2)
+        await change(cluster, "v.raw", 0, OLD * PAGE_SLOTS)
+        last, stale = world.nodes
+        await end([stale], "stop")
+        await change(cluster, "v.raw", 0, new * (PAGE_SLOTS - 1))
+        await end([last], "stop")
+        Drive(last.disk).lose_page(oldest(last))
+        await start(world.nodes, 30)
+        with pytest.raises(OperationError):
+            await content(cluster)
+
+    tell(story, groups=1, nodes=2, as_it_is=True)

@@ -90,7 +90,7 @@ def test_what_was_being_written_in_a_power_cut_can_be_read_and_stays_as_it_is_re
 
 
 def test_an_object_that_was_discarded_and_written_again_survives_a_power_cut() -> None:
-    """The stored map still names it, so a file without a header would pass for a lost one."""
+    """The stored map still names it, so its absence would pass for a loss."""
 
     async def story(world: World, cluster: Cluster) -> None:
         async with written(cluster) as volume:
@@ -107,18 +107,12 @@ def test_an_object_that_was_discarded_and_written_again_survives_a_power_cut() -
 
 
 TOLD: dict[str, Callable[[], None]] = {
-    "forget_dirty_marks": (
-        test_what_was_being_written_in_a_power_cut_can_be_read_and_stays_as_it_is_read
-    ),
     "retry_failed_sync": test_a_flush_fails_when_no_disk_can_sync,
     "take_each_end_for_a_clean_stop": test_a_flush_fails_after_a_power_cut_of_all_nodes,
 }
 """Planted bugs that these stories find."""
 
 
-@pytest.mark.parametrize(
-    "bug",
-    [pytest.param(b, marks=[pytest.mark.files_engine] * (b == "forget_dirty_marks")) for b in TOLD],
-)
+@pytest.mark.parametrize("bug", TOLD)
 def test_a_planted_bug_is_found_by_its_story(bug: str) -> None:
     assert_found(bug, TOLD[bug])

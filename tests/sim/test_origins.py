@@ -1,4 +1,4 @@
-"""Blocks stay shared between the engines, and in families too large for a layout (I18)."""
+"""Blocks stay shared on new drives, and in families too large for a layout (I18)."""
 
 from __future__ import annotations
 
@@ -13,16 +13,14 @@ from sim.packed_cluster import BLOCKS, DISK, GROUP, POOL, noise, told, with_pack
 from sim.stored_blocks import data_blocks
 from sim.test_shared_blocks import CLONES, clones_of_a_deleted_template
 from sim.world import down
-from storaged.engine.opening import FILES, SEGMENTS
 from storaged.engine.segment_engine import SegmentEngine
 from storaged.engine.waiting import ask, when_ready
 from storaged.replica.resync_from_peer import Transfer
 from storaged.segments.record import Record
 from storaged.segments.rows import NOTHING, Block, Patch, Write
 from storaged.segments.state import State
-from storaged.store.format import MAX_BASES
 
-pytestmark = [pytest.mark.segments_engine, pytest.mark.usefixtures("final_drops")]
+pytestmark = pytest.mark.usefixtures("final_drops")
 
 
 def member(serial):
@@ -67,10 +65,7 @@ async def check_equal(cold, source, node):
         assert await cold.on(node, ours.digests, oid) == await cold.on(source, theirs.sums, oid)
 
 
-@pytest.mark.parametrize(
-    "engines", [(FILES, FILES, SEGMENTS), (SEGMENTS, SEGMENTS, FILES)], ids=str
-)
-def test_a_node_of_the_other_engine_shares_packs_and_unpacks_as_its_peers_do(engines):
+def test_a_new_drive_shares_packs_and_unpacks_as_its_peers_do():
     async def story(world, cold):
         family, node = await clones_of_a_deleted_template(cold), world.nodes[2]
         await refill(world, cold, node)
@@ -87,10 +82,10 @@ def test_a_node_of_the_other_engine_shares_packs_and_unpacks_as_its_peers_do(eng
         await cold.until("it is unpacked", lambda: not any(map(cold.packs_at, world.nodes)))
         await family.until_stored_once()
 
-    with_packs(story, engines=engines)
+    with_packs(story)
 
 
-@pytest.mark.parametrize("way", ["recovery", "adoption", "files"])
+@pytest.mark.parametrize("way", ["recovery", "adoption"])
 @pytest.mark.parametrize("kept", [0, 3, pytest.param(300, marks=in_soak)])
 def test_blocks_of_over_255_layers_stay_shared(way, kept):
     async def story(world, cold):
@@ -111,18 +106,16 @@ def test_blocks_of_over_255_layers_stay_shared(way, kept):
             await make(cold, [node], [])  # A checkpoint that this task began must end before it.
         else:
             await refill(world, cold, node)
-        # An object file with too many bases copies the least used one.
-        slack = 2 * (min(kept, 45) + len(clones)) * (way == "files")
-        if way == "files" and not kept:  # No layer that is left vouches for the other origins.
-            slack = (300 - MAX_BASES) * (len(clones) - 1)
-        assert 0 <= len(data_blocks(node.disk)) - (BLOCKS + 304) <= slack
+        assert len(data_blocks(node.disk)) == BLOCKS + 304
         await check_equal(cold, sources[0], node)
 
-    with_packs(story, engines=(SEGMENTS, SEGMENTS, FILES if way == "files" else SEGMENTS))
+    with_packs(story)
 
 
 @pytest.mark.parametrize("is_deleted", [False, True])
-def test_files_get_no_block_from_an_origin_that_is_no_ancestor(is_deleted):
+def test_a_layout_names_no_origin_that_is_no_ancestor(is_deleted):
+    """Daemons of 31ff734b share blocks by the layout alone."""
+
     async def story(world, cold):
         *sources, node = world.nodes
         ours, cousin = member(400), member(299)
@@ -138,10 +131,15 @@ def test_files_get_no_block_from_an_origin_that_is_no_ancestor(is_deleted):
         await make(cold, sources, [], [cousin] * is_deleted)
         await refill(world, cold, node)
         await check_equal(cold, sources[0], node)
-        places = await cold.on(node, cold.at(node).replica.local.engine.places, ours)
-        assert [n for n in places if places[n].base not in (0, member(n))] == []
+        for each in sources[0], node:
+            layout = await cold.on(each, cold.at(each).replica.local.engine.layout, ours)
+            named = {
+                n: layout.layers[source - 1] for n, source in enumerate(layout.sources) if source
+            }
+            assert named
+            assert [n for n in named if named[n] != layer_of(member(n))] == []
 
-    with_packs(story, engines=(SEGMENTS, SEGMENTS, FILES))
+    with_packs(story)
 
 
 @told()

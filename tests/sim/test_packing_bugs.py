@@ -9,7 +9,6 @@ from sim import test_packing_races as races
 from sim import test_packing_stories as stories
 from sim.planted import planted
 from sim.planted_packs import IN_PACKS
-from storaged.engine.opening import SEGMENTS, chosen_engine
 
 pytestmark = pytest.mark.usefixtures("final_drops")
 
@@ -21,19 +20,11 @@ TOLD = {
     "wrong_parity_unchecked": (races.test_a_coder_that_miscalculates_costs_no_data, EIO),
     "adopt_other_version": (
         races.test_a_block_that_is_written_while_its_pack_is_made_keeps_the_new_bytes,
-        EIO,
-    ),
-    "punch_before_header": (
-        races.test_what_was_just_packed_survives_a_power_cut_of_all_nodes,
-        "C3",
-    ),
-    "base_and_sources_in_one_write": (
-        races.test_however_a_header_is_torn_during_an_adoption_it_says_where_each_block_is,
-        "a torn header loses blocks",
+        "has wrong bytes",
     ),
     "heir_forgotten_at_punch": (
         stories.test_a_golden_image_takes_its_space_once_whether_packed_or_unpacked,
-        "C3",
+        "the image is packed takes over",
     ),
     "job_outlives_epoch": (
         races.test_a_packer_that_was_given_up_meanwhile_does_not_adopt_its_pack,
@@ -76,10 +67,6 @@ TOLD = {
         stories.test_a_write_of_part_of_a_packed_block_keeps_the_rest,
         "has wrong bytes",
     ),
-    "suspect_accepted_without_shards": (
-        stories.test_the_last_copy_that_crashes_while_no_shard_answers_loses_nothing,
-        EIO,
-    ),
     "shard_awaited_in_a_disk_thread": (
         stories.test_without_enough_shards_writes_go_on_and_reads_wait_and_say_why,
         "I/O that needs no shard takes over",
@@ -95,24 +82,11 @@ TOLD = {
     ),
 }
 """Bug -> its story, and how that fails."""
-WITH_SEGMENTS = {
-    "adopt_other_version": "has wrong bytes",
-    "heir_forgotten_at_punch": "the image is packed takes over",
-}
-IN_FILES = (
-    "punch_before_header",
-    "base_and_sources_in_one_write",
-    "suspect_accepted_without_shards",
-)
-"""Bugs in headers and suspects, which only object files have."""
-BUGS = [pytest.param(bug, marks=[pytest.mark.files_engine] * (bug in IN_FILES)) for bug in IN_PACKS]
 
 
 @slow
-@pytest.mark.parametrize("bug", BUGS)
+@pytest.mark.parametrize("bug", IN_PACKS)
 def test_a_planted_bug_is_found_by_its_story(bug):
     story, reason = TOLD[bug]
-    if chosen_engine() == SEGMENTS:
-        reason = WITH_SEGMENTS.get(bug, reason)
     with planted(bug), pytest.raises(AssertionError, match=reason):
         story()

@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-from functools import partial
-
 import pytest
 import trio
-from store.helpers import flush, open_store
 
 from sheepfs.callbacks import read_bytes
 from sheepfs.core.errors import NoSpaceError
@@ -14,7 +11,6 @@ from sheepfs.core.geometry import BLOCK_SIZE
 from sim.directories import copy_of, remove_file
 from sim.packed_cluster import BLOCKS, DISK, POOL, noise, told
 from sim.world import down
-from storaged.store.format import META_OFFSET
 
 pytestmark = pytest.mark.usefixtures("final_drops")
 
@@ -23,62 +19,33 @@ HOT = BLOCKS * BLOCK_SIZE
 
 
 async def unpack_at(cold, node):
-    """Pack the disk, except at one member; return its object."""
+    """Pack the disk, except at one member."""
     await cold.pack()
     await cold.pause_packing()
     (oid,) = cold.objects(node)
     await cold.on(node, cold.at(node).tiering.adoption.unpack, oid, cold.packs_at(node))
-    return oid
 
 
-async def lose_shards(world, killed=()):
+async def lose_shards(world):
     """End all nodes at once, and remove their shards."""
     async with trio.open_nursery() as nursery:
         for node in world.nodes:
-            nursery.start_soon(partial(node.kill, power=False) if node in killed else node.stop)
+            nursery.start_soon(node.stop)
     for node in world.nodes:
         for path in node.disk.paths("packs"):
             remove_file(node.disk, path)
 
 
-@pytest.mark.files_engine
 @told()
-async def test_a_copy_with_a_lost_pack_keeps_its_blocks_if_the_other_has_no_header(world, cold):
-    oid = await unpack_at(cold, whole := cold.members[0])
+async def test_a_copy_with_a_lost_pack_keeps_its_blocks_if_the_other_lost_its_own(world, cold):
+    await unpack_at(cold, whole := cold.members[0])
     await cold.write(HOT, noise(1))
-    path = cold.at(whole).replica.store.get(oid).path
     with down(*world.nodes):
         await lose_shards(world)
-        whole.disk.rot(path, META_OFFSET + 24)
+        remove_file(whole.disk, "segments/0")
     await trio.sleep(20)
     async with cold.mount.opened((await cold.mount.lookup(DISK)).id) as volume:
         assert await read_bytes(volume, HOT, BLOCK_SIZE) == noise(1)
-
-
-@pytest.mark.files_engine
-@told()
-async def test_a_copy_with_a_lost_pack_does_not_take_a_suspects_newer_version(world, cold):
-    oid = await unpack_at(cold, whole := cold.members[0])
-    async with cold.attached() as volume, trio.open_nursery() as nursery:
-        await cold.write_to(volume, HOT, noise(1))
-        version = cold.at(whole).replica.store.get(oid).version
-        with down(whole):  # It returns last, and so is no `sync` member.
-            with down(*world.nodes):
-                await lose_shards(world, killed=[whole])
-                # A power cut kept the header of the next write, and not its data.
-                store = open_store(whole.disk, cluster="")
-                store.accept_unverified(oid, 0)
-                store.mark([oid])
-                store.write(oid, HOT, noise(1), version + 1)
-                flush(store)
-                store.close(clean=False)
-                nursery.start_soon(cold.write_to, volume, HOT, noise(2))
-                await trio.sleep(0.1)
-            await trio.sleep(2)
-    await trio.sleep(10)
-    async with cold.mount.opened((await cold.mount.lookup(DISK)).id) as volume:
-        is_right = await read_bytes(volume, HOT, BLOCK_SIZE) == noise(2)
-    assert is_right, "a flushed write is lost"
 
 
 @told()
@@ -96,7 +63,7 @@ async def test_a_node_that_is_too_full_to_quarantine_such_a_copy_still_serves(wo
 
     def quarantine(self, oid):
         refused.append(oid)
-        raise NoSpaceError("its header finds no room")
+        raise NoSpaceError("its row finds no room")
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(type(cold.at(stale).replica.store), "quarantine", quarantine)

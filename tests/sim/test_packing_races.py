@@ -7,14 +7,13 @@ must be safe at any node and any time, and some stories begin one where it hurts
 from __future__ import annotations
 
 from contextlib import suppress
-from itertools import product
 
 import pytest
 import trio
 
 from sheepfs.core.cold_records import NO_POOL
-from sheepfs.core.errors import CorruptError, SheepError
-from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT
+from sheepfs.core.errors import SheepError
+from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.core.wire import Op
 from sim.packed_cluster import noise, told
 from sim.world import down
@@ -27,8 +26,6 @@ from storaged.cold.shard_server import ShardServer
 from storaged.recovery.recovery import Recovery
 from storaged.replica.local import Local
 from storaged.segments.store import SegmentStore
-from storaged.store.format import META_SIZE, decode_header
-from storaged.store.open_files import OpenFiles
 
 pytestmark = pytest.mark.usefixtures("final_drops")
 
@@ -82,32 +79,6 @@ async def test_a_block_that_is_written_while_its_pack_is_made_keeps_the_new_byte
     await cold.until("all have adopted", lambda: all(map(cold.packs_at, cold.members)))
     await cold.check_reads()
     await cold.check_copies()
-
-
-def torn(old, new):
-    """Return all that a power cut may leave of a block that is being overwritten."""
-    choices = [{old[at : at + SECTOR], new[at : at + SECTOR]} for at in range(0, len(old), SECTOR)]
-    return [b"".join(sectors) for sectors in product(*choices)]
-
-
-@pytest.mark.files_engine
-@told()
-async def test_however_a_header_is_torn_during_an_adoption_it_says_where_each_block_is(world, cold):
-    write_meta, named = OpenFiles.write_meta, []
-
-    def write_and_tear(files, entry, file):
-        write_meta(files, entry, file)
-        for block in torn(*files._disk.disk.after_power_cut(entry.path, BLOCKS_PER_OBJECT)):
-            try:
-                found = decode_header(entry.oid, cold.cluster, block.ljust(META_SIZE, b"\0"))[1]
-                named.extend(found.layers[n - 1] for n in set(found.sources if found else ()) if n)
-            except CorruptError:
-                named.append(None)
-
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(OpenFiles, "write_meta", write_and_tear)
-        await cold.pack()
-    assert set(named) == cold.stored(), "a torn header loses blocks"
 
 
 @told()

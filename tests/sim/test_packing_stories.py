@@ -20,7 +20,7 @@ from sheepfs.core.wire import Op
 from sim.directories import copy_of, remove_file
 from sim.packed_cluster import BLOCKS, DISK, noise, told, within
 from sim.promises import QUIET
-from sim.stored_blocks import data_blocks, has_segments
+from sim.stored_blocks import data_blocks
 from sim.world import down
 from storaged.cold.pack_format import CHUNK_BLOCKS
 from storaged.cold.shard_server import ShardServer
@@ -110,7 +110,7 @@ async def test_the_last_copy_that_crashes_while_no_shard_answers_loses_nothing(w
         await cold.until_given_up()
         with suppress(RetryableError):  # As for any request, though mounts send none to one member.
             await cold.on(last, cold.at(last).replica.trust.resolve, *cold.objects(last))
-        assert stop.is_reached != has_segments(last.disk), "only a suspect needs its packs"
+        assert not stop.is_reached, "only a suspect needs its packs"
     await world.wait_whole()
     await cold.check_reads()
     await cold.check_copies()

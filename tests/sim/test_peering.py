@@ -15,20 +15,17 @@ from fakes.drive import Drive
 from sheepfs.api.analysis.cluster_check import ClusterCheck
 from sheepfs.api.analysis.health import assess
 from sheepfs.callbacks import OperationError, completion, read_bytes
-from sheepfs.core.errors import CorruptError, ObjectNotFoundError
+from sheepfs.core.errors import ObjectNotFoundError
 from sheepfs.core.kv import Delete, Put, Transaction
-from sheepfs.core.records import QuarantineRecord, RecoveryRecord, ScrubRecord
+from sheepfs.core.records import QuarantineRecord, RecoveryRecord
 from sheepfs.core.wire import Op
 from sheepfs.volume import flusher
-from sim.directories import copy_of, lose_content, put_file, roll_back
-from sim.machine import HOST
+from sim.directories import copy_of, lose_content, roll_back
 from sim.test_stories import MIB, change, tell, write
 from storaged.peering.peering_notes import Notes
 from storaged.recovery.recovery import Recovery
 from storaged.replica.resync_from_peer import Resyncer
 from storaged.store.disk import NoDescriptorsError
-from storaged.store.format import META_OFFSET
-from storaged.store.objects import ObjectStore
 
 pytestmark = slow
 
@@ -340,15 +337,15 @@ def test_a_crash_right_after_the_first_flush_does_not_hide_that_histories_diverg
 
 
 @pytest.mark.parametrize("is_overlay", [False, True], ids=["plain", "overlay"])
-@pytest.mark.files_engine
 def test_a_power_cut_while_a_newer_copy_is_taken_brings_no_zeroed_block_back(
     is_overlay, monkeypatch
 ):
     adopt, adopted = Resyncer.adopt, trio.Event()
 
     async def adopt_and_tell(*arguments):
-        await adopt(*arguments)
+        taken = await adopt(*arguments)
         adopted.set()
+        return taken
 
     async def story(world, cluster):
         await prepare(world, cluster)
@@ -363,14 +360,8 @@ def test_a_power_cut_while_a_newer_copy_is_taken_brings_no_zeroed_block_back(
         await start([stale])
         await start([good], 0)
         await adopted.wait()
-        # Of what is not synced, only headers and tables reach the disk.
-        in_memory = copy_of(stale.disk)
         stale.disk.lose_dirty_pages()
         await end([stale])
-        for path in stale.disk.paths("objects"):
-            meta = in_memory.pread(in_memory.open(path), MIB, META_OFFSET)
-            stale.disk.pwrite(stale.disk.open(path), meta, META_OFFSET)
-        stale.disk.kill()
         await start([stale])
         await assert_well(world, cluster, [ZEROS, NEW, NEW])
 
@@ -570,35 +561,5 @@ def test_a_read_goes_on_to_a_member_that_has_descriptors():
         assert await content(cluster) == [NEW] * 3
         for node in world.nodes:
             node.disk.faults.clear()
-
-    tell(story, groups=1, as_it_is=True)
-
-
-@pytest.mark.files_engine
-def test_a_bad_header_that_only_background_work_meets_is_repaired(monkeypatch):
-    stores, init = {}, ObjectStore.__init__
-
-    def remember(store, directory):
-        init(store, directory)
-        stores[HOST.get().name] = store
-
-    monkeypatch.setattr(ObjectStore, "__init__", remember)
-
-    async def story(world, cluster):
-        configure(world, "scrub", ScrubRecord(enabled=False))
-        await prepare(world, cluster)
-        node = world.nodes[-1]
-        await end(world.nodes, "stop in turn")
-        path = min(node.disk.paths("objects"))
-        oid = int(path.rpartition("/")[2], 16)
-        put_file(node.disk, path, None)
-        await start(world.nodes)
-        await world.wait_whole()
-        assert not node.disk.blocks_of(path)
-        with pytest.raises(CorruptError):
-            stores[node.name].sums(oid)
-        with trio.fail_after(30):
-            while META_OFFSET // 4096 not in node.disk.blocks_of(path):
-                await trio.sleep(1)
 
     tell(story, groups=1, as_it_is=True)

@@ -16,9 +16,7 @@ SEEDS = {
     "harsh": ("h0", "h0-499"),
     "writethrough": ("100-101 --faults 1 --writethrough", "0-1999 --writethrough"),
     "packing": ("0-4 --packing", "0-499 h0-99 --packing"),
-    "segments": (f"h7 {SHORT} --engine segments", "0-999 h0-499 f0-99 --engine segments"),
-    "files": (f"h7 {SHORT} --engine files", "0-199 h0-99 --engine files"),
-    "mixed": (f"h9 {SHORT} --engine mixed", "0-499 h0-199 --engine mixed"),
+    "drives": (f"h7 h9 {SHORT}", f"h0-499 {SHORT}"),
 }
 """Kind -> its arguments, and those in a soak."""
 

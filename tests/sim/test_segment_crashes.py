@@ -1,4 +1,4 @@
-"""Stories in which nodes with segment stores crash, and each keeps other rows."""
+"""Stories in which nodes crash, and each keeps other rows."""
 
 from contextlib import asynccontextmanager, suppress
 from functools import partial
@@ -15,7 +15,7 @@ from sheepfs.callbacks import completion, read_bytes
 from sheepfs.core.errors import SheepError
 from sheepfs.core.records import RecoveryRecord
 from sheepfs.core.wire import Op
-from sim import test_logged_flushes, test_lost_writes
+from sim import test_lost_store_files, test_lost_writes
 from sim.directories import copy_of
 from sim.test_history import opened
 from sim.test_lost_writes import cut_power
@@ -37,9 +37,8 @@ from sim.test_stories import MIB, assert_found, change, tell, write
 from storaged.engine.opening import open_store
 from storaged.recovery.recovery import Recovery
 
-pytestmark = [slow, pytest.mark.segments_engine]
+pytestmark = slow
 CHECKPOINT_S = 7
-ENGINES = ["files", "segments"], ["segments", "files"]
 
 
 @asynccontextmanager
@@ -64,8 +63,8 @@ async def log_only_at(node, world, volume):
             nursery.start_soon(partial(each.kill, power=False))
 
 
-@pytest.mark.parametrize(("first_has", "idle_s"), [("segments", CHECKPOINT_S), ("files", 0)])
-def test_unflushed_writes_that_only_a_late_node_has_logged_raise_no_alarm(first_has, idle_s):
+@pytest.mark.parametrize("idle_s", [0, CHECKPOINT_S])
+def test_unflushed_writes_that_only_a_late_node_has_logged_raise_no_alarm(idle_s):
     async def story(world, cluster):
         await prepare(world, cluster)
         first, late = world.nodes
@@ -85,7 +84,7 @@ def test_unflushed_writes_that_only_a_late_node_has_logged_raise_no_alarm(first_
         await assert_well(world, cluster, before)
         assert not Drive(late.disk).quarantined()
 
-    tell(story, groups=1, nodes=2, as_it_is=True, engines=[first_has, "segments"])
+    tell(story, groups=1, nodes=2, as_it_is=True)
 
 
 @pytest.mark.parametrize("flushed_after_s", [0, 1])
@@ -162,8 +161,7 @@ def test_a_replayed_version_that_was_served_is_not_given_up():
     tell(story, groups=1, nodes=2, as_it_is=True)
 
 
-@pytest.mark.parametrize("engines", ENGINES, ids="+".join)
-def test_both_engines_agree_on_versions_lineages_and_tables(engines):
+def test_members_agree_on_versions_lineages_and_tables():
     async def assert_equal(world, cluster):
         for oid in Drive(world.nodes[0].disk).objects():
             where, found = cluster.router.map.address(oid), set()
@@ -186,7 +184,7 @@ def test_both_engines_agree_on_versions_lineages_and_tables(engines):
             await change(cluster, "v.raw", place * 4 * MIB + 512, LATER)
         await assert_equal(world, cluster)
 
-    tell(story, groups=1, nodes=2, as_it_is=True, engines=engines)
+    tell(story, groups=1, nodes=2, as_it_is=True)
 
 
 def test_a_bad_block_is_not_repaired_with_a_write_that_the_group_went_on_without():
@@ -242,9 +240,11 @@ TOLD = {
     "checkpoint_without_the_data": partial(test_a_flush_survives_a_power_cut, 32, CHECKPOINT_S),
     "stop_without_logging": test_a_stop_keeps_unflushed_writes,
     "remember_a_clean_stop": test_lost_writes.test_a_flush_fails_after_a_power_cut_of_all_nodes,
-    "retry_failed_sync": test_logged_flushes.test_a_flush_fails_when_no_log_can_be_synced,
+    "ask_nobody_about_doubts": (
+        test_lost_store_files.test_a_node_that_was_voted_out_makes_up_for_a_lost_segment
+    ),
     "take_all_rows_for_flushed": partial(
-        test_unflushed_writes_that_only_a_late_node_has_logged_raise_no_alarm, "segments", 0
+        test_unflushed_writes_that_only_a_late_node_has_logged_raise_no_alarm, 0
     ),
     "take_no_rows_for_flushed": partial(
         test_a_flush_that_only_a_late_node_has_logged_raises_the_alarm, 1

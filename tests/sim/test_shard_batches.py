@@ -57,8 +57,6 @@ async def read_all(cold, slot=2):
 
     router = cold.mount.router
     link = router.link(cold.id_of(node))
-    # An object file that is not open is declined.
-    await link.call(Op.READ, offset=BLOCKS * BLOCK_SIZE, span=1, **router.map.address(oid))
     rows = b"".join(READS_ROW.pack(oid, *GROUP, n * BLOCK_SIZE) for n in range(BLOCKS))
     with counting() as counts, within(10, "a batch"):
         link.request(Op.READS, next_request(), answer, rows, epoch=router.map.epoch)

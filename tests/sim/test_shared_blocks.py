@@ -16,7 +16,6 @@ from fakes.drive import Drive
 from sheepfs.api.analysis.cluster_check import ClusterCheck
 from sheepfs.callbacks import completion
 from sheepfs.core.cold_records import NO_POOL
-from sheepfs.core.errors import RecoveringError
 from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.core.names import split_name
 from sheepfs.core.records import QuarantineRecord
@@ -26,8 +25,6 @@ from sim.stored_blocks import data_blocks
 from sim.world import down
 from storaged.engine.waiting import when_ready
 from storaged.recovery.recovery import Recovery
-from storaged.replica.rebaser import Rebaser
-from storaged.store.rebasing import Rebasing
 
 pytestmark = slow
 
@@ -116,17 +113,14 @@ async def clones_of_a_deleted_template(cold):
 
 
 @told()
-async def test_retention_keeps_each_block_once_in_few_files(world, cold):
+async def test_retention_keeps_each_block_once(world, cold):
     family = Family(cold)
     await family.write(BLOCKS, count=48)
     await family.hours(4)
-    files = len(world.nodes[0].disk.paths("objects"))
     for _ in range(4):
         await family.hours(10)
         await family.until_stored_once()
-        assert len(world.nodes[0].disk.paths("objects")) <= files + 6
     await family.delete(*reversed(cold.content))
-    await cold.until("all is gone", lambda: not any(n.disk.paths("objects") for n in world.nodes))
     await family.until_stored_once()
     assert not any(Drive(node.disk).objects() for node in world.nodes)
 
@@ -181,14 +175,13 @@ async def test_a_recovery_counts_retired_bases_and_leaves_room_beside_them(world
     assert cold.at(node).recovery.progress.status(0)["bytes_left"] >= len(family.live) * BLOCK_SIZE
     store, floors = cold.at(node).replica.store, set()
     space = store.directory.space
-    owner, name = (store, "check_room") if Drive(node.disk).has_segments else (space, "check")
-    real = getattr(owner, name)
+    real = store.check_room
 
     def check(need_bytes, floor=0):
         floors.update([floor] if need_bytes else [])
         return real(need_bytes, floor)
 
-    setattr(owner, name, check)
+    store.check_room = check
     cold.set_recovery()
     await world.wait_whole()
     assert floors == {space.recovery_floor} != {0}
@@ -228,10 +221,8 @@ def test_one_repair_serves_all_clones(is_deleted, is_gone):
             await node.stop()
             if not is_gone:
                 node.disk.rot(*spot)
-            elif Drive(node.disk).has_segments:
-                Drive(node.disk).lose(min(Drive(node.disk).objects()))  # The blocks' owner.
             else:
-                node.disk.unlink(spot.path)
+                Drive(node.disk).lose(min(Drive(node.disk).objects()))  # The blocks' owner.
         await trio.sleep(5)
         await world.wait_whole()
         for oid in reversed(cold.objects(cold.members[0])):
@@ -254,20 +245,6 @@ async def test_what_is_restored_from_quarantine_is_shared_again(world, cold):
     await family.until_stored_once(200)
 
 
-def overlap_next_flush(store):
-    """Begin a flush whose first sync ends between the two syncs of the next one."""
-    other, end_flush = store.begin_flush(), store.end_flush
-
-    def end_both(job):
-        store.end_flush = end_flush
-        second = end_flush(job)
-        other.run()
-        end_flush(other)
-        return second
-
-    store.end_flush = end_both
-
-
 async def start_first_with(world, cold, stale, old):
     others = [node for node in cold.members if node is not stale]
     with down(*others):
@@ -281,28 +258,14 @@ async def start_first_with(world, cold, stale, old):
     assert cold.at(stale).replica.counters.restored_objects
 
 
-@pytest.mark.parametrize("is_busy", [False, pytest.param(True, marks=pytest.mark.files_engine)])
-def test_an_old_directory_that_starts_first_shares_what_it_adopts(is_busy, monkeypatch):
-    rebase = Rebasing.rebase
-
-    async def story(world, cold):
-        def beside_another_flush(self, *arguments):
-            rebase(self, *arguments)
-            if self is (store := cold.at(stale).replica.store).rebasing:
-                overlap_next_flush(store)
-
-        stale = cold.members[0]
-        await trio.sleep(10)
-        old = copy_of(stale.disk)
-        family = await clones_of_a_deleted_template(cold)
-        # Undone before the world's own patch of it, which would otherwise outlive the test.
-        with monkeypatch.context() as patch:
-            if is_busy:
-                patch.setattr(Rebasing, "rebase", beside_another_flush)
-            await start_first_with(world, cold, stale, old)
-            await family.until_stored_once()
-
-    with_packs(story)
+@told()
+async def test_an_old_directory_that_starts_first_shares_what_it_adopts(world, cold):
+    stale = cold.members[0]
+    await trio.sleep(10)
+    old = copy_of(stale.disk)
+    family = await clones_of_a_deleted_template(cold)
+    await start_first_with(world, cold, stale, old)
+    await family.until_stored_once()
 
 
 @pytest.mark.parametrize("count", [BLOCKS // 2, BLOCKS])
@@ -333,24 +296,6 @@ async def test_a_template_is_packed_though_its_oldest_clone_has_overwritten_most
     await cold.until("it is packed", lambda: all(len(family.stored(n)) <= 4 for n in world.nodes))
 
 
-@pytest.mark.files_engine
-@told()
-async def test_a_merge_waits_for_an_heir_that_is_busy(world, cold):
-    family, follow, errors = Family(cold), Rebaser.follow, [RecoveringError("busy")]
-    await family.write(BLOCKS, count=48)
-
-    async def once_busy(*arguments):
-        if errors:
-            raise errors.pop()
-        await follow(*arguments)
-
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Rebaser, "follow", once_busy)
-        while errors:
-            await family.hours(1)
-    await family.until_stored_once()
-
-
 @told()
 async def test_a_deleted_template_is_packed_once_and_unpacked_once(world, cold):
     family = await clones_of_a_deleted_template(cold)
@@ -366,7 +311,7 @@ async def test_a_deleted_template_is_packed_once_and_unpacked_once(world, cold):
 
 
 @pytest.mark.parametrize("power", [False, True])
-def test_a_node_may_die_at_any_time_of_a_compaction(power):
+def test_a_node_may_die_at_any_time_of_a_sweep(power):
     async def story(first, world, cold):
         family, node = Family(cold), cold.members[2]
         await family.write(BLOCKS, count=48)

@@ -50,7 +50,7 @@ def test_a_planted_bug_is_found_within_200_seeds(bug: str) -> None:
 
 
 @in_soak
-def test_a_planted_bug_of_sharing_in_segments_is_found():
-    done = simulate("0-19", "--engine", "segments", "--bug", "keep_lent_blocks_private", "--first")
+def test_a_planted_bug_of_sharing_is_found():
+    done = simulate("0-19", "--bug", "keep_lent_blocks_private", "--first")
     assert "FAILED" in done.stdout
     assert not re.search("TypeError|AttributeError", done.stdout), "the bug itself is broken"

@@ -96,7 +96,6 @@ def test_what_is_deleted_while_a_node_catches_up_does_not_come_back() -> None:
             while any(key.startswith(world.keys.layers) for key in world.etcd.keys):
                 await trio.sleep(1)
         await trio.sleep(10)
-        assert not [path for each in world.nodes for path in each.disk.paths("objects")]
         assert not any(Drive(each.disk).objects() for each in world.nodes)
 
     tell(story)
@@ -128,7 +127,7 @@ def test_writes_go_on_when_one_node_is_full_and_others_have_room(monkeypatch) ->
         assert await write_to_all_groups(0)
         node = world.nodes[2]
         node.disk.fill(0)
-        for first in (300, 400, 500) if Drive(node.disk).has_segments else ():
+        for first in 300, 400, 500:
             if not await write_to_all_groups(first):  # Its pool of blocks lasts a while.
                 break
         assert not await write_to_all_groups(100)

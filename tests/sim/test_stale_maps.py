@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from e2e.soak import slow
-from fakes.drive import Drive
+from fakes.drive import Drive, answer
 from sheepfs.api.analysis.cluster_check import ClusterCheck
 from sheepfs.api.health import check_consistency
 from sheepfs.callbacks import completion, read_bytes
@@ -20,7 +20,7 @@ from sheepfs.core.records import QuarantineRecord, RecoveryRecord
 from sheepfs.core.wire import FLAG_CREATE, Op
 from sheepfs.metadata.stale_maps import StaleMaps
 from sheepfs.volume.sweeping import CHECK_S
-from sim.directories import copy_of, remove_file
+from sim.directories import copy_of
 from sim.enumeration.admin import Admin
 from sim.machine import HOST
 from sim.test_peering import LATER, NEW, OLD, configure, end, health, prepare, start
@@ -28,6 +28,7 @@ from sim.test_revived_objects import stored
 from sim.test_stories import change, tell
 from storaged.peering.divergence import Divergence
 from storaged.peering.peering import Peering
+from storaged.segments.store import QUARANTINE
 from storaged.space import quarantine, revived
 
 pytestmark = slow
@@ -272,8 +273,7 @@ def test_the_next_holder_sweeps_after_a_plain_outage_if_it_gets_an_answer(answer
     tell(story, groups=1, as_it_is=True)
 
 
-@pytest.mark.files_engine
-def test_a_repair_ends_the_hold_of_an_overruled_map_whose_file_is_gone(monkeypatch):
+def test_a_repair_ends_the_hold_of_an_overruled_map_whose_copy_is_gone(monkeypatch):
     async def story(world, cluster):
         record, late = await go_on_with_a_stale_map(world, cluster)
         await change(cluster, "v.raw", COUNT * OBJECT_SIZE, LATER)
@@ -282,8 +282,10 @@ def test_a_repair_ends_the_hold_of_an_overruled_map_whose_file_is_gone(monkeypat
         await reclaim(cluster, record)
         assert HELD in await health(cluster)
         await end([late], "stop")
-        for path in late.disk.paths("quarantine"):
-            remove_file(late.disk, path)
+        with Drive(late.disk).view() as view:
+            names = [stat.name for stat in answer(view.list, QUARANTINE, 100)]
+        assert names
+        Drive(late.disk).lose(*names)
         await start([late])
         await world.wait_whole()
         await ClusterCheck(cluster).restore("current")

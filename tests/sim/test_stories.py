@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import errno
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 
@@ -27,7 +27,6 @@ from sim.network import SimClock
 from sim.planted import planted
 from sim.world import CLUSTER, World, determined
 from storaged.scrub.mapreading import MapReading
-from storaged.store import dirtylog
 
 MIB = 1 << 20
 LONGEST_WAIT_S = 10.0
@@ -40,7 +39,6 @@ def tell(
     nodes: int = 3,
     *,
     as_it_is: bool = False,
-    engines: Sequence[str] = ("",),
 ) -> None:
     """Run a story with one mount and so many groups (0: some) and nodes.
 
@@ -49,10 +47,8 @@ def tell(
     """
     world = World(0, nodes=nodes)
     world.pg_count = groups or world.pg_count
-    world.engines = engines
     if as_it_is:
         world.knobs.clear()
-    world.knobs[dirtylog, "MAX_MARKS"] = 1
 
     async def main() -> None:
         with trio.fail_after(300):
@@ -87,7 +83,6 @@ def test_a_clone_of_a_vdi_that_was_attached_more_often_takes_all_writes() -> Non
         for turn in range(5):
             await change(cluster, "v1.raw", 0, bytes([turn + 1]) * 4096)
         await cluster.clone((await cluster.lookup("v1.raw")).id, "x1.raw")
-        # The nodes forget, for lack of room, that the clone's map was written.
         for place in range(3):
             await change(cluster, "v1.raw", place * 4 * MIB, b"v" * 4096)
         for place in range(3):

@@ -44,19 +44,19 @@ from sim.network import SimHost, SimNetwork
 from storaged import client as daemon_client
 from storaged import server, wiring
 from storaged.daemon import Daemon, Machine, Options
+from storaged.engine.objects import SegmentObjects
 from storaged.engine.opening import open_store, segment_engine
 from storaged.membership import membership
 from storaged.recovery import recovery
-from storaged.replica import batched_reads, checkpoints, diskwork
+from storaged.replica import batched_reads, diskwork
 from storaged.scrub import agreement, selfcheck
 from storaged.scrub.schedule import DAY_S
+from storaged.segments import files, kin
 from storaged.segments.sizes import Sizes
 from storaged.segments.tasks import Inline
-from storaged.store import dirtylog, flush, intent_log, unlogged
-from storaged.store import open_files as files
+from storaged.store import token_log
 from storaged.store.disk import Disk
 from storaged.store.format import block_sum
-from storaged.store.objects import ObjectStore
 
 CLUSTER = "sim"
 PORT = 7000
@@ -64,9 +64,9 @@ DEADLINE_S = 400.0
 POLL_S = 0.1
 RESTART_S = 0.3
 KNOBS: dict[tuple[ModuleType, str], Sequence[float]] = {
-    (dirtylog, "MAX_MARKS"): (2, 16, 4096),
-    (files, "_MAX_OPEN"): (16, 8192),
-    (flush, "_SYNC_ALL"): (0, 16),
+    (kin, "REMEMBERED"): (2, kin.REMEMBERED, 16),
+    (token_log, "_SLACK"): (16, token_log._SLACK),
+    (files, "_SYNC_ALL"): (0, 16),
     (flusher, "FLUSH_EVERY_S"): (0.5, 5.0),
     (recovery, "PARALLEL_GROUPS"): (1, 4),
     (turns, "TURN_S"): (-1.0, 0.002),
@@ -77,12 +77,6 @@ KNOBS: dict[tuple[ModuleType, str], Sequence[float]] = {
     (attachments, "LEASE_TTL_S"): (5, 10, 30),
 }
 """What each seed draws, besides latencies and the number of placement groups."""
-LOG_KNOBS: dict[tuple[ModuleType, str], Sequence[float]] = {
-    (intent_log, "MIN_BLOCKS"): (16, 64),
-    (intent_log, "MAX_BLOCKS"): (16, 256),
-    (unlogged, "LAYER_BLOCKS"): (4, 512),
-    (checkpoints, "LONGEST_S"): (0.2, 5.0, 60.0),
-}
 _DIGESTS = struct.Struct(f"<{BLOCKS_PER_OBJECT}Q")
 
 
@@ -156,7 +150,7 @@ class SimNode:
         self._ended = trio.Event()
         self._options = Options(
             Path("/sim"), "etcd", CLUSTER, f"{self.name}:{PORT}", f"{self.name}:{PORT}",
-            self.name, 1.0, world.pg_count, engine=world.engines[(number - 1) % len(world.engines)],
+            self.name, 1.0, world.pg_count,
         )  # fmt: skip
 
     def start(self) -> None:
@@ -286,8 +280,6 @@ class World:
         self.out_after_s = rng.choice((5.0, 60.0, 600.0))
         self.parallel = rng.choice((1, 4))
         self.knobs = {knob: rng.choice(values) for knob, values in KNOBS.items()}
-        log_rng = random.Random(f"log {seed}")
-        self.knobs |= {knob: log_rng.choice(values) for knob, values in LOG_KNOBS.items()}
         scrub_rng = random.Random(f"scrub {seed}")
         self.scrub_every_s = scrub_rng.choice((0.0, 5.0, 15.0))
         """How often scrubbing looks at everything; 0: by its default, so never."""
@@ -327,8 +319,6 @@ class World:
         """Disks that are older copies of their nodes' disks."""
         self.has_write_cache = True
         """False: mounts run as with `--cache writethrough`."""
-        self.engines: Sequence[str] = [""]
-        """Nodes take them in turn; empty: as the environment says."""
         self.sizes, self.cold_share = SMALL_STORE, 0.0
         self._cache_rng = random.Random(f"cache {seed}")
         self.harsh = harsh
@@ -365,7 +355,7 @@ class World:
             hints = "" if self.hints else ", new maps are not pushed"
             self.history.say("-", f"{knobs}, out after {self.out_after_s:g} s{hints}")
             if self.sizes is not SMALL_STORE:
-                self.history.say("-", f"{self.engines}, {self.sizes}, {self.cold_share:.0%} cold")
+                self.history.say("-", f"{self.sizes}, {self.cold_share:.0%} cold")
             if self.scrub_every_s:
                 days = self.scrub_every_s / DAY_S
                 record = ScrubRecord(deep_days=days, light_days=days)
@@ -466,12 +456,12 @@ class World:
             await self.packing.check()
         found = self.map()
         assert found is not None
-        stores: dict[int, ObjectStore] = {}
+        stores: dict[int, SegmentObjects] = {}
         damaged = []
         for node in self.nodes:
             node.kept_down += 1
             await node.kill(power=False)
-            store = open_store(Path("/sim"), "", self.pg_count, engine="files", disk=node.disk)
+            store = open_store(Path("/sim"), "", self.pg_count, disk=node.disk)
             assert store.directory.superblock.node is not None
             stores[store.directory.superblock.node] = store
             if node is self.spoiled or node.name in self.salvaged:
@@ -509,24 +499,14 @@ class World:
         raise AssertionError(f"not whole after {DEADLINE_S:g} s: {self.lacks()}")
 
 
-async def _digests(store, oid):
-    if isinstance(store, ObjectStore):
-        return store.digests(oid)
-    return await segment_engine(store, Inline()).digests(oid)
-
-
-async def _read(store, oid, block):
-    if isinstance(store, ObjectStore):
-        return store.read(oid, block * BLOCK_SIZE, BLOCK_SIZE, wait=True)
-    return await segment_engine(store, Inline()).read(oid, block * BLOCK_SIZE, BLOCK_SIZE)
-
-
-async def differ(oid: int, sides: Sequence[ObjectStore], damaged: Collection[ObjectStore]) -> bool:
+async def differ(
+    oid: int, sides: Sequence[SegmentObjects], damaged: Collection[SegmentObjects]
+) -> bool:
     """Return whether two stores give different data for a block of an object.
 
     Of those that may be damaged, a block that they refuse to give does not count.
     """
-    digests = [await _digests(store, oid) for store in sides]
+    digests = [await segment_engine(store, Inline()).digests(oid) for store in sides]
     if digests[0] == digests[1]:
         return False
     for block, sums in enumerate(zip(*map(_DIGESTS.unpack, digests), strict=True)):
@@ -538,8 +518,9 @@ async def differ(oid: int, sides: Sequence[ObjectStore], damaged: Collection[Obj
                 given.add(on_disk)
                 continue
             with suppress(CorruptError, RecoveringError):
-                data = await _read(store, oid, block)
-                given.add(block_sum(b"".join(data or ())))
+                engine = segment_engine(store, Inline())
+                data = await engine.read(oid, block * BLOCK_SIZE, BLOCK_SIZE)
+                given.add(block_sum(b"".join(data)))
         if len(given) > 1:
             return True
     return False

@@ -66,7 +66,6 @@ async def test_a_copy_that_a_member_lacks_or_has_older_is_kept_aside(
         assert cluster.nodes[1].store.usage().quarantined == 1
 
 
-@pytest.mark.both_engines
 async def test_a_copy_of_what_is_known_to_be_damaged_at_a_member_is_kept_aside(
     tmp_path: Path,
 ) -> None:
@@ -80,7 +79,6 @@ async def test_a_copy_of_what_is_known_to_be_damaged_at_a_member_is_kept_aside(
         assert cluster.nodes[1].store.usage().quarantined == 1
 
 
-@pytest.mark.both_engines
 async def test_copies_that_inherit_from_each_other_go_without_being_unshared(
     tmp_path: Path,
 ) -> None:

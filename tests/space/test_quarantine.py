@@ -103,7 +103,6 @@ async def test_what_no_map_names_goes(tmp_path: Path) -> None:
         assert not await found.is_kept()
 
 
-@pytest.mark.both_engines
 async def test_what_a_map_names_and_a_member_lacks_may_be_the_only_copy(tmp_path: Path) -> None:
     async with aside(tmp_path, NAMED) as found:
         assert await found.is_kept()

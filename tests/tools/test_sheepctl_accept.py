@@ -14,13 +14,13 @@ import trio
 from fakes.memory_etcd import FakeEtcd
 from fakes.sheepctl_bench import CLUSTER, Bench, Done
 from fakes.snapshot_taker import KEYS
+from fakes.store_probe import Probe
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState
 from sheepfs.core.geometry import data_object, make_layer
 from sheepfs.core.kv import Put, Transaction
 from sheepfs.core.metadata_export import EPOCH_GAP, ID_GAPS
 from sheepfs.core.records import AliveRecord, ClusterConfig, FencingRecord
-from storaged.store.directory import DataDirectory
-from storaged.store.objects import ObjectStore
+from storaged.engine.opening import open_store
 
 
 @pytest.fixture(autouse=True)
@@ -42,10 +42,9 @@ def is_accepted(sheepctl: Bench) -> bool:
 @pytest.fixture
 def disk(tmp_path: Path) -> Path:
     """A data directory that has seen more."""
-    store = ObjectStore(DataDirectory.open(tmp_path / "disk", cluster=CLUSTER, create=True))
+    store = open_store(tmp_path / "disk", CLUSTER, 1)
     oid = data_object(make_layer(41, 1, 3), 0)
-    store.mark([oid])
-    store.write(oid, 0, b"x", 1, create=True, pool=3, pg=0)
+    Probe(store).write(oid, 0, b"x", 1, create=True)
     store.directory.set_token(9, 500)
     store.directory.set_epoch(8)
     store.close()

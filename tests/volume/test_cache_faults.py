@@ -76,7 +76,6 @@ def answer_writes(cluster, handler=None):
         node.server.handlers[Op.WRITE] = handler or node.replica.handle
 
 
-@pytest.mark.both_engines
 async def test_a_flush_waits_for_room_and_the_stall_is_reported(tmp_path, monkeypatch):
     monkeypatch.setattr(stalls, "STALL_LOG_S", 0.1)
     async with refused_once(tmp_path) as (space, mount):
@@ -129,7 +128,6 @@ async def test_a_disk_is_released_although_a_node_stays_full(tmp_path, monkeypat
         assert not mount.etcd.record.clean
 
 
-@pytest.mark.both_engines
 async def test_a_disk_released_while_a_node_is_full_stays_readable(tmp_path, monkeypatch):
     monkeypatch.setattr("sheepfs.volume.attached.DISCARD_PATIENCE_S", 10)
     monkeypatch.setattr(postponed, "PATIENCE_S", 0.1)

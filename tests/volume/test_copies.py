@@ -14,8 +14,6 @@ from sheepfs.replication import sending, stalls
 from volume.test_cache_faults import B, C, Space, answer_writes, restart
 from volume.test_write_back import BLOCK, burst, held_up, written_once
 
-pytestmark = pytest.mark.both_engines
-
 A = b"a" * BLOCK
 AT = OBJECT_SIZE
 

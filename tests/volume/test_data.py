@@ -20,7 +20,6 @@ from fakes.waiting import DEADLINE_S, wait_until
 from sheepfs.callbacks import OperationError
 from sheepfs.core.errors import (
     HeldElsewhereError,
-    NoSpaceError,
     OutcomeUnknownError,
     SheepError,
     Status,
@@ -362,7 +361,6 @@ def fill(mount: StaticMount, node: int) -> None:
     mount.router.links[node].has_room = False
 
 
-@pytest.mark.both_engines
 async def test_a_creation_without_space_leaves_a_hole_and_no_object(tmp_path: Path) -> None:
     async with mounted(tmp_path, 2 * OBJECT_SIZE) as (cluster, here, there):
         await here.write(0, A)
@@ -380,7 +378,6 @@ async def test_a_creation_without_space_leaves_a_hole_and_no_object(tmp_path: Pa
         assert await there.read(0, OBJECT_SIZE + BLOCK) == A + bytes(OBJECT_SIZE)
 
 
-@pytest.mark.both_engines
 async def test_a_copy_without_space_leaves_the_frozen_object_and_no_other(tmp_path: Path) -> None:
     async with mounted(tmp_path, OBJECT_SIZE) as (cluster, here, _):
         await here.write(0, A)
@@ -394,7 +391,6 @@ async def test_a_copy_without_space_leaves_the_frozen_object_and_no_other(tmp_pa
         assert await here.read(0, 2 * BLOCK) == A + bytes(BLOCK)
 
 
-@pytest.mark.both_engines
 async def test_a_write_without_space_leaves_all_replicas_as_they_were(tmp_path: Path) -> None:
     async with mounted(tmp_path, OBJECT_SIZE) as (cluster, here, _):
         await here.write(0, A)
@@ -415,7 +411,6 @@ async def test_a_write_without_space_leaves_all_replicas_as_they_were(tmp_path: 
         assert here.etcd.record.clean
 
 
-@pytest.mark.both_engines
 async def test_a_write_is_taken_back_where_it_took_the_last_room(tmp_path: Path) -> None:
     async with mounted(tmp_path, OBJECT_SIZE) as (cluster, here, _):
         await here.write(0, A)
@@ -480,7 +475,6 @@ async def test_writes_fail_with_the_creation_that_they_build_on(
         assert await here.read(0, 3 * BLOCK) == bytes(2 * BLOCK) + B
 
 
-@pytest.mark.both_engines
 async def test_a_full_disk_still_frees_objects(tmp_path: Path) -> None:
     async with mounted(tmp_path, OBJECT_SIZE) as (cluster, here, _):
         await here.write(0, A)
@@ -493,16 +487,9 @@ async def test_a_full_disk_still_frees_objects(tmp_path: Path) -> None:
         assert copies(cluster, map_object(LAYER, 0)) == [bytes(BLOCK)] * 3
 
 
-@pytest.mark.files_engine
-async def test_no_room_for_the_dirty_log_is_no_failure_of_the_disk(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_no_room_for_a_first_write_is_no_failure_of_the_disk(tmp_path: Path) -> None:
     async with mounted(tmp_path, OBJECT_SIZE) as (cluster, here, _):
-
-        def full(*oids: object) -> None:
-            raise NoSpaceError("the log cannot grow")
-
-        monkeypatch.setattr(cluster.nodes[2].store, "mark", full)
+        cluster.nodes[2].probe.fill_unnoticed()
         with pytest.raises(OperationError, match="ENOSPC"):
             await here.write(0, A)
         assert not cluster.nodes[2].disk_errors

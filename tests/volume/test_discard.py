@@ -19,7 +19,6 @@ from sheepfs.callbacks import completion
 from sheepfs.core.geometry import OBJECT_SIZE, make_layer
 from sheepfs.core.records import VdiRecord
 from sheepfs.volume.volume import Volume
-from storaged.engine.opening import SEGMENTS, chosen_engine
 
 OBJECTS = 200
 FREE_S = 0.01
@@ -49,7 +48,6 @@ async def test_another_vm_writes_on_while_thousands_of_objects_are_freed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, record_stall
 ) -> None:
     # Segments give back runs of blocks at a checkpoint.
-    method, calls = ("punch", 1) if chosen_engine() == SEGMENTS else ("unlink", OBJECTS // 2)
     monkeypatch.setattr("storaged.segments.store._CHECKPOINT_TICKS", 3)
     freed_by = []
 
@@ -65,7 +63,7 @@ async def test_another_vm_writes_on_while_thousands_of_objects_are_freed(
         for node in cluster.nodes.values():
             await node.probe.put_in_place()
             disk = node.store.directory.disk
-            monkeypatch.setattr(disk, method, partial(slowly, getattr(disk, method)))
+            monkeypatch.setattr(disk, "punch", partial(slowly, disk.punch))
         longest_s = 0.0
         is_over = False
 
@@ -85,7 +83,7 @@ async def test_another_vm_writes_on_while_thousands_of_objects_are_freed(
             await here.flush()
             nodes = cluster.nodes.values()
             await wait_until(lambda: all(n.store.usage().objects < 5 for n in nodes), 30)
-            await wait_until(lambda: len(freed_by) >= calls, 120)
+            await wait_until(lambda: freed_by, 120)
             is_over = True
         record_stall("a commit beside a discard", longest_s, STANDSTILL_S)
         assert threading.current_thread() not in freed_by, "the loop serves nobody meanwhile"

@@ -104,7 +104,6 @@ async def mount_of(cluster: StaticCluster, etcd: StaticRecord) -> StaticMount:
     return mount
 
 
-@pytest.mark.both_engines
 async def test_an_object_that_is_gone_is_a_hole_again_and_can_be_made_anew(tmp_path: Path) -> None:
     async with static_cluster(tmp_path) as (cluster, _):
         etcd = StaticRecord()
@@ -253,7 +252,6 @@ async def test_what_only_seemed_lost_stays(tmp_path: Path) -> None:
         assert await there.read(OBJECT_SIZE, BLOCK) == C
 
 
-@pytest.mark.both_engines
 async def test_what_was_deleted_before_does_not_come_back(tmp_path: Path) -> None:
     """The discard was durable, the deletion was not, nor what was then made in its place."""
     async with static_cluster(tmp_path) as (cluster, _):

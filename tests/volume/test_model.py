@@ -22,7 +22,7 @@ from sheepfs.callbacks import OperationError, read_bytes
 from sheepfs.core.geometry import OBJECT_SIZE, data_object, map_object, object_count, pg_of
 from sheepfs.core.records import SnapshotRecord
 from sheepfs.core.wire import Op
-from sheepfs.replication import local_copies, replicator
+from sheepfs.replication import replicator
 
 pytestmark = slow
 
@@ -434,10 +434,7 @@ class Model:
 async def test_any_operations_give_the_bytes_that_were_written(
     tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    if seed % 2:
-        # What a node on this host has is read without asking it, as soon as that can be.
-        monkeypatch.setattr(local_copies, "READS_BEFORE", 1)
-    else:
+    if not seed % 2:
         # Two of three objects are always forgotten and opened again.
         monkeypatch.setattr(replicator, "KNOWN_OBJECTS", 1)
     async with static_cluster(tmp_path) as (cluster, _):

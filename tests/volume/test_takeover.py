@@ -181,7 +181,6 @@ async def test_what_a_holder_was_about_to_make_goes_wherever_it_is(
         assert on_disk(cluster) == {b"b" * BLOCK}
 
 
-@pytest.mark.both_engines
 async def test_a_damaged_copy_is_levelled_with_a_good_one_although_it_is_newer(
     tmp_path: Path,
 ) -> None:
@@ -197,7 +196,6 @@ async def test_a_damaged_copy_is_levelled_with_a_good_one_although_it_is_newer(
         assert on_disk(cluster) == {b"a" * BLOCK}
 
 
-@pytest.mark.both_engines
 async def test_where_all_copies_differ_and_are_damaged_a_read_ends_with_an_error(
     tmp_path: Path,
 ) -> None:
@@ -215,7 +213,6 @@ async def test_where_all_copies_differ_and_are_damaged_a_read_ends_with_an_error
 
 @pytest.mark.parametrize("differing", [False, True])
 @pytest.mark.usefixtures("only_flushes_sync")
-@pytest.mark.both_engines
 async def test_the_first_flush_covers_what_the_former_holder_wrote(
     tmp_path: Path, differing: bool
 ) -> None:

@@ -15,7 +15,6 @@ from pathlib import Path
 from sim.enumeration import cases, story
 from sim.planted import ALL
 from sim.scenario import Outcome
-from storaged.engine.opening import chosen_engine
 
 PROGRAM = "python -m sim damage"
 
@@ -27,7 +26,6 @@ def _arguments(words: Sequence[str]) -> argparse.Namespace:
     among = parser.add_mutually_exclusive_group().add_argument
     among("--sample", action="store_true", help="only the gate's cases")
     among("--product", action="store_true", help="every combination; all of them take hours")
-    add("--engine", default=chosen_engine(), choices=list(cases.DAMAGES))
     add("--list", action="store_true", help="only print the names")
     add("--bug", default="", choices=["", *ALL], metavar="NAME", help="plant a bug")
     add("--first", action="store_true", help="end with the first case that fails")
@@ -40,7 +38,7 @@ def _arguments(words: Sequence[str]) -> argparse.Namespace:
     choose = cases.every_case if arguments.product else choose
     arguments.cases = []
     for name in arguments.names:
-        if not (found := cases.matching(name, choose, arguments.engine)):
+        if not (found := cases.matching(name, choose)):
             parser.error(f"no case is named {name}: see --list --product")
         arguments.cases += found
     return arguments
@@ -85,5 +83,5 @@ def main(words: Sequence[str]) -> int:
                 break
     print(f"{number} cases, {len(failed)} failed, {took_s:.0f} s of processor time")
     if failed:
-        print(f"again: {PROGRAM} {failed[0]} --engine {arguments.engine}", file=sys.stderr)
+        print(f"again: {PROGRAM} {failed[0]}", file=sys.stderr)
     return int(bool(failed))

@@ -1,4 +1,4 @@
-"""What a data directory holds, and how to damage one with object files."""
+"""What a data directory holds, and how to damage what lies beside its segment store."""
 
 from __future__ import annotations
 
@@ -6,21 +6,16 @@ from collections.abc import Callable
 from enum import Enum, auto
 from typing import NamedTuple
 
-from offline.rescuing import salvage_of
-
 from fakes.drive import Drive
 from fakes.faulty_disk import BLOCK, FaultyDisk
-from sheepfs.core.geometry import is_map_object
 from sim.directories import copy_of, put_file, remove_file
-from storaged.store import intent_format
 from storaged.store.format import META_OFFSET
 
 TARGET = 1
 """The block of each data object that is damaged, unless all of it is."""
-_TABLE = META_OFFSET + BLOCK
 _PAYLOAD = 3 * BLOCK
 """Where a small shard's payload begins."""
-_RECORDS = ("sheepfs.json", "tokens.log", "dirty.log", "index", "tmp/running.index", "tmp/changes")
+_RECORDS = ("sheepfs.json", "tokens.log")
 
 
 class Reach(Enum):
@@ -64,24 +59,8 @@ def _oid(path):
     return int(path.rpartition("/")[2][:16], 16)
 
 
-def _objects(disk):
-    return _below(disk, "objects")
-
-
-def _data(disk):
-    return [path for path in _objects(disk) if not is_map_object(_oid(path))]
-
-
-def _maps(disk):
-    return [path for path in _objects(disk) if is_map_object(_oid(path))]
-
-
 def _shards(disk):
     return _below(disk, "packs")
-
-
-def _log(disk):
-    return list(filter(disk.exists, [intent_format.NAME]))
 
 
 def _records(disk):
@@ -120,32 +99,6 @@ def _truncate(disk, path, _):
     put_file(disk, path, None)
 
 
-def _roll_back(disk, path, earlier):
-    if earlier.exists(path):
-        put_file(disk, path, earlier)
-
-
-def _lose_write(disk, path, earlier):
-    if TARGET in disk.blocks_of(path):
-        old = _read(earlier, path, TARGET * BLOCK) if earlier.exists(path) else bytes(BLOCK)
-        disk.replace_block(path, TARGET, old)
-
-
-def _flip_logged_data(disk, path, _):
-    for number in disk.blocks_of(path):
-        block = _read(disk, path, number * BLOCK)
-        if block != bytes(BLOCK) and not block.startswith(b"SHEEP"):
-            disk.rot(path, number * BLOCK + 100)
-
-
-def _flip_frames(disk, path, _):
-    """Damage one of the two headers of each frame."""
-    places = {_read(disk, path, n * BLOCK): n for n in sorted(disk.blocks_of(path))}
-    for block, number in places.items():
-        if block.startswith(intent_format.MAGIC):
-            disk.rot(path, number * BLOCK + 20)
-
-
 def _restore_directory(disk, earlier):
     vars(disk).update(vars(copy_of(earlier)))
 
@@ -154,29 +107,10 @@ def _empty(disk, _):
     vars(disk).update(vars(FaultyDisk()))
 
 
-_AT = TARGET * BLOCK + 100
 DAMAGES = {
     "none": Damage(lambda disk, earlier: None, while_running=True),
-    "flip-data": Damage(_flip(_data, _AT), Reach.TARGET, while_running=True),
-    "flip-table": Damage(_flip(_data, _TABLE + 8 * TARGET), Reach.ALL, while_running=True),
-    "flip-header": Damage(_flip(_data, META_OFFSET + 25), Reach.ALL, while_running=True),
-    "flip-sources": Damage(_flip(_data, META_OFFSET + 512 + TARGET), Reach.ALL),
-    "flip-map": Damage(_flip(_maps, 1), Reach.ALL, while_running=True),
-    "flip-map-header": Damage(_flip(_maps, META_OFFSET + 25), Reach.ALL),
-    "flip-log-data": Damage(_each(_log, _flip_logged_data), Reach.ALL, needs_crash=True),
-    "flip-log-frames": Damage(_each(_log, _flip_frames), needs_crash=True),
     "flip-records": Damage(_flip(_records, 20)),
-    "unreadable-data": Damage(_unreadable(_data, _AT), Reach.TARGET, while_running=True),
-    "unreadable-header": Damage(_unreadable(_data, META_OFFSET), Reach.ALL),
-    "lost-write": Damage(_each(_data, _lose_write), Reach.TARGET, while_running=True),
-    "stale-objects": Damage(_each(_data, _roll_back), Reach.ALL, is_rollback=True),
-    "stale-maps": Damage(_each(_maps, _roll_back), Reach.ALL, is_rollback=True),
     "stale-directory": Damage(_restore_directory, Reach.ALL, hits_shards=True, is_rollback=True),
-    "missing-objects": Damage(_each(_data, _remove), Reach.ALL),
-    "missing-maps": Damage(_each(_maps, _remove), Reach.ALL),
-    "missing-log": Damage(_each(_log, _remove), Reach.ALL, needs_crash=True),
-    "truncated-objects": Damage(_each(_data, _truncate), Reach.ALL),
-    "truncated-maps": Damage(_each(_maps, _truncate), Reach.ALL),
     "empty-drive": Damage(_empty, Reach.ALL, hits_shards=True, is_evident=True),
     "flip-shard": Damage(_flip(_shards, _PAYLOAD + 100), hits_shards=True, while_running=True),
     "flip-shard-header": Damage(_flip(_shards, 100), hits_shards=True, while_running=True),
@@ -193,7 +127,7 @@ DAMAGES = {
 
 
 def has_replicas(disk: FaultyDisk) -> bool:
-    return bool(Drive(disk).objects() if Drive(disk).has_segments else _objects(disk))
+    return Drive(disk).has_segments and bool(Drive(disk).objects())
 
 
 def shards_on(disk: FaultyDisk) -> dict[tuple[int, int], bytes | None]:
@@ -214,8 +148,4 @@ def blocks_on(disk: FaultyDisk, count: int) -> set[bytes]:
         with Drive(disk).view() as view:
             read = (block for oid in view.oids() for block in view.blocks(oid, range(count)))
             return {bytes(block) for block in read if not isinstance(block, Exception)}
-    salvage, found = salvage_of([disk]), set()
-    for oid in map(_oid, _data(disk)):
-        content = salvage.object(oid).content()
-        found |= {bytes(content[n * BLOCK : (n + 1) * BLOCK]) for n in range(count)}
-    return found
+    return set()

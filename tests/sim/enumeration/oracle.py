@@ -5,39 +5,22 @@ Each exemption is listed in docs/internals/damage-enumeration.md.
 
 from __future__ import annotations
 
-from functools import partial
-
 from sim.enumeration.cases import Case
-from sim.enumeration.guest import COLD, LOGGED, VM, Allowed, Place
+from sim.enumeration.guest import COLD, LOGGED, Allowed, Place
 from sim.enumeration.layout import TARGET, Reach
-from storaged.engine.opening import SEGMENTS
 
 
 def _anywhere(place: Place) -> bool:
     return True
 
 
-def _is_provably_stale(case: Case, place: Place) -> bool:
-    """Return whether the index or the intent log names a later version than a stale file has."""
-    if case.damage in ("stale-directory", "stale-store"):
-        return False  # Both went back with it.
-    is_logged = any(place[:2] == commit[:2] for commit in LOGGED)
-    return case.ending == "stop" or (case.damage == "stale-objects" and is_logged)
-
-
 def _without_witness(case: Case, allowed: Allowed) -> Allowed:
     """Add the exemptions that apply while the damaged node has the only copy."""
     damage = case.harm
     if damage.is_rollback:
-        return allowed._replace(outdated=_anywhere, if_accepted=partial(_is_provably_stale, case))
+        return allowed._replace(outdated=_anywhere)
     if case.damage.endswith("-log") and case.ending != "stop":
         return allowed._replace(outdated=lambda place: place in LOGGED, if_accepted=_anywhere)
-    if case.engine == SEGMENTS:
-        return allowed
-    if case.damage == "flip-log-data" and case.ending == "power":
-        return allowed._replace(outdated=lambda place: place == LOGGED[-1])
-    if case.damage == "flip-data" and case.ending in ("kill", "power"):
-        return allowed._replace(wrong=lambda place: place == (VM, "busy", TARGET))
     return allowed
 
 

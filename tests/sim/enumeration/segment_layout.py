@@ -102,9 +102,8 @@ def _fatal(apply, **more):
 
 
 _MANIFESTS = "manifest", "manifest.second"
-_OF_ANY_ENGINE = "none", "flip-records", "stale-directory", "empty-drive"
 DAMAGES = {
-    **{name: it for name, it in layout.DAMAGES.items() if name in _OF_ANY_ENGINE or it.hits_shards},
+    **layout.DAMAGES,
     "flip-data": Damage(_flip(_data), Reach.TARGET, while_running=True),
     "flip-map": Damage(_flip(_maps), Reach.ALL, while_running=True),
     "flip-slots": Damage(_flip(_both(_slots)), Reach.ALL, while_running=True),

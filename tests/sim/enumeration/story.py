@@ -30,7 +30,6 @@ from sim.machine import SimEtcdServer
 from sim.packed_cluster import within
 from sim.world import POLL_S, PORT, SimNode, World
 from storaged.cold import group_pass
-from storaged.replica import checkpoints, mark_expiry
 from storaged.scrub import agreement, selfcheck
 from storaged.segments import store
 
@@ -54,9 +53,6 @@ def run(case: Case, bug: str = "") -> scenario.Outcome:
         world.knobs = {
             (store, "_CHECKPOINT_TICKS"): CHECKPOINT_S / store.TICK_S,
             (group_pass, "LEAST_BLOCKS"): BLOCKS // 2,
-            (checkpoints, "LONGEST_S"): CHECKPOINT_S,
-            (mark_expiry, "QUIET_S"): 0.4,
-            (mark_expiry, "EVERY_S"): 0.25,
             (selfcheck, "AGAIN_S"): 1.0,
             (agreement, "SECOND_LOOK_S"): 0.5,
         }
@@ -73,9 +69,7 @@ def run(case: Case, bug: str = "") -> scenario.Outcome:
                 for host in world.network.hosts.values():
                     host.die(silent=True)
 
-    size = scenario.Size(
-        nodes=min(case.copies + 1, SHARDS), bug=bug, engine=case.engine, watches_scrubs=False
-    )
+    size = scenario.Size(nodes=min(case.copies + 1, SHARDS), bug=bug, watches_scrubs=False)
     return scenario.run(crc32(str(case).encode()), size, main, prepare)
 
 
