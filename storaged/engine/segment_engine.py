@@ -32,7 +32,6 @@ from storaged.engine.objects import SegmentObjects, kept_name
 from storaged.engine.patching import apply_patch
 from storaged.engine.sources import layout_of, origins_of, places_of
 from storaged.engine.waiting import ask, when_ready
-from storaged.segments.files import SEGMENT
 from storaged.segments.keys import HIDDEN, SHELF
 from storaged.segments.rows import Contents, Table
 from storaged.segments.tasks import Workers
@@ -154,12 +153,8 @@ class SegmentEngine(Engine):
             raise UsageError(f"object {format_oid(oid)} is no suspect")
         if withhold:
             await trio.to_thread.run_sync(directory.allow_withheld)
-        has = (await ask(self._segments.kin.holdings, [oid])).get(oid)
-        # Another disk's data may be in a stale segment, or in a block that lost rows passed on.
-        own = has.private & ~has.inherited if has else 0
-        rewritable = 0 if SEGMENT in directory.superblock.lost else own
         read = await self._contents(oid, lambda _: BLOCKS)
-        patch = suspects.accepted(read, lineage, better, withhold, rewritable)
+        patch = suspects.accepted(read, lineage, better, withhold)
         await apply_patch(store, oid, patch, lambda: directory.space.urgent_floor)
         await ask(self._segments.commit)
 

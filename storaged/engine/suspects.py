@@ -3,7 +3,7 @@
 Always holds:
 - The superblock names a loss from before the store mends it until no suspect is left.
 - Meanwhile each start makes all objects suspects, unless a note shows them durably resolved.
-- Data that does not fit its checksum gets a new one only while it is withheld.
+- Data that does not fit its checksum never gets a new one: it may be another disk's (S6).
 """
 
 from __future__ import annotations
@@ -71,19 +71,12 @@ def _still_noted(directory: SegmentDirectory) -> list[Triple]:
     return [row for row in noted if row[0] in directory.catalog.troubled]
 
 
-def accepted(
-    read: Contents, lineage: int, better: Patch | None, withhold: bool, rewritable: int
-) -> Patch:
-    """Return the patch for `Engine.accept_unverified`.
-
-    `rewritable`: a mask of the blocks that lost rows may have overwritten in place.
-    """
+def accepted(read: Contents, lineage: int, better: Patch | None, withhold: bool) -> Patch:
+    """Return the patch for `Engine.accept_unverified`."""
     table = list(read.table.checksums)
     content: dict[int, Buffer | None] = dict(better.content()) if better else {}
     found = comparison.digests(read)
     bad = {n for n in comparison.BLOCKS if found[n] == UNKNOWN_SUM and n not in content}
-    if withhold:
-        content |= {n: read.data[n] for n in bad if rewritable >> n & 1 and read.found.get(n)}
     for n, data in content.items():
         if table[n] != withheld_sum(checksum := block_sum(data or ZERO_BLOCK)):
             table[n] = checksum
@@ -93,4 +86,4 @@ def accepted(
     zeros, blocks = [n for n in numbers if not content[n]], filter(None, map(content.get, numbers))
     builder.add(Difference(0, 0, numbers, zeros, {}, list(blocks)).encode())
     patch = builder.patch(read.table.stat.version, lineage)
-    return patch._replace(table=_ALL.pack(*table), damaged=not bad <= content.keys())
+    return patch._replace(table=_ALL.pack(*table), damaged=bool(bad))

@@ -74,6 +74,8 @@ class SegmentRecords:
         elif LOST_SLOT in slots:
             problem = f"the checksums of {slots.count(LOST_SLOT)} blocks are lost"
         is_guessed |= Fact.TABLE not in facts
+        # A daemon has withheld it after a lost log, and serves nothing that lost rows overwrote.
+        is_withheld = record.name == oid and any(is_tagged(slot[1]) for slot in slots if slot[0])
         copy = StoredCopy(
             oid,
             "segments",
@@ -83,7 +85,8 @@ class SegmentRecords:
             table=tuple([slot[1] for slot in slots]),
             sources=_sources(oid, slots),
             # The addresses of a guessed record may be another disk's by now.
-            suspect=(Fact.SUSPECT in facts or store.may_be_behind) and not is_guessed,
+            suspect=(Fact.SUSPECT in facts or store.may_be_behind or is_withheld)
+            and not is_guessed,
             problem=problem,
             changed=float(record.changed),
             may_be_behind=is_behind or is_guessed,

@@ -24,13 +24,13 @@ from sheepfs.core.errors import (
 )
 from sheepfs.core.geometry import BLOCKS_PER_OBJECT, describe_oid
 from sheepfs.core.wire import FLAG_FORWARD, Op
-from sheepfs.core.withheld import TAG, is_tagged
+from sheepfs.core.withheld import TAG, is_tagged, withholds
 from storaged.peering.evidence import Served
 from storaged.peering.peering_notes import Notes
 from storaged.replica.local import PATIENCE_S, RETRY_DELAY_S
 from storaged.replica.replica import Replica
 from storaged.store.doubts import Doubts
-from storaged.store.format import SUMS, TABLE_SIZE
+from storaged.store.format import SUMS, TABLE_SIZE, UNKNOWN_SUM
 from storaged.store.patch import Difference, Patch, PatchBuilder
 
 log = logging.getLogger(__name__)
@@ -95,9 +95,11 @@ class LateWitnesses:
         if entry is None or header.version != version or len(table) != TABLE_SIZE:
             return None
         theirs = _ALL.unpack(table)
-        found = await local.packs.read(local.engine.withheld, oid)
-        found = {i: checksum for i, checksum in found.items() if not is_tagged(theirs[i])}
         own = _ALL.unpack(await local.engine.sums(oid))
+        # A lost row may have overwritten a block, which is then damaged as well.
+        found = {i: UNKNOWN_SUM for i, each in enumerate(own) if withholds(each, theirs[i])}
+        found |= await local.packs.read(local.engine.withheld, oid)
+        found = {i: checksum for i, checksum in found.items() if not is_tagged(theirs[i])}
         builder = PatchBuilder(_ALL.pack(*(found.get(i, each) for i, each in enumerate(own))))
         zeros = [i for i in found if found[i] and not theirs[i]]
         builder.add(Difference(0, 0, zeros, zeros, {}, ()).encode())

@@ -25,7 +25,6 @@ from storaged.segments.state import State
 from storaged.segments.unflushed import Unflushed
 from storaged.segments.watermark import Watermark
 from storaged.store.disk import make_directory
-from storaged.store.format import ZERO_BLOCK
 
 FOLDERS = ("segments", "tables")
 
@@ -117,21 +116,9 @@ def replay(
         if losses is None:
             raise
         losses.append(error)
-    return tail, is_confirmed, _data(state, ring, latest)
-
-
-def _data(
-    state: State, ring: Ring, latest: dict[int, tuple[int, int]]
-) -> Iterator[tuple[int, bytes]]:
-    """Yield only the last data of each block: if that is damaged in the log, it may be in place."""
-    files = state.files
-    new = set(() if files.is_read_only else state.taken)
-    for at, (position, checksum) in sorted(latest.items()):
-        if data := ring.block(position, checksum):
-            yield at, data
-        elif at in new and xxh3_64_intdigest(files.read(at, 1)) != checksum:
-            # It may have its former owner's data, which a lost log would let an operator accept.
-            yield at, ZERO_BLOCK
+    # Only the last data of each block: if that is damaged in the log, it may well be in place.
+    found = ((at, data) for at, block in sorted(latest.items()) if (data := ring.block(*block)))
+    return tail, is_confirmed, found
 
 
 def _redo(state: State, effects: Effects) -> None:

@@ -12,9 +12,10 @@ from sheepfs.core.errors import CorruptError
 from sheepfs.core.geometry import BLOCK_SIZE
 from sim.directories import remove_file
 from storaged.engine.waiting import ask, when_ready
+from storaged.offline.segment_records import SegmentRecords
 from storaged.segments.rows import NOTHING, Delete, Write
 from storaged.store.disk import FileDisk, read_file, replace_file
-from storaged.store.format import META_OFFSET, SUMS, block_sum
+from storaged.store.format import META_OFFSET
 
 
 @pytest.fixture
@@ -110,14 +111,20 @@ async def test_a_bad_file_does_not_keep_a_loss_open(disk, autojump_clock):
         assert not node.store.directory.superblock.lost
 
 
-async def test_what_a_relative_wrote_over_an_inherited_block_is_not_withheld(disk):
+@pytest.mark.parametrize("is_inherited", [False, True])
+async def test_what_a_clone_wrote_over_a_block_that_lost_rows_gave_it_is_damage(disk, is_inherited):
     async with serving(disk) as node:
         base, heir = Write(BASE, 0, noise(1), 0, 1, NOTHING), Write(HEIR, 0, 0, 1, 1, BASE)
-        await apply(node, base, heir, Delete(BASE, 1))
+        rows = (base, heir, Delete(BASE, 1)) if is_inherited else (base._replace(name=HEIR),)
+        await apply(node, *rows)
         await ask(node.store.segments.settle)
         await apply(node, Write(OTHER, 0, 0, 1, 1, HEIR), Write(HEIR, 0, noise(2), 1, 2))
         await apply(node, Write(OTHER, 0, noise(3), 1, 2))
     remove_file(disk, "log")
     async with serving(disk) as node:
+        assert (await ask(node.store.segments.contents, HEIR, lambda _: [0])).data[0] == noise(3)
         await node.engine.accept_unverified(HEIR, 9, None, True)
-        assert block_sum(noise(3)) not in SUMS[1024].unpack(await node.engine.digests(HEIR))
+        assert 0 not in await node.engine.withheld(HEIR)
+        assert (await node.engine.check(HEIR)).blocks == (0,)
+    (copy,) = SegmentRecords(disk).copies(HEIR)
+    assert copy.suspect, "rescue still offers it, as unverified"

@@ -151,19 +151,6 @@ def test_an_allocation_without_memory_is_repeated(rig):
     assert rig.used() == 90
 
 
-def test_a_new_block_that_the_log_has_lost_keeps_nothing_of_its_former_owner(rig):
-    number, index = divmod(rig.state.data.pool[-1], SMALL.segment)
-    rig.disk.replace_block(f"segments/{number}", index, block(7))  # Reused without a punch.
-    head = rig.store._journal.head
-    commit(rig)
-    rig.write(B, 1, block(3))
-    rig.call("flush")
-    rig.disk.replace_block("log", (head + 2) % SMALL.log, block(0))
-    losses(rig)
-    assert rig.call("verify", B) == [0]
-    assert rig.call("contents", B, lambda _: [0]).data[0] == block(0)
-
-
 def test_a_torn_append_that_lacks_one_bit_is_whole(rig):
     head = rig.store._journal.head
     rig.write(A, 0, data := b"\1".ljust(BLOCK_SIZE, b"\0") + block(2))

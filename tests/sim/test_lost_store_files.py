@@ -46,7 +46,9 @@ def test_after_a_loss_of_all_logs_nothing_is_read_until_it_is_accepted(copies):
         await accept_outdated(cluster)
         await change(cluster, "v.raw", 2 * BLOCK, LATER)
         await end(world.nodes)
-        assert await content_after_start(world, cluster) == [NEW, ZEROS, LATER, OLD, ZEROS]
+        assert await content_after_start(world, cluster) == [None, ZEROS, LATER, OLD, ZEROS]
+        assert await listed(cluster) == {"corrupt"}
+        await change(cluster, "v.raw", 0, NEW)
         assert not await listed(cluster)
         assert not any(superblock.read(node.disk).lost for node in world.nodes)
 
