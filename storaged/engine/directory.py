@@ -24,7 +24,7 @@ from storaged.conversion.old_directory import OldDirectory
 from storaged.segments.sizes import Sizes
 from storaged.segments.store import SegmentStore, create
 from storaged.segments.tasks import Inline
-from storaged.segments.tree import LOST_NODE
+from storaged.segments.tree import LostNodeError
 from storaged.store import startup, superblock
 from storaged.store.base_directory import Directory
 from storaged.store.direct_writer import DirectWriter
@@ -141,7 +141,7 @@ class SegmentDirectory(Directory):
             self.direct.close()
         if hasattr(self, "segments"):
             self.segments.close()
-        if LOST_NODE in str(self.health.failed):
+        if self.health.cause is LostNodeError:
             # A start reads little of the index: it would pass, and the node fail again.
             with suppress(OSError):
                 self._record(lost=tuple(sorted({*self.superblock.lost, _INDEX})))

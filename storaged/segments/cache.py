@@ -19,7 +19,7 @@ from xxhash import xxh3_64_intdigest
 from sheepfs.core.errors import SheepError
 from storaged.segments.files import TABLES, Files
 from storaged.segments.tasks import Task, Tasks
-from storaged.segments.tree import LOST_NODE
+from storaged.segments.tree import LostNodeError
 
 _Item = TypeVar("_Item")
 _Result = TypeVar("_Result")
@@ -58,7 +58,7 @@ class Cache:
                 raise ColdError(reference)
         if data is None and decode and not self._files.is_read_only:
             # Only the index is decoded. No peer can repair it, and a start may not have read it.
-            raise self._files.health.fail(OSError(LOST_NODE), "segment store")
+            raise self._files.health.fail(LostNodeError(), "segment store")
         found = decode(data) if decode else data
         if data and reference[0] >= TABLES:
             self.pages[reference] = found

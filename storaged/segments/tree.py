@@ -24,7 +24,6 @@ from sheepfs.core.geometry import BLOCK_SIZE
 from storaged.segments import strings
 from storaged.segments.files import Files
 
-LOST_NODE = "both copies of a page of the index are damaged"
 CHILD = struct.Struct("<QQ")
 Items: TypeAlias = list[tuple[bytes, bytes]]
 _ROOM = BLOCK_SIZE - strings.LENGTH_SIZE
@@ -32,6 +31,13 @@ _WRITE_PAGES = 256
 _FEW_CHANGES = 8
 _MANY_ITEMS = 64
 _LENGTH = struct.Struct("<I")
+
+
+class LostNodeError(CorruptError):
+    """A page of the index is lost, which no peer can repair."""
+
+    def __init__(self, message: str = "both copies of a page of the index are damaged") -> None:
+        super().__init__(message)
 
 
 class Root(NamedTuple):
@@ -60,7 +66,7 @@ def check_all(files: Files, page: tuple[int, int], height: int) -> None:
 def unless_lost(page: bytes | None) -> bytes:
     """Return a node. Raises CorruptError for a page that is lost."""
     if page is None:
-        raise CorruptError(LOST_NODE)
+        raise LostNodeError
     return page
 
 

@@ -525,6 +525,7 @@ class DiskHealth:
     An unreadable block is only damage: most disks remap the sector when it is rewritten.
 
     Attributes:
+        cause: the class of the error behind `failed`.
         was_short: the cause of `failed` is a shortage, at a step that cannot be refused. The open
             store is out of use all the same, but the disk may be opened again, as after a crash.
         make_room: frees something that the store can do without; returns whether it did.
@@ -532,6 +533,7 @@ class DiskHealth:
 
     def __init__(self) -> None:
         self.failed: DiskError | None = None
+        self.cause: type[Exception] | None = None
         self.was_short = False
         self.make_room: Callable[[], bool] = lambda: False
         self.unreadable = 0
@@ -579,9 +581,11 @@ class DiskHealth:
         if self.failed is not None:
             raise DiskError(str(self.failed))
 
-    def fail(self, error: OSError, what: str) -> DiskError:
+    def fail(self, error: OSError | SheepError, what: str) -> DiskError:
         """Record that writing failed; the data may be gone, so nothing is ever retried."""
         if self.failed is None:
+            self.cause = type(error)
+            error = error if isinstance(error, OSError) else OSError(str(error))
             self.was_short = isinstance(disk_error(error, what), ShortageError)
             outcome = "unflushed data may be lost" if self.was_short else "the disk is out of use"
             self.failed = DiskError(f"{what}: {error.strerror or error}; {outcome}")

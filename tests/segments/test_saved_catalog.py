@@ -17,6 +17,7 @@ from storaged.segments.keys import record_key
 from storaged.segments.rows import NOTHING, Block, Move, Patch, Write, quarantined
 from storaged.segments.store import OBJECTS, QUARANTINE
 from storaged.segments.summaries import NAME, Walk
+from storaged.segments.tree import LostNodeError
 from storaged.store.disk import DiskHealth
 from storaged.store.object_catalog import ObjectCatalog
 from storaged.store.packed import UNKNOWN_PACK
@@ -86,7 +87,15 @@ def test_a_lost_leaf_that_summaries_hide_from_the_start_fails_the_store_when_it_
     SavedCatalog(rig.store, 4).load(ObjectCatalog(DiskHealth(), 10))
     with pytest.raises(DiskError, match="page of the index"):
         rig.call(*use)
-    assert rig.health.failed
+    assert rig.health.cause is LostNodeError
+
+
+def test_a_checkpoint_that_meets_a_lost_page_of_the_index_fails_the_store_for_that_cause(rig):
+    rig.write(oid(1, 5), 0, block(9))
+    rig.state.files.write({rig.state.index.root.address: block(9)})
+    with pytest.raises(DiskError):
+        rig.call("settle")
+    assert rig.health.cause is LostNodeError
 
 
 def test_a_start_is_refused_for_as_long_as_a_leaf_is_lost_that_has_failed_the_store(monkeypatch):
