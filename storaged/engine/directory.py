@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 import struct
 import time
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 
 from xxhash import xxh3_64_digest
@@ -33,7 +33,7 @@ from storaged.store.disk import Disk, DiskHealth, FileDisk
 log = logging.getLogger(__name__)
 SUSPECTS, _UNFLUSHED = "suspects", "unflushed"
 _INDEX = "index"
-_TRIPLE = struct.Struct("<QQQ")
+TRIPLE = struct.Struct("<QQQ")
 Triple = tuple[int, int, int]
 
 
@@ -84,7 +84,7 @@ class SegmentDirectory(Directory):
             self._record(ended=())
 
     def _note_loss(self, part: str, reason: str) -> None:
-        log.error("%s: every object is compared with its peers", reason)
+        log.error("%s: the objects that may be hit are compared with their peers", reason)
         with suppress(FileNotFoundError):
             self.disk.unlink(SUSPECTS)
         self.health.sync(self.disk.fsync_dir, "")
@@ -103,24 +103,25 @@ class SegmentDirectory(Directory):
     def read_triples(self, name: str, seed: int = 0) -> Iterator[Triple] | None:
         """Return the rows of a note; None if it is absent, damaged or of another seed. Blocks."""
         note = self.note(name)
-        is_good = note[-8:] == xxh3_64_digest(body := note[:-8], seed)
-        return _TRIPLE.iter_unpack(body) if is_good else None
+        is_good = note[-8:] == xxh3_64_digest(body := memoryview(note)[:-8], seed)
+        return TRIPLE.iter_unpack(body) if is_good else None
 
     def write_triples(self, name: str, rows: Iterable[Triple], seed: int = 0) -> None:
         """Like `write_note`, for `read_triples`."""
-        body = bytearray()
-        for row in rows:
-            body += _TRIPLE.pack(*row)
-        self.write_note(name, bytes(body) + xxh3_64_digest(body, seed))
+        self._write_packed(name, packed_triples(rows), seed)
 
-    def keep_suspects(self, left: Collection[Triple]) -> None:
-        """Record which are not resolved, by id, version and lineage. As `write_note`."""
+    def _write_packed(self, name: str, body: bytearray, seed: int = 0) -> None:
+        body += xxh3_64_digest(body, seed)
+        self.write_note(name, body)
+
+    def keep_suspects(self, left: bytearray) -> None:
+        """Record the `packed_triples` that are not resolved, and use them up. As `write_note`."""
         try:
             if not left:
                 self._record(lost=())
         except OSError as error:
             raise self.health.refuse(error, superblock.NAME) from error
-        self.write_triples(SUSPECTS, left)
+        self._write_packed(SUSPECTS, left)
 
     def end_conversion(self) -> None:
         """Record that no object file is left. Blocks. Raises NoSpaceError, DiskError."""
@@ -145,6 +146,14 @@ class SegmentDirectory(Directory):
             # A start reads little of the index: it would pass, and the node fail again.
             with suppress(OSError):
                 self._record(lost=tuple(sorted({*self.superblock.lost, _INDEX})))
+
+
+def packed_triples(rows: Iterable[Triple]) -> bytearray:
+    """Return rows as a note has them."""
+    body = bytearray()
+    for row in rows:
+        body += TRIPLE.pack(*row)
+    return body
 
 
 @contextmanager

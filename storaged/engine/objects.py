@@ -61,6 +61,7 @@ class SegmentObjects(BaseStore):
         self.mirror = Mirror(directory, pg_count)
         if directory.superblock.lost:
             suspects.mark(directory)
+            self.suspects = directory.catalog.troubled
         self._change = self.segments.now.change
         self.segments.kin.on_bequest = self._note_bequest
 

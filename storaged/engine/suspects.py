@@ -1,8 +1,8 @@
-"""Suspects in a segment store: all objects of one that has lost a segment, or rows of its log.
+"""Suspects in a segment store: the objects of a lost segment, or all after a loss in the log.
 
 Always holds:
 - The superblock names a loss from before the store mends it until no suspect is left.
-- Meanwhile each start makes all objects suspects, unless a note shows them durably resolved.
+- Meanwhile each start makes them suspects, unless a note shows them durably resolved.
 - Data that does not fit its checksum never gets a new one: it may be another disk's (S6).
 """
 
@@ -18,11 +18,12 @@ from sheepfs.core.geometry import BLOCKS_PER_OBJECT
 from sheepfs.core.wire import Buffer
 from sheepfs.core.withheld import WITHHELD_HOLE, withheld_sum
 from storaged.engine import comparison
-from storaged.engine.directory import SUSPECTS, SegmentDirectory, Triple
+from storaged.engine.directory import SUSPECTS, TRIPLE, SegmentDirectory, Triple, packed_triples
+from storaged.engine.id_sets import IdSet, States
 from storaged.engine.waiting import ask
-from storaged.segments.files import LOG
+from storaged.segments.files import LOG, SEGMENT
 from storaged.segments.rows import Contents
-from storaged.store.entry import SUSPECT
+from storaged.store.entry import SUSPECT, ObjectInfo
 from storaged.store.format import SUMS, UNKNOWN_SUM, ZERO_BLOCK, block_sum
 from storaged.store.patch import Difference, Patch, PatchBuilder
 
@@ -31,22 +32,37 @@ _LOOK_EVERY_S = 1.0
 
 
 def mark(directory: SegmentDirectory) -> None:
-    """Make suspects in a catalog that was just filled. Blocks."""
+    """Make suspects in a catalog that was just filled, which gets a new `troubled`. Blocks."""
     catalog, noted = directory.catalog, directory.read_triples(SUSPECTS)
-    for oid, version, lineage in _objects(directory) if noted is None else noted:
+    # A dict is faster, so it stays where nothing is lost. A conversion may add its files.
+    expected = len(catalog) + (len(directory.old.files) if directory.old else 0)
+    catalog.troubled, directory.lost_flushes = States(expected), IdSet(expected)
+    for oid, version, lineage in _hit(directory) if noted is None else noted:
         if (entry := catalog.get(oid)) and (entry.version, entry.lineage) == (version, lineage):
             catalog.judge(entry, SUSPECT)
             if LOG in directory.superblock.lost:
                 directory.lost_flushes.add(oid)
     if noted is None:
         with suppress(ShortageError):
-            directory.write_triples(SUSPECTS, _objects(directory))
+            directory.write_triples(SUSPECTS, _suspects(directory))
 
 
-def _objects(directory: SegmentDirectory) -> Iterator[Triple]:
+def _hit(directory: SegmentDirectory) -> Iterator[Triple]:
+    lost = directory.superblock.lost
+    if segments := {int(part.removeprefix(SEGMENT)) for part in lost if part.startswith(SEGMENT)}:
+        for oid in directory.segments.prepare_repair(segments):
+            yield from (info[:3] for info in directory.catalog.infos([oid], None))
+    if LOG in lost:
+        yield from (info[:3] for info in _objects(directory))
+
+
+def _objects(directory: SegmentDirectory) -> Iterator[ObjectInfo]:
     for oids in directory.catalog.ids():
-        for info in directory.catalog.infos(oids, None):
-            yield info.oid, info.version, info.lineage
+        yield from directory.catalog.infos(oids, None)
+
+
+def _suspects(directory: SegmentDirectory) -> Iterator[Triple]:
+    return (info[:3] for info in _objects(directory) if info.suspect)
 
 
 async def follow(directory: SegmentDirectory) -> None:
@@ -61,14 +77,14 @@ async def follow(directory: SegmentDirectory) -> None:
             with suppress(SheepError):
                 # A crash may undo a resolution, so only those count that the commit covers.
                 left = await trio.to_thread.run_sync(_still_noted, directory)
+                noted, most = len(left) // TRIPLE.size, count  # Also if the note finds no room.
                 await ask(directory.segments.commit)
                 await trio.to_thread.run_sync(directory.keep_suspects, left)
-                noted, most = len(left), count
 
 
-def _still_noted(directory: SegmentDirectory) -> list[Triple]:
-    noted = directory.read_triples(SUSPECTS) or _objects(directory)
-    return [row for row in noted if row[0] in directory.catalog.troubled]
+def _still_noted(directory: SegmentDirectory) -> bytearray:
+    noted = directory.read_triples(SUSPECTS) or _suspects(directory)
+    return packed_triples(row for row in noted if row[0] in directory.catalog.troubled)
 
 
 def accepted(read: Contents, lineage: int, better: Patch | None, withhold: bool) -> Patch:

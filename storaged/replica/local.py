@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from itertools import chain, islice
 
 import trio
 import trio.lowlevel
@@ -139,7 +140,7 @@ class Local:
         self.damage = DamageRecord(self.gate.place_of)
         # The log is gone by now, so only the record carries what it showed over another restart.
         stale = filter(store.directory.is_stale, store.directory.indexed)
-        for oid in [*stale, *store.directory.lost_flushes][:MAX_PROBLEMS]:
+        for oid in islice(chain(stale, store.directory.lost_flushes), MAX_PROBLEMS):
             self.damage.suspect(oid, OUTDATED)
         self.packs = PackAccess(store, self.engine, self.gate, self.damage)
         self.counters = Counters()

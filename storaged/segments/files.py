@@ -28,8 +28,8 @@ from storaged.store.disk import (
 )
 
 TABLES = 1 << 48
-LOG, SEGMENT = "log", "segment"
-"""What a start can do without."""
+LOG, SEGMENT = "log", "segments/"
+"""What a start can do without. A segment's number follows."""
 _write = kernels.pick(block_writes.write)
 _SYNC_ALL = 16
 """More files than this are written back together, with one flush of the drive's cache."""

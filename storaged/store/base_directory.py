@@ -10,6 +10,7 @@ import logging
 import threading
 import uuid
 from abc import ABC, abstractmethod
+from collections.abc import MutableSet
 from pathlib import Path
 from typing import Any, Self
 
@@ -81,7 +82,7 @@ class Directory(ABC):
         self._lock_fd = -1
         self.quarantined = 0
         self.indexed: dict[int, int] = {}
-        self.lost_flushes: set[int] = set()
+        self.lost_flushes: MutableSet[int] = set()
         self.unflushed: dict[tuple[int, int], int] = {}
         self.vanished: dict[int, int] = {}
 
@@ -229,7 +230,7 @@ class Directory(ABC):
         except OSError as error:
             raise disk_error(error, name) from error
 
-    def write_note(self, name: str, data: bytes) -> None:
+    def write_note(self, name: str, data: bytes | bytearray) -> None:
         """Replace a small file beside the objects durably. Blocks.
 
         Raises:

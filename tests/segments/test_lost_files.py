@@ -10,7 +10,7 @@ from segments.test_damage import written
 from sheepfs.core.errors import CorruptError
 from sheepfs.core.geometry import BLOCK_SIZE
 from sim.directories import copy_of, put_file, remove_file
-from storaged.segments.files import LOG, SEGMENT, Files
+from storaged.segments.files import LOG, Files
 from storaged.segments.rows import NOTHING, Repair
 
 A, B = oid(1), oid(2)
@@ -60,7 +60,7 @@ def idle(rig):
 def test_a_lost_segment_costs_its_blocks_and_gives_none_a_second_owner(rig, how):
     commit(rig)
     lose(rig, "segments/0", how)
-    assert (losses(rig), losses(rig)) == ({SEGMENT}, set())
+    assert (losses(rig), losses(rig)) == ({"segments/0"}, set())
     assert rig.call("verify", A) == [*range(10)]
     rig.write(B, 1, block(2) * 40)
     rig.apply(Repair(A, 1, dict.fromkeys(range(10), block(1))))
@@ -74,7 +74,7 @@ def test_segments_that_only_the_log_names_are_made_again():
     commit(rig)
     for path in rig.disk.paths("segments"):
         lose(rig, path, "missing")
-    assert losses(rig) == {SEGMENT}
+    assert losses(rig) == {"segments/0"}
     assert rig.read(B, 0) == block(2)
 
 
