@@ -206,7 +206,10 @@ class DamageKeeper:
             await self._pace(await self._own.check(oid))
         known = self._record.get(oid, OUTDATED)
         if known and not known.is_final and oid not in store.suspects:
-            self._record.solved(oid, OUTDATED)
+            if store.directory.superblock.has_withheld:
+                await self._examine_outdated(oid)  # A crash may have taken its final entry.
+            else:
+                self._record.solved(oid, OUTDATED)
 
     async def _examine_outdated(self, oid: int) -> None:
         await self._pace(OBJECT_SIZE if await outdated.examine(self._replica, oid) else 0)

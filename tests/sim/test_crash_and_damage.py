@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest.mock import patch
+
 import pytest
 import trio
 from backups.in_memory import MemoryStore
@@ -21,7 +23,7 @@ from sim.directories import copy_of, put_file, remove_file
 from sim.test_peering import LATER, NEW, OLD, ZEROS, configure, end, health, oldest, start
 from sim.test_stories import MIB, change, tell
 from storaged.replica.comparing import Comparing
-from storaged.scrub.scrubber import NOTE
+from storaged.scrub import scrubber
 
 pytestmark = slow
 BLOCK = 4096
@@ -186,9 +188,9 @@ async def lose_logs(world, count):
 def test_a_crash_before_the_record_is_saved_does_not_hide_withheld_blocks():
     async def story(world, cluster):
         await lose_logs(world, 1)
-        assert await content_after_start(world, cluster) == [None] * 5
-        await end(world.nodes)
-        remove_file(world.nodes[0].disk, NOTE)
+        with patch.object(scrubber, "SAVE_DAMAGE_EVERY_S", 3600):
+            assert await content_after_start(world, cluster) == [None] * 5
+            await end(world.nodes)
         await start(world.nodes)
         await change(cluster, "v.raw", 0, NEW)
         assert await listed(cluster) == {"outdated"}
