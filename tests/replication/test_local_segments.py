@@ -271,7 +271,7 @@ async def test_after_a_snapshot_the_member_with_the_cached_blocks_is_still_asked
             await host.mount.snapshot()
             await host.mount.write(BLOCK, B)
             await host.mount.flush()
-            now = counted(host.cluster)
+            single, batches = counted(host.cluster), counted(host.cluster, Op.READS)
             assert await host.mount.read(0, BLOCK) == A
-            asked += now
+            asked += single + batches
         assert asked == asked[:1] * 4 != []

@@ -30,7 +30,6 @@ from storaged.peering import peering
 from storaged.recovery import recovery
 from storaged.replica import diskwork, gate
 from storaged.replica import joining as catchup
-from storaged.replica import resync_from_peer as resync
 from storaged.segments.checkpoints import Checkpoints
 from storaged.space import reclaim
 from storaged.store import disk
@@ -79,14 +78,6 @@ def trust_the_first_node_back(put: Put) -> None:
 def take_each_end_for_a_clean_stop(put: Put) -> None:
     """Who was killed, or lost power, counts as one that has all that it acknowledged."""
     put(leader, "_has_all", lambda known, record, ended: known is not None)
-
-
-def ask_nobody_about_doubts(put: Put) -> None:
-    """The last copy is taken as it is, damage and all."""
-
-    async def verify(*_: Any) -> None: ...
-
-    put(resync.LastCopy, "verify", verify)
 
 
 def retry_failed_sync(put: Put) -> None:
@@ -244,7 +235,7 @@ IN_STORIES: dict[str, Callable[[Put], None]] = {
         take_each_end_for_a_clean_stop, retry_failed_sync,
         free_deleted_objects_in_the_loop, skip_epoch_check, delete_strays_unconfirmed,
         level_from_the_stale_side, keep_links_to_the_voted_out, acknowledge_early,
-        ask_nobody_about_doubts, flush_before_early_writes,
+        flush_before_early_writes,
         trust_the_map_for_a_second, attach_within_a_readers_lease,
     )
 }  # fmt: skip

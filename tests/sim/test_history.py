@@ -425,10 +425,11 @@ def test_unflushed_writes_that_only_a_voted_out_node_has_raise_no_alarm(late_s):
                         await trio.sleep(0.1)
                     last.process.alive = False
                 await end([last])
+                assert Drive(out.disk).version(oldest(out)) > Drive(last.disk).version(oldest(out))
                 await start([last], late_s)
                 await start([out], 15)
         await assert_well(world, cluster, [NEW] * 3)
-        assert len((await ClusterCheck(cluster).run()).overruled) == 1
+        assert not Drive(out.disk).quarantined(), "as a standby, it knows that they were unflushed"
 
     tell(story, groups=1, nodes=2, as_it_is=True)
 

@@ -15,7 +15,7 @@ from sheepfs.callbacks import completion, read_bytes
 from sheepfs.core.errors import SheepError
 from sheepfs.core.records import RecoveryRecord
 from sheepfs.core.wire import Op
-from sim import test_lost_store_files, test_lost_writes
+from sim import test_lost_writes
 from sim.directories import copy_of
 from sim.test_history import opened
 from sim.test_lost_writes import cut_power
@@ -240,9 +240,6 @@ TOLD = {
     "checkpoint_without_the_data": partial(test_a_flush_survives_a_power_cut, 32, CHECKPOINT_S),
     "stop_without_logging": test_a_stop_keeps_unflushed_writes,
     "remember_a_clean_stop": test_lost_writes.test_a_flush_fails_after_a_power_cut_of_all_nodes,
-    "ask_nobody_about_doubts": (
-        test_lost_store_files.test_a_node_that_was_voted_out_makes_up_for_a_lost_segment
-    ),
     "take_all_rows_for_flushed": partial(
         test_unflushed_writes_that_only_a_late_node_has_logged_raise_no_alarm, 0
     ),
