@@ -12,10 +12,12 @@ from trio.testing import wait_all_tasks_blocked
 from conversion.rig import SIZES, _Inline
 from sheepfs.core.errors import SheepError
 from sheepfs.core.geometry import BLOCK_SIZE
-from storaged.engine.opening import SEGMENTS, open_store, segment_engine
-from storaged.replica.file_engine import FileEngine
+from storaged.engine.opening import open_store, segment_engine
+from storaged.engine.waiting import ask, when_ready
+from storaged.segments.rows import NOTHING, Write
 from storaged.segments.sizes import Sizes
 from storaged.segments.tasks import Inline
+from storaged.store.entry import SUSPECT
 from storaged.store.format import SUMS
 
 
@@ -33,6 +35,23 @@ class Node(NamedTuple):
         self.background.set()
         await wait_all_tasks_blocked()
 
+    async def put(self, oid, offset, data, base=0, **options):
+        """Write, or discard so many bytes."""
+        prev = entry.version if (entry := self.store.get(base or oid)) else 0
+        row = Write(oid, offset, data, prev, prev + 1, base if prev else NOTHING)
+        await when_ready(lambda: self.store.write(row, **options))
+
+    async def get(self, oid, first=0, count=1):
+        return b"".join(await self.engine.read(oid, first * BLOCK_SIZE, count * BLOCK_SIZE))
+
+    async def commit(self):
+        await ask(self.store.segments.commit)
+
+    async def accept(self, oid):
+        """Take a suspect as it is."""
+        if self.store.get(oid).state == SUSPECT:
+            await self.engine.accept_unverified(oid, 1, None, False)
+
     async def content(self, oid):
         """Return block -> data, or the class of its error, without holes."""
         sums, found = SUMS[1024].unpack(await self.engine.sums(oid)), {}
@@ -49,20 +68,22 @@ async def outcome(call):
         return type(error)
 
 
-@asynccontextmanager
-async def serving(disk, engine=SEGMENTS, sizes=SIZES):
-    """Yield a `Node`. It ends as if killed, unless the block closes its store."""
+def started(disk, sizes=SIZES, *, cluster="", reserve_bytes=0):
+    """Return a `Node` that does nothing in the background."""
     with (
         patch.object(Sizes, "of_drive", lambda _: sizes),
         patch("storaged.engine.directory._direct_writer", lambda _: None),  # Nobody would hear it.
     ):
-        store = open_store(Path("/nowhere"), "", 1, engine=engine, disk=disk, reserve_bytes=0)
-    if store.directory.superblock.has_segments:
-        node = Node(store, segment_engine(store, Work()), trio.Event())
-    else:
-        node = Node(store, FileEngine(store, Work(), lambda _: (3, 0)), trio.Event())
+        store = open_store(Path("/nowhere"), cluster, 1, disk=disk, reserve_bytes=reserve_bytes)
+    return Node(store, segment_engine(store, Work()), trio.Event())
+
+
+@asynccontextmanager
+async def serving(disk, sizes=SIZES):
+    """Yield a `Node`. It ends as if killed, unless the block closes its store."""
+    node = started(disk, sizes)
     async with trio.open_nursery() as nursery:
         node.engine.start(nursery, lambda _: node.background.wait())
         yield node
         nursery.cancel_scope.cancel()
-    store.close(clean=False)
+    node.store.close(clean=False)

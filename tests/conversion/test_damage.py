@@ -121,7 +121,7 @@ async def test_without_the_marks_every_object_is_a_suspect(disk):
     assert [rig.content(SUSPECT + name) for name in (BASE, HEIR)] == [DATA, HEIRS]
 
 
-@pytest.mark.parametrize("witness", ["index", "log", "lost log"])
+@pytest.mark.parametrize("witness", ["index", "lost log"])
 async def test_a_file_that_may_lack_flushes_is_withheld(disk, witness):
     former, store = read_file(disk, HEIR_PATH), open_store(disk)
     put(store, HEIR, BLOCK_SIZE, noise(7))
@@ -140,14 +140,14 @@ async def test_a_file_that_may_lack_flushes_is_withheld(disk, witness):
     assert rig.read(SUSPECT + HEIR, 0, withheld=True) == DATA[0]
 
 
-async def test_withheld_and_packed_blocks_stay_so():
+async def test_packed_blocks_stay_so():
     store = packed(disk := FaultyDisk())
     put(store, OTHER, 0, NEW, create=True)
     flush(store)
-    store.accept_unverified(OTHER, 9, withhold=True)
+    store.accept_unverified(OTHER, 9)
     store.close()
     rig = await converted(disk)
-    assert rig.content(OTHER) == dict.fromkeys(range(1024), WithheldError)
+    assert rig.content(OTHER) == {0: NEW}
     assert (rig.stat(OTHER).lineage, rig.stat(BASE).packs, rig.used()) == (9, (P, Q), 1)
     with rig.store.packed.lent([Fetched(P, DATA), Fetched(Q, DATA)]):
         assert rig.content(BASE) == DATA
@@ -215,10 +215,8 @@ async def test_a_base_that_lacks_flushes_explains_no_block_of_its_heir():
     put(store, BASE, 0, noise(7))
     flush(store)
     make(store, HEIR, {1: NEW}, BASE)
-    flush(store)
-    store.grow_log()
-    put(store, BASE, BLOCK_SIZE, noise(8))
-    assert commit(store, layer_of(BASE))
+    store.close()
+    open_store(disk).mark([HEIR])
     replace_file(disk, PATH, former)
     assert (await converted(disk)).content(SUSPECT + HEIR) == HEIRS | {0: CorruptError}
 

@@ -1,12 +1,15 @@
-"""The engine on a directory that is being converted; where it can, beside the file engine."""
+"""The engine on a directory that is being converted."""
 
 import itertools
+import json
 import random
+from pathlib import Path
 
 import pytest
 import trio
 from store.helpers import Killed, commit, flush, open_store, put
 from store.packs import BASE, DATA, HEIR, NEW, OTHER, PATH, P, Q, family, lent, noise, packed
+from xxhash import xxh32_hexdigest
 
 from conversion.rig import SIZES, make, twin
 from conversion.serving import outcome, serving
@@ -17,10 +20,8 @@ from sheepfs.core.errors import CorruptError, NoSpaceError, RecoveringError, Ret
 from sheepfs.core.geometry import BLOCK_SIZE, layer_of, object_path
 from storaged.conversion.inventory import NOTED, SUSPECT
 from storaged.engine.objects import SegmentObjects
-from storaged.engine.opening import FILES, SEGMENTS
 from storaged.engine.waiting import ask, when_ready
 from storaged.segments.rows import NOTHING, Write
-from storaged.store import superblock
 from storaged.store.disk import read_file, replace_file
 from storaged.store.doubts import Doubts
 from storaged.store.format import HEADER_SIZE, META_OFFSET, SUMS, UNKNOWN_SUM
@@ -86,14 +87,26 @@ async def answers(node, oid):
         "ballot": ballot and (*ballot[:3], bool(ballot.blocks)),
         "digests": await engine.digests(oid),
         "doubts": await engine.doubts(oid, b""),
+        "vouched": [],
     }
     unknown = SUMS[1].pack(UNKNOWN_SUM) * 1024
     for ahead, found in itertools.product((0, 1), ((), (told["digests"],))):
         asked = Doubts(entry.version + ahead, 0, unknown, found)
-        told[ahead, bool(found)] = (await engine.vouch(oid, asked)).encode()
+        told["vouched"].append((await engine.vouch(oid, asked)).encode())
     await engine.accept_unverified(oid, 9, None, any(told["loss"]))
     told |= {"sums": await engine.sums(oid), "withheld": await engine.withheld(oid)}
-    return told | {"after": store.get(oid).info()[:4], "data": await engine.digests(oid)}
+    told |= {"after": store.get(oid).info()[1:4], "data": await engine.digests(oid)}
+    return {key: brief(value) for key, value in told.items()}
+
+
+def brief(value):
+    """Return a value as JSON has it, with a digest in place of each long part."""
+    if isinstance(value, dict | frozenset):
+        value = sorted(value.items() if isinstance(value, dict) else value)
+    if isinstance(value, tuple | list):
+        parts = list(map(brief, value))
+        return parts if len(parts) < 9 else brief(json.dumps(parts).encode())
+    return xxh32_hexdigest(value) if isinstance(value, bytes | bytearray) else value
 
 
 @pytest.mark.parametrize("restarts", [0, 1])
@@ -101,17 +114,18 @@ async def answers(node, oid):
     ("harm", "is_clean"),
     [*((harm, False) for harm in HARMS), *((h, True) for h in ("header", "table", "stale"))],
 )
-async def test_an_untrusted_copy_tells_what_its_file_would(harm, is_clean, restarts):
+async def test_an_untrusted_copy_tells_what_its_file_would(harm, is_clean, restarts, monkeypatch):
+    """`answers.json` is what the last engine that served object files said of these."""
+    monkeypatch.setattr("store.helpers._versions", itertools.count(1))
     disk = crashed(FaultyDisk(), harm, is_clean=is_clean)
-    async with serving(twin(disk), FILES) as node:
-        expected = await answers(node, HEIR)
+    recorded = json.loads(Path(__file__).with_name("answers.json").read_text())
+    expected = recorded[f"{harm}, {'stop' if is_clean else 'crash'}"]
     for _ in range(restarts):
         async with serving(disk) as node:
             await node.finish()
             assert not disk.paths("objects")
     async with serving(disk) as node:
-        told = await answers(node, HEIR)
-        assert [key for key in told if told[key] != expected[key]] == []
+        assert await answers(node, HEIR) == expected
         await node.finish()
         assert not (await hidden(node))
         assert not (node.store.unready)
@@ -121,7 +135,7 @@ async def test_an_untrusted_copy_tells_what_its_file_would(harm, is_clean, resta
 @pytest.mark.parametrize("harm", HARMS)
 async def test_a_peer_replaces_an_untrusted_copy(harm):
     family(theirs := FaultyDisk()).close()
-    async with serving(crashed(FaultyDisk(), harm)) as node, serving(theirs, FILES) as source:
+    async with serving(crashed(FaultyDisk(), harm)) as node, serving(theirs) as source:
         assert await outcome(node.engine.read(HEIR, 0, 1)) is RecoveringError
         await pull(node, HEIR, source)
         assert await node.content(HEIR) == HEIRS
@@ -190,15 +204,16 @@ async def test_a_power_cut_leaves_a_suspect_as_it_was_or_as_it_became(action, se
 
 
 async def test_lists_tables_and_usage_convert_nothing():
-    family(disk := FaultyDisk()).close()
-    told = []
-    for name in FILES, SEGMENTS:
-        async with serving(disk, name) as (store, engine, _):
-            tables = [await ask(HEIR) for ask in (engine.sums, engine.extents, engine.layout)]
-            usage = await engine.inventory(None, -1, 9, True), store.usage()[2:]
-            told.append([store.list(3, 0), tables, await engine.places(HEIR), usage])
-    assert told[0] == told[1]
-    assert store.status() == {"conversion": {"files_left": 2, "problem": ""}}
+    old = family(disk := FaultyDisk())
+    tables = [ask(HEIR) for ask in (old.sums, old.extents, old.layout, old.rebasing.places)]
+    lists = old.list(3, 0), old.inventory(None), old.usage()[2:]
+    old.close()
+    async with serving(disk) as (store, engine, _):
+        questions = engine.sums, engine.extents, engine.layout, engine.places
+        assert [await ask(HEIR) for ask in questions] == tables
+        inventory = await engine.inventory(None, -1, 9, True)
+        assert (store.list(3, 0), inventory, store.usage()[2:]) == lists
+        assert store.status() == {"conversion": {"files_left": 2, "problem": ""}}
 
 
 @pytest.mark.parametrize("harm", [*(h for h in HARMS if h != "lost log"), "retired", "staged"])
@@ -219,7 +234,7 @@ async def test_a_copy_converts_its_parent_and_the_end_leaves_a_plain_store():
         await when_ready(node.store.write, Write(OTHER, 0, NEW, prev, prev + 1, HEIR))
         assert [oid in node.store.unready for oid in (BASE, HEIR, OTHER)] == [True, False, False]
         await node.finish()
-    async with serving(disk, FILES) as node:
+    async with serving(disk) as node:
         assert type(node.store) is SegmentObjects
         assert await node.content(OTHER) == HEIRS | {0: NEW}
 
@@ -230,10 +245,11 @@ async def test_a_new_copy_shares_the_blocks_of_a_file(is_retired):
     builder = PatchBuilder(store.digests(OTHER))
     builder.add(store.difference(BASE, builder.digests).encode())
     patch = builder.patch(1, 0)._replace(origins=[layer_of(BASE)] * 1024)
-    if is_retired:
-        store.directory.allow_retired()
-        store.delete(BASE)
     store.close()
+    if is_retired:
+        async with serving(disk) as node:
+            await when_ready(node.store.delete, BASE)
+        assert disk.exists(f"{PATH}.base")
     async with serving(disk) as node:
         await node.engine.patch(OTHER, patch, int, False)
         await node.finish()
@@ -296,16 +312,6 @@ async def test_ended_runs_and_vanished_files_count_only_after_a_clean_stop(is_cl
     async with serving(disk) as (store, _, _):
         assert not (store.directory.ended)
         assert not (store.directory.vanished)
-
-
-async def test_without_room_for_a_store_the_files_are_served():
-    family(disk := FaultyDisk()).close()
-    disk.fill(1 << 20)
-    async with serving(disk) as node:
-        assert await node.content(HEIR) == HEIRS
-        assert "make room" in node.store.status()["conversion"]["problem"]
-    assert superblock.read(disk).format < superblock.WITH_SEGMENTS
-    assert "log" not in disk.listdir("")
 
 
 async def test_a_drive_that_fills_up_serves_peers_deletes_and_goes_on_later(autojump_clock):

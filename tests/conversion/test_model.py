@@ -19,7 +19,7 @@ from storaged.conversion.inventory import END, SUSPECT, quarantine_name
 from storaged.segments.rows import NOTHING
 
 NUMBERS = 0, 1, 2, 600, 1023
-NAMES = [oid(serial) for serial in range(1, 6)]
+NAMES = [oid(serial) for serial in range(1, 7)]
 
 
 class Dying(DyingDisk):
@@ -27,7 +27,10 @@ class Dying(DyingDisk):
 
 
 def history(rng):
-    """Return a disk with a family, and what each name holds. No two writes have the same data."""
+    """Return a disk with a family, what each name holds, and the bases of inherited data.
+
+    No two writes have the same data, but the release has copied what two deleted objects had.
+    """
     disk, model, fresh = Dying(), {}, map(block, itertools.count(1))
     store = open_store(disk)
     for name in NAMES:
@@ -37,11 +40,15 @@ def history(rng):
         flush(store)
         model[name] = model.get(base, {}) | blocks
     deleted, stray = rng.sample(NAMES[:3], 2)
-    store.directory.allow_retired()
     store.delete(deleted)
     store.quarantine(stray)
     model[quarantine_name(store.put_aside()[0].name)] = model[stray]
     model[deleted] = model[stray] = None
+    bases = {
+        (name, model[name][n]): place.base
+        for name in filter(model.get, NAMES)
+        for n, place in store.rebasing.places(name).items()
+    }
     store.close()
     if rng.random() < 0.5:
         store, last = open_store(disk), NAMES[-1]
@@ -51,7 +58,7 @@ def history(rng):
         disk.power_cut(rng)
         model[SUSPECT + last] = model[last] | {1: data}
         model[last] = dict.fromkeys(model[SUSPECT + last], CorruptError)
-    return disk, model
+    return disk, model, bases
 
 
 async def use(rig, rng, states):
@@ -74,7 +81,7 @@ async def use(rig, rng, states):
 
 @pytest.mark.parametrize("seed", range(40 if os.environ.get("SHEEPFS_SOAK") else 3))
 async def test_no_power_cut_loses_revives_or_copies_a_block(seed):
-    disk, model = history(random.Random(seed))
+    disk, model, bases = history(random.Random(seed))
     rig = Converting(disk, seed=seed)
     for cut in itertools.count():
         rig.disk, states = twin(disk), [model]
@@ -93,7 +100,11 @@ async def test_no_power_cut_loses_revives_or_copies_a_block(seed):
         found = {each.name: rig.content(each.name) for each in rig.call("list", range(END), 99)}
         for name in found.keys() | model.keys():
             assert found.get(name) in [state.get(name) for state in states[-2:]], cut
-        blocks = {data for each in found.values() for data in each.values()} - {CorruptError}
+        blocks = {
+            (bases.get((name % SUSPECT, data)) or name, data)
+            for name, each in found.items()
+            for data in set(each.values()) - {CorruptError}
+        }
         assert rig.used() == len(blocks), cut
         assert not rig.disk.paths("objects") + rig.disk.paths("quarantine")
     assert cut > 20

@@ -91,3 +91,26 @@ async def test_nothing_is_left_of_deleted_objects_and_of_the_log():
     disk.kill()
     await Converting(disk).finish()
     assert not [path for path in disk.paths() if path.startswith(("tmp/removed", "intent"))]
+
+
+@pytest.mark.parametrize("is_reliable", [True, False])
+async def test_a_start_syncs_what_a_killed_daemon_left_in_memory(is_reliable):
+    disk = FaultyDisk()
+    disk.has_reliable_syncfs = is_reliable
+    put(store := open_store(disk), BASE, 0, NEW * 16, create=True)
+    store.begin_flush()
+    disk.kill()
+    (rig := Converting(disk)).restart()
+    await rig.finish()
+    assert rig.content(SUSPECT + BASE) == dict.fromkeys(range(16), NEW)
+
+
+async def test_what_a_failed_flush_left_in_memory_only_is_not_taken_for_stored():
+    store = family(disk := FaultyDisk())
+    version = put(store, BASE, BLOCK_SIZE, noise(7))
+    store.begin_flush()
+    disk.fail_write_back()
+    disk.kill()
+    await (rig := Converting(disk)).finish()
+    assert rig.stat(BASE).version < version
+    assert rig.content(SUSPECT + BASE) == DATA

@@ -28,12 +28,11 @@ from e2e.test_former_cluster import SHA256
 from e2e.test_upgrade import OURS, replace_mount, replace_node
 from releases import unpack
 from sheepctl.quickstart.processes import wait_for
-from storaged.engine.opening import FILES, SEGMENTS, VARIABLE, open_store, segment_engine
+from storaged.engine.opening import FILES, VARIABLE, open_store, segment_engine
 from storaged.segments.sizes import PREALLOCATE
 from storaged.store.disk import DiskHealth, FileDisk
 
 pytestmark = [slow, pytest.mark.skipif(bool(missing_for_mount()), reason=missing_for_mount())]
-CONVERTING = {VARIABLE: SEGMENTS}
 MIB = 1 << 20
 
 
@@ -53,7 +52,6 @@ def test_a_stored_cluster_is_converted(tmp_path):
     archive = Path(__file__).with_name("former_cluster.tar.xz")
     subprocess.run(["tar", "-xJf", archive, "-C", tmp_path], check=True)
     cluster = QuickCluster(tmp_path / "former", node_count=2)
-    cluster.env = CONVERTING
     with running(cluster, tmp_path / "mnt") as mounted:
         wait_converted(cluster)
         assert not [*cluster.directory.glob("*/objects/*/*/*")]
@@ -93,13 +91,13 @@ def test_a_cluster_with_snapshots_and_packs_converts_under_a_committing_guest(tm
                 cluster.sheepctl("vdi", "snapshot", "vm", "--tag", f"before{number}")
                 assert not machine.wait_commits(2)
                 if number == 2:  # It converts a crashed directory, and crashes again meanwhile.
-                    node.env = CONVERTING
+                    node.env = OURS
                     for _ in range(2):
                         node.kill()
                         cluster.start_node(number)
                     mounted.wait_healthy()
                 else:
-                    replace_node(mounted, number, CONVERTING)
+                    replace_node(mounted, number, OURS)
                 wait_converted(cluster)
             replace_mount(mounted, OURS)
             assert not machine.wait_commits(2)
@@ -137,7 +135,7 @@ def test_a_release_whose_nodes_all_crashed_is_converted(release, edition, tmp_pa
         for number, node in cluster.nodes.items():
             block = (cluster.node_directory(number) / "sheepfs.json").read_text()
             assert json.loads(block)["format"] == edition
-            node.env = CONVERTING
+            node.env = OURS
             cluster.start_node(number, wait=False)
         wait_converted(cluster)
         mounted.wait_healthy()
@@ -171,7 +169,7 @@ async def convert_and_check(path, expected):
     async def turn(_):
         assert not store.worker.problem
 
-    store = open_store(path, "", 4, engine=SEGMENTS)
+    store = open_store(path, "", 4)
     try:
         assert not store.status()["conversion"]["problem"]
         engine = segment_engine(store, Work())

@@ -1,4 +1,4 @@
-"""Making and damaging data directories, in the same terms for both engines."""
+"""Making and damaging data directories, with segments or with the object files of a release."""
 
 from __future__ import annotations
 
@@ -8,11 +8,13 @@ from contextlib import contextmanager
 from pathlib import Path
 from unittest import mock
 
+from released.storaged.store.directory import DataDirectory
+from released.storaged.store.objects import ObjectStore
 from segments.rig import checked
 from store.helpers import CLUSTER, flush
 
 from sheepfs.core.geometry import BLOCK_SIZE, format_oid
-from storaged.engine.opening import FILES, SEGMENTS, open_store
+from storaged.engine.opening import open_store
 from storaged.offline.damaged_store import DamagedStore
 from storaged.offline.readonly import ReadOnlyDisk
 from storaged.segments.rows import NOTHING, Block, Delete, Move, Patch, Write, quarantined
@@ -20,7 +22,7 @@ from storaged.segments.sizes import Sizes
 from storaged.store.entry import Place
 from storaged.store.format import block_sum
 
-ENGINES = FILES, SEGMENTS
+FILES, SEGMENTS = ENGINES = "files", "segments"
 PG = 2
 _SMALL = Sizes(log=512, pool=512, most_segments=8)
 
@@ -29,11 +31,16 @@ class Node:
     """An open directory. Each change is flushed."""
 
     def __init__(self, engine, path=Path("/nowhere"), disk=None, cluster=CLUSTER):
-        with mock.patch.object(Sizes, "of_drive", return_value=_SMALL):
-            self.store = open_store(path, cluster, 4, engine=engine, disk=disk)
+        self.has_segments = engine == SEGMENTS or (path / "log").exists()
+        if self.has_segments:
+            with mock.patch.object(Sizes, "of_drive", return_value=_SMALL):
+                self.store = open_store(path, cluster, 4, disk=disk)
+        else:
+            self.store = ObjectStore(
+                DataDirectory.open(path, cluster=cluster, create=True, disk=disk)
+            )
         self.directory = self.store.directory
         self.directory.run = 1
-        self.has_segments = self.directory.superblock.has_segments
 
     def call(self, operation, *arguments):
         getattr(self.store.segments, operation)(*arguments, (replies := []).append)

@@ -1,4 +1,4 @@
-"""Data directories with packs, made by the store's own code.
+"""Data directories with packs, made by the store of a release.
 
 `format_4.tar.xz` is `make_cluster` of the version that introduced format 4. Never make it again.
 """
@@ -10,6 +10,10 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
 from cold.samples import MIXED, image, text
+from released.storaged.cold import shards as released_shards
+from released.storaged.store.directory import DataDirectory
+from released.storaged.store.entry import Place
+from released.storaged.store.objects import ObjectStore
 from store.helpers import CLUSTER, flush
 
 from sheepfs.core.geometry import BLOCK_SIZE, data_object, make_layer, map_object
@@ -18,10 +22,7 @@ from storaged.cold import galois
 from storaged.cold.pack_format import Codec, Origin, pack_id
 from storaged.cold.packing import build
 from storaged.cold.shards import ShardName, ShardStore
-from storaged.store.directory import DataDirectory
-from storaged.store.entry import Place
 from storaged.store.format import cluster_hash
-from storaged.store.objects import ObjectStore
 
 FROZEN, OPEN, MAP, SNAPSHOT_MAP = (make_layer(number, 1, 3) for number in (3, 5, 4, 6))
 BASE, HEIR = data_object(FROZEN, 0), data_object(OPEN, 0)
@@ -52,7 +53,8 @@ def put_shards(
 
 def shards_of(store: ObjectStore) -> ShardStore:
     directory = store.directory
-    return ShardStore(directory.disk, directory.health, directory.space, cluster_hash(CLUSTER))
+    kind = released_shards.ShardStore if isinstance(store, ObjectStore) else ShardStore
+    return kind(directory.disk, directory.health, directory.space, cluster_hash(CLUSTER))
 
 
 def adopt(store: ObjectStore, oids: Iterable[int], blocks: Mapping[int, bytes], pack: int = PACK):

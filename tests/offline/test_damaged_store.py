@@ -248,9 +248,12 @@ def converting(disk):
 
 @pytest.mark.parametrize("seed", range(3))
 async def test_a_conversion_that_is_cut_off_anywhere_changes_no_rescue(seed):
-    disk, model = history(random.Random(seed))
-    expected = {name: model.get(SUSPECT + name, model[name]) for name in NAMES if model[name]}
+    disk, model, bases = history(random.Random(seed))
     rig = converting(disk)
+    if retired := max(bases.values()):
+        await rig.converter.delete(retired, rig.version)
+        model[retired] = None
+    expected = {name: model.get(SUSPECT + name, model[name]) for name in NAMES if model[name]}
     for cut in itertools.count(seed, 3):
         rig.disk = twin(disk)
         rig.open()

@@ -9,15 +9,14 @@ from pathlib import Path
 
 import pytest
 from cold.samples import MIXED, image
-from store.helpers import CLUSTER, get
+from conversion.serving import serving
 
 from offline.packed_directories import BASE, HEIR, MAP, PACK, PG, SNAPSHOT_MAP, WRITTEN, shards_of
 from sheepctl.__main__ import main
 from sheepfs.core.geometry import BLOCK_SIZE, format_oid
 from storaged.cold.shards import ShardName
-from storaged.store.directory import DataDirectory
-from storaged.store.index import INDEX
-from storaged.store.objects import ObjectStore
+from storaged.store import superblock
+from storaged.store.disk import FileDisk
 from storaged.store.packed import Fetched, PacksNeededError
 
 NAME = f"{PACK:016x}"
@@ -49,24 +48,21 @@ def sheepctl(capsys):
 
 
 @pytest.mark.parametrize("has_index", [True, False])
-def test_the_store_opens_it(nodes, tmp_path, has_index):
-    node = shutil.copytree(nodes[1], tmp_path / "copy")
+async def test_the_store_opens_it(nodes, tmp_path, has_index):
+    path = shutil.copytree(nodes[1], tmp_path / "copy")
     if not has_index:
-        (node / INDEX).unlink()
-    store = ObjectStore(DataDirectory.open(node, cluster=CLUSTER))
-    try:
-        assert store.directory.superblock.format == 4
-        shards = shards_of(store)
+        (path / "index").unlink()
+    assert superblock.read(FileDisk(path)).format == 4
+    async with serving(FileDisk(path)) as node:
+        shards = shards_of(node.store)
         assert shards.names(133, PG) == [ShardName(PG, PACK, 1)]
         assert shards.whole(ShardName(PG, PACK, 1))
         for oid, blocks in ((BASE, MIXED), (HEIR, MIXED | WRITTEN)):
-            assert list(store.packs_of(oid)) == [PACK]
+            assert list(node.store.packs_of(oid)) == [PACK]
             with pytest.raises(PacksNeededError):
-                get(store, oid)
-            with store.packed.lent([Fetched(PACK, MIXED)]):
-                assert get(store, oid) == image(blocks)[0]
-    finally:
-        store.close()
+                await node.engine.read(oid, 0, BLOCK_SIZE)
+            with node.store.packed.lent([Fetched(PACK, MIXED)]):
+                assert await node.content(oid) == blocks
 
 
 def test_it_is_rescued_without_any_one_node(nodes, sheepctl, tmp_path):

@@ -11,8 +11,10 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
+from conversion import test_intent_log as intents
 from conversion.serving import serving
-from store import test_intent_log as intents
+from released.storaged.store.directory import DataDirectory
+from released.storaged.store.objects import ObjectStore
 from store.helpers import CLUSTER, copy, flush, get, put
 
 from fakes.faulty_disk import FaultyDisk
@@ -24,9 +26,7 @@ from storaged.offline.offline_directory import OfflineDirectory
 from storaged.offline.salvage import Salvage, Salvaged
 from storaged.segments.rows import Block, Patch
 from storaged.store import superblock
-from storaged.store.directory import DataDirectory
 from storaged.store.format import META_OFFSET, UNKNOWN_SUM
-from storaged.store.objects import ObjectStore
 from storaged.store.token_log import SECOND
 
 LAYER = make_layer(4, 1, 3)
@@ -353,7 +353,7 @@ def test_directories_of_different_clusters_are_refused(place: Path, tmp_path: Pa
 @pytest.fixture
 def logged(tmp_path: Path) -> Path:
     """A directory whose power failed while the last flushes were only in its intent log."""
-    archive = Path(intents.__file__).with_name("logged_directory.tar.xz")
+    archive = Path(__file__).parents[1] / "store/logged_directory.tar.xz"
     subprocess.run(["tar", "-xJf", archive, "-C", tmp_path], check=True)
     return tmp_path / "logged"
 

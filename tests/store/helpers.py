@@ -1,4 +1,4 @@
-"""Helpers of the store's tests."""
+"""Making directories with object files, with the store of a release."""
 
 from __future__ import annotations
 
@@ -6,14 +6,15 @@ import itertools
 from pathlib import Path
 from typing import Any
 
+from released.storaged.store.directory import DataDirectory
+from released.storaged.store.disk import Disk
+from released.storaged.store.entry import OK, SUSPECT
+from released.storaged.store.flush import FlushJob
+from released.storaged.store.objects import ObjectStore
+from released.storaged.store.patch import Patch, PatchBuilder
+
 from fakes.faulty_disk import FaultyDisk
 from sheepfs.core.wire import Buffer
-from storaged.store.directory import DataDirectory
-from storaged.store.disk import Disk
-from storaged.store.entry import OK, SUSPECT
-from storaged.store.flush import FlushJob
-from storaged.store.objects import ObjectStore
-from storaged.store.patch import Patch, PatchBuilder
 
 CLUSTER = "c0ffee"
 _versions = itertools.count(1)
@@ -93,16 +94,6 @@ def bad_blocks(store: ObjectStore, oid: int) -> list[int]:
 
 def flush(store: ObjectStore, *layers: int) -> None:
     finish(store, store.begin_flush(*layers))
-
-
-def trim(store: ObjectStore) -> None:
-    """Free what no heir needs of all retired bases, as compaction does."""
-    shared = store.shared
-    store.retired.due.clear()
-    surveys = [shared.survey(base, g) for g in shared.groups() for base in shared.retired_in(g)]
-    flush(store)
-    for survey in filter(shared.confirm, filter(None, surveys)):
-        shared.trim(survey)
 
 
 def finish(store: ObjectStore, job: FlushJob | None) -> None:

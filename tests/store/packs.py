@@ -1,21 +1,21 @@
-"""Objects that name packs, for the store's tests. A pack is just a dict of blocks."""
+"""Object files that name packs. A pack is just a dict of blocks."""
 
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import AbstractContextManager
 from functools import cache
 
+from released.storaged.store.entry import Place
+from released.storaged.store.objects import ObjectStore
+
 from fakes.faulty_disk import FaultyDisk
-from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, data_object, make_layer
+from sheepfs.core.geometry import BLOCK_SIZE, data_object, make_layer
 from storaged.cold.pack_format import pack_id
-from storaged.store.entry import Place
-from storaged.store.format import SUMS, UNKNOWN_SUM, ZERO_BLOCK, block_sum
-from storaged.store.objects import ObjectStore
-from storaged.store.packed import Fetched, PacksNeededError
-from storaged.store.patch import Patch, PatchBuilder
-from store.helpers import copy, finish, flush, get, open_store, put
+from storaged.store.format import ZERO_BLOCK, block_sum
+from storaged.store.packed import Fetched
+from store.helpers import copy, finish, flush, open_store, put
 
 Blocks = Mapping[int, bytes]
 
@@ -85,43 +85,3 @@ def lent(
     sums = [block_sum(data.get(i) or ZERO_BLOCK) if i in data else 0 for i in range(1024)]
     named = packs or set(store.directory.catalog.packs_of_group(3, 0))
     return store.packed.lent([Fetched(pack, data, sums) for pack in named])
-
-
-def content(store: ObjectStore, oid: int) -> dict[int, bytes]:
-    """Return the blocks that are not zeros."""
-    with lent(store):
-        return {i: get(store, oid, i * BLOCK_SIZE, BLOCK_SIZE) for i in store.rebasing.places(oid)}
-
-
-def sources(store: ObjectStore, oid: int) -> dict[int, int]:
-    return {i: place.base for i, place in store.rebasing.places(oid).items()}
-
-
-def needs(work: Callable[[], object]) -> dict[int, list[int]]:
-    """Return what must be fetched for some work."""
-    try:
-        work()
-    except PacksNeededError as error:
-        return {pack: list(blocks) for pack, blocks in error.needs.items()}
-    return {}
-
-
-def recovered(disk: FaultyDisk) -> ObjectStore:
-    """Start after a crash, as the last copy: suspects are accepted as they are."""
-    store = open_store(disk)
-    with lent(store):
-        for oid in list(store.suspects):
-            store.accept_unverified(oid, 1)
-    return store
-
-
-def patch_of(store: ObjectStore, source: int, target: int, blocks: Iterable[int]) -> Patch:
-    """Return the patch that writes some blocks of one object to another, or to itself."""
-    sums = list(SUMS[BLOCKS_PER_OBJECT].unpack(store.sums(target)))
-    for i in blocks:
-        sums[i] = UNKNOWN_SUM
-    builder = PatchBuilder(SUMS[BLOCKS_PER_OBJECT].pack(*sums))
-    with lent(store):
-        found = store.difference(source, builder.digests)
-    builder.add(found.encode())
-    return builder.patch(found.version, found.lineage)

@@ -5,13 +5,17 @@ import random
 import sys
 
 import pytest
+from conversion.rig import twin
+from conversion.serving import serving, started
+from conversion.test_engine import pull
+from segments.rig import oid
 
 from e2e.soak import always_or_in_soak, slow
 from fakes.faulty_disk import FaultyDisk
 from sheepfs.core.errors import CorruptError, DiskError, NoSpaceError, SheepError, Status
-from sheepfs.core.geometry import BLOCK_SIZE, data_object
+from sheepfs.core.geometry import BLOCK_SIZE
+from storaged.engine.waiting import ask, when_ready
 from storaged.store.disk import NoDescriptorsError, disk_error
-from store.helpers import commit, copy, flush, get, level, open_store, put, trim, trust
 from store.packs import noise
 
 pytestmark = slow
@@ -29,8 +33,7 @@ ERRNOS = {
     "EIO": (DiskError, ALL),
 }
 """The class of each errno, and the calls that can fail with it."""
-KEPT, BASE, HEIR = data_object(7, 0), data_object(7, 4), data_object(8, 4)
-NEW, PULLED = data_object(7, 1), data_object(7, 2)
+KEPT, NEW, BASE, HEIR = oid(1), oid(1, 1), oid(1, 4), oid(2, 4)
 
 
 class OneFault(dict):
@@ -54,81 +57,75 @@ class OneFault(dict):
 class Life:
     """What a daemon does with a store. `allowed`: what the first block of `KEPT` may hold."""
 
-    def __init__(self):
-        self.disk = FaultyDisk()
-        store = open_store(self.disk)
-        for oid in KEPT, BASE:
-            put(store, oid, 0, noise(0) * 3, create=True)
-        flush(store)
-        copy(store, BASE, HEIR, BLOCK_SIZE, noise(1))
-        flush(store)
-        store.trim_marks()
-        store.grow_log()
-        put(store, KEPT, 0, noise(2))
-        assert commit(store, 7)
-        store.close(clean=False)
-        self.allowed, self.token, self.store = [noise(2)], 0, None
+    def __init__(self, disk):
+        self.disk, self.allowed, self.token, self.store = disk, [noise(2)], 0, None
 
-    def open(self):
-        self.store = open_store(self.disk)
-        for oid in list(self.store.suspects):
-            trust(self.store, oid)
+    async def open(self):
+        self.node = started(self.disk)
+        self.store = self.node.store
 
-    def write(self, block, make_durable):
+    async def write(self, block):
         self.allowed.append(block)
-        put(self.store, KEPT, 0, block)
-        make_durable(self.store, 7)
+        await self.node.put(KEPT, 0, block)
+        await self.node.commit()
         self.allowed = [block]
 
     def fence(self):
         self.store.directory.set_token(1, 5)
         self.token = 5
 
-    def steps(self):
-        yield self.open
-        store = self.store
-        yield self.fence
-        yield lambda: store.directory.set_epoch(9)
-        yield store.grow_log
-        yield lambda: self.write(noise(3), commit)
-        yield lambda: put(store, NEW, 0, noise(4), create=True)
-        yield lambda: put(store, HEIR, 2 * BLOCK_SIZE + 1, b"ragged")
-        yield lambda: store.punch(KEPT, BLOCK_SIZE, BLOCK_SIZE, store.get(KEPT).version)
-        yield lambda: self.write(noise(5), flush)
-        yield lambda: level(store, BASE, PULLED, 99, pg=2)
-        yield lambda: store.quarantine(PULLED)
-        yield lambda: store.quarantine(BASE)
-        yield lambda: level(store, KEPT, BASE, 99)
-        yield lambda: [store.remove_put_aside(item) for item in store.put_aside()]
-        yield lambda: store.delete(BASE)
-        yield lambda: store.delete(NEW)
-        yield lambda: trim(store)
-        yield store.trim_marks
-        yield store.close
+    async def empty_quarantine(self):
+        for item in await self.node.engine.put_aside():
+            await when_ready(self.store.remove_put_aside, item)
 
-    def run(self):
+    def steps(self, peer):
+        yield self.open()
+        node, store = self.node, self.store
+        yield when_ready(self.fence)
+        yield when_ready(store.directory.set_epoch, 9)
+        yield self.write(noise(3))
+        yield node.put(NEW, 0, noise(4) * 300)  # It needs a further segment.
+        yield node.put(HEIR, 2 * BLOCK_SIZE + 1, b"ragged")
+        yield node.put(KEPT, BLOCK_SIZE, BLOCK_SIZE)
+        yield self.write(noise(5))
+        yield when_ready(store.quarantine, BASE)
+        yield pull(node, BASE, peer)
+        yield self.empty_quarantine()
+        yield when_ready(store.delete, BASE)
+        yield when_ready(store.delete, NEW)
+        yield ask(store.segments.settle)
+        yield when_ready(store.close)
+
+    async def run(self, peer):
         """Go on after errors for as long as the store does; return the first."""
         errors = []
-        for step in self.steps():
+        for step in self.steps(peer):
             try:
-                step()
+                await step
             except SheepError as error:
                 errors.append(error)
                 if self.store is None or self.store.health.failed:
                     break
         return errors[0] if errors else None
 
-    def assert_nothing_flushed_is_lost(self, seed):
+    async def assert_nothing_flushed_is_lost(self, seed):
         self.disk.faults = {}
         self.disk.power_cut(random.Random(seed))
-        store = open_store(self.disk)
-        for oid in {KEPT, HEIR}.intersection(store.suspects):
-            store.accept_unverified(oid, 1)
-        found = get(store, KEPT, 0, BLOCK_SIZE)
-        for at in range(0, BLOCK_SIZE, 512):
-            assert found[at : at + 512] in [block[at : at + 512] for block in self.allowed]
-        assert get(store, HEIR, 0, 2 * BLOCK_SIZE) == noise(0) + noise(1)
-        assert store.directory.tokens().get(1, 0) >= self.token
+        node = started(self.disk)
+        assert await node.get(KEPT) in self.allowed
+        assert await node.get(HEIR, 0, 2) == noise(0) + noise(1)
+        assert node.store.directory.tokens().get(1, 0) >= self.token
+
+
+async def crashed():
+    async with serving(disk := FaultyDisk()) as node:
+        for name in KEPT, BASE:
+            await node.put(name, 0, noise(0) * 3)
+        await node.put(HEIR, BLOCK_SIZE, noise(1), BASE)
+        await ask(node.store.segments.settle)
+        await node.put(KEPT, 0, noise(2))
+        await node.commit()
+    return disk
 
 
 @pytest.mark.parametrize("name", ERRNOS)
@@ -142,14 +139,13 @@ def test_an_errno_has_exactly_one_class(name):
 @pytest.mark.parametrize(
     "name", always_or_in_soak(["ENOSPC", "EMFILE", "EIO"], ["EDQUOT", "ENFILE", "EROFS"])
 )
-def test_each_call_may_fail(name, monkeypatch):
-    monkeypatch.setattr("storaged.store.intent_log.MIN_BLOCKS", 16)
-    monkeypatch.setattr("storaged.store.startup._READERS", 1)
+async def test_each_call_may_fail(name):
+    peer = started(twin(disk := await crashed()))
     expected, calls = ERRNOS[name]
     for nth in range(10_000):
-        life = Life()
+        life = Life(twin(disk))
         fault = life.disk.faults = OneFault(getattr(errno, name), calls, nth)
-        error = life.run()
+        error = await life.run(peer)
         where = f"call {nth}, {fault.hit}: {error!r}"
         health = life.store and life.store.health
         assert not (fault.is_final and health and not health.failed), where
@@ -158,8 +154,8 @@ def test_each_call_may_fail(name, monkeypatch):
             assert expected is DiskError or fault.is_final, where
         elif error is not None:
             assert isinstance(error, expected | CorruptError if name == "EIO" else expected), where
-        life.assert_nothing_flushed_is_lost(nth)
+        await life.assert_nothing_flushed_is_lost(nth)
         if not fault.hit:
             break
     assert error is None
-    assert nth > 50
+    assert nth > 20

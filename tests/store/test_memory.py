@@ -8,6 +8,7 @@ import random
 from pathlib import Path
 
 import pytest
+from conversion.serving import started
 from hypothesis import given
 from hypothesis import strategies as st
 from xxhash import xxh3_64_hexdigest
@@ -15,15 +16,13 @@ from xxhash import xxh3_64_hexdigest
 from fakes.faulty_disk import FaultyDisk
 from sheepfs.core.errors import DiskError, NoSpaceError
 from sheepfs.core.geometry import data_object, make_layer, map_object
-from storaged.store.directory import DataDirectory
-from storaged.store.objects import ObjectStore
-from store.helpers import open_store, put
+from storaged.store.disk import FileDisk
 
 
 @given(st.lists(st.integers(0, (1 << 63) - 1), max_size=8), st.none() | st.integers(1, 1 << 31))
 def test_the_highest_epoch_is_kept(epochs: list[int], node: int | None) -> None:
     disk = FaultyDisk()
-    store = open_store(disk)
+    store = started(disk).store
     assert store.directory.epoch == 0
     if node is not None:
         store.directory.set_node_id(node)
@@ -32,14 +31,14 @@ def test_the_highest_epoch_is_kept(epochs: list[int], node: int | None) -> None:
         assert store.directory.epoch == max(epochs[:number])
     identity = store.directory.superblock.uuid
     disk.power_cut(random.Random(0))
-    again = open_store(disk)
+    again = started(disk).store
     assert (again.directory.superblock.uuid, again.directory.superblock.node) == (identity, node)
     assert again.directory.epoch == max(epochs, default=0)
     again.close()
 
 
 def test_a_superblock_without_an_epoch_is_one_of_no_epoch(tmp_path: Path) -> None:
-    store = ObjectStore(DataDirectory.open(tmp_path, create=True))
+    store = started(FileDisk(tmp_path)).store
     store.directory.set_epoch(7)
     store.close()
     path = tmp_path / "sheepfs.json"
@@ -48,7 +47,7 @@ def test_a_superblock_without_an_epoch_is_one_of_no_epoch(tmp_path: Path) -> Non
     del fields["check"]
     fields["check"] = xxh3_64_hexdigest(json.dumps(fields, sort_keys=True).encode())
     path.write_text(json.dumps(fields))
-    store = ObjectStore(DataDirectory.open(tmp_path))
+    store = started(FileDisk(tmp_path)).store
     assert store.directory.epoch == 0
     store.directory.set_epoch(9)
     store.close()
@@ -57,7 +56,7 @@ def test_a_superblock_without_an_epoch_is_one_of_no_epoch(tmp_path: Path) -> Non
 
 def test_a_full_disk_keeps_the_former_epoch() -> None:
     disk = FaultyDisk()
-    store = open_store(disk)
+    store = started(disk).store
     store.directory.set_epoch(7)
     disk.faults["pwrite"] = errno.ENOSPC
     with pytest.raises(NoSpaceError):
@@ -70,14 +69,12 @@ def test_a_full_disk_keeps_the_former_epoch() -> None:
         store.directory.set_epoch(10)
 
 
-def test_the_last_layer_is_that_of_the_newest_object(tmp_path: Path) -> None:
-    store = ObjectStore(DataDirectory.open(tmp_path, create=True))
-    assert store.directory.last_layer == 0
+async def test_the_last_layer_is_that_of_the_newest_object() -> None:
+    node = started(disk := FaultyDisk())
+    assert node.store.directory.last_layer == 0
     for serial in (9, 4, 12, 5):
-        put(store, data_object(make_layer(serial, 63, 3), 5), 0, b"x", create=True)
-    put(store, map_object(make_layer(8, 1, 3), 0), 0, b"x", create=True)
-    assert store.directory.last_layer == 12
-    store.close()
-    store = ObjectStore(DataDirectory.open(tmp_path))
-    assert store.directory.last_layer == 12
-    store.close()
+        await node.put(data_object(make_layer(serial, 63, 3), 5), 0, b"x")
+    await node.put(map_object(make_layer(8, 1, 3), 0), 0, b"x")
+    assert node.store.directory.last_layer == 12
+    node.store.close()
+    assert started(disk).store.directory.last_layer == 12

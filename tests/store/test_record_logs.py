@@ -1,19 +1,16 @@
-"""The record log, the dirty log and the tokens."""
+"""The record log and the tokens."""
 
 from __future__ import annotations
 
 import errno
 import random
-from collections.abc import Collection
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from fakes.faulty_disk import FaultyDisk
-from sheepfs.core.errors import CorruptError, DiskError, NoSpaceError
-from storaged.store import dirtylog
-from storaged.store.dirtylog import DirtyLog
+from sheepfs.core.errors import CorruptError
 from storaged.store.disk import DiskHealth, read_file
 from storaged.store.recordlog import RecordLog
 from storaged.store.token_log import SECOND, TokenLog
@@ -119,82 +116,6 @@ def test_a_log_cut_short_is_damaged(disk: FaultyDisk) -> None:
     fd = disk.open("log")
     disk.truncate(fd, 32 + 16)
     assert _log(disk).load() == ([(1,)], True)
-
-
-def _dirty(disk: FaultyDisk) -> DirtyLog:
-    log = DirtyLog(disk, DiskHealth())
-    log.reset(())
-    return log
-
-
-def test_marks_are_on_disk_when_mark_returns(disk: FaultyDisk) -> None:
-    log = _dirty(disk)
-    log.mark([5, 6])
-    log.mark([6, 7])
-    disk.power_cut(random.Random(1))
-    assert DirtyLog(disk, DiskHealth()).load() == ({5, 6, 7}, False)
-
-
-def test_marking_what_is_marked_costs_no_write(disk: FaultyDisk) -> None:
-    log = _dirty(disk)
-    log.mark([5])
-    disk.calls.clear()
-    log.mark([5])
-    assert disk.calls == []
-
-
-def test_trim_keeps_unclean_and_just_marked_objects(disk: FaultyDisk) -> None:
-    forgotten: list[Collection[int]] = []
-    log = _dirty(disk)
-    log.mark([1, 2, 3])
-    with log.lock:
-        assert log.use(1)
-        assert log.use(2)
-        assert not log.use(9)
-    log.trim(lambda: {1}, forgotten.append)
-    assert log.marked == {1, 3}
-    log.trim(lambda: {1}, forgotten.append)
-    assert log.marked == {1}
-    assert forgotten == [{2}, {3}]
-    assert DirtyLog(disk, DiskHealth()).load() == ({1}, False)
-
-
-def test_the_log_asks_for_a_trim_when_it_is_long(
-    disk: FaultyDisk, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(dirtylog, "MAX_MARKS", 10)
-    log = _dirty(disk)
-    log.mark(range(10))
-    assert not log.needs_trim
-    log.mark([10])
-    assert log.needs_trim
-    log.trim(lambda: set(range(11)), lambda oids: None)
-    assert not log.needs_trim, "a hot set larger than the bound must not be trimmed all the time"
-    log.mark(range(11, 23))
-    assert log.needs_trim
-
-
-def test_a_full_disk_refuses_marks_and_keeps_the_log(disk: FaultyDisk) -> None:
-    log = _dirty(disk)
-    log.mark([1])
-    disk.faults["pwrite"] = errno.ENOSPC
-    with pytest.raises(NoSpaceError):
-        log.mark([2])
-    log.trim(set, lambda oids: None)  # No space for the shorter log: the long one stays.
-    disk.faults.clear()
-    assert 2 not in log.marked
-    log.mark([3])
-    assert DirtyLog(disk, DiskHealth()).load()[0] >= {3}
-
-
-def test_a_failed_sync_of_the_dirty_log_is_final(disk: FaultyDisk) -> None:
-    log = _dirty(disk)
-    disk.faults["fdatasync"] = errno.ENOSPC
-    with pytest.raises(DiskError):
-        log.mark([1])
-    disk.faults.clear()
-    with pytest.raises(DiskError):
-        log.mark([2])
 
 
 def _tokens(disk: FaultyDisk) -> TokenLog:

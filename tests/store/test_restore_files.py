@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 from cold.test_shards import FILE, NAME, listed, start
+from conversion.serving import started
 from xxhash import xxh3_64_hexdigest
 
 from fakes.faulty_disk import FaultyDisk
@@ -17,7 +18,7 @@ from sheepfs.core.seen import HighestSeen
 from storaged.space import quarantine
 from storaged.store.disk import FileDisk
 from storaged.store.saved_map import NOTE, save_map, saved_map
-from store.helpers import CLUSTER, open_store
+from store.helpers import CLUSTER
 
 MAP = ClusterMap(
     9,
@@ -36,7 +37,7 @@ def stored(tmp_path):
 
 
 def test_a_saved_map_is_read_unless_it_is_damaged_or_newer(stored):
-    directory, data = open_store(FaultyDisk()).directory, (stored / NOTE).read_bytes()
+    directory, data = started(FaultyDisk()).store.directory, (stored / NOTE).read_bytes()
     newer = MAP.encoded.replace(b'"format":1', b'"format":2')
     newer += b"\n%b\n" % xxh3_64_hexdigest(newer).encode()
     for content, expected in (data, MAP), (data.replace(b'"z"', b'"y"'), None), (newer, None):
@@ -45,7 +46,7 @@ def test_a_saved_map_is_read_unless_it_is_damaged_or_newer(stored):
 
 
 def test_a_full_drive_keeps_the_former_map():
-    directory = open_store(disk := FaultyDisk()).directory
+    directory = started(disk := FaultyDisk()).store.directory
     save_map(directory, MAP)
     disk.fill(0)
     save_map(directory, MAP.with_changes())

@@ -31,21 +31,7 @@ def test_only_the_format_tells_of_packs(log: int, has_packs: bool, number: int) 
     assert superblock.read(disk) == block
 
 
-@pytest.mark.parametrize("has_packs", [False, True])
-@pytest.mark.parametrize("has_retired", [False, True])
-def test_format_6_keeps_what_the_others_tell(has_packs: bool, has_retired: bool) -> None:
-    block = Superblock("c0ffee", "ab", None, 0, (), 7, has_packs, has_retired, True)
-    assert (superblock.read(_written(block)), block.format) == (block, 6)
-
-
-@pytest.mark.parametrize("log", [0, 9])
-@pytest.mark.parametrize("has_packs", [False, True])
-def test_format_7_keeps_what_the_others_tell(log: int, has_packs: bool) -> None:
-    block = Superblock("c0ffee", "ab", None, 0, (), log, has_packs, not has_packs, True, True)
-    assert (superblock.read(_written(block)), block.format) == (block, 7)
-
-
-@pytest.mark.parametrize("digit", b"023567")
+@pytest.mark.parametrize("digit", b"0235678")
 def test_a_rotten_format_4_is_damage_and_no_other_format(digit: int) -> None:
     disk = _written(block := Superblock("c0ffee", "ab", log=7, has_packs=True))
     data = read_file(disk, superblock.NAME).replace(b'"format": 4', b'"format": %c' % digit)

@@ -1,40 +1,36 @@
-"""The intent log loses nothing that was flushed, and brings back nothing older."""
+"""The replay of a release's intent log loses nothing flushed, and brings back nothing older."""
 
 import errno
-import json
 import random
 import subprocess
 from itertools import count
 from pathlib import Path
 
 import pytest
-
-from e2e.soak import slow
-from fakes.faulty_disk import UNFILLED, FaultyDisk
-from sheepfs.core.errors import DiskError, NoSpaceError
-from sheepfs.core.geometry import BLOCK_SIZE, data_object, layer_of, make_layer
-from sim.directories import copy_of
-from storaged.store import intent_format, intent_log, superblock, unlogged
-from storaged.store.directory import DataDirectory
-from storaged.store.disk import FileDisk
-from storaged.store.format import EMPTY_TABLE, SUMS, block_sum
-from storaged.store.intent_format import NAME, REVOKE, Entry, Frame
-from storaged.store.objects import ObjectStore
-from storaged.store.replay import Replay
-from storaged.store.sharing import Copy
+from released.storaged.store import intent_log, unlogged
+from released.storaged.store.sharing import Copy
 from store.helpers import (
-    CLUSTER,
     DyingDisk,
     Killed,
     commit,
     copy,
     flush,
-    get,
     level,
     open_store,
     put,
-    trust,
 )
+
+from conversion.serving import serving, started
+from e2e.soak import always_or_in_soak, slow
+from fakes.faulty_disk import FaultyDisk
+from sheepfs.core.geometry import BLOCK_SIZE, data_object, layer_of, make_layer
+from sim.directories import copy_of
+from storaged.engine.waiting import ask
+from storaged.store import intent_format, superblock
+from storaged.store.disk import FileDisk
+from storaged.store.format import EMPTY_TABLE, SUMS, block_sum
+from storaged.store.intent_format import NAME, REVOKE, Entry, Frame
+from storaged.store.replay import Replay
 
 LAYER, LATER, OTHER = (make_layer(serial, 5, 3) for serial in (1, 2, 3))
 A, B, HEIR, C = (data_object(*at) for at in ((LAYER, 0), (LAYER, 4), (LATER, 0), (OTHER, 8)))
@@ -53,13 +49,9 @@ def blocks(letters):
     return b"".join(letter.replace("0", "\0").encode() * BLOCK_SIZE for letter in letters)
 
 
-def start(disk):
-    return open_store(disk, reserve_bytes=0)
-
-
 def prepared(disk):
     """Return a store with an empty log, in which A and B are "aaaa"."""
-    store = start(disk)
+    store = open_store(disk, reserve_bytes=0)
     for oid in (A, B):
         put(store, oid, 0, blocks("aaaa"), create=True)
     flush(store)
@@ -83,13 +75,14 @@ class Unlucky(random.Random):
 
 def after_power_cut(disk):
     disk.power_cut(Unlucky())
-    return start(disk)
+    return serving(disk)
 
 
-def content(store, oid):
-    """Read a suspect as it is; raises if its table does not vouch for every block."""
-    trust(store, oid)
-    return get(store, oid, 0, BLOCKS * BLOCK_SIZE)
+async def content(node, oid):
+    """Read a suspect whose table vouches for every block."""
+    assert await node.engine.doubts(oid, b"") is None
+    await node.accept(oid)
+    return await node.get(oid, 0, BLOCKS)
 
 
 def test_golden_bytes():
@@ -102,38 +95,24 @@ def test_golden_bytes():
         "040000b022000000 0900000000000000 0000000000000000 00000000ffff0000 00000000"
     ).ljust(BLOCK_SIZE, b"\0")
     assert intent_format.decode_frame(0x1234, former) == frame
-    entries[0] = entries[0]._replace(prev=0x0101, lineage=8)
-    block = intent_format.encode_frame(0x1234, frame)
-    assert block == bytes.fromhex(
-        "5348454550494e32 97995287d9b58990"
-        "0b00000000000000 0a00000000000000 0d00000000000000 0200000000000000 02000000"
-        "000000b022000000 0201000000000000 0403000000000000 0500000006000700 03000000"
-        "0101000000000000 08000000"
-        "040000b022000000 0900000000000000 0000000000000000 00000000ffff0000 00000000"
-    ).ljust(BLOCK_SIZE, b"\0")
-    assert intent_format.decode_frame(0x1234, block) == frame
-    assert intent_format.decode_frame(0x1235, block) is None, "a VM's copy of a header is data"
-    label = intent_format.encode_label(0x1234, 256)
-    assert label == bytes.fromhex("53484545504c454e 2c03b91356f8391a 0001000000000000").ljust(
+    assert intent_format.decode_frame(0x1235, former) is None, "a VM's copy of a header is data"
+    label = bytes.fromhex("53484545504c454e 2c03b91356f8391a 0001000000000000").ljust(
         BLOCK_SIZE, b"\0"
     )
     assert intent_format.decode_label(0x1234, label) == 256
 
 
-def test_a_commit_is_one_sync_and_its_data_is_only_in_the_log():
-    disk = FaultyDisk()
-    store = prepared(disk)
+async def test_data_that_is_only_in_the_log_is_converted():
+    store = prepared(disk := FaultyDisk())
     put(store, A, 100, b"ragged")
     put(store, B, BLOCK_SIZE, blocks("0"))
-    disk.calls.clear()
     version = logged(store, B, 2, "bc")
-    assert disk.calls.count("fdatasync") == 1
     disk.power_cut(Unlucky())
     assert disk.pread(disk.open(store.get(B).path), 4 * BLOCK_SIZE, 0) == blocks("aaaa")
-    store = start(disk)
-    assert content(store, A)[99:107] == b"araggeda"
-    assert content(store, B) == blocks("a0bc")
-    assert (store.get(B).version, store.get(B).blocks) == (version, 3)
+    async with serving(disk) as node:
+        assert (await content(node, A))[99:107] == b"araggeda"
+        assert await content(node, B) == blocks("a0bc")
+        assert node.store.get(B).version == version
 
 
 # -- crashes at every call ----------------------------------------------------------------------
@@ -195,12 +174,18 @@ class Life:
             self.commit(HEIR, 0, letters[0])
         store.close()
 
-    def check(self, store):
+    async def check(self, node):
+        """A crash alone also leaves nothing that counts as stale or damaged."""
+        store = node.store
         for oid, allowed in self.allowed.items():
             assert store.get(oid).version >= self.flushed[oid]
-            if store.get(oid).suspect:
-                store.accept_unverified(oid, 1)
-            data = get(store, oid, 0, BLOCKS * BLOCK_SIZE)
+            if doubts := await node.engine.doubts(oid, b""):
+                assert not doubts.damaged
+                assert all("0" in allowed[i] for i in doubts.zeros)
+            assert not store.directory.is_stale(oid)
+            assert not store.directory.lost_flushes
+            await node.accept(oid)
+            data = await node.get(oid, 0, BLOCKS)
             for i, letters in enumerate(allowed):
                 found = set(data[i * BLOCK_SIZE : (i + 1) * BLOCK_SIZE])
                 assert found <= set(blocks(letters)), f"block {i} of {oid:x}"
@@ -229,23 +214,26 @@ def life_until(calls, rng):
 
 
 @slow
-@pytest.mark.parametrize("has_reliable_syncfs", [True, False])
-@pytest.mark.parametrize("rng", [None, Unlucky(), random.Random(1), random.Random(2)])
-def test_a_crash_at_any_call_loses_nothing_flushed(rng, has_reliable_syncfs, monkeypatch):
+@pytest.mark.parametrize("has_reliable_syncfs", always_or_in_soak([True], [False]))
+@pytest.mark.parametrize(
+    "rng", always_or_in_soak([None, random.Random(1)], [Unlucky(), random.Random(2)])
+)
+async def test_a_crash_at_any_call_loses_nothing_flushed(rng, has_reliable_syncfs, monkeypatch):
     monkeypatch.setattr(FaultyDisk, "has_reliable_syncfs", has_reliable_syncfs)
     for calls in count():
         if (ended := life_until(calls, rng)) is None:
             break
         life, disk = ended
-        start(disk)
-        life.check(after_power_cut(disk))  # What a start has replayed is durable.
+        started(disk)
+        async with after_power_cut(disk) as node:  # What a start has replayed is durable.
+            await life.check(node)
     assert calls > 80
 
 
 @slow
 @pytest.mark.parametrize("has_reliable_syncfs", [True, False])
-@pytest.mark.parametrize("lived", [9, 38, 60])
-def test_two_crashes_at_any_call_of_a_replay_lose_nothing_flushed(
+@pytest.mark.parametrize("lived", always_or_in_soak([38], [9, 60]))
+async def test_two_crashes_at_any_call_of_a_replay_lose_nothing_flushed(
     lived, has_reliable_syncfs, monkeypatch
 ):
     monkeypatch.setattr(FaultyDisk, "has_reliable_syncfs", has_reliable_syncfs)
@@ -257,11 +245,12 @@ def test_two_crashes_at_any_call_of_a_replay_lose_nothing_flushed(
         for left in calls, rng.choice((calls, rng.randrange(calls + 1))):
             disk.calls_left = left
             try:
-                start(disk)
+                started(disk)
             except Killed:
                 died += 1
             crash(disk, rng.choice((None, rng, rng, Unlucky())))
-        life.check(start(disk))
+        async with serving(disk) as node:
+            await life.check(node)
         if not died:
             break
     assert calls > 15
@@ -311,22 +300,23 @@ def crashed():
     return disk
 
 
-def doubted(disk):
+async def doubted(disk):
     """Start; check that every block is as flushed or in doubt, and count the latter."""
-    store = start(disk)
     total = 0
-    for oid, letters in FLUSHED.items():
-        doubts = store.doubts(oid)
-        found = SUMS[BLOCKS].unpack_from(store.digests(oid))
-        for i, letter in enumerate(letters):
-            is_doubted = doubts is not None and i in doubts.blocks
-            assert is_doubted or found[i] == block_sum(blocks(letter)), f"block {i} of {oid:x}"
-            total += is_doubted
+    async with serving(disk) as node:
+        for oid, letters in FLUSHED.items():
+            doubts = await node.engine.doubts(oid, b"")
+            found = SUMS[BLOCKS].unpack_from(await node.engine.digests(oid))
+            for i, letter in enumerate(letters):
+                is_doubted = doubts is not None and i in doubts.blocks
+                assert is_doubted or found[i] == block_sum(blocks(letter)), f"block {i} of {oid:x}"
+                total += is_doubted
     return total
 
 
+@slow
 @pytest.mark.parametrize("how", ["rotten", "zeros", "unreadable"])
-def test_one_bad_block_of_the_log_leaves_at_most_one_block_in_doubt(how):
+async def test_one_bad_block_of_the_log_leaves_at_most_one_block_in_doubt(how):
     counts = []
     for place in range(64):
         disk = crashed()
@@ -336,39 +326,43 @@ def test_one_bad_block_of_the_log_leaves_at_most_one_block_in_doubt(how):
             disk.punch(disk.open(NAME), place * BLOCK_SIZE, BLOCK_SIZE)
         else:
             disk.bad = {place}
-        counts.append(doubted(disk))
+        counts.append(await doubted(disk))
     assert max(counts) == 1
     assert sum(counts) == 3, "one for each block that only it has"
 
 
-def test_a_run_of_unreadable_blocks_leaves_nothing_silently_old():
+@slow
+async def test_a_run_of_unreadable_blocks_leaves_nothing_silently_old():
     for place in range(60):
         disk = crashed()
         disk.bad = range(place, place + 4)
-        assert doubted(disk)
+        assert await doubted(disk)
 
 
-def test_a_log_that_was_cut_short_or_lost_leaves_all_in_doubt_and_undoes_no_later_flush():
+@slow
+async def test_a_log_that_was_cut_short_or_lost_leaves_all_in_doubt_and_undoes_no_later_flush():
     for size in [None, *range(64)]:
         disk = crashed()
         if size is None:
             disk.unlink(NAME)
         else:
             disk.truncate(disk.open(NAME), size * BLOCK_SIZE)
-        assert doubted(disk) == 2 * BLOCKS
-        store = after_power_cut(disk)
-        assert store.doubts(A) is not None, "also when the log is gone"
-        store.accept_unverified(B, 1)
-        assert get(store, B, 0, BLOCKS * BLOCK_SIZE) == blocks(FLUSHED[B])
+        assert await doubted(disk) == 2 * BLOCKS
+        async with after_power_cut(disk) as node:
+            await node.finish()
+            assert await node.engine.doubts(A, b""), "also when the log is gone"
+            await node.accept(B)
+            assert await node.get(B, 0, BLOCKS) == blocks(FLUSHED[B])
 
 
-def test_logged_blocks_do_not_make_holes_of_what_a_file_has_lost():
+async def test_logged_blocks_do_not_make_holes_of_what_a_file_has_lost():
     disk = FaultyDisk()
     store = prepared(disk)
     logged(store, A, 0, "b")
     disk.truncate(disk.open(store.get(A).path), 0)
     disk.kill()
-    assert start(disk).doubts(A).blocks >= {1, 2, 3}
+    async with serving(disk) as node:
+        assert (await node.engine.doubts(A, b"")).blocks >= {1, 2, 3}
 
 
 # -- what a replay must leave alone -------------------------------------------------------------
@@ -400,29 +394,18 @@ def stream(store):
 
 
 @pytest.mark.parametrize("change", [discard, recreate, delete_and_create, patch, stream])
-def test_a_change_that_syncs_the_file_is_not_undone(change):
+async def test_a_change_that_syncs_the_file_is_not_undone(change):
     disk = FaultyDisk()
     store = prepared(disk)
     logged(store, A, 0, "b")
     letters = change(store)
     assert not commit(store, LAYER)
-    assert content(after_power_cut(disk), A) == blocks(letters)
-
-
-def test_a_flush_that_finds_all_synced_waits_for_the_revocation_of_another():
-    disk = FaultyDisk()
-    store = prepared(disk)
-    logged(store, A, 0, "b")
-    letters = discard(store)
-    job = store.begin_flush(LAYER)
-    job.run()
-    assert store.end_flush(job) is not None
-    commit(store, LAYER)
-    assert content(after_power_cut(disk), A) == blocks(letters)
+    async with after_power_cut(disk) as node:
+        assert await content(node, A) == blocks(letters)
 
 
 @pytest.mark.parametrize("is_durable", [False, True])
-def test_a_deleted_object_stays_deleted(is_durable):
+async def test_a_deleted_object_stays_deleted(is_durable):
     disk = FaultyDisk()
     store = prepared(disk)
     logged(store, A, 0, "b")
@@ -431,20 +414,20 @@ def test_a_deleted_object_stays_deleted(is_durable):
         flush(store)
         assert store.log.is_empty
     crash(disk, Unlucky() if is_durable else None)
-    assert start(disk).get(A) is None
+    assert started(disk).store.get(A) is None
 
 
-def test_a_copy_that_was_being_fetched_anew_does_not_get_the_version_of_the_former_one():
+async def test_a_copy_that_was_being_fetched_anew_does_not_get_the_version_of_the_former_one():
     disk = FaultyDisk()
     store = prepared(disk)
     logged(store, A, 0, "b")
     store.delete(A)
     store.inherit(A, Copy(bytearray(EMPTY_TABLE), None, []), pool=3, pg=0)
     disk.kill()
-    assert start(disk).get(A).version == 0
+    assert started(disk).store.get(A).version == 0
 
 
-def test_an_overlay_gets_its_logged_blocks_and_inherits_the_others():
+async def test_an_overlay_gets_its_logged_blocks_and_inherits_the_others():
     disk = FaultyDisk()
     store = prepared(disk)
     logged(store, A, 0, "b")
@@ -452,107 +435,34 @@ def test_an_overlay_gets_its_logged_blocks_and_inherits_the_others():
     copy(store, A, HEIR)
     assert not commit(store, LATER)
     logged(store, HEIR, 1, "d0")
-    store = after_power_cut(disk)
-    assert content(store, A) == blocks("caaa")
-    assert content(store, HEIR) == blocks("cd0a")
-    assert (store.get(HEIR).blocks, store.dependents(A)) == (1, [HEIR])
+    async with after_power_cut(disk) as node:
+        assert await content(node, A) == blocks("caaa")
+        assert await content(node, HEIR) == blocks("cd0a")
+        await node.finish()
+        await ask(node.store.segments.settle)
+        assert node.store.segments.usage().data == (2 * BLOCKS + 1) * BLOCK_SIZE
 
 
-def test_an_heir_is_not_flushed_before_the_entries_of_its_base_are_revoked():
-    disk = FaultyDisk()
-    store = prepared(disk)
-    youngest = data_object(OTHER, 0)
-    copy(store, A, HEIR)
-    flush(store)
-    logged(store, HEIR, 0, "b")
-    put(store, HEIR, 0, blocks("c"))
-    copy(store, HEIR, youngest)
-    put(store, HEIR, BLOCK_SIZE, blocks("d"))  # The base now needs two syncs.
-    job = store.begin_flush(OTHER)
-    job.run()
-    assert store.end_flush(job) is not None
-    commit(store, OTHER)
-    assert content(after_power_cut(disk), youngest) == blocks("caaa")
-
-
-# -- shortages and failures ---------------------------------------------------------------------
-
-
-def test_with_a_full_log_a_flush_syncs_its_files_and_that_makes_room():
+async def test_a_log_that_fills_up_and_wraps_brings_nothing_back():
     disk = FaultyDisk()
     store = prepared(disk)
     taken = []
     for letter in "bcdefghijklmnopqrstuvwxyz":
         put(store, A, 0, blocks(letter * 4))
         taken.append(commit(store, LAYER))
-        assert content(after_power_cut(copy_of(disk)), A) == blocks(letter * 4)
+        async with after_power_cut(copy_of(disk)) as node:
+            assert await content(node, A) == blocks(letter * 4)
     assert taken.count(True) > taken.count(False) > 1
     assert True in taken[-2:]
-
-
-def test_on_a_full_disk_the_log_does_not_grow_and_all_else_goes_on():
-    disk = FaultyDisk()
-    store = start(disk)
-    put(store, A, 0, blocks("aaaa"), create=True)
-    disk.fill(BLOCK_SIZE)
-    with pytest.raises(NoSpaceError):
-        store.grow_log()
-    assert not commit(store, LAYER)
-    disk.capacity = UNFILLED
-    assert store.grow_log()
-    disk.fill(0)
-    logged(store, A, 0, "b")
-    flush(store)
-    logged(store, A, 1, "c")
-    disk.fill(8 * BLOCK_SIZE)
-    assert content(after_power_cut(disk), A) == blocks("bcaa")
-
-
-@pytest.mark.parametrize("call", ["pwrite", "fdatasync"])
-def test_a_failed_append_is_final(call):
-    disk = FaultyDisk()
-    store = prepared(disk)
-    logged(store, A, 0, "b")
-    put(store, A, BLOCK_SIZE, blocks("c"))
-    assert store.log_changes(LAYER)
-    disk.faults[call] = errno.EIO
-    with pytest.raises(DiskError):
-        store.log.commit()
-    disk.faults.clear()
-    disk.fail_write_back()
-    for again in store.log.commit, store.begin_flush, store.grow_log, store.close:
-        with pytest.raises(DiskError):
-            again()
-    disk.kill()
-    start(disk)
-    assert content(after_power_cut(disk), A) == blocks("baaa")
 
 
 # -- formats ------------------------------------------------------------------------------------
 
 
-def test_a_directory_has_format_6_only_while_it_has_a_log(tmp_path):
-    def state():
-        names = (superblock.NAME, superblock.SECOND)
-        (found,) = {json.loads((tmp_path / name).read_text())["format"] for name in names}
-        return found, (tmp_path / NAME).exists()
-
-    for is_clean in (True, False):
-        store = prepared(FileDisk(tmp_path))
-        logged(store, A, 0, "b")
-        assert state() == (6, True)
-        store.close(is_clean)
-        assert state() == ((2, False) if is_clean else (6, True))
-    start(FileDisk(tmp_path)).close(clean=False)
-    assert state() == (2, False)
-
-
-@pytest.mark.parametrize("name", ["logged", "chained"], ids=["format 3", "format 6"])
-def test_a_crashed_directory_opens_whole(tmp_path, name):
+async def test_a_crashed_directory_of_format_3_opens_whole(tmp_path):
     """Its power failed while these blocks were only in the log. Never make it anew (I17)."""
-    archive = Path(__file__).with_name(f"{name}_directory.tar.xz")
+    archive = Path(__file__).parents[1] / "store/logged_directory.tar.xz"
     subprocess.run(["tar", "-xJf", archive, "-C", tmp_path], check=True)
-    store = ObjectStore(DataDirectory.open(tmp_path / name, cluster=CLUSTER))
-    found = {oid: content(store, oid) for oid in (A, B, HEIR)}
-    store.close()
+    async with serving(FileDisk(tmp_path / "logged")) as node:
+        found = {oid: await content(node, oid) for oid in (A, B, HEIR)}
     assert found == {A: blocks("baaa"), B: blocks("aef0"), HEIR: blocks("bg0a")}

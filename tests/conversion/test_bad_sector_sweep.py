@@ -1,4 +1,4 @@
-"""Each sector of a data directory's own metadata goes bad in turn, in each way."""
+"""Each sector of an old directory's metadata goes bad in turn, in each way."""
 
 import errno
 import pickle
@@ -7,25 +7,29 @@ import subprocess
 from pathlib import Path
 
 import pytest
+from store import packs
+from store.helpers import copy, flush, open_store, put
 
+from conversion.serving import outcome, serving, started
+from e2e.soak import always_or_in_soak, slow
 from fakes.faulty_disk import BLOCK, SECTOR, FaultyDisk
 from sheepfs.core.errors import CorruptError, RecoveringError
 from sheepfs.core.geometry import data_object, make_layer, object_path
+from storaged.engine.waiting import when_ready
 from storaged.offline.offline_directory import OfflineDirectory
 from storaged.offline.salvage import Salvage
 from storaged.store import superblock
-from storaged.store.directory import DataDirectory
-from storaged.store.disk import read_file
+from storaged.store.disk import FileDisk, read_file
 from storaged.store.entry import SUSPECT
 from storaged.store.format import META_OFFSET, META_SIZE
-from store.helpers import copy, flush, get, open_store, put, trim
+from storaged.store.packed import UNKNOWN_PACK
 
 BASE, MIDDLE, TOP = (data_object(make_layer(serial, 1, 3), 0) for serial in (1, 2, 3))
 PLACES = (0, 1, 2, 3, 600, 1023)
 """Blocks whose sources lie in all three sectors that hold any."""
 CONTENT = {BASE: b"abcdef", MIDDLE: b"aMcdef", TOP: b"aMT\0ef"}
 TOKENS = {vdi: 100 + vdi for vdi in range(1, 30)}
-WAYS = ("zeros", "garbage", "flip", "zeros of 4 KiB", "EIO")
+WAYS = always_or_in_soak(["zeros", "EIO"], ["garbage", "flip", "zeros of 4 KiB"])
 
 
 class SweptDisk(FaultyDisk):
@@ -109,12 +113,11 @@ def flushed(oid):
     return [bytes([letter]) * BLOCK for letter in CONTENT[oid]]
 
 
-def served(store, oid):
+async def served(node, oid):
     """Return the blocks that the only node of a group serves; None if it refuses."""
-    if store.get(oid).state == SUSPECT:
-        store.accept_unverified(oid, 1)
+    await node.accept(oid)
     try:
-        return [get(store, oid, place * BLOCK, BLOCK) for place in PLACES]
+        return [await node.get(oid, place) for place in PLACES]
     except (CorruptError, RecoveringError):
         return None
 
@@ -123,9 +126,10 @@ def offline(*disks):
     return Salvage([OfflineDirectory(Path(), disk, superblock.read(disk)) for disk in disks])
 
 
+@slow
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("clean", [True, False], ids=["clean stop", "crash"])
-def test_no_bad_sector_stops_a_node_unfences_a_holder_or_changes_a_byte(clean, way, caplog):
+async def test_no_bad_sector_stops_a_node_unfences_a_holder_or_changes_a_byte(clean, way, caplog):
     caplog.set_level("CRITICAL")
     good = SweptDisk()
     filled(good).close(clean)
@@ -136,38 +140,39 @@ def test_no_bad_sector_stops_a_node_unfences_a_holder_or_changes_a_byte(clean, w
         salvage = offline(disk)
         assert salvage.directories[0].tokens == TOKENS, where
         rescued = {oid: salvage.object(oid) for oid in CONTENT}
-        store = open_store(disk, create=False)
-        block = store.directory.superblock
-        assert (block.uuid, block.node, block.epoch) == ("ab", 7, 9), where
-        assert store.directory.tokens() == TOKENS, where
-        assert store.directory.note("scrub.json") == b"{}" or path == "scrub.json"
-        assert clean or {BASE, TOP} <= store.suspects.keys(), where
-        for oid, found in rescued.items():
-            is_hit = path == object_path(oid, 3, 0)
-            blocks = [bytes(found.blocks.get(place, BLOCK)) for place in PLACES]
-            assert blocks == flushed(oid) or (is_hit and not found.version), where
-            # A damaged copy that nobody was writing to waits for a peer.
-            may_refuse = is_hit and store.get(oid).state != SUSPECT
-            blocks = served(store, oid)
-            assert blocks == flushed(oid) or (may_refuse and blocks is None), where
+        async with serving(disk) as node:
+            store = node.store
+            block = store.directory.superblock
+            assert (block.uuid, block.node, block.epoch) == ("ab", 7, 9), where
+            assert store.directory.tokens() == TOKENS, where
+            assert store.directory.note("scrub.json") == b"{}" or path == "scrub.json"
+            assert clean or {BASE, TOP} <= store.suspects.keys(), where
+            for oid, found in rescued.items():
+                is_hit = path == object_path(oid, 3, 0)
+                blocks = [bytes(found.blocks.get(place, BLOCK)) for place in PLACES]
+                assert blocks == flushed(oid) or (is_hit and not found.version), where
+                # A damaged copy that nobody was writing to waits for a peer.
+                may_refuse = is_hit and store.get(oid).state != SUSPECT
+                blocks = await served(node, oid)
+                assert blocks == flushed(oid) or (may_refuse and blocks is None), where
 
 
 @pytest.mark.parametrize(("offset", "way"), [(0, "flip"), (0, "EIO"), (SECTOR, "zeros")])
 @pytest.mark.parametrize("clean", [True, False], ids=["clean stop", "crash"])
-def test_an_overlay_with_a_bad_header_outlives_its_bases(clean, offset, way):
+async def test_an_overlay_with_a_bad_header_outlives_its_bases(clean, offset, way):
     disk = SweptDisk()
     filled(disk).close(clean)
     disk.spoil(object_path(TOP, 3, 0), META_OFFSET + offset, way)
-    store = open_store(disk)
-    store.delete(BASE)
-    store.delete(MIDDLE)
-    trim(store)
-    store.mark([TOP])  # Without a peer, only a suspect is rebuilt from its data.
-    disk.kill()
-    assert served(open_store(disk), TOP) == flushed(TOP)
+    async with serving(disk) as node:
+        for oid in BASE, MIDDLE:
+            await when_ready(node.store.delete, oid)
+        await node.finish()
+    async with serving(disk) as node:
+        await node.engine.accept_unverified(TOP, 1, None, False)
+        assert await served(node, TOP) == flushed(TOP)
 
 
-def test_a_block_that_is_found_nowhere_is_damaged_and_not_zeros():
+async def test_a_block_that_is_found_nowhere_is_damaged_and_not_zeros():
     disk = SweptDisk()
     store = filled(disk)
     put(store, TOP, 0, b"n" * BLOCK)
@@ -176,11 +181,27 @@ def test_a_block_that_is_found_nowhere_is_damaged_and_not_zeros():
     disk.punch(store.get(TOP).file.fd, 0, BLOCK)
     disk.kill()
     disk.spoil(object_path(TOP, 3, 0), META_OFFSET, "zeros")
-    store = open_store(disk)
-    store.accept_unverified(TOP, 1)
-    assert get(store, TOP, BLOCK, BLOCK) == b"M" * BLOCK
-    with pytest.raises(CorruptError):
-        get(store, TOP, 0, BLOCK)
+    async with serving(disk) as node:
+        await node.accept(TOP)
+        assert await node.get(TOP, 1) == b"M" * BLOCK
+        assert await outcome(node.get(TOP, 0)) is CorruptError
+
+
+@pytest.mark.parametrize("clean", [True, False], ids=["clean stop", "crash"])
+@pytest.mark.parametrize(
+    ("start", "end"), [(0, 1), (1, 2), (2, 3), (3, 4), (0, 8), (1, 8), (8, 9), (8, 24)]
+)
+async def test_lost_sectors_make_no_zeros_of_packed_blocks(start, end, clean):
+    packs.packed(disk := FaultyDisk()).close(clean)
+    disk.pwrite(disk.open(packs.PATH), bytes((end - start) * SECTOR), META_OFFSET + start * SECTOR)
+    async with serving(disk) as node:
+        await node.finish()
+        assert set(node.store.packs_of(BASE)) in ({packs.P, packs.Q}, {UNKNOWN_PACK})
+        with packs.lent(node.store, packs.P, packs.Q):
+            await outcome(node.engine.accept_unverified(BASE, 1, None, False))
+            for n, block in packs.DATA.items():
+                found = await outcome(node.get(BASE, n))
+                assert found == block or (start < 8 and found is CorruptError)
 
 
 def test_the_loss_of_the_last_marks_is_noticed():
@@ -190,7 +211,7 @@ def test_the_loss_of_the_last_marks_is_noticed():
     put(store, MIDDLE, BLOCK, b"n" * BLOCK)
     disk.kill()
     disk.spoil("dirty.log", SECTOR, "zeros")
-    assert MIDDLE in open_store(disk).suspects
+    assert MIDDLE in started(disk).store.suspects
 
 
 def test_rescue_says_so_if_a_copy_without_a_header_may_be_the_newest():
@@ -207,7 +228,8 @@ def test_rescue_says_so_if_a_copy_without_a_header_may_be_the_newest():
 
 def test_any_flipped_byte_of_the_superblock_is_survived():
     disk = SweptDisk()
-    block = filled(disk).directory.superblock
+    filled(disk)
+    block = superblock.read(disk)
     for offset in range(len(read_file(disk, superblock.NAME))):
         disk.rot(superblock.NAME, offset)
         assert superblock.read(disk) == block
@@ -215,13 +237,12 @@ def test_any_flipped_byte_of_the_superblock_is_survived():
 
 
 def test_each_start_restores_both_superblocks_also_of_an_older_directory(tmp_path):
-    archive = Path(__file__).with_name("former_directory.tar.xz")
+    archive = Path(__file__).parents[1] / "store/former_directory.tar.xz"
     subprocess.run(["tar", "-xJf", archive, "-C", tmp_path], check=True)
     top = tmp_path / "former"
     found = set()
     for name in (superblock.NAME, superblock.SECOND) * 2:
-        directory = DataDirectory.open(top)
-        found.add(directory.superblock)
-        directory.close(clean=False)
+        started(disk := FileDisk(top)).store.close(clean=False)
+        found.add(superblock.read(disk))
         (top / name).write_bytes(bytes(100))
     assert len(found) == 1
