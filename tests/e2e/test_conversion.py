@@ -25,10 +25,10 @@ from e2e.soak import in_soak, slow
 from e2e.stamped_writer import Writer, check
 from e2e.test_failing_disk import until_fsyncs
 from e2e.test_former_cluster import SHA256
-from e2e.test_upgrade import OURS, replace_mount, replace_node
+from e2e.test_upgrade import OURS, refill_node, replace_mount, replace_node
 from releases import unpack
 from sheepctl.quickstart.processes import wait_for
-from storaged.engine.opening import FILES, VARIABLE, open_store, segment_engine
+from storaged.engine.opening import open_store, segment_engine
 from storaged.segments.sizes import PREALLOCATE
 from storaged.store.disk import DiskHealth, FileDisk
 
@@ -121,10 +121,10 @@ def test_a_cluster_with_snapshots_and_packs_converts_under_a_committing_guest(tm
 def test_a_release_whose_nodes_all_crashed_is_converted(release, edition, tmp_path):
     """A stored directory has the crash in format 3 (tests/conversion/test_fixtures.py)."""
     cluster = QuickCluster(tmp_path / "data", has_zones=True)
-    cluster.env, cluster.node_options = {VARIABLE: FILES}, ["--pgs=8"]
+    cluster.node_options = ["--pgs=8"]
     with running(cluster, tmp_path / "mnt") as mounted:
         for number in cluster.nodes:
-            replace_node(mounted, number, unpack(release, tmp_path / "former"))
+            refill_node(mounted, number, unpack(release, tmp_path / "former"))
         expected = make_packed_family(mounted) if edition == 4 else {}
         writer = Writer(path := mounted.create("vm", "32M"), tmp_path / "writer", 1, 0)
         until_fsyncs(writer, 20)

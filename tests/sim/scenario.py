@@ -141,6 +141,7 @@ def run(
     began = time.process_time()
     outcome = Outcome(seed, 0, 0, 0.0, 0.0, "", world.history.lines)
     packing = Packing(world, seed)
+    conversions = converting.drawn(seed, outcome.stores) if size.converts else nullcontext()
     if size.packs:
         scenario = partial(_beside_packing, scenario, packing)
 
@@ -164,7 +165,7 @@ def run(
             determined(world, seed),
             planted(size.bug),
             segment_stores.counting(outcome.stores),
-            converting.drawn(seed, outcome.stores) if size.converts else nullcontext(),
+            conversions,
             packing.installed() if size.packs else nullcontext(),
         ):
             trio.run(main, clock=SimClock(world.network))

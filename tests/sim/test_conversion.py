@@ -14,7 +14,6 @@ from sheepfs.callbacks import completion, read_bytes
 from sheepfs.cluster.connecting import join
 from sheepfs.core.records import Patience
 from sheepfs.core.wire import Op
-from sim import test_crash_and_damage as crashes
 from sim import test_peering as peering
 from sim.converting import RESUMED, Conversions
 from sim.directories import remove_file
@@ -25,7 +24,7 @@ from sim.test_sick_nodes import change_setting
 from sim.test_stories import MIB, change, tell, write
 from sim.world import CLUSTER
 
-pytestmark = [slow, pytest.mark.files_engine]
+pytestmark = slow
 NEVER_S = 1e9
 
 
@@ -128,25 +127,6 @@ def test_a_crashed_cluster_converts_between_power_cuts(conversions):
     tell(story, groups=2, as_it_is=True)
 
 
-def test_a_full_node_serves_its_files_and_converts_at_a_start_with_room(conversions):
-    async def story(world, cluster):
-        await fill(cluster)
-        node, capacity = world.nodes[0], world.nodes[0].disk.capacity
-        for has_room in False, True:
-            await end([node], "stop")
-            node.disk.fill(capacity if has_room else 8 * MIB)
-            await start([node])
-            await world.wait_whole()
-            assert await peering.content(cluster) == [NEW, OLD, OLD]
-            assert ("cannot convert" in await peering.health(cluster)) != has_room
-            (told,) = [s for s in (await statuses(cluster)).values() if "conversion" in s]
-            assert ("make room" in told["conversion"]["problem"]) != has_room
-        await assert_well(world, cluster, [NEW, OLD, OLD])
-        await conversions.finish(world)
-
-    tell(story, groups=1, as_it_is=True)
-
-
 def test_a_node_that_first_writes_make_slow_is_not_taken_out(conversions):
     async def story(world, cluster):
         world.network.latency_s, world.network.far = 0.0002, (1.0,)
@@ -203,38 +183,9 @@ def test_peers_make_up_for_a_file_that_is_lost_during_a_conversion(conversions, 
     tell(story, groups=2, as_it_is=True)
 
 
-OF_FILES = [
-    *(
-        (crashes.test_lost_flushes_that_no_node_has_are_errors_until_accepted, loss, 2, hit)
-        for loss in ("file", "table", "stopped file", "log")
-        for hit in (1, 2)
-    ),
-    *(
-        (peering.test_one_good_copy_wins_although_it_returns_last, 3, how, loss)
-        for how in ("kill", "stop")
-        for loss in ("missing", "truncated", "old files")
-    ),
-    (crashes.test_a_clean_copy_does_not_overrule_two_suspects_that_agree,),
-    (crashes.test_rot_in_zeros_and_holes_of_a_suspect_is_undone, 2),
-    (crashes.test_rot_in_a_logged_block_does_not_bring_back_older_data, 2, 2),
-    (crashes.test_after_a_lost_log_a_peer_that_comes_too_late_loses_nothing,),
-    (peering.test_a_truncated_overlay_of_the_first_node_back_is_fetched_whole, "kill"),
-    (peering.test_diverged_histories_are_both_kept_until_an_operator_chooses, "quarantined", NEW),
-]
-
-
-@in_soak
-@pytest.mark.parametrize("pause_s", [0, NEVER_S], ids=["eager", "lazy"])
-@pytest.mark.parametrize("call", OF_FILES, ids=lambda call: call[0].__name__[5:40])
-def test_a_story_of_damaged_files_ends_alike(conversions, call, pause_s):
-    conversions.pause_s = pause_s
-    call[0](*call[1:])
-    assert conversions.seen["converted files"]
-
-
 @in_soak
 @pytest.mark.parametrize("options", [(), ("--packing",)], ids=["plain", "packing"])
 def test_seeds_with_conversions_at_restarts(options):
     seeds = ("0-19", "h0-39") if SOAK else ("h0",)
-    result = simulate("--engine", "converting", *options, *seeds)
+    result = simulate("--converting", *options, *seeds)
     assert not result.returncode, result.stdout + result.stderr

@@ -84,7 +84,8 @@ class Life:
         yield when_ready(self.fence)
         yield when_ready(store.directory.set_epoch, 9)
         yield self.write(noise(3))
-        yield node.put(NEW, 0, noise(4) * 300)  # It needs a further segment.
+        for first in range(0, 288, 48):  # They need a further segment.
+            yield node.put(NEW, first * BLOCK_SIZE, noise(4) * 48)
         yield node.put(HEIR, 2 * BLOCK_SIZE + 1, b"ragged")
         yield node.put(KEPT, BLOCK_SIZE, BLOCK_SIZE)
         yield self.write(noise(5))
@@ -151,7 +152,11 @@ async def test_each_call_may_fail(name):
         assert not (fault.is_final and health and not health.failed), where
         if health and health.failed:
             assert health.was_short == (expected is not DiskError), where
-            assert expected is DiskError or fault.is_final, where
+            # The store accepts rows for blocks that it has allocated, and cannot take them back.
+            is_allocated = fault.hit == "pwrite" and "segment store" in str(health.failed)
+            assert expected is DiskError or fault.is_final or is_allocated, where
+        elif fault.is_final and expected is not DiskError:
+            assert isinstance(error, expected | NoSpaceError), where  # The start is repeated.
         elif error is not None:
             assert isinstance(error, expected | CorruptError if name == "EIO" else expected), where
         await life.assert_nothing_flushed_is_lost(nth)
