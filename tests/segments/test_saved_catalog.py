@@ -11,7 +11,7 @@ from fakes.faulty_disk import FaultyDisk
 from segments.rig import MEDIUM, Rig, block, oid
 from sheepfs.core.errors import DiskError
 from storaged.engine import saved_catalog
-from storaged.engine.opening import SEGMENTS, open_store
+from storaged.engine.opening import open_store
 from storaged.engine.saved_catalog import RENEW_EVERY_S, SavedCatalog
 from storaged.segments.keys import record_key
 from storaged.segments.rows import NOTHING, Block, Move, Patch, Write, quarantined
@@ -100,7 +100,7 @@ def test_a_checkpoint_that_meets_a_lost_page_of_the_index_fails_the_store_for_th
 
 def test_a_start_is_refused_for_as_long_as_a_leaf_is_lost_that_has_failed_the_store(monkeypatch):
     def opened():
-        return open_store(Path("d"), "c", 4, engine=SEGMENTS, disk=disk)
+        return open_store(Path("d"), "c", 4, disk=disk)
 
     def flip():
         for path in "tables/0", "tables/0.second":

@@ -17,7 +17,7 @@ from storaged.replica.resync_from_peer import Resyncer
 from storaged.scrub.scrubber import NOTE
 from storaged.store import superblock
 
-pytestmark = [slow, pytest.mark.segments_engine]
+pytestmark = slow
 FLUSHED = [NEW, NEW, OLD, OLD, ZEROS]
 
 
