@@ -163,7 +163,8 @@ def test_a_replayed_version_that_was_served_is_not_given_up():
 
 def test_members_agree_on_versions_lineages_and_tables():
     async def assert_equal(world, cluster):
-        for oid in Drive(world.nodes[0].disk).objects():
+        drives = (Drive(node.disk) for node in world.nodes)
+        for oid in next(drive for drive in drives if drive.has_segments).objects():
             where, found = cluster.router.map.address(oid), set()
             for link in list(cluster.router.links.values()):
                 header, table = await link.call(Op.SUMS, b"", timeout_s=5, **where)
