@@ -7,7 +7,7 @@ from segments.rig import block, oid
 
 from fakes.static_cluster import PG_COUNT, Credulous, static_cluster
 from fakes.waiting import wait_until
-from sheepfs import poller
+from sheepfs import poller, turns
 from sheepfs.core.errors import Status, UsageError
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, pg_of
 from sheepfs.core.wire import (
@@ -132,7 +132,9 @@ async def test_a_flush_waits_for_cold_rows_but_not_for_a_held_object(tmp_path):
         assert await holder.answers() == [Status.OK, Status.OK, Status.BUSY]
 
 
-def test_the_flushes_of_one_round_share_an_append(tmp_path):
+def test_the_flushes_of_one_round_share_an_append(tmp_path, monkeypatch):
+    monkeypatch.setattr(turns, "TURN_S", 3600)  # Or a slow machine ends the round between frames.
+
     async def main():
         async with holder_of(tmp_path) as holder:
             await ask(holder.node.store.segments.settle)
@@ -142,6 +144,6 @@ def test_the_flushes_of_one_round_share_an_append(tmp_path):
                 holder.write(row(oid(1, index), 1))
                 holder.flush()
             assert not any(await holder.answers())
-            assert len(ring.encode.call_args_list[0].args[2]) == 3
+            assert [len(call.args[2]) for call in ring.encode.call_args_list if call.args[2]] == [3]
 
     poller.run(main)
