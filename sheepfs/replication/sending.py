@@ -25,6 +25,7 @@ from sheepfs.core.wire import (
     FLAG_BEHIND,
     FLAG_EARLY,
     HEADER,
+    MAX_WRITES,
     Buffer,
     Op,
     prepare,
@@ -36,7 +37,7 @@ from sheepfs.replication.object_writes import Group, ObjectState, ObjectWrite
 from sheepfs.replication.stalls import why_silent
 
 RETRY_S = 0.02
-BATCH_WRITES = 32
+BATCH_WRITES = MAX_WRITES
 BATCH_BYTES = 256 << 10
 GATHER_S = 0.01
 """Gathered writes are sent when any of these three limits is reached."""

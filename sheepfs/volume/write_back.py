@@ -35,8 +35,9 @@ from sheepfs.write_cache import Unfinished, WriteCache
 
 log = logging.getLogger(__name__)
 
-MOST_AHEAD = 64
-"""Up to this many incomplete writes of a VDI are acknowledged. A flush waits for them."""
+MOST_AHEAD = 192
+MOST_AHEAD_BYTES = 4 << 20
+"""Up to so many incomplete writes of a VDI are acknowledged. A flush waits for them."""
 _WRITE = int(Op.WRITE)
 _Row = tuple[int, ObjectState, int, Buffer]
 """A write's place in the cache, its object, its offset in the VDI, and its data."""
@@ -71,6 +72,8 @@ class WriteBack:
         self._waiting: deque[_Waiting] = deque()
         self._untold: dict[ObjectWrite, _Untold] = {}
         """Writes beyond `MOST_AHEAD`, acknowledged as earlier ones complete."""
+        self._most_ahead = MOST_AHEAD
+        """For writes of the latest size."""
         self._flushes: dict[object, Done] = {}
         """The callers of flushes that wait for writes."""
         replicator.postponed.on_timeout = self._time_out
@@ -101,7 +104,8 @@ class WriteBack:
         if states and (count := replicator.sender.count_with_room(states)):
             places = self._cache.add_all(replicator.vdi, offsets[:count], data, firsts)
             taken = len(places)
-            told = min(taken, max(MOST_AHEAD - len(self._under_way), 0))
+            self._most_ahead = min(MOST_AHEAD, MOST_AHEAD_BYTES // len(data[0]))
+            told = min(taken, max(self._most_ahead - len(self._under_way), 0))
             writes = self._track(zip(places, states, offsets, data, strict=False), firsts)
             for index in range(told, taken):
                 self._untold[writes[index]] = done, first + index
@@ -147,7 +151,7 @@ class WriteBack:
             else:
                 self.lose(write.place)
         self._cache.remove(*places)
-        if untold and not code and (room := MOST_AHEAD - len(under_way) + len(untold)) > 0:
+        if untold and not code and (room := self._most_ahead - len(under_way) + len(untold)) > 0:
             told += map(untold.pop, list(islice(untold, room)))
         if told:
             _tell(told, code)
