@@ -50,7 +50,7 @@ class Poller(trio.abc.Clock, trio.abc.Instrument):
         self._epoll = select.epoll()
         self._handlers: dict[int, Handler] = {}
         self._tasks: dict[int, trio.lowlevel.Task] = {}
-        self._soon: deque[Callable[[], None]] = deque()
+        self._soon: deque[Callable[[], object]] = deque()
         self.call_soon = self._soon.append
         """Call a function after this round of handlers or tasks. If it raises, the program ends."""
         self._later: list[tuple[float, int, Callable[[], None]]] = []
@@ -133,14 +133,7 @@ class Poller(trio.abc.Clock, trio.abc.Instrument):
             return deadline - self.current_time()
         until = min(deadline - _START_S, monotonic() + _LONGEST_WAIT_S)
         self._is_trios_turn = False
-        if self._soon:
-            self.serve([])
-        later = self._later
-        while not self._is_trios_turn and (left_s := until - (now := monotonic())) > 0:
-            self._has_polled = True
-            if later and later[0][0] < until:
-                left_s = later[0][0] - now if later[0][0] > now else 0.0
-            self.serve(self._epoll.poll(left_s, _ROUND))
+        self.serve([], until)
         return 0.0
 
     def before_io_wait(self, timeout: float) -> None:
@@ -155,25 +148,35 @@ class Poller(trio.abc.Clock, trio.abc.Instrument):
 
     # -- a round ----------------------------------------------------------------------------
 
-    def serve(self, events: list[tuple[int, int]]) -> None:
-        """Call the handlers of the descriptors that epoll has named, then what they left to do."""
-        handlers = self._handlers
-        for fd, _ in events:
-            try:
-                # An earlier handler of this round may have closed it.
-                if fd in handlers and not handlers[fd]():
-                    self._end(fd, outcome.Value(None))
-            except BaseException as error:
-                if not self._end(fd, outcome.Error(error)):
-                    log.exception("a handler failed after its task had stopped waiting")
-        while self._later and self._later[0][0] <= monotonic():
-            self._soon.append(heappop(self._later)[2])
-        while self._soon:
-            try:
-                self._soon.popleft()()
-            except BaseException as error:
-                # Trio would only log what an instrument raises.
-                trio.lowlevel.current_trio_token().run_sync_soon(outcome.Error(error).unwrap)
+    def serve(self, events: list[tuple[int, int]], until: float = 0) -> None:
+        """Call the handlers of the descriptors that epoll has named, then what they left to do.
+
+        Further rounds follow `until` that time of `monotonic`, or until it is trio's turn.
+        """
+        handlers, later, soon = self._handlers, self._later, self._soon
+        while True:
+            for fd, _ in events:
+                try:
+                    # An earlier handler of this round may have closed it.
+                    if fd in handlers and not handlers[fd]():
+                        self._end(fd, outcome.Value(None))
+                except BaseException as error:
+                    if not self._end(fd, outcome.Error(error)):
+                        log.exception("a handler failed after its task had stopped waiting")
+            while later and later[0][0] <= monotonic():
+                soon.append(heappop(later)[2])
+            while soon:
+                try:
+                    soon.popleft()()
+                except BaseException as error:
+                    # Trio would only log what an instrument raises.
+                    trio.lowlevel.current_trio_token().run_sync_soon(outcome.Error(error).unwrap)
+            if self._is_trios_turn or (left_s := until - (now := monotonic())) <= 0:
+                return
+            self._has_polled = True
+            if later and later[0][0] < until:
+                left_s = later[0][0] - now if later[0][0] > now else 0.0
+            events = self._epoll.poll(left_s, _ROUND)
 
     def _hear_trio(self) -> bool:
         self._is_trios_turn = True

@@ -7,9 +7,9 @@ Always holds:
 from __future__ import annotations
 
 import errno
-import os
 import socket as stdlib_socket
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
@@ -35,10 +35,10 @@ class Transport(Protocol):
     is_local: bool
     """Whether the other side is on this host."""
 
-    def read(self, space: memoryview) -> int:
+    def read(self, space: memoryview, /) -> int:
         """Read what is there; 0 at the end of the stream. Raises BlockingIOError, OSError."""
 
-    def write(self, buffers: Sequence[Buffer]) -> int:
+    def write(self, buffers: Sequence[Buffer], /) -> int:
         """Write as much as fits at once. Raises BlockingIOError if nothing does, OSError."""
 
     async def wait_readable(self) -> None:
@@ -141,16 +141,12 @@ class TcpTransport:
             sock.setsockopt(stdlib_socket.SOL_SOCKET, option, _SOCKET_BUFFER)
         self.peer = "{}:{}".format(*sock.getpeername()[:2])
         self.is_local = sock.getpeername()[0] == sock.getsockname()[0]
-        self._sock = sock
-        self._fd = sock.fileno()
-
-    def read(self, space: memoryview) -> int:
-        """See Transport."""
-        return os.readv(self._fd, (space,))
-
-    def write(self, buffers: Sequence[Buffer]) -> int:
-        """See Transport."""
-        return os.writev(self._fd, buffers)
+        self._fd = sock.detach()
+        self._sock = stdlib_socket.socket(fileno=self._fd)
+        self._sock.setblocking(False)
+        # The socket's own methods, which saves each frame two calls.
+        self.read: Callable[[memoryview], int] = self._sock.recv_into
+        self.write: Callable[[Sequence[Buffer]], int] = self._sock.sendmsg
 
     async def wait_readable(self) -> None:
         """See Transport."""
@@ -171,6 +167,8 @@ class TcpTransport:
         """See Transport."""
         if running := poller.current():
             running.notify_closing(self._fd)
+        if self._fd >= 0:
+            trio.lowlevel.notify_closing(self._fd)
         self._fd = -1
         self._sock.close()
 
@@ -191,7 +189,8 @@ class _TcpListener:
             except OSError:
                 stream.socket.close()
             else:
-                await serve(transport)
+                with closing(transport):
+                    await serve(transport)
 
         await trio.serve_listeners(serve_one, self._listeners)
 
