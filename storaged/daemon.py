@@ -32,6 +32,7 @@ from sheepfs.monitoring.exporter import Exporter
 from sheepfs.monitoring.logs import Complaint, fields, watch_slow
 from sheepfs.net.transport import TCP, Network
 from sheepfs.tasks import first_error, sleep_about
+from storaged.engine.objects import SegmentObjects
 from storaged.engine.opening import open_store
 from storaged.leader.ping import ping
 from storaged.membership.device_class import detect_class
@@ -53,8 +54,7 @@ from storaged.membership.own_address import (
 )
 from storaged.membership.twins import TwinError, refuse_twin
 from storaged.membership.unmounted import note_place, refuse_unmounted
-from storaged.store.base_store import BaseStore
-from storaged.store.directory import DataDirectory
+from storaged.store.base_directory import Directory
 from storaged.store.disk import Disk
 from storaged.store.reserve import SpaceGuard
 from storaged.store.saved_map import saved_map
@@ -88,8 +88,6 @@ class Options:
     """Where metrics are served (ADDR:PORT), if they are."""
     device_class: str | None = None
     """None: as the kernel says."""
-    engine: str = ""
-    """Empty: as the environment says (storaged.engine.opening)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,7 +110,7 @@ class Daemon:
         self._machine = machine or Machine()
         self._stop = trio.Event()
         self._disk_error: SheepError | None = None
-        self._objects: BaseStore | None = None
+        self._objects: SegmentObjects | None = None
         self._is_stopping = False
         self._is_removed = False
         self._twin: TwinError | None = None
@@ -150,14 +148,13 @@ class Daemon:
     def _was_short(self) -> bool:
         return self._objects is not None and self._objects.health.was_short
 
-    async def _open(self, config: ClusterConfig, is_new: bool) -> BaseStore | None:
+    async def _open(self, config: ClusterConfig, is_new: bool) -> SegmentObjects | None:
         """Open the data directory, and wait for room if that needs some; None if stopped."""
         path, disk = self._options.data_dir, self._machine.disk
         complaint = Complaint()
         while not self._is_stopping:
             try:
-                engine = self._options.engine
-                return open_store(path, config.cluster, config.pg_count, engine=engine, disk=disk)
+                return open_store(path, config.cluster, config.pg_count, disk=disk)
             except NoSpaceError as error:
                 if is_new:
                     raise
@@ -173,7 +170,7 @@ class Daemon:
         store = self._machine.etcd(options.etcd)
         store.trust(keys.fencing)
         try:
-            known = DataDirectory.cluster_of(options.data_dir, self._machine.disk)
+            known = Directory.cluster_of(options.data_dir, self._machine.disk)
             config = await self._config(store, keys, known)
             if self._machine.disk is None and not known:
                 await refuse_unmounted(store, keys, options.data_dir)
@@ -223,7 +220,7 @@ class Daemon:
         store: Store,
         keys: Keys,
         config: ClusterConfig,
-        objects: BaseStore,
+        objects: SegmentObjects,
         node: int,
         ready: Callable[[str], None],
     ) -> None:
@@ -277,7 +274,7 @@ class Daemon:
             nursery.cancel_scope.cancel()
 
     def _watch_machine(
-        self, nursery: trio.Nursery, objects: BaseStore, announcer: Announcer
+        self, nursery: trio.Nursery, objects: SegmentObjects, announcer: Announcer
     ) -> None:
         options = self._options
         nursery.start_soon(_watch_room, objects)
@@ -339,12 +336,12 @@ class Daemon:
         self._stop.set()
 
 
-def _capacity(objects: BaseStore) -> float:
+def _capacity(objects: SegmentObjects) -> float:
     """Return a node's default weight: its disk's size in GiB."""
     return max(0.01, objects.usage().total / GIB)
 
 
-async def _follow_capacity(objects: BaseStore, announcer: Announcer) -> None:
+async def _follow_capacity(objects: SegmentObjects, announcer: Announcer) -> None:
     """Announce another weight when the file system has grown; the leader ignores small changes."""
     while True:
         await sleep_about(CAPACITY_EVERY_S)
@@ -360,7 +357,7 @@ async def _keep_ballast(space: SpaceGuard) -> None:
         await sleep_about(ROOM_EVERY_S)
 
 
-async def _watch_room(objects: BaseStore) -> None:
+async def _watch_room(objects: SegmentObjects) -> None:
     """Log when the disk gets full, and when there is room again."""
     told = 0.0
     while True:

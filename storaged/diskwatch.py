@@ -16,9 +16,9 @@ from collections.abc import Callable
 
 from sheepfs.monitoring.logs import fields
 from sheepfs.tasks import sleep_about
+from storaged.engine.objects import SegmentObjects
 from storaged.membership.membership import Announcer
 from storaged.replica.diskwork import DiskWork
-from storaged.store.base_store import BaseStore
 
 log = logging.getLogger(__name__)
 
@@ -33,7 +33,7 @@ class DiskWatch:
 
     def __init__(
         self,
-        objects: BaseStore,
+        objects: SegmentObjects,
         work: DiskWork,
         announcer: Announcer,
         limit_s: Callable[[], float],

@@ -9,7 +9,9 @@ Always holds:
 
 from __future__ import annotations
 
+import ctypes
 import fcntl
+import mmap
 import os
 from array import array
 from collections import deque
@@ -33,12 +35,36 @@ from sheepfs.core.segment_view import (
     WAYS,
 )
 from sheepfs.core.wire import Buffer
-from sheepfs.kernels.cached_blocks import read_cached
 
 Ranges: TypeAlias = dict[int, tuple[int, int, int]]
 """Any key -> object, offset and length."""
 Served: TypeAlias = dict[int, Buffer]
 _CACHED, _HINT, _WAIT = range(3)
+_PAGE = mmap.PAGESIZE
+# PyDLL keeps the interpreter's lock: the call never waits, and is made for every read.
+_mincore = ctypes.PyDLL(None).mincore
+_mincore.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_char_p)
+
+
+def is_cached(address: int, size: int) -> bool | None:
+    """Return whether all of a mapped range is in memory; None if mincore(2) fails."""
+    skip = address % _PAGE
+    found = (ctypes.c_char * -(-(skip + size) // _PAGE))()
+    return None if _mincore(address - skip, skip + size, found) else 0 not in found.raw
+
+
+def read_cached(fd: int, address: int, offset: int, size: int) -> bytearray | None:
+    """Return bytes of a file that is mapped at `address`; None unless all are in memory.
+
+    Raises OSError.
+    """
+    if not is_cached(address + offset, size):
+        return None
+    data = bytearray(size)
+    try:
+        return data if os.preadv(fd, (data,), offset, os.RWF_NOWAIT) == size else None
+    except BlockingIOError:
+        return None
 
 
 class Node(NamedTuple):

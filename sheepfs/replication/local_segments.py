@@ -177,13 +177,11 @@ class LocalSegments:
 
     Attributes:
         here: all of them, whether or not they can be read directly.
-        with_files: those that have object files instead (local_copies.py).
     """
 
     def __init__(self, router: Router) -> None:
         self.nodes: dict[Link, LocalNode] = {}
         self.here: set[Link] = set()
-        self.with_files: set[Link] = set()
         router.on_link.append(self._add)
         router.on_lost.append(self._remove)
         for link in router.links.values():
@@ -206,9 +204,7 @@ class LocalSegments:
     def _add(self, link: Link) -> None:
         if link.directory:
             self.here.add(link)
-        if link.directory and link.is_readable:
-            self.with_files.add(link)
-        elif link.directory and link.view:
+        if link.directory and link.view:
             try:
                 self.nodes[link] = LocalNode(link)
             except (OSError, ValueError, TypeError, KeyError) as error:
@@ -216,7 +212,6 @@ class LocalSegments:
 
     def _remove(self, link: Link) -> None:
         self.here.discard(link)
-        self.with_files.discard(link)
         if node := self.nodes.pop(link, None):
             node.close()
 

@@ -14,7 +14,7 @@ from typing import Any
 from sheepfs import poller
 from sheepfs.core.backend import ReadDone
 from sheepfs.core.geometry import BLOCK_SIZE
-from sheepfs.core.wire import FLAG_COLD, MAX_READS, READS_ROW, Header, Op
+from sheepfs.core.wire import MAX_READS, READS_ROW, Header, Op
 from sheepfs.net.link import Link, next_request
 from sheepfs.replication.local_segments import Answer
 
@@ -83,10 +83,9 @@ class Burst(_Frame):
 class _Batch(_Frame):
     """Reads that have a callback each."""
 
-    __slots__ = ("_retry", "_was_cold", "reads")
+    __slots__ = ("_retry", "reads")
 
-    def __init__(self, retry: Retry, was_cold: Callable[[int], None]) -> None:
-        self._was_cold = was_cold
+    def __init__(self, retry: Retry) -> None:
         self.rows = []
         self.reads: list[tuple[int, int, ReadDone, Later]] = []
         self._retry = retry
@@ -94,11 +93,9 @@ class _Batch(_Frame):
     def _deliver(
         self, link: Link, header: Header | None, payload: Any, served: int, declined: int
     ) -> None:
-        start, is_cold = 0, header and header.flags & FLAG_COLD
+        start = 0
         for oid, offset, done, later in self.reads:
             if served & 1:
-                if is_cold:
-                    self._was_cold(oid)
                 done(0, (payload[start : start + BLOCK_SIZE],))
                 start += BLOCK_SIZE
             elif declined & 1:
@@ -108,14 +105,9 @@ class _Batch(_Frame):
 
 
 class ReadBatches:
-    """Gathers and sends the single-block reads of one VDI.
+    """Gathers and sends the single-block reads of one VDI."""
 
-    Args:
-        was_cold: called with the object of each block for which a node had to wait.
-    """
-
-    def __init__(self, vdi: int, retry: Retry, was_cold: Callable[[int], None]) -> None:
-        self._was_cold = was_cold
+    def __init__(self, vdi: int, retry: Retry) -> None:
         self._vdi = vdi
         self._retry = retry
         self._gathered: dict[Route, _Batch] = {}
@@ -127,7 +119,7 @@ class ReadBatches:
         """Read the block at `offset`; its buffer is valid during `done` only."""
         batch = self._gathered.get(route)
         if batch is None:
-            batch = self._gathered[route] = _Batch(self._retry, self._was_cold)
+            batch = self._gathered[route] = _Batch(self._retry)
             if not self._is_due:
                 self._is_due = True
                 if running := poller.current():

@@ -94,7 +94,7 @@ class MapReader:
             self._ahead_at = (index + 1) * OBJECT_SIZE
             while self._fetched < index + OBJECTS_AHEAD:
                 self._fetched += 1
-                self._read_ahead(self._fetched, length)
+                self._read_ahead(self._fetched)
         self._stream_end = offset + length
         if within + length <= OBJECT_SIZE:
             self._read_piece(index, within, length, done)
@@ -127,7 +127,7 @@ class MapReader:
         Those are streams, which it reads ahead for, and reads of objects that are `unstored`.
         """
         objects, pages, creating, ends = self.objects, self.map.pages, self.map.creating, self._ends
-        if not objects.segments or objects.segments.with_files:
+        if not objects.segments:
             answer({}, reads)
             return
         ranges: Ranges = {}
@@ -151,11 +151,11 @@ class MapReader:
         if served or left:
             answer(served, left)
 
-    def _read_ahead(self, index: int, read_bytes: int) -> None:
+    def _read_ahead(self, index: int) -> None:
         """A node reads ahead only within an object: the next one may be on another node."""
         layer = self.map.get(index)
-        if layer and read_bytes and index not in self.map.creating:
-            self.objects.read_ahead(data_object(layer, index), read_bytes)
+        if layer and index not in self.map.creating:
+            self.objects.read_ahead(data_object(layer, index))
 
     def _read_piece(self, index: int, within: int, length: int, done: ReadDone) -> None:
         vdi_map, objects = self.map, self.objects

@@ -32,7 +32,7 @@ from sheepfs.core.wire import FLAG_ORIGINS, FLAG_PACKS, Buffer, Header, Op
 from storaged.cold.pack_reader import PackReader
 from storaged.replica.layouts import Layout
 from storaged.replica.replica import Replica
-from storaged.replica.sharing import Check
+from storaged.replica.segment_sharing import Check
 from storaged.server import Client
 from storaged.store.entry import Place, sibling
 from storaged.store.format import SUMS, UNKNOWN_SUM
@@ -55,7 +55,7 @@ class Adoption:
         self._requests = replica.requests
         self._trust = replica.trust
         self._rebaser = replica.rebaser
-        self._flush = replica.durability.flush_objects
+        self._flush = replica.durability.flush
 
     @contextmanager
     def learning(self, oid: int) -> Iterator[Check]:
@@ -123,7 +123,7 @@ class Adoption:
         async with self._local.packs.fetched(oid, needs), self._requests.holding(oid):
             patch = await trio.to_thread.run_sync(_patch_of, *await self.copy_out(oid, blocks))
             await self._local.patch(oid, patch)
-            await self._flush(oid)
+            await self._flush()
 
     async def layout_at(self, node: int, oid: int) -> Layout:
         """Return where another `sync` member has an object's blocks; only within `learning`.
@@ -164,7 +164,7 @@ class Adoption:
                 await self.unpack(oid, others)
             except PackLostError:
                 await self._trust.repair(oid, header.span)
-                await self._flush(oid)
+                await self._flush()
         client.reply(header)
 
 

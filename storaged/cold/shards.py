@@ -38,13 +38,13 @@ from storaged.store.disk import (
     closed_on_error,
     fits,
     make_directory,
+    opened,
     prefetcher,
     read_around,
     read_error,
     write_all,
 )
 from storaged.store.reserve import SpaceGuard
-from storaged.store.retired import opened
 
 KEPT_OPEN = 128
 """Shards that were read last, with their headers of about 60 KiB each in memory."""

@@ -17,10 +17,10 @@ from typing import NamedTuple
 from xxhash import xxh3_64_intdigest
 
 from sheepfs.core.geometry import RETIRED, format_oid, pg_of, place_of
+from storaged.old_format.names import stored_groups
 from storaged.segments.keys import HIDDEN, SHELF
 from storaged.segments.rows import quarantined
 from storaged.store.disk import Disk
-from storaged.store.startup import stored_groups
 
 SUSPECT, DAMAGED, STAGED, END = (kind * HIDDEN for kind in range(1, 5))
 """Added to a name, they give that of a record which no request may see."""

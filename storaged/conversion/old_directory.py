@@ -9,12 +9,9 @@ Always holds:
 from __future__ import annotations
 
 import struct
-from array import array
-from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import islice, pairwise
 from typing import NamedTuple
 
 from xxhash import xxh3_64_intdigest
@@ -25,31 +22,18 @@ from sheepfs.core.runs import ranges, runs
 from sheepfs.core.stripes import is_pack
 from storaged.conversion.inventory import Inventory, OldFile
 from storaged.conversion.notes import Fact, Note
+from storaged.old_format import headers, intent_format, names
+from storaged.old_format.index import Index, Indexed, change_log, dirty_log
+from storaged.old_format.names import CHANGES, CLEAN, MARKS, RUNNING, is_removed
+from storaged.old_format.replay import Replay
 from storaged.segments.rows import Block
-from storaged.store import format as old
-from storaged.store import intent_format, startup
-from storaged.store.disk import Disk, disk_error, prefetcher, read_around, read_error, read_if_good
+from storaged.store.disk import Disk, disk_error, prefetcher, read_around, read_error
 from storaged.store.entry import StoredObject, sibling
-from storaged.store.recordlog import RecordLog
-from storaged.store.removed import is_removed
-from storaged.store.replay import Replay
+from storaged.store.format import UNKNOWN_SUM, Sources, block_sums, cluster_hash
 
-_MARKS, _CHANGES, _CLEAN, _RUNNING = "dirty.log", "tmp/changes", "index", "tmp/running.index"
-_INTENTS = intent_format.NAME, intent_format.SPENT, intent_format.UNLABELLED
-_INDEXED = struct.Struct("<QQIH3xBH")
-"""Id, version, lineage, own blocks, state, and the number of bases."""
-_PLAIN = old.Sources(bytes(BLOCKS_PER_OBJECT), ())
+_INTENTS = intent_format.NAME, intent_format.UNLABELLED
+_PLAIN = Sources(bytes(BLOCKS_PER_OBJECT), ())
 _ZEROS = bytes(256 << 10)
-
-
-class Indexed(NamedTuple):
-    """What the index says of an object."""
-
-    version: int
-    lineage: int
-    blocks: int
-    state: int
-    packs: tuple[int, ...]
 
 
 class Meta(NamedTuple):
@@ -68,7 +52,7 @@ class Meta(NamedTuple):
     version: int
     lineage: int
     table: Sequence[int]
-    sources: old.Sources | None
+    sources: Sources | None
     is_whole: bool
     is_ahead: bool
     is_suspect: bool
@@ -95,9 +79,9 @@ class OldDirectory:
     """
 
     def __init__(self, disk: Disk, cluster: str, log: int) -> None:
-        self.disk, self._cluster = disk, old.cluster_hash(cluster)
+        self.disk, self._cluster = disk, cluster_hash(cluster)
         self._replayed = f"intent.replayed.{log:x}"
-        self.logs = _MARKS, _CHANGES, _CLEAN, _RUNNING, *_INTENTS, self._replayed
+        self.logs = MARKS, CHANGES, CLEAN, RUNNING, *_INTENTS, self._replayed
         try:
             self.removed = {f"tmp/{name}" for name in disk.listdir("tmp") if is_removed(name)}
             """Files of deleted objects, which the old store had yet to free."""
@@ -110,28 +94,22 @@ class OldDirectory:
 
     def _recover(self, log: int) -> None:
         disk = self.disk
-        logs = (
-            RecordLog(disk, _MARKS, b"SHEEPDRT", "<Q"),
-            RecordLog(disk, _CHANGES, b"SHEEPCHG", "<Q"),
-        )
+        logs = dirty_log(disk), change_log(disk)
         (marks, marks_lost), (changes, changes_lost) = (each.load() for each in logs)
-        self._index, self._changed = _Index(disk, _CLEAN), set[int]()
+        self._index, self._changed = Index(disk, CLEAN), set[int]()
         is_clean = self._index.is_valid
         self.was_clean = is_clean and not marks_lost
         replay = Replay(disk, self._cluster, 0 if is_clean else log)
         if not (is_clean or changes_lost or any(each.was_torn for each in logs)):
-            self._index, self._changed = _Index(disk, _RUNNING), {oid for (oid,) in changes}
+            self._index, self._changed = Index(disk, RUNNING), {oid for (oid,) in changes}
         self._marked = None if marks_lost else {oid for (oid,) in marks} | replay.objects.keys()
         # Also after a clean stop: a killed conversion may have unlinked a file, but not durably.
-        startup.sync_leftovers(disk, self._marked)
-        if self._replayed in disk.listdir(""):
-            for _ in replay.redo(self._marked):
-                pass  # It finds the stale files.
-        elif replay.objects or replay.is_damaged:
+        names.sync_leftovers(disk, self._marked)
+        if self._replayed not in disk.listdir("") and (replay.objects or replay.is_damaged):
             replay.apply(self._marked)
             disk.close(disk.open(self._replayed, create=True))
             disk.fsync_dir("")
-        self._stale, self._lost_flushes = replay.stale, replay.is_damaged
+        self._lost_flushes = replay.is_damaged
 
     def _quarantine_rivals(self, oid: int) -> int:
         """Keep the best of an object's files, of which a crash may have left one in two groups."""
@@ -140,7 +118,7 @@ class OldDirectory:
         losers = sorted(metas, key=lambda file: (metas[file].is_whole, metas[file].version))[:-1]
         for file in losers:
             entry = StoredObject(oid, 0, 0, metas[file].version)
-            self.disk.rename(file.path, startup.quarantine_path(self.disk, entry))
+            self.disk.rename(file.path, names.quarantine_path(self.disk, entry))
             self.disk.fsync_dir("quarantine")
             self.disk.fsync_dir(file.folder)
         return len(losers)
@@ -157,32 +135,35 @@ class OldDirectory:
 
     def at_last_stop(self) -> Iterator[tuple[int, int]]:
         """Return id and version of each object that the old store had, if it stopped cleanly."""
-        records = self._index.records if self.was_clean else b""
-        return (fields[:2] for fields in _INDEXED.iter_unpack(records))
+        return self._index.versions() if self.was_clean else iter(())
 
     def meta(self, file: OldFile) -> Meta:
         """Read a header and table, as far as they have survived."""
         oid, indexed = file.oid, self.indexed(file)
         raw, bad, changed = b"", list[int](), None
         if file.name:
-            raw, bad, changed = self._read(file, old.META_SIZE, old.META_OFFSET)
-        table, sources, stamp = old.unchecked_table(raw), None, indexed[:2] if indexed else (0, 0)
+            raw, bad, changed = self._read(file, headers.META_SIZE, headers.META_OFFSET)
+        table, sources, stamp = (
+            headers.unchecked_table(raw),
+            None,
+            indexed[:2] if indexed else (0, 0),
+        )
         has_header = has_table = is_whole = is_ahead = False
         is_marked, blocks = not file.suffix and self.is_marked(oid), 0
         with suppress(CorruptError):
-            header = old.decode_first_sector(oid, self._cluster, raw)[0]
+            header = headers.decode_first_sector(oid, self._cluster, raw)[0]
             stamp, blocks, has_header = (header.version, header.lineage), header.blocks, True
-            _, found, check = old.decode_header(oid, self._cluster, raw, strict=True)
+            _, found, check = headers.decode_header(oid, self._cluster, raw)
             sources = found or _PLAIN
             # A copy that was being fetched or patched has a blank table, which means no zeros.
             is_blank = not any(stamp) or (is_marked and blocks and not any(table))
-            has_table = xxh3_64_intdigest(raw[old.HEADER_SIZE :]) == check
+            has_table = xxh3_64_intdigest(raw[headers.HEADER_SIZE :]) == check
             is_whole = has_table and not is_blank
-            is_ahead = is_marked and blocks != old.own_blocks(table, sources.sources)
+            is_ahead = is_marked and blocks != headers.own_blocks(table, sources.sources)
         if not file.group:
             stamp = file.kept_version, stamp[1]
         expected = indexed[:2] if indexed else stamp
-        is_stale = (is_marked and oid in self._stale) or stamp[0] < expected[0]
+        is_stale = stamp[0] < expected[0]
         is_suspect, lost_flushes = is_marked or stamp != expected, is_marked and self._lost_flushes
         facts = {
             Fact.SUSPECT: is_suspect,
@@ -192,7 +173,7 @@ class OldDirectory:
             Fact.LOST_FLUSHES: lost_flushes,
             Fact.LOST_SOURCES: not sources and (has_header or bad or any(table)),
         }
-        named = self._stale.get(oid, 0) if is_marked else expected[0] * is_suspect
+        named = 0 if is_marked else expected[0] * is_suspect
         note = Note(Fact(sum(fact for fact, holds in facts.items() if holds)), named)
         doubts = is_suspect, is_stale or lost_flushes, is_stale
         return Meta(*stamp, table, sources, is_whole, is_ahead, *doubts, changed, blocks, note)
@@ -232,7 +213,7 @@ class OldDirectory:
                 retired = base._replace(suffix=RETIRED)
                 pieces.append(read(base, size, at)[0] or read(retired, size, at)[0])
         data = b"".join(pieces)
-        is_good = old.block_sums(memoryview(data)) == [*meta.table[first : blocks.stop]]
+        is_good = block_sums(memoryview(data)) == [*meta.table[first : blocks.stop]]
         return data[offset % BLOCK_SIZE :][:length] if is_good else None
 
     def blocks(self, file: OldFile) -> dict[int, Block]:
@@ -240,11 +221,11 @@ class OldDirectory:
         data, bad, _ = self._read(file, OBJECT_SIZE, 0)
         found, view = {}, memoryview(data)
         for at in range(0, len(data), len(_ZEROS)):
-            sums = () if data.startswith(_ZEROS, at) else old.block_sums(view[at:][: len(_ZEROS)])
+            sums = () if data.startswith(_ZEROS, at) else block_sums(view[at:][: len(_ZEROS)])
             for n, checksum in enumerate(sums, at // BLOCK_SIZE):
                 if checksum:
                     found[n] = Block(view[n * BLOCK_SIZE : (n + 1) * BLOCK_SIZE], checksum)
-        return found | dict.fromkeys(bad, Block(None, old.UNKNOWN_SUM))
+        return found | dict.fromkeys(bad, Block(None, UNKNOWN_SUM))
 
     def _read(
         self, file: OldFile, length: int, offset: int, *, is_cold: bool = False
@@ -270,35 +251,3 @@ class OldDirectory:
         may_be_short = changed is not None and not file.suffix and self.is_marked(file.oid)
         cut = range(count, length // BLOCK_SIZE) if file.name and not may_be_short else ()
         return data[: count * BLOCK_SIZE], [*bad, *cut], changed
-
-
-class _Index:
-    """The records of an index by id; none if it is missing or damaged."""
-
-    def __init__(self, disk: Disk, path: str) -> None:
-        data = memoryview((read_if_good(disk, path) or b"").ljust(24))
-        magic, count, check = struct.unpack_from("<8sQQ", data)
-        body, size = data[24:], count * _INDEXED.size
-        is_intact = (magic, check) == (b"SHEEPIDX", xxh3_64_intdigest(body))
-        self.is_valid = is_intact and size <= len(body)
-        body = body if self.is_valid else body[:0]
-        self.records, self._oids = bytes(body[:size]), array("Q")
-        self._packs: dict[int, tuple[int, ...]] = {}
-        bases = (base for (base,) in struct.iter_unpack("<Q", body[size:]))
-        for oid, _, _, _, _, many in _INDEXED.iter_unpack(self.records):
-            self._oids.append(oid)
-            if many and (packs := tuple(filter(is_pack, islice(bases, many)))):
-                self._packs[oid] = packs
-        if any(a > b for a, b in pairwise(self._oids)):
-            ordered = sorted(_INDEXED.iter_unpack(self.records))
-            self.records = b"".join(_INDEXED.pack(*each) for each in ordered)
-            self._oids = array("Q", sorted(self._oids))
-
-    def get(self, oid: int) -> Indexed | None:
-        at = bisect_left(self._oids, oid)
-        if at == len(self._oids) or self._oids[at] != oid:
-            return None
-        offset = at * _INDEXED.size
-        _, version, lineage, blocks, state, _ = _INDEXED.unpack_from(self.records, offset)
-        packs = self._packs.get(oid, ())
-        return Indexed(version, lineage, blocks, state, packs) if version else None

@@ -18,8 +18,9 @@ from sheepfs.core.stripes import is_pack
 from sheepfs.core.withheld import WITHHELD_HOLE, is_intact, withheld_sum
 from storaged.conversion.inventory import DAMAGED, OldFile
 from storaged.conversion.old_directory import Meta
+from storaged.old_format.headers import LOST_SUM
 from storaged.segments.rows import Block, Patch, Row, Table, Write
-from storaged.store.format import LOST_SUM, UNKNOWN_SUM
+from storaged.store.format import UNKNOWN_SUM
 
 Blocks: TypeAlias = dict[int, Block]
 _ALL = range(BLOCKS_PER_OBJECT)

@@ -21,11 +21,12 @@ from sheepfs.core.geometry import (
 )
 from storaged.conversion.beginning import create_beside
 from storaged.conversion.old_directory import OldDirectory
+from storaged.old_format import names
 from storaged.segments.sizes import Sizes
 from storaged.segments.store import SegmentStore, create
 from storaged.segments.tasks import Inline
 from storaged.segments.tree import LostNodeError
-from storaged.store import startup, superblock
+from storaged.store import superblock
 from storaged.store.base_directory import Directory
 from storaged.store.direct_writer import DirectWriter
 from storaged.store.disk import Disk, DiskHealth, FileDisk
@@ -48,22 +49,21 @@ class SegmentDirectory(Directory):
 
     def _load(self, made: bool) -> None:
         disk = self.disk
-        startup.remove_leftovers(disk)
-        self.removed.find()
+        names.remove_leftovers(disk)
+        reserve = self.space.reserve_bytes // BLOCK_SIZE
+        sizes = Sizes.of_drive(disk.space().total)._replace(reserve=reserve)
+        if not (made or self.superblock.has_segments):
+            create_beside(disk, sizes, self.space)  # First: a refusal is to change nothing.
         if made:
             self._tokens.create()
             superblock.write(disk, self.superblock)
         else:
             superblock.repair(disk, self.superblock)
             self._tokens.load()
-        reserve = self.space.reserve_bytes // BLOCK_SIZE
-        sizes = Sizes.of_drive(disk.space().total)._replace(reserve=reserve)
         self.ended = self.superblock.ended
         if not self.superblock.has_segments:
             if made:
                 create(disk, sizes)
-            else:
-                create_beside(disk, sizes, self.space)
             self._record(has_segments=True, is_converting=not made, ended=())
             self.is_store_new = True
         if self.superblock.is_converting:

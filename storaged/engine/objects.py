@@ -20,6 +20,7 @@ from sheepfs.core.geometry import (
     BLOCK_SIZE,
     BLOCKS_PER_OBJECT,
     is_map_object,
+    pg_of,
 )
 from sheepfs.core.room import Room
 from storaged.engine import suspects
@@ -31,8 +32,9 @@ from storaged.segments import rows
 from storaged.segments.keys import SHELF
 from storaged.segments.kin import Found, Sought
 from storaged.segments.rows import Table
-from storaged.store.base_store import BaseStore, PutAside, Usage
-from storaged.store.entry import OK, StoredObject
+from storaged.store.base_store import PutAside, Usage
+from storaged.store.disk import disk_error
+from storaged.store.entry import OK, ObjectInfo, StoredObject
 from storaged.store.format import (
     SUMS,
     Sources,
@@ -46,24 +48,67 @@ _DISCARD_SHARE = 15 / 16
 discards and resyncs can use up this share, and the flush after them needs the map."""
 
 
-class SegmentObjects(BaseStore):
-    """`pg_count`: the groups of each pool."""
+class SegmentObjects:
+    """The catalog answers at once. Tables and changes may raise NotReadyError.
 
-    directory: SegmentDirectory
+    `pg_count`: the groups of each pool.
+    """
+
     unready: Container[int] = ()
     """Names whose records mean nothing yet (storaged.conversion); false if there are none.
     Whoever goes past this class to `segments` leaves them alone, also as parents and holders."""
 
     def __init__(self, directory: SegmentDirectory, pg_count: int) -> None:
-        super().__init__(directory)
+        self.directory = directory
+        self.health = directory.health
+        self._catalog = directory.catalog
+        self._space = directory.space
+        self.packs_of = self._catalog.packs_of
+        self.has = self._catalog.__contains__
+        self.has_group = self._catalog.has_group
+        self.of_layer = self._catalog.of_layer
+        self.activity = directory.disk.activity
         self.segments = directory.segments
         self.packed = self.segments.packed
         self.mirror = Mirror(directory, pg_count)
         if directory.superblock.lost:
             suspects.mark(directory)
-            self.suspects = directory.catalog.troubled
+        self.suspects = self._catalog.troubled  # `mark` replaces it.
+        """All objects to be resolved with peers, those with a corrupt header included."""
         self._change = self.segments.now.change
         self.segments.kin.on_bequest = self._note_bequest
+
+    def close(self, clean: bool = True) -> None:
+        """Close the data directory: see `Directory.close`."""
+        self.directory.close(clean)
+
+    def get(self, oid: int) -> StoredObject | None:
+        """Return what is known of an object: version, lineage, `suspect`. Raises DiskError."""
+        if self.health.failed is not None:
+            self.health.check()
+        return self._catalog.get(oid)
+
+    def list(
+        self,
+        pool: int,
+        pg: int,
+        pg_count: int = 0,
+        *,
+        layer: int = 0,
+        least: int = 0,
+        most: int | None = None,
+    ) -> list[ObjectInfo]:
+        """Return the objects of a placement group by id: up to `most`, from the id `least` on.
+
+        With the pool's `pg_count`, files in the wrong group are left out.
+        """
+        self.health.check()
+        oids = (
+            oid
+            for oid in self._catalog.members(pool, pg, least, layer)
+            if not pg_count or pg_of(oid, pg_count) == pg
+        )
+        return self._catalog.infos(oids, most)
 
     def good(self, oid: int) -> StoredObject:
         """Return an object that the segment store may be asked about, or raise why not."""
@@ -106,6 +151,7 @@ class SegmentObjects(BaseStore):
         return self.table(oid) if is_good else None
 
     def origins(self, oid: int) -> Sequence[int]:
+        """Return each block's layer or pack, if `layout` has no room for them all."""
         return () if oid in self.unready else origins_of(self.table(oid))
 
     def _note_bequest(self, name: int) -> None:
@@ -146,26 +192,47 @@ class SegmentObjects(BaseStore):
             self._change(rows.Delete(oid, entry.version))
 
     def quarantine(self, oid: int) -> None:
+        """Move an object to quarantine, if it exists; durable after a full flush."""
         if entry := self.get(oid):
             name = rows.quarantined(oid, 1 + secrets.randbits(60))
             self._change(rows.Move(oid, entry.version, name))
             self.segments.kin.note(name)
 
     def remove_put_aside(self, item: PutAside) -> None:
+        """Remove an object from quarantine for good, if it is there."""
         self._change(rows.Delete(kept_name(item.oid, item.name), item.version))
 
     def take_written(self) -> set[tuple[int, int]]:
+        """Return the groups that were written to since the last call."""
         written, self.mirror.written = self.mirror.written, set()
         return written
 
+    def status(self) -> dict[str, object]:
+        """Return further fields for STATUS."""
+        return {}
+
+    def own_work(self) -> int:
+        """Return how many requests' worth of work it has had that its peers do not have."""
+        return 0
+
+    def has_room(self) -> bool:
+        """Return whether a mount may acknowledge a write before this node has it (reserve.py)."""
+        return self._space.has_room
+
     def check_room(self, need_bytes: int, floor: int) -> None:
-        super().check_room(need_bytes, floor - self.segments.pooled_bytes)
+        """Raise NoSpaceError unless objects may grow so much: see `SpaceGuard.check`."""
+        self._space.check(need_bytes, floor - self.segments.pooled_bytes)
 
     def room(self) -> Room:
-        total, free = super().room()
+        """Return how full the disk is. Raises DiskError."""
+        try:
+            total, free = self._space.look()
+        except OSError as error:
+            raise disk_error(error, "usage") from error
         return Room(total, free + self.segments.pooled_bytes)
 
     def usage(self) -> Usage:
+        """Return how full the disk is and how much of it objects use."""
         catalog = self._catalog
         return Usage(*self.room(), catalog.used_bytes, len(catalog), self.mirror.quarantined)
 

@@ -1,4 +1,4 @@
-"""The engine on the segment store."""
+"""What a task may ask of a node's objects. `SegmentObjects` has what needs no waiting."""
 
 from __future__ import annotations
 
@@ -27,7 +27,6 @@ from sheepfs.core.withheld import is_tagged
 from sheepfs.turns import Turn
 from storaged.engine import comparison, suspects
 from storaged.engine.comparison import BLOCKS
-from storaged.engine.engine import Engine
 from storaged.engine.objects import SegmentObjects, kept_name
 from storaged.engine.patching import apply_patch
 from storaged.engine.sources import layout_of, origins_of, places_of
@@ -37,7 +36,7 @@ from storaged.segments.rows import Contents, Table
 from storaged.segments.tasks import Workers
 from storaged.store.base_store import PutAside
 from storaged.store.doubts import Ballot, Doubts
-from storaged.store.entry import Place
+from storaged.store.entry import Checked, Place
 from storaged.store.format import (
     EMPTY_TABLE,
     SUMS,
@@ -45,14 +44,17 @@ from storaged.store.format import (
     Sources,
 )
 from storaged.store.patch import Difference, Patch
-from storaged.store.reader import Checked
 
 _ALL = SUMS[BLOCKS_PER_OBJECT]
 _PIECE = 1024
 
 
-class SegmentEngine(Engine):
-    """From its making on, the store's blocking work goes to `workers`."""
+class SegmentEngine:
+    """The operations that wait for the drive. From its making on, the store uses `workers`.
+
+    They raise ObjectNotFoundError, RecoveringError for a suspect, CorruptError, ShortageError and
+    DiskError. Those that need data raise PacksNeededError before they change anything.
+    """
 
     def __init__(self, store: SegmentObjects, workers: Workers) -> None:
         self._store = store
@@ -60,6 +62,7 @@ class SegmentEngine(Engine):
         store.segments.serve(workers)
 
     def start(self, nursery: trio.Nursery, turn: Callable[[int], Awaitable[None]]) -> None:
+        """Start its tasks, if it has any. `turn` waits until so many bytes may be copied."""
         if self._store.directory.superblock.lost:
             nursery.start_soon(suspects.follow, self._store.directory)
 
@@ -68,6 +71,7 @@ class SegmentEngine(Engine):
         return await ask(self._segments.contents, oid, choose)
 
     async def read(self, oid: int, offset: int, length: int) -> Sequence[Buffer]:
+        """Return verified bytes."""
         await when_ready(self._store.good, oid)
         (data,) = await ask(self._segments.read, [(oid, offset, length)])
         if isinstance(data, SheepError):
@@ -76,18 +80,23 @@ class SegmentEngine(Engine):
         return [data]
 
     async def sums(self, oid: int) -> bytes:
+        """Return a good object's table."""
         return await when_ready(self._store.sums, oid)
 
     async def extents(self, oid: int) -> bytes:
+        """Return a bitmap of the blocks that hold data."""
         return await when_ready(self._store.extents, oid)
 
     async def layout(self, oid: int) -> Sources:
+        """Return the layer or pack that each inherited block is from."""
         return await when_ready(self._store.layout, oid)
 
     async def places(self, oid: int) -> dict[int, Place]:
+        """Return where each block with data lies."""
         return places_of(await when_ready(self._store.table, oid))
 
     async def check(self, oid: int) -> Checked:
+        """Check all of a good object on the drive."""
         table = await when_ready(self._store.table, oid)
         bad = await ask(self._segments.verify, oid)
         self._store.good(oid).damaged = bool(bad)
@@ -95,11 +104,16 @@ class SegmentEngine(Engine):
         return Checked(tuple(bad), False, read_bytes, bool(_tagged(table)))
 
     async def withheld(self, oid: int) -> dict[int, int]:
+        """Return the withheld blocks, with their real checksums."""
         read = await self._contents(oid, _tagged)
         good = comparison.intact(read, _tagged(read.table), self._store.packed)
         return {n: found for n, (_, found) in good.items() if found != read.table.checksums[n]}
 
     async def digests(self, oid: int, trusted: Mapping[int, Place] | None = None) -> bytes:
+        """Return the checksums of what the drive has; zeros for an absent object.
+
+        With a peer's packed blocks as `trusted`, one in another pack counts as unreadable.
+        """
         try:
             read = await self._contents(oid, lambda _: BLOCKS)
         except ObjectNotFoundError:
@@ -114,6 +128,7 @@ class SegmentEngine(Engine):
         end: int = BLOCKS_PER_OBJECT,
         salvage: bool = False,
     ) -> Difference:
+        """Return what differs from another copy; with `salvage`, damaged blocks are named."""
         theirs, blocks = _ALL.unpack(digests), range(first, end)
         read = await self._contents(oid, partial(comparison.differing, theirs, blocks))
         if oid in self._store.suspects:
@@ -125,6 +140,7 @@ class SegmentEngine(Engine):
             raise
 
     async def ballot(self, oid: int) -> Ballot | None:
+        """Return what a copy in any state says that it holds; None without a table."""
         try:
             stat, _, checksums, _ = await when_ready(self._store.stored, oid)
         except (ObjectNotFoundError, CorruptError):
@@ -136,18 +152,21 @@ class SegmentEngine(Engine):
         return Ballot(stat.version, stat.lineage, _ALL.pack(*checksums), blocks)
 
     async def doubts(self, oid: int, agreed: bytes) -> Doubts | None:
+        """Return the blocks that differ from its table, or from a majority's; None if none do."""
         doubts = comparison.doubts(read := await self._contents(oid, lambda _: BLOCKS), agreed)
         if doubts and oid in self._store.suspects:  # Its patch is compared with what the drive has.
             return doubts._replace(table=_ALL.pack(*comparison.digests(read)))
         return doubts
 
     async def vouch(self, oid: int, doubts: Doubts) -> Difference:
+        """Return those of a peer's doubted blocks that this copy can vouch for."""
         read = await self._contents(oid, lambda _: doubts.blocks)
         return comparison.vouch(read, doubts, self._store.packed)
 
     async def accept_unverified(
         self, oid: int, lineage: int, better: Patch | None, withhold: bool
     ) -> None:
+        """Accept a held suspect's data, after a patch and under a new lineage, durably."""
         store, directory = self._store, self._store.directory
         if oid not in store.suspects:
             raise UsageError(f"object {format_oid(oid)} is no suspect")
@@ -158,14 +177,17 @@ class SegmentEngine(Engine):
         await apply_patch(store, oid, patch, lambda: directory.space.urgent_floor)
         await ask(self._segments.commit)
 
-    async def patch(
-        self, oid: int, patch: Patch, floor: Callable[[], int], data_first: bool
-    ) -> None:
+    async def patch(self, oid: int, patch: Patch, floor: Callable[[], int]) -> None:
+        """Change or create a held object; `floor` returns what `SpaceGuard.check` takes."""
         await apply_patch(self._store, oid, patch, floor)
 
     async def inventory(
         self, layers: Collection[int] | None, after: int, count: int, charges: bool
     ) -> Sequence[tuple[int, int, int, int]]:
+        """Return (id, version, own blocks, blocks of data) of the next objects of some layers.
+
+        With `charges`, the blocks of deleted bases count, so the sum is what the node holds.
+        """
         found: list[tuple[int, int, int, int]] = []
         catalog, turn = self._store.directory.catalog, Turn()
         for oids in catalog.ids(after):
@@ -189,6 +211,7 @@ class SegmentEngine(Engine):
         return found
 
     async def put_aside(self) -> list[PutAside]:
+        """List the quarantine."""
         found, start = [], SHELF
         while stats := await ask(self._segments.list, range(start, HIDDEN), _PIECE):
             start = stats[-1].name + 1
@@ -198,20 +221,24 @@ class SegmentEngine(Engine):
         return found
 
     async def kept_content(self, oid: int, name: str, was_suspect: bool) -> Difference:
+        """Return a copy in quarantine, as the difference to an absent object."""
         read = await ask(self._segments.contents, kept_name(oid, name), lambda _: BLOCKS)
         return comparison.difference(
             read, bytes(BLOCKS_PER_OBJECT), BLOCKS, self._store.packed, True
         )
 
     async def kept_layout(self, oid: int, name: str) -> Sources:
+        """Like `layout`, for a copy in quarantine."""
         return layout_of(await ask(self._segments.table, kept_name(oid, name)))
 
     async def kept_origins(self, oid: int, name: str) -> Sequence[int]:
+        """Like `SegmentObjects.origins`, for a copy in quarantine."""
         if (kept := kept_name(oid, name)) in self._store.unready:
             return ()
         return origins_of(await ask(self._segments.table, kept))
 
     async def kept_packs(self, is_wanted: Callable[[int], bool]) -> set[int]:
+        """Return the packs that copies of some objects name outside of the catalog."""
         packs, start = set[int](), SHELF
         while stats := await ask(self._segments.list, range(start, 4 * HIDDEN), _PIECE):
             start = stats[-1].name + 1

@@ -29,7 +29,7 @@ WRITE_EVERY_S = 1.0
 
 
 class Directory(Protocol):
-    """What a data directory knows of the past (storaged.store.objects.ObjectStore)."""
+    """What a data directory knows of the past (storaged.store.base_directory.Directory)."""
 
     @property
     def epoch(self) -> int:

@@ -1,36 +1,34 @@
 """The object files of a data directory whose daemon is not running.
 
 Always holds:
-- An inherited block is read from where the sources say, by the same rules as in reader.py.
+- An inherited block is read from where the sources say.
 - Files are shown as the replay of the intent log would leave them.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import suppress
 
 from sheepfs.core.errors import CorruptError
-from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, format_oid
+from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, RETIRED, format_oid
 from sheepfs.core.runs import runs
 from storaged.offline.readonly import ReadOnlyDisk
 from storaged.offline.stored_copy import StoredCopy
-from storaged.store import intent_format, startup
-from storaged.store.dirtylog import DirtyLog
-from storaged.store.disk import DiskHealth, read_around
-from storaged.store.entry import StoredObject, sibling
-from storaged.store.format import (
+from storaged.old_format import intent_format, names
+from storaged.old_format.headers import (
     META_OFFSET,
     META_SIZE,
-    SUMS,
-    Sources,
-    cluster_hash,
     decode_first_sector,
     decode_header,
     decode_meta,
     unchecked_table,
 )
-from storaged.store.replay import Replay
-from storaged.store.retired import open_base
+from storaged.old_format.index import dirty_log
+from storaged.old_format.replay import Replay
+from storaged.store.disk import read_around
+from storaged.store.entry import StoredObject, sibling
+from storaged.store.format import SUMS, Sources, cluster_hash
 from storaged.store.superblock import Superblock
 
 _STEP = 256
@@ -44,17 +42,16 @@ class ObjectFiles:
         """Read the logs and the names of all objects (OSError)."""
         self._disk = disk
         self._cluster = cluster_hash(block.cluster)
-        self.marked, self.marks_lost = DirtyLog(disk, DiskHealth()).load()
+        marks, self.marks_lost = dirty_log(disk).load()
         replay = Replay(disk, self._cluster, block.log, is_rescue=True)
         self._is_log_damaged = replay.is_damaged
-        self.marked |= replay.objects.keys()
+        self.marked = {oid for (oid,) in marks} | replay.objects.keys()
         marked = None if self.marks_lost else self.marked
         self._redone = {redo.path: redo for redo in replay.redo(marked)}
-        self._stale = replay.stale
         self._places: dict[int, StoredObject] = {}
         self._more: dict[int, list[StoredObject]] = {}
         """Further files with the same id, which a crash may leave."""
-        for entry in startup.object_files(disk):
+        for entry in names.object_files(disk):
             if entry.oid in self._places:
                 self._more.setdefault(entry.oid, []).append(entry)
             else:
@@ -124,7 +121,7 @@ class ObjectFiles:
                 meta = self._redone[path].meta
             header = decode_first_sector(oid, self._cluster, meta)[0]
             version, lineage, blocks = header.version, header.lineage, header.blocks
-            sources = decode_header(oid, self._cluster, meta, strict=True)[1]
+            sources = decode_header(oid, self._cluster, meta)[1]
             table = SUMS[BLOCKS_PER_OBJECT].unpack(decode_meta(oid, self._cluster, meta)[1])
         except CorruptError as error:
             problem = str(error).partition(": ")[2] or str(error)
@@ -133,9 +130,7 @@ class ObjectFiles:
         except OSError as error:
             problem = f"cannot be read: {error.strerror or error}"
         unchecked = () if version else unchecked_table(meta)
-        may_be_behind = oid in self._stale or (suspect and self._is_log_damaged)
-        if oid in self._stale and not (problem or self._is_log_damaged):
-            problem = f"lacks flushed writes that {intent_format.NAME} builds on"
+        may_be_behind = suspect and self._is_log_damaged
         if may_be_behind and not problem:
             problem = f"may lack its last flushes: {intent_format.NAME} is damaged"
         return StoredCopy(
@@ -152,15 +147,14 @@ class ObjectFiles:
             unchecked,
             may_be_behind,
             entry.pg,
-            self._stale.get(oid, 0),
         )
 
     def _open_source(self, copy: StoredCopy, source: int) -> int:
         """Open the file of a source number; -1 if it is not there or cannot be opened."""
-        try:
-            return open_base(self._disk, _path_of(copy, source))
-        except OSError:
-            return -1
+        for suffix in "", RETIRED:
+            with suppress(OSError):
+                return self._disk.open(_path_of(copy, source) + suffix)
+        return -1
 
     def _fetch(self, fd: int, first: int, count: int) -> dict[int, memoryview]:
         """Read neighbouring blocks; one by one if the disk refuses some of them."""

@@ -21,14 +21,15 @@ from storaged.offline.readonly import ReadOnlyDisk
 from storaged.offline.segment_records import SegmentRecords
 from storaged.offline.shard_files import ShardFiles
 from storaged.offline.stored_copy import StoredCopy as StoredCopy
+from storaged.old_format import names
+from storaged.old_format.index import stopped_cleanly
 from storaged.segments.files import LOG
-from storaged.store import startup, superblock
+from storaged.store import superblock
 from storaged.store.disk import DiskHealth, disk_error
 from storaged.store.format import (
     block_sum,
     cluster_hash,
 )
-from storaged.store.index import stopped_cleanly
 from storaged.store.superblock import Superblock
 from storaged.store.token_log import TokenLog
 
@@ -61,7 +62,7 @@ class OfflineDirectory:
         self._records = SegmentRecords(disk, has_lost_log=LOG in block.lost) if has_store else None
         self.clean = bool(block.ended) if self._records else stopped_cleanly(disk)
         # The old logs go with the last file.
-        has_files = not self._records or next(startup.object_files(disk), None) is not None
+        has_files = not self._records or next(names.object_files(disk), None) is not None
         self._files = files = ObjectFiles(disk, block) if has_files else None
         self.marked, self.marks_lost = (files.marked, files.marks_lost) if files else (set(), False)
         if self._records:

@@ -1,4 +1,4 @@
-"""One copy of an object in a data directory, whichever engine stored it."""
+"""One copy of an object in a data directory, in either format."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class StoredCopy:
         may_be_behind: the log is damaged, and may have had later flushes of it; or it
             builds on flushes that the file lacks.
         pg: its placement group, which is also the stripe of its packs (C4); a record has none.
-        logged: the version that the intent log names, if the file is too old for it.
+        logged: the version that the old index named, if the file is too old for it.
         is_guessed: no checksum vouches for its table, so it is only a last resort.
     """
 

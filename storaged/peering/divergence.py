@@ -158,7 +158,6 @@ class Divergence:
     async def _keep(self, group: Group, baseline: Baseline, was_behind: bool) -> None:
         """Quarantine the copies that the group lacked when it went on."""
         replica = self._replica
-        await self._queries.forget_missing(group)
         kept, higher = {}, []
         unflushed, doubtful = self._unflushed(group, baseline), {}
         for copy in await replica.local.list_group(*group):

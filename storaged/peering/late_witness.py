@@ -75,13 +75,13 @@ class LateWitnesses:
                     if (patch := await self._patch_from(node, oid, version)) is None:
                         continue
                     await self._apply(oid, patch)
-                await self._replica.durability.flush_objects(oid)
+                await self._replica.durability.flush()
                 log.warning("%s: node %d has its flushed state", describe_oid(oid), node)
                 await self._pass_on(oid)
 
     async def _apply(self, oid: int, patch: Patch) -> None:
         try:
-            await self._local.patch(oid, patch, data_first=True)
+            await self._local.patch(oid, patch)
         except NoSpaceError as error:
             # The witness must ask again: it would take NO_SPACE for its own lack of room.
             log.warning("%s: no room for its flushed state, so its resync waits", describe_oid(oid))

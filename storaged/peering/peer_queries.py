@@ -8,7 +8,6 @@ from itertools import islice
 from typing import Any, NamedTuple
 
 from sheepfs.core.errors import MALFORMED, ProtocolError, Status, UsageError
-from sheepfs.core.geometry import format_oid
 from sheepfs.core.wire import FLAG_PACKS, Buffer, Header, Op
 from sheepfs.net.link import Link
 from sheepfs.net.object_lists import PIECE, TIMEOUT_S
@@ -18,7 +17,6 @@ from storaged.peering.peering_notes import Notes
 from storaged.replica.gate import Refusal
 from storaged.replica.replica import Replica
 from storaged.server import Client
-from storaged.store.disk import disk_error
 
 BASELINE_PIECE = 4000
 
@@ -48,7 +46,6 @@ class PeerQueries:
         self._gate = replica.gate
         self._notes = notes
         self.vanished = replica.store.directory.vanished
-        self._listed: set[Group] = set()
         replica.resyncer.last_copy.before_pull = LateWitnesses(replica, notes).before_pull
 
     async def holdings(self, node: int, group: Group) -> Holdings:
@@ -115,7 +112,6 @@ class PeerQueries:
             piece = islice(found.versions.items(), start, start + BASELINE_PIECE)
             answer = found.epoch, found.witnesses, list(piece)
         else:
-            await self.forget_missing(group)
             count = len(gate.map.pools[header.pool])
             copies = self._replica.store.list(*group, count, least=header.prev, most=PIECE)
             rows = [[copy.oid, copy.version, int(copy.suspect)] for copy in copies]
@@ -123,29 +119,6 @@ class PeerQueries:
                 row += self._replica.store.packs_of(row[0])
             answer = notes.served.get(group, Served()), gate.node in gate.sync_members(*group), rows
         client.reply_json(header, answer)
-
-    async def forget_missing(self, group: Group) -> None:
-        """Drop objects without a file from the catalog: the index of a clean stop lists them."""
-        local = self._replica.local
-        directory = local.store.directory
-        if group in self._listed or not directory.was_clean or directory.superblock.has_segments:
-            return
-
-        def missing(oids: list[int]) -> list[int]:
-            path = "objects/{}/{:04x}".format(*group)
-            try:
-                names = set(directory.disk.listdir(path))
-            except FileNotFoundError:
-                return oids
-            except OSError as error:
-                raise disk_error(error, path) from error
-            return [oid for oid in oids if format_oid(oid) not in names]
-
-        if oids := [copy.oid for copy in await local.list_group(*group)]:
-            for oid in await local.disk.read(missing, oids):
-                self.vanished.setdefault(oid, local.version(oid))
-                await local.load(oid)
-        self._listed.add(group)
 
 
 @contextmanager

@@ -42,7 +42,6 @@ from sheepfs.core.wire import FLAG_SALVAGE
 from sheepfs.monitoring.logs import fields
 from sheepfs.net.link import Link
 from sheepfs.net.object_lists import learn_fences
-from storaged.engine.waiting import when_ready
 from storaged.peering.dropped_packs import DroppedPacks, PackSize
 from storaged.peering.evidence import Baseline, Group, Offer, Served, better_copies, is_behind
 from storaged.peering.named_objects import NamedObjects
@@ -71,7 +70,6 @@ class _Wait:
         maps_since: when it first asked what the maps name.
         is_repeat: this node has served the group since the outage.
         taken_over: the epoch in which a standby took the group over; 0: none did.
-        surplus: the objects here that no compared node has.
         uncompared: the nodes that may have newer maps; None until the maps are taken.
     """
 
@@ -83,7 +81,6 @@ class _Wait:
     maps_since: float | None = None
     is_repeat: bool = False
     taken_over: int = 0
-    surplus: set[int] = field(default_factory=set)
     uncompared: list[int] | None = None
 
 
@@ -270,7 +267,6 @@ class Peering:
         # Members must end up equal, so one that serves has decided for all.
         serving = {n: each for n, each in heard.items() if each.serves and wait.is_repeat}
         heard = serving or heard
-        await self._queries.forget_missing(group)
         own = {copy.oid: copy.version for copy in await local.list_group(*group)}
         readable = {oid for oid, version in own.items() if version}
         served = self._notes.served.get(group, Served())
@@ -280,7 +276,6 @@ class Peering:
         better = self._better(own, heard, compared, hollow, members.lost > served.epoch)
         vanished = self._queries.vanished
         absent = {oid for oid in better if oid not in own and oid not in vanished}
-        wait.surplus = set(own).difference(*(heard[n].offers for n in compared))
         # Maps first: they say which of the absent objects were lost, here and in other groups.
         first = [o for o in better if o not in absent or await self._named.is_live_map(o)]
         check_unchanged()
@@ -322,7 +317,7 @@ class Peering:
             if versions.count(own[oid]) > 1 and oid not in replica.store.suspects:
                 with _unless_full(), suppress(CorruptError, ObjectNotFoundError):
                     await replica.resyncer.follow_majority(oid)
-                    await replica.durability.flush_objects(oid)
+                    await replica.durability.flush()
 
     def _leave_baselines(
         self, group: Group, now: Baseline, heard: Mapping[int, Holdings], compared: set[int]
@@ -384,7 +379,6 @@ class Peering:
 
     def _end(self, group: Group, unheard: set[int]) -> None:
         del self._gate.peering[group]
-        self._waits[group].surplus.clear()
         may_repeat = len(self._members(group).sync) == 1 or self._gate.map.mark(*group).is_resumed
         if not (unheard and may_repeat):
             del self._waits[group]
@@ -469,24 +463,9 @@ class Peering:
                 with suppress(CorruptError, ObjectNotFoundError):
                     patch = await resyncer.adopt(oid, offer.node, offer.version, flags, unpack)
                     sources = partial(resyncer.sources_at, offer.node, oid)
-                    await self._replica.rebaser.share(oid, patch, sources, self._make_way)
+                    await self._replica.rebaser.share(oid, patch, sources)
                     log.warning("%s: took the newer copy of node %d", describe_oid(oid), offer.node)
                     return
-
-    async def _make_way(self, base: int) -> bool:
-        """Quarantine an outdated copy of a deleted base, so that heirs can share its id (I18)."""
-        group = self._gate.place_of(base)
-        wait = self._waits.get(group)
-        if wait is None or base not in wait.surplus or self._gate.map.restore:
-            return False
-        with suppress(RetryableError):
-            if not await self._is_named(base, wait):
-                async with self._replica.requests.holding(base):
-                    await when_ready(self._replica.store.quarantine, base)
-                await self._replica.durability.flush()
-                log.info("%s: it was changed and deleted since; quarantined", describe_oid(base))
-                return True
-        return False
 
 
 def _unless_full() -> suppress:

@@ -32,12 +32,11 @@ from storaged.peering.peering_notes import Notes
 from storaged.replica.layouts import Layout
 from storaged.replica.replica import Replica
 from storaged.server import Client, json_object
-from storaged.store.base_store import PutAside
+from storaged.store.base_store import PutAside, quarantined
 from storaged.store.format import (
     EMPTY_TABLE,
 )
 from storaged.store.patch import Patch, PatchBuilder
-from storaged.store.startup import quarantined
 
 log = logging.getLogger(__name__)
 
@@ -142,7 +141,7 @@ class Restoring:
 
         async with replica.requests.holding(oid):
             await when_ready(put_aside)
-            await self._local.patch(oid, patch, data_first=True)
+            await self._local.patch(oid, patch)
             await replica.rebaser.share(oid, patch, sources)
         await replica.durability.flush()
         replica.counters.restored_objects += 1

@@ -35,7 +35,7 @@ from sheepfs.core.errors import (
     UnreachableError,
     UsageError,
 )
-from sheepfs.core.geometry import OBJECT_SIZE, describe_oid
+from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, describe_oid
 from sheepfs.core.wire import FLAG_YIELD, Header
 from sheepfs.monitoring.logs import fields
 from sheepfs.net.damage_queries import WHOLE_GROUP, entries_of
@@ -51,8 +51,7 @@ from storaged.replica.local import RETRY_DELAY_S, Examine
 from storaged.replica.pacing import cost
 from storaged.replica.replica import Replica
 from storaged.replica.resync_from_peer import Transfer
-from storaged.store.format import META_SIZE
-from storaged.store.objects import ObjectStore
+from storaged.store.format import TABLE_SIZE
 
 log = logging.getLogger(__name__)
 
@@ -60,7 +59,6 @@ PARALLEL_GROUPS = 4
 REPORT_AFTER_S = 1.0
 """The longest delay before a finished group is reported. It need not wait for all others, but
 reports are batched, since each causes a new map."""
-MARK_AT_ONCE = 64
 WAITING_RETRY_S = 1.0
 REST = 10.0
 LONGEST_REST_S = 300.0
@@ -417,15 +415,10 @@ class Recovery:
         store, requests, turn = self._replica.store, self._replica.requests, Turn()
         for oid in sorted(strays, reverse=True):
             await turn.give_way()
-            if not is_stray(oid) or requests.is_held(oid) or (entry := store.get(oid)) is None:
+            if not is_stray(oid) or requests.is_held(oid) or store.get(oid) is None:
                 continue
             async with requests.holding(oid):
-                has_stand_in = False
-                if entry.linked and isinstance(store, ObjectStore):
-                    await self._replica.durability.flush_objects(oid, *entry.bases)
-                    has_stand_in = await self._local.disk.read(store.leave_stand_in, oid)
-                remove = store.delete if has_stand_in else store.quarantine
-                if await change_if(is_stray, remove, oid):
+                if await change_if(is_stray, store.quarantine, oid):
                     log.info("%s: no sync member has it; quarantined", describe_oid(oid))
 
     async def _resync_all(self, wave: list[int], sizes: dict[int, int], join: Join) -> None:
@@ -434,16 +427,13 @@ class Recovery:
         if self.progress.waits == NO_ROOM:
             # These may need none, and some shrink.
             wave = sorted(wave, key=lambda oid: not store.has(oid) or oid in join.too_large)
-        for first in range(0, len(wave), MARK_AT_ONCE):
-            oids = wave[first : first + MARK_AT_ONCE]
-            await self._local.engine.before_patches(oids)
-            async with trio.open_nursery() as nursery:
-                for oid in oids:
-                    if pacer.setting.paused or not self._may_fit(oid, sizes.get(oid, 0), join):
-                        return
-                    self._slots.total_tokens = pacer.setting.parallel
-                    await self._slots.acquire_on_behalf_of((join.group, oid))
-                    nursery.start_soon(self._resync_one, oid, sizes.get(oid, 0), join)
+        async with trio.open_nursery() as nursery:
+            for oid in wave:
+                if pacer.setting.paused or not self._may_fit(oid, sizes.get(oid, 0), join):
+                    return
+                self._slots.total_tokens = pacer.setting.parallel
+                await self._slots.acquire_on_behalf_of((join.group, oid))
+                nursery.start_soon(self._resync_one, oid, sizes.get(oid, 0), join)
 
     async def _resync_one(self, oid: int, size_bytes: int, join: Join) -> None:
         """Resync an object, unless a client's change has been faster."""
@@ -497,7 +487,7 @@ class Recovery:
         missing = max(0, size_bytes - (own.info().allocated if own else 0))
         floor = self._local.resync_floor(join.group.pool, join.group.pg)
         try:
-            self._replica.store.check_room(missing + META_SIZE, floor)
+            self._replica.store.check_room(missing + BLOCK_SIZE + TABLE_SIZE, floor)
         except NoSpaceError:
             return self._note_room(False)
         return self._note_room(True)
@@ -534,8 +524,7 @@ class Fetcher:
         link = replica.peers.source(*replica.gate.place_of(oid))
         transfer = Transfer(replica.local, replica.requests, replica.rebaser, link, oid)
         if store.get(oid) is None:
-            async with replica.requests.holding(oid):
-                await transfer.share_blocks()
+            await replica.requests.until_free(oid)
         before = store.get(oid)
         await transfer.begin()
         try:

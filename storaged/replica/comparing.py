@@ -22,7 +22,6 @@ from sheepfs.core.wire import (
     Op,
 )
 from sheepfs.core.withheld import seems_withheld
-from sheepfs.turns import Turn
 from storaged.engine.waiting import when_ready
 from storaged.replica.fences import Fences
 from storaged.replica.gate import Refusal, check_token
@@ -36,7 +35,6 @@ from storaged.server import Client
 from storaged.store.doubts import Doubts
 from storaged.store.entry import CORRUPT, SUSPECT, StoredObject
 from storaged.store.format import TABLE_SIZE
-from storaged.store.objects import ObjectStore
 
 log = logging.getLogger(__name__)
 
@@ -121,8 +119,6 @@ class Comparing:
         entry = self._entry(oid)
         if entry.suspect:
             self._trust.resolve_first(client, header, payload)
-        elif not self._store.is_open(oid):
-            self._requests.after(client, header, payload, self._local.load, oid)
         else:
             if header.op == Op.LAYOUT:
                 origins = self._store.origins(oid) if header.flags & FLAG_ORIGINS else ()
@@ -284,10 +280,4 @@ class Comparing:
             ]
             for row in rows if header.flags & FLAG_PACKS else ():
                 row += self._store.packs_of(row[0])
-            # Who copies an object copies its retired bases, which are in no list.
-            if isinstance(self._store, ObjectStore) and self._store.retired.used_bytes:
-                turn = Turn()
-                for row in rows:
-                    row[4] += self._store.retired.bytes_charged_to(row[0])
-                    await turn.give_way()
             client.reply(header, json.dumps(rows, separators=(",", ":")).encode())

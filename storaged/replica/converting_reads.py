@@ -12,12 +12,11 @@ from sheepfs.core.errors import SheepError
 from sheepfs.core.wire import Buffer
 from storaged.engine.converting.objects import ConvertingObjects
 from storaged.replica.local import Local
-from storaged.replica.reads import Range, Refuse, Results
-from storaged.replica.segment_reads import SegmentReads
+from storaged.replica.segment_reads import Range, Refuse, Results, SegmentReads
 
 
 class ConvertingReads(SegmentReads):
-    """See `Reads`."""
+    """Reads from files too."""
 
     _store: ConvertingObjects
 

@@ -24,18 +24,14 @@ from sheepfs.core.withheld import TAG, seems_withheld
 from sheepfs.net.link import Link
 from sheepfs.net.object_lists import PIECE
 from sheepfs.net.router import Router
-from storaged.engine.engine import Engine
 from storaged.engine.objects import SegmentObjects
 from storaged.engine.opening import segment_engine
 from storaged.replica.damage import DAMAGED, MAX_PROBLEMS, OUTDATED, DamageRecord, Problem
 from storaged.replica.diskwork import DiskWork
-from storaged.replica.file_engine import FileEngine
 from storaged.replica.gate import Gate
 from storaged.replica.joining import Joins
 from storaged.replica.pack_access import PackAccess
-from storaged.store.base_store import BaseStore
-from storaged.store.entry import CORRUPT, ObjectInfo
-from storaged.store.objects import ObjectStore
+from storaged.store.entry import ObjectInfo
 from storaged.store.patch import Patch
 
 TIMEOUT_S = 5.0
@@ -121,7 +117,7 @@ class Local:
 
     def __init__(
         self,
-        store: BaseStore,
+        store: SegmentObjects,
         node: int,
         incarnation: int,
         router: Router,
@@ -130,11 +126,7 @@ class Local:
         self.store = store
         self.disk = DiskWork(on_disk_error)
         self.gate = Gate(node, incarnation)
-        self.engine: Engine = (
-            segment_engine(store, self.disk)
-            if isinstance(store, SegmentObjects)
-            else FileEngine(self.files, self.disk, lambda oid: self.gate.place_of(oid))
-        )
+        self.engine = segment_engine(store, self.disk)
         self.peers = Peers(router, self.gate)
         self.joins = Joins(self.gate)
         self.damage = DamageRecord(self.gate.place_of)
@@ -147,12 +139,6 @@ class Local:
         self.awaited: set[int] = set()
         """Objects that are being resynced for their holder."""
         self.map_changed = trio.Event()
-
-    @property
-    def files(self) -> ObjectStore:
-        """The store, for the parts that run only with a file for each object."""
-        assert isinstance(self.store, ObjectStore)
-        return self.store
 
     def set_map(self, cluster_map: ClusterMap) -> None:
         """Take a newer map."""
@@ -201,13 +187,6 @@ class Local:
         known = self.damage.get(oid, DAMAGED) or Problem(oid, DAMAGED, is_final=False)
         self.damage.add(replace(known, seen=max(blocks, known.seen)))
 
-    def record_bad_headers(self) -> None:
-        """Have the bad headers repaired that any thread has met: they hold up packing, too."""
-        found = self.store.directory.catalog.newly_corrupt
-        for oid in sorted(found.pop() for _ in range(min(len(found), MAX_PROBLEMS))):
-            if self.store.suspects.get(oid) == CORRUPT:
-                self.damage.suspect(oid, DAMAGED)
-
     def unrepaired_blocks(self) -> int:
         """Return the corrupt blocks of objects that are still damaged.
 
@@ -229,17 +208,11 @@ class Local:
         return space.recovery_floor if self.joins.is_current(join) and not join.is_complete else 0
 
     async def patch(
-        self,
-        oid: int,
-        patch: Patch,
-        *,
-        data_first: bool = False,
-        check: Callable[[], None] = lambda: None,
+        self, oid: int, patch: Patch, *, check: Callable[[], None] = lambda: None
     ) -> None:
-        """Change a held object. Cancellation: it is a suspect. Raises NoSpaceError, DiskError.
+        """Change a held object. Raises NoSpaceError, DiskError.
 
-        `data_first`: no crash leaves the new version with old blocks. For a copy that may be
-        accepted as it is afterwards. `check` may raise, in the step in which the change begins.
+        `check` may raise, in the step in which the change begins.
         """
         store = self.store
         # A source does not name the blocks that both have in the same pack.
@@ -254,7 +227,7 @@ class Local:
             check()
             return self.resync_floor(*self.gate.place_of(oid), oid)
 
-        await self.engine.patch(oid, patch, floor, data_first)
+        await self.engine.patch(oid, patch, floor)
         store.directory.forget_loss(oid)
         if TAG not in patch.table:
             self.damage.solved(oid, OUTDATED)

@@ -9,16 +9,16 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from typing import TypeVar, TypeVarTuple
 
 from sheepfs.core.errors import RetryableError
 from sheepfs.core.geometry import describe_oid
 from sheepfs.core.wire import Buffer
-from storaged.engine.engine import Engine
+from storaged.engine.objects import SegmentObjects
+from storaged.engine.segment_engine import SegmentEngine
 from storaged.replica.damage import LOST_PACK, DamageRecord
 from storaged.replica.gate import Gate
-from storaged.store.base_store import BaseStore
 from storaged.store.packed import Fetched, Needs, PacksNeededError
 
 _Result = TypeVar("_Result")
@@ -52,7 +52,9 @@ class PackAccess:
         begun, under_way: group -> how often `arriving` was entered, and is not left yet.
     """
 
-    def __init__(self, store: BaseStore, engine: Engine, gate: Gate, damage: DamageRecord) -> None:
+    def __init__(
+        self, store: SegmentObjects, engine: SegmentEngine, gate: Gate, damage: DamageRecord
+    ) -> None:
         self.fetch: Fetch = _no_cold_pools
         self.start_blocks: Callable[[Sequence[PackedRow], BlocksDone], None] = _hand_back
         self.begun = Counter[tuple[int, int]]()
@@ -90,12 +92,8 @@ class PackAccess:
     async def read_range(
         self, oid: int, offset: int, length: int, needs: Needs
     ) -> Sequence[Buffer]:
-        """Finish a read that has raised PacksNeededError. Raises as `Reader.read`."""
-        store = self._store
-        with store.packed.lent(await self._fetch_for(oid, needs)):
-            with suppress(PacksNeededError):
-                if data := store.read_now(oid, offset, length):
-                    return data
+        """Finish a read that has raised PacksNeededError. Raises as `SegmentEngine.read`."""
+        async with self.fetched(oid, needs):
             return await self.read(self._engine.read, oid, offset, length)
 
     async def read(

@@ -9,7 +9,6 @@ from collections.abc import Callable
 
 from sheepfs.core.errors import CorruptError, SheepError
 from sheepfs.core.wire import Buffer, Header, Op
-from storaged.replica.cold_reads import as_buffer
 from storaged.replica.local import Local
 from storaged.replica.requests import Requests
 from storaged.server import Client
@@ -56,6 +55,6 @@ class PackedRequests:
         else:
             local.gate.check_sync(header)
             client.received_ns = received_ns
-            client.reply(header, as_buffer(data))
+            client.reply(header, b"".join(data))
         finally:
             client.hold(-header.span)

@@ -2,7 +2,7 @@
 
 Always holds:
 - Requests on one object are carried out in the order in which they came. While the object is held
-  (it is being marked, resynced or repaired) they queue.
+  (it is being prepared, resynced or repaired) they queue.
 - Releasing an object never waits, so a cancelled task cannot leave one held.
 - A task that holds one object waits for another only with a timeout.
 """

@@ -33,7 +33,7 @@ from sheepfs.core.wire import FLAG_ORIGINS, FLAG_PACKS, FLAG_SALVAGE, Header, Op
 from sheepfs.core.withheld import TAG
 from sheepfs.monitoring.logs import fields
 from sheepfs.net.link import Link
-from storaged.engine.waiting import change_if, when_ready
+from storaged.engine.waiting import change_if
 from storaged.replica.damage import OUTDATED
 from storaged.replica.last_copy import ASKED_S as ASKED_S
 from storaged.replica.last_copy import LastCopy
@@ -42,7 +42,7 @@ from storaged.replica.layouts import decode_layout as decode_layout
 from storaged.replica.layouts import encode_layout as encode_layout
 from storaged.replica.local import PATIENCE_S, RETRY_DELAY_S, Local
 from storaged.replica.requests import Requests
-from storaged.replica.sharing import BlockSharing
+from storaged.replica.segment_sharing import SegmentSharing
 from storaged.store.entry import CORRUPT, Place, StoredObject
 from storaged.store.format import EMPTY_TABLE, SourcesLostError
 from storaged.store.patch import Patch, PatchBuilder
@@ -66,7 +66,7 @@ class Resyncer:
     `on_rollback` is awaited before an object goes on with an older version than index or log named.
     """
 
-    def __init__(self, local: Local, requests: Requests, rebaser: BlockSharing) -> None:
+    def __init__(self, local: Local, requests: Requests, rebaser: SegmentSharing) -> None:
         self.asking: set[int] = set()
         self.on_rollback: Callable[[int, int], Awaitable[None]] | None = None
         self.last_copy = LastCopy(local)
@@ -81,8 +81,7 @@ class Resyncer:
 
         The last copy has no source: it is repaired with whatever blocks other nodes have.
 
-        Durability: none until the next flush. Cancellation: the copy may be half patched; it is
-        marked, so after a restart it counts as suspect. Ordering: the caller holds the object.
+        Durability: none until the next flush. Ordering: the caller holds the object.
 
         Args:
             exact: take the copy of `source` even if it is older.
@@ -173,8 +172,6 @@ class Resyncer:
 
     async def _copy_from(self, node: int, oid: int, *, exact: bool = False, flags: int = 0) -> None:
         transfer = Transfer(self._local, self._requests, self._rebaser, self._peers.link(node), oid)
-        if not flags & FLAG_SALVAGE:
-            await transfer.share_blocks()
         await transfer.begin()
         try:
             header, _ = await transfer.ask(flags)
@@ -200,7 +197,7 @@ class Resyncer:
         )
         await trio.to_thread.run_sync(builder.add, body)
         patch = builder.patch(header.version, header.span)
-        await local.patch(oid, patch, data_first=True)
+        await local.patch(oid, patch)
         local.counters.restored_objects += 1
         return patch
 
@@ -277,7 +274,7 @@ class Resyncer:
             if await self.last_copy.outvoted_by(oid) and (
                 better := await self.last_copy.verify(oid, wait_for_away=False)
             ):
-                await self._local.patch(oid, better, data_first=True)
+                await self._local.patch(oid, better)
 
     async def accept_unverified(self, oid: int, better: Patch | None = None) -> None:
         """Accept a held suspect's data on disk as correct, after applying the patch `better`.
@@ -339,7 +336,7 @@ class Transfer:
     """
 
     def __init__(
-        self, local: Local, requests: Requests, rebaser: BlockSharing, link: Link, oid: int
+        self, local: Local, requests: Requests, rebaser: SegmentSharing, link: Link, oid: int
     ) -> None:
         self.oid = oid
         self.link = link
@@ -350,24 +347,8 @@ class Transfer:
         self._rebaser = rebaser
         self._builder = PatchBuilder(EMPTY_TABLE)
         self._changed = local.gate.group_of(oid).changed
-        self._made: StoredObject | None = None
-        """The object here, if `share_blocks` made it."""
         self._first: Layout | None = None
         """The peer's layout, if `begin` has counted on it for an absent object."""
-
-    async def share_blocks(self) -> None:
-        """Create an absent object from the blocks that it shares with local objects.
-
-        It shares them as the peer's copy does, so that it takes no more space here than there.
-        """
-        if self._store.get(self.oid) is None:
-            # PULL will get the same error, and it is handled there.
-            with (
-                self._local.packs.arriving(self._local.gate.place_of(self.oid)),
-                suppress(ObjectNotFoundError),
-            ):
-                if await self._rebaser.make_placeholder(self.oid, self._layout):
-                    self._made = self._store.get(self.oid)
 
     async def _layout(self) -> Layout:
         flags = FLAG_PACKS | FLAG_ORIGINS
@@ -443,7 +424,7 @@ class Transfer:
                 raise RecoveringError(
                     f"node {self.link.node} lacks a change of {describe_oid(oid)}"
                 )
-        was_suspect = own is not None and own.suspect and own is not self._made
+        was_suspect = own is not None and own.suspect
         await local.patch(oid, written, check=self._check_group)
         join.resynced(oid)
         local.counters.pulled_objects += 1
@@ -457,8 +438,6 @@ class Transfer:
     async def remove_here(self) -> None:
         """Put the object here out of the way: the peer, a sync member, does not have it."""
         oid, local = self.oid, self._local
-        if self._made is not None and self._store.get(oid) is self._made:
-            await when_ready(self._store.delete, oid)  # It was only a placeholder.
         join = local.joins.of(oid)
         await change_if(lambda _: local.joins.is_current(join), self._store.quarantine, oid)
         join.resynced(oid)

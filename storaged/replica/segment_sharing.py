@@ -1,6 +1,8 @@
-"""Shared and packed blocks in the segment store.
+"""Shared and packed blocks in the segment store, for resync and packing (I18, C3).
 
 Always holds:
+- Moving a block changes no byte, checksum or version, and its object keeps its age.
+- A method that has raised SheepError may be repeated.
 - A new copy does not exist until it is whole: what it shares is only left out of the pull.
 - Origins and packs are taken from a layout that is later than the pull. So what a client wrote
   meanwhile reaches no other heir, and a pack's name arrives in one short step (C4).
@@ -9,7 +11,7 @@ Always holds:
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 
@@ -22,14 +24,12 @@ from sheepfs.net.pack_usage import ObjectUse
 from sheepfs.turns import Turn
 from storaged.engine import patching
 from storaged.engine.comparison import BLOCKS, packed_among
-from storaged.engine.objects import SegmentObjects
 from storaged.engine.patching import Blocks
 from storaged.engine.waiting import ask, when_ready
-from storaged.replica.durability import Flushing
 from storaged.replica.layouts import Layout
 from storaged.replica.local import Local
 from storaged.replica.requests import Requests
-from storaged.replica.sharing import AskLayout, BlockSharing, Check, MakeWay, uncounted
+from storaged.replica.segment_flushing import SegmentFlushing
 from storaged.segments import rows
 from storaged.segments.kin import Holdings, positions
 from storaged.segments.record import MOST_PACKS
@@ -42,20 +42,26 @@ from storaged.store.patch import Patch
 log = logging.getLogger(__name__)
 
 _ALL = SUMS[BLOCKS_PER_OBJECT]
+Check = Callable[[], None]
+"""Raises SheepError if an object must not be changed after all."""
+AskLayout = Callable[[], Awaitable[Layout]]
+"""Asks for the layout of the copy that is the source."""
 
 
-class SegmentSharing(BlockSharing):
+class SegmentSharing:
     """A block that moves changes only slots; the sweeper frees what nothing names any more."""
 
-    def __init__(self, local: Local, requests: Requests, durability: Flushing) -> None:
-        super().__init__(local, requests, durability)
-        assert isinstance(local.store, SegmentObjects)
+    def __init__(self, local: Local, requests: Requests, durability: SegmentFlushing) -> None:
+        self._local = local
+        self._requests = requests
+        self._flush = durability.flush
         self._store = local.store
         self._kin = local.store.segments.kin
 
     # -- resync -----------------------------------------------------------------------------
 
     async def at_hand(self, oid: int, layout: AskLayout) -> tuple[bytes, Layout | None]:
+        """Return the checksums of what an absent object need not pull, and the layout it used."""
         if (first := await _if_any(oid, layout)) is None:
             return EMPTY_TABLE, None
         sums = {n: place.checksum for n, place in first.packed().items()}
@@ -69,6 +75,7 @@ class SegmentSharing(BlockSharing):
     async def shared_patch(
         self, oid: int, patch: Patch, layout: AskLayout, first: Layout | None
     ) -> Patch:
+        """Return a pulled patch so that it stores nothing twice. `first` is from `at_hand`."""
         if first is None:
             last = await _if_any(oid, layout) if patch.size else None
             return patch._replace(origins=_origins(oid, last)) if last else patch
@@ -87,9 +94,11 @@ class SegmentSharing(BlockSharing):
             await self._allow_packs()
         return patch._replace(origins=origins)
 
-    async def share(
-        self, oid: int, patch: Patch, layout: AskLayout, make_way: MakeWay | None = None
-    ) -> None:
+    async def share(self, oid: int, patch: Patch, layout: AskLayout) -> None:
+        """Let a held object that a patch made whole share the blocks that its original does.
+
+        If that fails, as with a peer of an earlier release, it only takes more space.
+        """
         try:
             if (theirs := await _if_any(oid, layout)) is None:
                 return
@@ -107,19 +116,27 @@ class SegmentSharing(BlockSharing):
     # -- packing ----------------------------------------------------------------------------
 
     def most_charged(self, oid: int) -> int:
+        """Return at least the number of blocks in `charged`, without waiting."""
         entry = self._store.get(oid)
         return entry.blocks if entry and len(self._store.packs_of(oid)) < MOST_PACKS else 0
 
     async def charged(self, oid: int) -> tuple[dict[int, int], int]:
+        """Return block -> checksum of what an object is to pack, and how many blocks that frees."""
         table, blocks = await self._table(oid), positions((await self._holdings(oid)).owned)
         own = {n: table.checksums[n] for n in blocks if table.addresses[n]}
         return own, len(own)
 
     async def changed_at(self, oids: Sequence[int]) -> Mapping[int, float]:
+        """Return when objects last changed, in seconds since 1970, as far as is known."""
         found = await ask(self._kin.holdings, oids)
         return {oid: each.changed for oid, each in found.items()}
 
     async def adopt(self, oid: int, wanted: Mapping[int, Place], check: Check) -> None:
+        """Move those of an object's blocks that have the wanted checksums, and free their space.
+
+        Its heirs go first. It forgets the packs that none of its blocks is in.
+        Durability: all of it, on return. Ordering: each object is held while it is changed.
+        """
         store, table, has = self._store, await self._table(oid), await self._holdings(oid)
         if moves := _to_packs(table, wanted):
             await self._allow_packs()
@@ -142,7 +159,7 @@ class SegmentSharing(BlockSharing):
             except (RetryableError, CorruptError) as error:
                 log.info("%s does not follow its base's blocks: %s", describe_oid(heir), error)
         await self._rebase(oid, wanted, check)
-        await self._flush_objects(oid)
+        await self._flush()
 
     async def _rebase(
         self,
@@ -168,20 +185,26 @@ class SegmentSharing(BlockSharing):
     async def move_to_base(
         self, oid: int, base: int, blocks: Mapping[int, Buffer], check: Check
     ) -> set[int]:
+        """Let a held object inherit blocks from a base, which gets them if need be; return those.
+
+        They must stem from a common origin: what a client wrote must reach no other object.
+        """
         table, origin = await self._table(oid), layer_of(base)
         own = {n: Block(data, table.checksums[n], origin) for n, data in blocks.items()}
         # Or else two heirs that unpack at once would both find nothing to share.
         async with self._requests.holding(base):
             shared, like = await patching.from_relatives(self._store, oid, own)
             await self._put(table, own | shared, like, check)
-        await self._flush_objects(oid)
+        await self._flush()
         return set(blocks)
 
     async def has_heirs(self, base: int) -> bool:
+        """Return whether an absent object's blocks are still in use."""
         sought = dict.fromkeys(BLOCKS, (layer_of(base), 0))
         return bool((await self._store.relatives(base, sought)).held)
 
     async def uses(self, layers: Collection[int], after: int, count: int) -> list[ObjectUse]:
+        """Return what the next objects of some layers have here and in packs."""
         found, turn = await self._local.engine.inventory(layers, after, count, True), Turn()
         times, uses = await self.changed_at([oid for oid, _, own, _ in found if own]), []
         for oid, version, own, data in found:
@@ -192,7 +215,8 @@ class SegmentSharing(BlockSharing):
                 sources = (await when_ready(self._store.outline, oid)).sources if packs else ()
                 uses.append(use._replace(packed={pack: sources.count(pack) for pack in packs}))
             except SheepError as error:
-                uses.append(uncounted(use, error))
+                in_doubt = bool(packs) and isinstance(error, RetryableError)
+                uses.append(use._replace(is_counted=False, in_doubt=in_doubt))
         return uses
 
     # -- parts ------------------------------------------------------------------------------

@@ -15,10 +15,9 @@ import logging
 from contextlib import suppress
 
 from sheepfs.core.errors import CorruptError, InDoubtError, ObjectNotFoundError, SheepError, Status
-from sheepfs.core.geometry import BLOCK_SIZE, describe_oid, layer_of, pool_of
+from sheepfs.core.geometry import describe_oid, layer_of, pool_of
 from sheepfs.core.wire import BASE, FLAG_COPY, FLAG_CREATE, Buffer, Header, Op
 from sheepfs.core.withheld import WithheldError
-from storaged.replica.durability import Flushing
 from storaged.replica.gate import Refusal
 from storaged.replica.joining import Join
 from storaged.replica.local import Local
@@ -28,8 +27,6 @@ from storaged.replica.resync_from_peer import FirstInDoubtError, Resyncer
 from storaged.server import Client
 from storaged.store.base_store import NotReadyError
 from storaged.store.entry import SUSPECT, sibling
-from storaged.store.format import blocks_in
-from storaged.store.objects import ObjectStore
 from storaged.store.packed import PackLostError, PacksNeededError
 
 log = logging.getLogger(__name__)
@@ -182,14 +179,11 @@ class Trust:
 class Copies:
     """Prepares parents to be copied."""
 
-    def __init__(
-        self, local: Local, requests: Requests, trust: Trust, durability: Flushing
-    ) -> None:
+    def __init__(self, local: Local, requests: Requests, trust: Trust) -> None:
         self._local = local
         self._store = local.store
         self._requests = requests
         self._trust = trust
-        self._durability = durability
 
     def parent_of(self, header: Header, payload: Buffer) -> int:
         """Return the object that a change with FLAG_COPY makes a copy of (Refusal)."""
@@ -233,8 +227,6 @@ class Copies:
                     Status.STALE_OBJECT,
                     version=version,
                 )
-        elif not self._store.can_be_copied(parent):
-            self._requests.after(*request, self._prepare, parent)
         else:
             self._local.damage.copied(parent, header.oid)
             return True
@@ -246,31 +238,3 @@ class Copies:
                 # If no sync member has it, the copy is refused as one of a stale parent.
                 with suppress(ObjectNotFoundError):
                     await self._trust.resyncer.resync(parent)
-
-    async def _prepare(self, parent: int) -> None:
-        await self._local.load(parent)
-        if self._store.is_open(parent) and not self._store.can_be_copied(parent):
-            await self._durability.flush(layer_of(parent))
-
-
-def copy_map(store: ObjectStore, parent: int, header: Header) -> None:
-    """Make a map object with the data of another; few KiB.
-
-    Sharing blocks would cost more: a VDI's map goes on changing, and each change of a block would
-    first have to be copied to every snapshot since the last one.
-
-    All or nothing: a retry would take a half-made copy for a complete one.
-    """
-    oid = header.oid
-    pieces = [
-        (block * BLOCK_SIZE, store.read(parent, block * BLOCK_SIZE, BLOCK_SIZE, wait=True) or ())
-        for block in blocks_in(store.extents(parent))
-    ]
-    store.write(oid, 0, b"", header.version, create=True, pool=header.pool, pg=header.pg)
-    try:
-        for at, piece in pieces:
-            store.write(oid, at, b"".join(piece), header.version)
-    except SheepError:
-        with suppress(SheepError):
-            store.delete(oid)
-        raise

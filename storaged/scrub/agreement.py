@@ -30,7 +30,7 @@ from sheepfs.core.errors import (
     StaleEpochError,
     UnreachableError,
 )
-from sheepfs.core.geometry import describe_oid
+from sheepfs.core.geometry import BLOCK_SIZE, describe_oid
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.roots import Roots
 from storaged.replica.replica import Replica
@@ -48,7 +48,7 @@ from storaged.scrub.schedule import (
     judge,
     must_read,
 )
-from storaged.store.format import META_SIZE, TABLE_SIZE
+from storaged.store.format import TABLE_SIZE
 
 log = logging.getLogger(__name__)
 
@@ -130,7 +130,7 @@ class Agreement:
                     log.debug("%s is not compared now: %s", describe_oid(oid), error)
                     result.is_complete = False
                     continue
-                await self._pace(len(copies) * (META_SIZE + TABLE_SIZE))
+                await self._pace(len(copies) * (BLOCK_SIZE + 2 * TABLE_SIZE))
                 if are_equal(copies):
                     self.findings.solved(oid, UNEQUAL)
                 elif not ages_differ(copies):

@@ -21,7 +21,7 @@ from sheepfs.core.map_page import PAGES_PER_OBJECT
 from sheepfs.core.runs import ranges
 from sheepfs.core.wire import Op
 from sheepfs.metadata.roots import Roots
-from storaged.replica.replica import Replica, as_buffer
+from storaged.replica.replica import Replica
 from storaged.store.format import blocks_in
 
 log = logging.getLogger(__name__)
@@ -142,4 +142,4 @@ class MapReading:
         if op == Op.EXTENTS:
             return await engine.extents(oid)
         found = await engine.read(oid, offset, span)
-        return bytes(as_buffer(found or b""))
+        return b"".join(found or ())

@@ -106,8 +106,6 @@ class Members:
         entry = store.get(oid)
         if entry is not None and entry.suspect:
             await self._replica.trust.resolve(oid)
-        if not store.is_open(oid):
-            await self._replica.local.engine.sums(oid)
         return await when_ready(self._state_here, oid)
 
     def _state_here(self, oid: int) -> Copy:
@@ -115,8 +113,6 @@ class Members:
         entry = store.get(oid)
         if entry is None:
             return MISSING
-        if not store.is_open(oid):
-            raise RecoveringError(f"{describe_oid(oid)} is busy")
         digest = xxh3_128_hexdigest(store.sums(oid)).encode()
         return CopyState(entry.version, entry.lineage, digest)
 
@@ -149,7 +145,7 @@ class Members:
         """
         if node == self._gate.node:
             await self._replica.trust.repair(oid, source)
-            await self._replica.durability.flush(layer_of(oid))
+            await self._replica.durability.flush()
         else:
             await self._ask(group, node, Op.REPAIR, oid, flags=FLAG_FORWARD, span=source)
             await self._ask(group, node, Op.FLUSH, oid, version=layer_of(oid))

@@ -13,13 +13,11 @@ import logging
 from dataclasses import replace
 
 from sheepfs.core.errors import CorruptError, DiskError, ObjectNotFoundError, SheepError
-from sheepfs.core.geometry import OBJECT_SIZE, describe_oid, layer_of, pool_of
+from sheepfs.core.geometry import OBJECT_SIZE, describe_oid, pool_of
 from storaged.replica import outdated
 from storaged.replica.replica import Replica
 from storaged.scrub.findings import DAMAGED, Findings, Problem
-from storaged.store.entry import CORRUPT, SUSPECT
-from storaged.store.objects import ObjectStore
-from storaged.store.reader import Checked
+from storaged.store.entry import CORRUPT, SUSPECT, Checked
 
 log = logging.getLogger(__name__)
 
@@ -109,7 +107,7 @@ class SelfCheck:
         sync = self._replica.gate.group_of(oid).sync
         if self._is_here(oid) and (len(sync) > 1 or pool_of(oid) == 1):
             await self._replica.trust.resolve(oid)
-            await self._replica.durability.flush(layer_of(oid))
+            await self._replica.durability.flush()
 
     async def _repair(self, oid: int, found: Checked) -> None:
         replica, findings = self._replica, self.findings
@@ -122,14 +120,10 @@ class SelfCheck:
             replica.local.found_corrupt(oid, len(found.blocks))
             log.warning("%s: damage in %s; repairing it", describe_oid(oid), what)
         try:
-            if not found.blocks and await self._rewrite_header(oid):
-                findings.repaired += 1
-                findings.solved(oid, DAMAGED)
-                return
             if is_only and not found.blocks:  # Zeros are restored without another copy.
                 raise CorruptError("there is no other copy")
             await replica.trust.repair(oid)
-            await replica.durability.flush(layer_of(oid))
+            await replica.durability.flush()
             after = await self._check_once(oid)
             if after is None or after.is_good:
                 findings.repaired += 1
@@ -144,17 +138,6 @@ class SelfCheck:
             if replica.store.health.failed is not None:
                 raise
             log.info("%s: cannot be repaired yet: %s", describe_oid(oid), error)
-
-    async def _rewrite_header(self, oid: int) -> bool:
-        """Rewrite a bad header and table from memory, if cached; return whether all is good."""
-        store = self._replica.store
-        if not (isinstance(store, ObjectStore) and store.is_open(oid)):
-            return False
-        await self._replica.local.disk.write(store.mark, [oid])
-        store.renew_header(oid)
-        await self._replica.durability.flush(layer_of(oid))
-        after = await self._check_once(oid)
-        return after is not None and after.is_good
 
     def _note_attempt(self, oid: int) -> bool:
         """Record an attempt at a repair, so that it is retried; return whether it is a retry."""

@@ -15,11 +15,11 @@ from storaged.store.disk import (
     fits,
     make_directory,
     must_succeed,
+    opened,
     read_around,
     replacing,
     write_all,
 )
-from storaged.store.retired import opened
 
 log = logging.getLogger(__name__)
 _SECOND = ".second"

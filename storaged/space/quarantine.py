@@ -35,7 +35,7 @@ from storaged.settings import Setting
 from storaged.space.ages import Ages
 from storaged.space.families import FamilyReading
 from storaged.space.leftovers import Leftovers, is_whole
-from storaged.store.objects import PutAside
+from storaged.store.base_store import PutAside
 
 log = logging.getLogger(__name__)
 

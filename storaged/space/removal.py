@@ -1,7 +1,7 @@
 """This node's part in reclaim: removing dead objects, and reporting its inventory.
 
 Always holds:
-- Nothing is copied: an object with heirs is retired, and left to compaction.py (I18).
+- Nothing is copied: heirs keep the blocks that they share (I18).
 - Removal is idempotent: after a retry or a crash half-way, the rest is removed the next time.
 """
 
@@ -26,9 +26,7 @@ from sheepfs.turns import Turn
 from storaged.engine.waiting import change_if
 from storaged.replica.replica import Replica
 from storaged.server import Client
-from storaged.space.compaction import Compaction
 from storaged.space.live import LiveIndexes, Order
-from storaged.store.objects import ObjectStore
 
 log = logging.getLogger(__name__)
 
@@ -48,7 +46,6 @@ class Removal:
     """Removes the objects that the leader calls dead."""
 
     def __init__(self, replica: Replica) -> None:
-        self.compaction = Compaction(replica) if isinstance(replica.store, ObjectStore) else None
         self._replica = replica
         self._one_at_a_time = trio.Lock()
 
@@ -92,13 +89,8 @@ class Removal:
                 await turn.give_way()
             # Even if nothing was removed now: an earlier attempt may not have flushed.
             await self._replica.durability.flush()
-            if self.compaction:
-                self.compaction.wake()
-                self.compaction.frozen.discard(order.layer)
             left = 0
             for oids in store.of_layer(order.layer):
-                if self.compaction and not order.below:
-                    self.compaction.frozen.add(order.layer)
                 left += sum(self._is_old(oid, order) for oid in _dead(oids, order, in_use))
                 await turn.give_way()
             return RemovalCounts(removed, left)

@@ -1,7 +1,7 @@
 """The ballast: a file whose room is given up when the disk has no free byte (I14).
 
 The reserve only binds this daemon. If another program fills the disk, or a quota ends it early,
-a discard still needs a few blocks for its mark and its header before it frees any.
+a discard still needs a few blocks before it frees any.
 
 It is in `tmp/`, so every start frees it, also that of an older version.
 """

@@ -27,14 +27,14 @@ from storaged.store.disk import (
     replace_file,
 )
 from storaged.store.object_catalog import ObjectCatalog
-from storaged.store.open_files import default_limit
-from storaged.store.removed import RemovedFiles
 from storaged.store.reserve import SpaceGuard
 from storaged.store.superblock import Superblock
 from storaged.store.token_log import TokenLog
 
 log = logging.getLogger(__name__)
 
+_IN_USE = 32_768
+"""Entries that the catalog keeps unpacked."""
 KEPT_RUNS = 16
 """How many ended runs are remembered, in case the cluster noticed none of them."""
 
@@ -44,7 +44,6 @@ class Directory(ABC):
 
     Attributes:
         superblock: the cluster and node that it belongs to.
-        quarantined: how many objects were in quarantine when it was opened.
         indexed: object -> the version that index or log named, if its file has another.
         lost_flushes: unresolved suspects that may lack flushes, since the intent log was damaged.
         unflushed: (object, version) that a crash has left and no flush had covered -> the version
@@ -62,25 +61,21 @@ class Directory(ABC):
     run: int = 0
     """The run that has the store open, once it has a number. A clean stop records it."""
 
-    def __init__(
-        self, disk: Disk, block: Superblock, reserve_bytes: int | None, max_open: int
-    ) -> None:
+    def __init__(self, disk: Disk, block: Superblock, reserve_bytes: int | None) -> None:
         """Wire the parts together; use `open`."""
         self.disk = disk
         self.superblock = block
         self.health = DiskHealth()
-        self.catalog = ObjectCatalog(self.health, 2 * max_open)
+        self.catalog = ObjectCatalog(self.health, _IN_USE)
         self._tokens = TokenLog(disk, self.health)
         self.tokens = self._tokens.all
         self.set_token = self._tokens.set
         self.set_tokens = self._tokens.set_all
         self.repair_tokens = self._tokens.repair
-        self.removed = RemovedFiles(disk, self.health)
-        self.space = SpaceGuard(disk, reserve_bytes, self.removed)
+        self.space = SpaceGuard(disk, reserve_bytes)
         self.health.make_room = self.space.make_room
         self._recording = threading.Lock()
         self._lock_fd = -1
-        self.quarantined = 0
         self.indexed: dict[int, int] = {}
         self.lost_flushes: MutableSet[int] = set()
         self.unflushed: dict[tuple[int, int], int] = {}
@@ -96,9 +91,8 @@ class Directory(ABC):
         create: bool = False,
         disk: Disk | None = None,
         reserve_bytes: int | None = None,
-        max_open: int | None = None,
     ) -> Self:
-        """Open a data directory. Blocks, after an unclean stop for one read per object.
+        """Open a data directory. Blocks.
 
         Args:
             path: the directory; with `create` it is created and initialised if needed.
@@ -107,7 +101,6 @@ class Directory(ABC):
             disk: how to reach the directory; None uses the real file system.
             reserve_bytes: space that only logs, deletes and discards may use; None: 5 % of the
                 disk, at most 1 GiB.
-            max_open: object files kept open; None: see `default_limit`.
 
         Raises:
             WrongClusterError: it belongs to another cluster or node, is not a store, or has a newer
@@ -130,7 +123,7 @@ class Directory(ABC):
                     block = Superblock(cluster, node_uuid or uuid.uuid4().hex)
                 _check_identity(block, cluster, node_uuid)
                 superblock.make_directories(disk)
-                store = cls(disk, block, reserve_bytes, max_open or default_limit())
+                store = cls(disk, block, reserve_bytes)
                 try:
                     store._load(made)
                 except Exception:

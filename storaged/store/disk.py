@@ -34,8 +34,6 @@ from storaged.store import file_systems
 log = logging.getLogger(__name__)
 _PUNCH_HOLE_KEEP_SIZE = 0x02 | 0x01
 """FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE. Source: linux/falloc.h."""
-_WRITE_AND_WAIT = 0x02 | 0x04
-"""SYNC_FILE_RANGE_WRITE | SYNC_FILE_RANGE_WAIT_AFTER. Source: linux/fs.h."""
 _SYNC_LOCKS = 251
 WRITE_SIZE = 64 << 10
 """The most that one call writes. The page cache makes folios as large as the write, and every later
@@ -126,9 +124,6 @@ class Disk(Protocol):
 
     def fdatasync(self, fd: int, /) -> None:
         """Make a file's content and size durable."""
-
-    def write_out(self, fd: int, /) -> None:
-        """Write back a file's dirty pages and wait; not durable. No sync repeats its error."""
 
     def drop_cache(self, fd: int, /) -> None:
         """Evict a file's clean pages from the page cache, where possible."""
@@ -248,12 +243,6 @@ class FileDisk:
     def set_changed(self, fd: int, seconds: float, /) -> None:
         os.utime(fd, (seconds, seconds))
 
-    def write_out(self, fd: int, /) -> None:
-        if self._libc.sync_file_range(fd, ctypes.c_int64(0), ctypes.c_int64(0), _WRITE_AND_WAIT):
-            number = ctypes.get_errno()
-            if number not in (errno.ENOSYS, errno.EPERM):  # A sandbox may not have this call.
-                raise OSError(number, os.strerror(number))
-
     def drop_cache(self, fd: int, /) -> None:
         os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
 
@@ -327,6 +316,16 @@ class FileDisk:
             os.close(fd)
             raise
         return fd
+
+
+@contextmanager
+def opened(disk: Disk, path: str) -> Iterator[int]:
+    """Yield the descriptor of a file that exists (OSError)."""
+    fd = disk.open(path)
+    try:
+        yield fd
+    finally:
+        disk.close(fd)
 
 
 @contextmanager
@@ -504,12 +503,6 @@ def disk_error(error: OSError, what: str) -> SheepError:
             f"{what}: the daemon is out of file descriptors ({error.strerror})"
         )
     return DiskError(f"{what}: {error.strerror or error}")
-
-
-def check_descriptors(error: OSError, what: str) -> None:
-    """Raise NoDescriptorsError if that is why a file did not open: it is neither gone nor bad."""
-    if error.errno in _NO_DESCRIPTORS:
-        raise disk_error(error, what) from error
 
 
 def read_error(error: OSError, what: str) -> SheepError:

@@ -20,7 +20,7 @@ from sheepfs.core.errors import CorruptError, ProtocolError
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT
 from sheepfs.core.runs import ranges
 from sheepfs.core.wire import Buffer
-from sheepfs.core.withheld import WITHHELD_HOLE, is_tagged, withholds
+from sheepfs.core.withheld import is_tagged, withholds
 from storaged.store.format import BITMAP_SIZE, SUMS, UNKNOWN_SUM, bitmap, block_sums, blocks_in
 
 _ALL = SUMS[BLOCKS_PER_OBJECT]
@@ -57,11 +57,10 @@ class Patch(NamedTuple):
         differs: all blocks that change.
         steps: what to do, in this order: (first block, end, their data or None for a hole).
         damaged: some blocks had no good copy at the source, and have none after this.
-        overwritten: those of `differs` that are known to hold data before.
         unrepaired: damaged blocks of a suspect, with the checksums that they keep.
         has_withheld: the source named withheld blocks.
-        origins: for the segment store, the layer that wrote each block, or the pack of one that
-            is not sent; empty if they are not known.
+        origins: the layer that wrote each block, or the pack of one that is not sent; empty if
+            they are not known.
     """
 
     version: int
@@ -70,16 +69,9 @@ class Patch(NamedTuple):
     differs: frozenset[int]
     steps: Sequence[tuple[int, int, memoryview | None]]
     damaged: bool
-    overwritten: frozenset[int] = frozenset()
     unrepaired: tuple[tuple[int, int], ...] = ()
     has_withheld: bool = False
     origins: Sequence[int] = ()
-
-    @property
-    def blocks(self) -> int:
-        """How many blocks of the patched copy will hold data."""
-        sums = _ALL.unpack(self.table)
-        return BLOCKS_PER_OBJECT - sums.count(0) - sums.count(WITHHELD_HOLE)
 
     @property
     def size(self) -> int:
@@ -93,21 +85,6 @@ class Patch(NamedTuple):
             for start, end, data in self.steps
             for i in range(start, end)
         }
-
-    def without(self, blocks: AbstractSet[int]) -> Patch:
-        """Return the patch for a copy that has got some blocks in another way."""
-        steps = [
-            (first, stop, data and data[(first - start) * BLOCK_SIZE : (stop - start) * BLOCK_SIZE])
-            for start, end, data in self.steps
-            for first, stop in ranges(i for i in range(start, end) if i not in blocks)
-        ]
-        return self._replace(differs=self.differs - blocks, steps=steps)
-
-    def with_holes(self) -> Patch:
-        """Return the patch of an absent copy for a file that may have other data."""
-        holes = [i for i, each in enumerate(_ALL.unpack(self.table)) if each in (0, WITHHELD_HOLE)]
-        steps = [*self.steps, *((start, end, None) for start, end in ranges(holes))]
-        return self._replace(differs=self.differs.union(holes), steps=steps)
 
 
 def nothing_but_damage(version: int, lineage: int, first: int, end: int) -> Difference:
@@ -123,8 +100,7 @@ class PatchBuilder:
     """
 
     def __init__(self, digests: bytes) -> None:
-        self._before = _ALL.unpack(digests)
-        self._sums = list(self._before)
+        self._sums = list(_ALL.unpack(digests))
         self._changed: set[int] = set()
         self._damaged: set[int] = set()
         self._has_withheld = False
@@ -187,7 +163,6 @@ class PatchBuilder:
             frozenset(self._changed),
             self._steps,
             bool(self._damaged),
-            frozenset(filter(self._before.__getitem__, self._changed)),
             has_withheld=self._has_withheld,
         )
 

@@ -4,8 +4,7 @@ Always holds:
 - Records are durable when `append` returns. Those of an append cut short by a crash may or may not
   be there, and never count as damage.
 - A record that was durable and now fails its checksum *does* count as damage. Each record names the
-  first record of its append, which proves that all before that one were durable. Only `confirm`
-  proves it of the last append.
+  first record of its append, which proves that all before that one were durable.
 - `rewrite` replaces the file as a whole: after a crash it is the old or the new one.
 - An unreadable block fails no write: it is written anew from memory.
 """
@@ -106,13 +105,6 @@ class RecordLog:
         self._write(data, self.size_bytes)
         must_succeed(self._disk.fdatasync, self._fd)
         self.count += len(records)
-
-    def confirm(self) -> None:
-        """Count all records in the header, so that damage to the last ones is noticed (OSError).
-
-        Not synced: the header lies in one sector, and the old count is as true as the new one.
-        """
-        self._write(self._header(self._nonce, self.count), 0)
 
     def _write(self, data: bytes, offset: int) -> None:
         disk, fd = self._disk, self._opened()

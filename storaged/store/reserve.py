@@ -11,22 +11,17 @@ on other nodes only, and gets five eighths. Repacking pays back on the same node
 
 More still is lent for the few blocks that make a copy equal to the others while its holder waits.
 
-The space of removed files counts as free: a writer that finds the disk full frees some first.
-
 Inodes have a reserve, too: without one, no log could be replaced. Each stands for one more object.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
 
-from sheepfs.core.errors import NoSpaceError, SheepError
-from sheepfs.core.geometry import OBJECT_SIZE, is_map_object
+from sheepfs.core.errors import NoSpaceError
+from sheepfs.core.geometry import OBJECT_SIZE
 from storaged.store import ballast
 from storaged.store.disk import Disk, DiskSpace, Inodes, copies_on_write, inodes_of
-from storaged.store.file_systems import is_overwritten_in_place
-from storaged.store.removed import RemovedFiles
 
 _MAX_RESERVE = 1 << 30
 _MAX_RESERVED_INODES = 1024
@@ -36,19 +31,16 @@ _EARLY_ROOM = 64 << 20
 """Bytes above the reserve, as much as the write caches of four mounts; or half of the reserve."""
 _ROOM_FOR_CLIENTS = 64 << 20
 """Recovery stops this far above the reserve, or at a hundredth of a smaller disk."""
-_ROOM_TO_START = 64 << 20
-"""Bytes that a start may need for its logs and the index: enough for a million objects."""
 _FREED_FOR_ONE = 8
-"""Removed files that one write waits for at most: if that is not enough, the disk is full."""
+"""Spare files that one write waits for at most: if that is not enough, the disk is full."""
 
 
 class SpaceGuard:
     """Hands out bytes of the disk above the reserve; asks the file system only now and then."""
 
-    def __init__(self, disk: Disk, reserve_bytes: int | None, removed: RemovedFiles) -> None:
+    def __init__(self, disk: Disk, reserve_bytes: int | None) -> None:
         """None reserves 5 % of the disk, at most 1 GiB. Raises OSError."""
         self._disk = disk
-        self._removed = removed
         if reserve_bytes is None:
             reserve_bytes = min(_MAX_RESERVE, disk.space().total // 20)
         self._reserve = self.reserve_bytes = reserve_bytes
@@ -67,24 +59,9 @@ class SpaceGuard:
         """Frees some files that are kept only while there is room; returns whether any."""
         self.look()
 
-    def make_room_to_start(self) -> None:
-        """Free removed files, no more than needed, if a start could not write its logs. Blocks.
-
-        Raises OSError, and DiskError: the disk failed.
-        """
-        with suppress(NoSpaceError):
-            while self._removed.left and self._disk.space().free < _ROOM_TO_START:
-                self._removed.free(1)
-
     def make_room(self) -> bool:
-        """Free a removed file, or else the ballast; return False if there is neither. Blocks."""
+        """Free the ballast; return False if there is none. Blocks."""
         self._budget = 0
-        try:
-            if self._removed.left:
-                self._removed.free(1)
-                return True
-        except SheepError:
-            pass  # The caller's own call tells what is wrong.
         return self._ballast.release()
 
     def wants_ballast(self) -> bool:
@@ -95,46 +72,17 @@ class SpaceGuard:
         """Set room aside for `make_room`. Blocks."""
         self._ballast.make()
 
-    def take(self, need_bytes: int, *, early: bool = False) -> None:
-        """Take `need_bytes` of new space. Loop only.
-
-        Args:
-            early: the write was already acknowledged to the program.
-
-        Raises NoSpaceError: only the reserve is left; nothing changed.
-        """
-        self._take(need_bytes, self.early_floor if early else 0)
-
-    @property
-    def early_floor(self) -> int:
-        """The floor of `check` for a write that was already acknowledged."""
-        return -self._reserve // 2
-
-    def take_to_overwrite(self, oid: int, fd: int, size_bytes: int) -> None:
-        """Like `take`, for an overwrite on a file system that `copies_on_write`."""
-        if size_bytes and not is_map_object(oid):  # A discard overwrites the map.
-            try:
-                self._take(size_bytes, self.urgent_floor)
-            except NoSpaceError:
-                if not (self._disk.root and is_overwritten_in_place(fd)):
-                    raise
-
     def take_for_batch(self, size_bytes: int) -> bool:
         """Take the space for a batch of overwrites; False: each must ask by itself. Loop only."""
-        if self.copies_on_write:
+        self._budget -= size_bytes
+        if self._budget < 0:
+            self._budget = 0
             try:
-                self._take(size_bytes, 0)
+                # The fuller the disk, the more often it is checked.
+                self._budget = min(_STRIDE, self.check(size_bytes) // 8)
             except NoSpaceError:
                 return False
         return True
-
-    def _take(self, need_bytes: int, floor: int) -> None:
-        self._budget -= need_bytes
-        if self._budget < 0:
-            self._budget = 0
-            available = self.check(need_bytes, floor)
-            # The fuller the disk, the more often it is checked.
-            self._budget = min(_STRIDE, max(available, 0) // 8)
 
     def check(self, need_bytes: int, floor: int = 0) -> int:
         """Check free space; return what is left above the reserve after `need_bytes`. Any thread.
@@ -144,9 +92,8 @@ class SpaceGuard:
         try:
             available = self._disk.space().free - self._reserve - need_bytes
             for _ in range(_FREED_FOR_ONE):
-                if available >= floor or not (self._removed.left or self.free_spare()):
+                if available >= floor or not self.free_spare():
                     break
-                self._removed.free(1)
                 available = self._disk.space().free - self._reserve - need_bytes
         except OSError as error:
             raise NoSpaceError(f"cannot read the disk's free space: {error}") from error
@@ -156,17 +103,12 @@ class SpaceGuard:
         return available
 
     def check_inode(self) -> None:
-        """Check that one more object's file may be made. Any thread.
+        """Check that one more file may be made. Any thread.
 
         Raises NoSpaceError: only the reserve of inodes is left.
         """
         try:
             inodes = self.inodes()
-            for _ in range(_FREED_FOR_ONE):
-                if inodes.free or not (inodes.total and self._removed.left):
-                    break
-                self._removed.free(1)
-                inodes = self.inodes()
         except OSError as error:
             raise NoSpaceError(f"cannot read the disk's free inodes: {error}") from error
         if inodes.total and not inodes.free:

@@ -1,9 +1,9 @@
-"""Packed in-memory records of all objects: 36 bytes each, plus 32 for each base.
+"""Packed in-memory records of all objects: 36 bytes each, plus 16 for each pack.
 
 Always holds:
 - The cost of an operation does not grow with the number of objects: a shelf holds at most 4,096
   neighbours of one layer, and an insert or removal moves only records on that shelf.
-- Records have the format of the index file (index.py), so that file is read and written in bulk.
+- Records are as in the summaries (engine/saved_catalog.py), so a start loads them in bulk.
 """
 
 from __future__ import annotations

@@ -7,13 +7,8 @@ Always holds:
   copy after the other, so that a crash tears at most one.
 - A second copy, which is never older, stands in for a damaged one. It is in `tmp/`, which older
   versions empty at startup: they do not update it, so it must not survive them.
-- While there is an intent log it has format 6, which older versions refuse: they would lose what
-  the log holds. Their own logs come with formats 3 to 5.
-- Before an object first names a pack it gets format 4, for good: older versions would take
-  packed blocks for damaged ones.
-- Likewise format 5, before a base is first retired or an heir goes to quarantine.
-- Likewise format 7, before a block is first withheld: older versions would serve it after a crash.
-- Likewise format 8, once a segment store is complete and before it holds anything.
+- It gets format 8, which older versions refuse, once a segment store is complete and before it
+  holds anything.
 """
 
 from __future__ import annotations
@@ -46,12 +41,6 @@ WITH_LOG = 3
 """The format of a directory that is as `FORMAT` says, and has an intent log."""
 WITH_PACKS = 4
 """The format of a directory whose objects may name packs, with or without an intent log."""
-WITH_RETIRED = 5
-"""The format of a directory that may have retired bases; a field says if it has packs too."""
-WITH_CHAINED_LOG = 6
-"""The format of a directory whose log entries name what they build on; fields say the rest."""
-WITH_WITHHELD = 7
-"""The format of a directory that may have withheld blocks; as 6, but the log is optional."""
 WITH_SEGMENTS = 8
 """The format of a directory with a segment store; fields say the rest."""
 _NEWEST = WITH_SEGMENTS
@@ -67,12 +56,10 @@ class Superblock:
         node: None until the cluster gave an id.
         epoch: the highest epoch in which it was served, recorded with a short delay; 0: none yet,
             or written by an older version.
-        ended: the last consecutive runs (incarnations) that stopped cleanly; valid only while the
-            index of the last stop exists.
+        ended: the last consecutive runs (incarnations) that stopped cleanly; with object files,
+            valid only while the index of the last stop exists.
         log: the nonce of the intent log; 0: there is none.
         has_packs: objects may name packs.
-        has_retired: there may be retired bases, and heirs in quarantine.
-        is_log_chained: the intent log, if there is one, is of format 6.
         has_withheld: tables may withhold blocks.
         has_segments: the objects are in a segment store, or being converted to it.
         is_converting: beside the segment store there may be object files, which overrule it.
@@ -86,8 +73,6 @@ class Superblock:
     ended: tuple[int, ...] = ()
     log: int = 0
     has_packs: bool = False
-    has_retired: bool = False
-    is_log_chained: bool = False
     has_withheld: bool = False
     has_segments: bool = False
     is_converting: bool = False
@@ -98,12 +83,6 @@ class Superblock:
         """The directory's format number."""
         if self.has_segments:
             return WITH_SEGMENTS
-        if self.has_withheld:
-            return WITH_WITHHELD
-        if self.log and self.is_log_chained:
-            return WITH_CHAINED_LOG
-        if self.has_retired:
-            return WITH_RETIRED
         return WITH_PACKS if self.has_packs else WITH_LOG if self.log else FORMAT
 
 
@@ -113,11 +92,8 @@ def _checksum(fields: dict[str, object]) -> str:
 
 def _encode(superblock: Superblock) -> bytes:
     fields: dict[str, object] = {"format": superblock.format, **asdict(superblock)}
-    del fields["is_log_chained"]
     if not fields.pop("has_segments"):
-        del fields["has_withheld"]
-    if superblock.format < WITH_CHAINED_LOG and not fields.pop("has_retired"):
-        del fields["has_packs"]
+        del fields["has_withheld"], fields["has_packs"]
     if not superblock.log:
         del fields["log"]
     if not superblock.is_converting:
@@ -200,10 +176,10 @@ def _decode(data: bytes) -> Superblock:
             raise WrongClusterError(
                 f"the data directory has format {found}; this version knows up to {_NEWEST}"
             )
-        if found < FORMAT:
+        if found not in (FORMAT, WITH_LOG, WITH_PACKS, WITH_SEGMENTS):
             raise WrongClusterError(
-                f"the data directory has format {found}, which was never released; this version"
-                f" needs {FORMAT}: give it an empty directory, and the peers fill it"
+                f"the data directory has format {found}, which was never released: give the daemon"
+                " an empty directory, and the peers fill it"
             )
         if check != _checksum(fields):
             raise CorruptError(f"{NAME}: the checksum does not match")
@@ -215,10 +191,8 @@ def _decode(data: bytes) -> Superblock:
             int(fields.get("epoch", 0)),
             tuple(int(run) for run in fields.get("ended", ())),
             int(fields["log"] if found == WITH_LOG else fields.get("log", 0)),
-            bool(fields["has_packs"]) if found >= WITH_RETIRED else found == WITH_PACKS,
-            bool(fields["has_retired"]) if found > WITH_RETIRED else found == WITH_RETIRED,
-            found >= WITH_CHAINED_LOG,
-            bool(fields["has_withheld"]) if found > WITH_WITHHELD else found == WITH_WITHHELD,
+            bool(fields["has_packs"]) if found == WITH_SEGMENTS else found == WITH_PACKS,
+            bool(fields.get("has_withheld")),
             found == WITH_SEGMENTS,
             bool(fields.get("is_converting")),
             tuple(map(str, fields.get("lost", ()))),

@@ -19,7 +19,6 @@ from sheepfs.core.errors import (
 )
 from storaged.cold.shards import ShardName, ShardStore
 from storaged.store.disk import DiskHealth, FileDisk, make_directory
-from storaged.store.removed import RemovedFiles
 from storaged.store.reserve import SpaceGuard
 
 NAME = ShardName(pg=0x1F, pack=ID, slot=0)
@@ -30,7 +29,7 @@ FILE, PAYLOAD = FILES[0], opened(FILES)[1][0]
 def start(disk, reserve_bytes=0):
     make_directory(disk, "tmp")
     health = DiskHealth()
-    space = SpaceGuard(disk, reserve_bytes, RemovedFiles(disk, health))
+    space = SpaceGuard(disk, reserve_bytes)
     return ShardStore(disk, health, space, CLUSTER)
 
 

@@ -18,10 +18,10 @@ from sheepfs.core.geometry import data_object, make_layer, object_path
 from storaged.engine.waiting import when_ready
 from storaged.offline.offline_directory import OfflineDirectory
 from storaged.offline.salvage import Salvage
+from storaged.old_format.headers import META_OFFSET, META_SIZE
 from storaged.store import superblock
 from storaged.store.disk import FileDisk, read_file
 from storaged.store.entry import SUSPECT
-from storaged.store.format import META_OFFSET, META_SIZE
 from storaged.store.packed import UNKNOWN_PACK
 
 BASE, MIDDLE, TOP = (data_object(make_layer(serial, 1, 3), 0) for serial in (1, 2, 3))

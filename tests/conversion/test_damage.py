@@ -12,11 +12,11 @@ from sheepfs.core.errors import CorruptError, ShortageError, UsageError
 from sheepfs.core.geometry import BLOCK_SIZE, layer_of, object_path
 from sheepfs.core.withheld import WithheldError
 from storaged.conversion.inventory import DAMAGED, SUSPECT, quarantine_name
+from storaged.old_format.headers import HEADER_SIZE, META_OFFSET
 from storaged.segments.keys import SHELF
 from storaged.segments.rows import Block, Delete, Patch, Repair, quarantined
 from storaged.segments.store import QUARANTINE
 from storaged.store.disk import read_file, replace_file
-from storaged.store.format import HEADER_SIZE, META_OFFSET
 from storaged.store.packed import Fetched
 
 HEIRS = DATA | {1: NEW}

@@ -21,10 +21,11 @@ from sheepfs.core.geometry import BLOCK_SIZE, layer_of, object_path
 from storaged.conversion.inventory import NOTED, SUSPECT
 from storaged.engine.objects import SegmentObjects
 from storaged.engine.waiting import ask, when_ready
+from storaged.old_format.headers import HEADER_SIZE, META_OFFSET
 from storaged.segments.rows import NOTHING, Write
 from storaged.store.disk import read_file, replace_file
 from storaged.store.doubts import Doubts
-from storaged.store.format import HEADER_SIZE, META_OFFSET, SUMS, UNKNOWN_SUM
+from storaged.store.format import SUMS, UNKNOWN_SUM
 from storaged.store.packed import UNKNOWN_PACK
 from storaged.store.patch import PatchBuilder
 
@@ -73,7 +74,7 @@ async def pull(node, oid, source):
     builder = PatchBuilder(await node.engine.digests(oid))
     found = await source.engine.difference(oid, builder.digests)
     builder.add(found.encode())
-    await node.engine.patch(oid, builder.patch(found.version, found.lineage), int, False)
+    await node.engine.patch(oid, builder.patch(found.version, found.lineage), int)
 
 
 async def answers(node, oid):
@@ -251,7 +252,7 @@ async def test_a_new_copy_shares_the_blocks_of_a_file(is_retired):
             await when_ready(node.store.delete, BASE)
         assert disk.exists(f"{PATH}.base")
     async with serving(disk) as node:
-        await node.engine.patch(OTHER, patch, int, False)
+        await node.engine.patch(OTHER, patch, int)
         await node.finish()
         await ask(node.store.segments.settle)
         assert [await node.content(oid) for oid in (HEIR, OTHER)] == [HEIRS, DATA]

@@ -26,11 +26,12 @@ from fakes.faulty_disk import FaultyDisk
 from sheepfs.core.geometry import BLOCK_SIZE, data_object, layer_of, make_layer
 from sim.directories import copy_of
 from storaged.engine.waiting import ask
-from storaged.store import intent_format, superblock
+from storaged.old_format import intent_format
+from storaged.old_format.intent_format import NAME, REVOKE, Entry, Frame
+from storaged.old_format.replay import Replay
+from storaged.store import superblock
 from storaged.store.disk import FileDisk
 from storaged.store.format import EMPTY_TABLE, SUMS, block_sum
-from storaged.store.intent_format import NAME, REVOKE, Entry, Frame
-from storaged.store.replay import Replay
 
 LAYER, LATER, OTHER = (make_layer(serial, 5, 3) for serial in (1, 2, 3))
 A, B, HEIR, C = (data_object(*at) for at in ((LAYER, 0), (LAYER, 4), (LATER, 0), (OTHER, 8)))

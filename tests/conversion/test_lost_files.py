@@ -13,9 +13,9 @@ from sheepfs.core.geometry import BLOCK_SIZE
 from sim.directories import remove_file
 from storaged.engine.waiting import ask, when_ready
 from storaged.offline.segment_records import SegmentRecords
+from storaged.old_format.headers import META_OFFSET
 from storaged.segments.rows import NOTHING, Delete, Write
 from storaged.store.disk import FileDisk, read_file, replace_file
-from storaged.store.format import META_OFFSET
 
 
 @pytest.fixture

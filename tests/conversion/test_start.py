@@ -14,7 +14,8 @@ from sheepfs.core.errors import CorruptError
 from sheepfs.core.geometry import BLOCK_SIZE, layer_of
 from storaged.conversion.inventory import SUSPECT
 from storaged.conversion.old_directory import OldDirectory
-from storaged.store import intent_format, superblock
+from storaged.old_format import intent_format
+from storaged.store import superblock
 from storaged.store.disk import read_file, replace_file
 from storaged.store.format import block_sum
 

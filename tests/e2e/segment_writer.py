@@ -8,7 +8,7 @@ from pathlib import Path
 
 import trio
 
-from benchmarks.stores import segment_store
+from e2e.running_store import segment_store
 from sheepfs import poller
 from storaged.segments import files
 

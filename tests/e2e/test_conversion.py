@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import json
+import os
 import random
 import subprocess
 from hashlib import sha256
@@ -56,6 +57,36 @@ def test_a_stored_cluster_is_converted(tmp_path):
         wait_converted(cluster)
         assert not [*cluster.directory.glob("*/objects/*/*/*")]
         assert digests(mounted, SHA256) == SHA256
+
+
+def test_a_daemon_without_room_to_convert_exits_and_the_release_serves_again(tmp_path):
+    if reason := missing("ext4"):
+        pytest.skip(reason)
+    cluster = QuickCluster(tmp_path / "data", node_count=1)
+    cluster.env = former = unpack("31ff734b", tmp_path / "former")
+    drive = LosableDisk(tmp_path / "image", tmp_path / "disk", "ext4", "64M")
+    cluster.node_directory = lambda _: drive.path
+    try:
+        with running(cluster, tmp_path / "mnt") as mounted:
+            cluster.sheepctl("vdi", "create", "vm", "4M", "--copies", "1")
+            with (mounted.path / "vm.raw").open("r+b", 0) as file:
+                file.write(b"old")
+                os.fsync(file.fileno())
+            cluster.env = OURS
+            told = cluster.sheepctl("cluster", "upgrade", check=False)
+            assert (told.returncode, told.stdout) == (1, "")
+            assert "node 1 lacks" in told.stderr
+            (node := cluster.nodes[1]).stop()
+            node.env = OURS
+            cluster.start_node(1, wait=False)
+            wait_for(lambda: node.exit_code is not None, 60, "the daemon to end")
+            assert node.exit_code == 2
+            assert "MiB more must be free" in node.last_words()
+            node.env = former
+            cluster.start_node(1)
+            assert (mounted.path / "vm.raw").read_bytes()[:3] == b"old"
+    finally:
+        drive.unmount()
 
 
 def make_packed_family(mounted):

@@ -1,5 +1,6 @@
 """Files on a real file system, whose disk loses what no cache flush has covered."""
 
+import ctypes
 import gc
 import os
 
@@ -8,7 +9,6 @@ import pytest
 from e2e.power import LosableDisk, missing
 from sheepctl.setup import steps
 from sheepfs.identity import files
-from storaged.store.disk import FileDisk
 
 
 @pytest.fixture(params=["ext4", "xfs"])
@@ -32,7 +32,8 @@ def test_the_device_loses_what_was_written_back_but_not_flushed(losable):
         file.write(b"a" * 4096)
         os.fsync(file.fileno())
         os.pwrite(file.fileno(), b"b" * 4096, 0)
-        FileDisk(losable.path).write_out(file.fileno())
+        whole, write_and_wait = (ctypes.c_int64(0),) * 2, 6
+        assert not ctypes.CDLL(None).sync_file_range(file.fileno(), *whole, write_and_wait)
     power_cycle(losable)
     assert (losable.path / "file").read_bytes() == b"a" * 4096
 

@@ -12,8 +12,8 @@ import pytest
 from segments.rig import MEDIUM, SMALL, audit, block, oid
 from segments.test_model import Story
 
-from benchmarks.stores import segment_store
 from e2e.power import LosableDisk, missing
+from e2e.running_store import segment_store
 from e2e.soak import SOAK, slow
 from sheepfs import poller
 from sheepfs.core.errors import NoSpaceError

@@ -9,7 +9,7 @@ from typing import NoReturn
 from fakes.drive import Drive
 from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.core.wire import Buffer
-from storaged.store.base_store import BaseStore
+from storaged.engine.objects import SegmentObjects
 
 
 class BadSectors:
@@ -18,7 +18,7 @@ class BadSectors:
     `left`: their numbers. Wait for `Drive.is_in_place` first.
     """
 
-    def __init__(self, store: BaseStore, oid: int, *blocks: int) -> None:
+    def __init__(self, store: SegmentObjects, oid: int, *blocks: int) -> None:
         self.left = set(blocks)
         disk = store.directory.disk
         drive = Drive(disk.root)

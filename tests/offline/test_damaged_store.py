@@ -27,12 +27,13 @@ from storaged.conversion.inventory import END, SUSPECT
 from storaged.offline.damaged_store import DamagedStore
 from storaged.offline.offline_directory import OfflineDirectory
 from storaged.offline.readonly import ReadOnlyDisk
+from storaged.old_format.headers import META_OFFSET
 from storaged.segments.files import TABLES
 from storaged.segments.keys import record_key
 from storaged.segments.record import FIRST_PAGE, PAGE_SLOTS
 from storaged.segments.rows import NOTHING, Block, Write
 from storaged.store import superblock
-from storaged.store.format import META_OFFSET, block_sum
+from storaged.store.format import block_sum
 
 BASE, HEIR, LATE = oid(1), oid(2), oid(3)
 SMALL = [oid(4, index) for index in range(1, 100)]

@@ -24,9 +24,10 @@ from sheepfs.core.errors import CorruptError, SheepError, UsageError, WrongClust
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE, data_object, format_oid, make_layer
 from storaged.offline.offline_directory import OfflineDirectory
 from storaged.offline.salvage import Salvage, Salvaged
+from storaged.old_format.headers import META_OFFSET
 from storaged.segments.rows import Block, Patch
 from storaged.store import superblock
-from storaged.store.format import META_OFFSET, UNKNOWN_SUM
+from storaged.store.format import UNKNOWN_SUM
 from storaged.store.token_log import SECOND
 
 LAYER = make_layer(4, 1, 3)

@@ -8,7 +8,7 @@ from sheepfs.core.errors import Status
 from sheepfs.core.wire import Op
 from sheepfs.net.link import next_request
 from storaged.engine.waiting import ask
-from storaged.replica.reads import BATCH
+from storaged.replica.segment_reads import BATCH
 
 
 async def read_together(router, blocks):

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
+from sheepfs.kernels.local_blocks import is_cached, read_cached
 from sheepfs.replication.cached_file import CachedFile
 from storaged.store.disk import FileDisk
 
@@ -25,13 +26,17 @@ def bytes_from_disk() -> int:
     return int(counters.read_text().split("read_bytes:")[1].split()[0])
 
 
+def read(file, offset, size):
+    return read_cached(file.fd, file.address, offset, size)
+
+
 def evict(path: Path) -> None:
     """Drop a file from the page cache."""
     with path.open("rb", 0) as file:
         os.fsync(file.fileno())
         os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
     with closing(CachedFile(str(path))) as probe:
-        if probe.is_cached(0, BLOCK_SIZE):
+        if is_cached(probe.address, BLOCK_SIZE):
             pytest.skip("not applicable: this file system keeps its files in memory")
 
 
@@ -48,9 +53,9 @@ def file(path: Path) -> Iterator[CachedFile]:
 
 
 def test_all_of_a_cached_file_is_read_and_nothing_beyond(file: CachedFile) -> None:
-    assert all(file.read(offset, BLOCK_SIZE) == DATA for offset in OFFSETS)
-    assert file.read(0, OBJECT_SIZE) == DATA * len(OFFSETS)
-    assert file.read(OBJECT_SIZE - BLOCK_SIZE, 2 * BLOCK_SIZE) is None
+    assert all(read(file, offset, BLOCK_SIZE) == DATA for offset in OFFSETS)
+    assert read(file, 0, OBJECT_SIZE) == DATA * len(OFFSETS)
+    assert read(file, OBJECT_SIZE - BLOCK_SIZE, 2 * BLOCK_SIZE) is None
 
 
 @pytest.mark.parametrize("size", [BLOCK_SIZE, 64 * BLOCK_SIZE])
@@ -64,7 +69,7 @@ def test_a_stream_leaves_all_readahead_to_the_daemon(
     fd = disk.open(path.name)
     for offset in range(0, OBJECT_SIZE, size):
         before = bytes_from_disk()
-        data = file.read(offset, size)
+        data = read(file, offset, size)
         assert bytes_from_disk() == before
         if data is None:
             disk.prefetch(fd, ahead, offset)
@@ -79,9 +84,9 @@ def test_a_block_among_missing_ones_is_read_at_the_first_try(path: Path, file: C
     fd = disk.open(path.name)
     assert disk.pread(fd, BLOCK_SIZE, 0) == DATA
     disk.close(fd)
-    assert file.read(0, BLOCK_SIZE) == DATA
-    assert file.read(BLOCK_SIZE, BLOCK_SIZE) is None
-    assert file.read(0, 2 * BLOCK_SIZE) is None
+    assert read(file, 0, BLOCK_SIZE) == DATA
+    assert read(file, BLOCK_SIZE, BLOCK_SIZE) is None
+    assert read(file, 0, 2 * BLOCK_SIZE) is None
 
 
 def test_an_empty_file_is_refused_and_closed(path: Path) -> None:

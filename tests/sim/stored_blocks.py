@@ -18,9 +18,9 @@ from sheepfs.core.geometry import (
 )
 from sheepfs.core.stripes import is_pack
 from sim.directories import copy_of
+from storaged.old_format.headers import META_SIZE, decode_header
 from storaged.segments import keys
 from storaged.segments.draft import RETIRED_BLOCK
-from storaged.store.format import META_SIZE, decode_header
 
 _NAMES = range(4 * keys.HIDDEN), 1 << 30
 

@@ -31,13 +31,6 @@ def test_what_was_written_is_read_back_and_gaps_are_zeros(disk: Disk) -> None:
     disk.close(fd)
 
 
-def test_what_is_written_out_stays(disk: Disk) -> None:
-    fd = _make(disk, "a", b"x" * 8192)
-    disk.write_out(fd)
-    assert disk.pread(fd, 9000, 0) == b"x" * 8192
-    disk.close(fd)
-
-
 def test_what_was_just_written_is_in_memory(disk: Disk) -> None:
     fd = _make(disk, "a", b"x" * 8192)
     buffer = bytearray(4096)

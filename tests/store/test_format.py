@@ -11,24 +11,25 @@ from xxhash import xxh3_64_intdigest
 
 from sheepfs.core.errors import CorruptError
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, MAX_LAYER
-from storaged.store.format import (
+from storaged.old_format.headers import (
     META_OFFSET,
     META_SIZE,
+    Header,
+    decode_header,
+    decode_meta,
+    encode_meta,
+)
+from storaged.store.format import (
     SUMS,
     TABLE_SIZE,
     ZERO_BLOCK,
-    Header,
     Sources,
     SourcesLostError,
-    bitmap_of,
+    bitmap,
     block_sum,
     block_sums,
     blocks_in,
     cluster_hash,
-    decode_header,
-    decode_meta,
-    encode_meta,
-    mismatches,
 )
 
 _HEADER = Header(
@@ -186,21 +187,8 @@ def test_zero_blocks_have_the_entry_zero() -> None:
     assert sums == [xxh3_64_intdigest(block), 0, xxh3_64_intdigest(block)]
 
 
-def test_mismatches_names_wrong_and_missing_blocks() -> None:
-    data = random.Random(2).randbytes(4 * BLOCK_SIZE)
-    sums = tuple(block_sums(memoryview(data)))
-    assert mismatches(memoryview(data), sums) == []
-    bad = bytearray(data)
-    bad[BLOCK_SIZE] ^= 1
-    assert mismatches(memoryview(bad), sums) == [1]
-    assert mismatches(memoryview(data)[: 2 * BLOCK_SIZE + 5], sums) == [2, 3]
-    assert mismatches(memoryview(b""), sums) == [0, 1, 2, 3]
-
-
 @given(st.sets(st.integers(0, BLOCKS_PER_OBJECT - 1)))
 def test_bitmaps_name_the_blocks(numbers: set[int]) -> None:
-    sums = [int(i in numbers) for i in range(BLOCKS_PER_OBJECT)]
-    bitmap = bitmap_of(sums)
-    assert len(bitmap) == 128
-    assert blocks_in(bitmap) == sorted(numbers)
+    assert len(bitmap(numbers)) == 128
+    assert blocks_in(bitmap(numbers)) == sorted(numbers)
     assert TABLE_SIZE == 8 * BLOCKS_PER_OBJECT

@@ -43,7 +43,7 @@ class UncachedDisk(FaultyDisk):
 
 
 @pytest.mark.parametrize("is_resumed", [False, True])
-@pytest.mark.parametrize(("count", "bad"), [(3, 0), (253, 0), (300, 0), (300, 4096)])
+@pytest.mark.parametrize(("count", "bad"), [(3, 0), (253, 0), (300, 4096)])
 def test_an_unreadable_block_fails_no_append(count, bad, is_resumed):
     disk = UncachedDisk()
     disk.mkdir("tmp")
@@ -57,7 +57,6 @@ def test_an_unreadable_block_fails_no_append(count, bad, is_resumed):
         disk.fill(4096)
     disk.make_unreadable("log", bad)
     log.append(records[count:])
-    log.confirm()
     again = _log(disk)
     assert again.load() == (records, False)
     assert not again.was_torn

@@ -97,7 +97,7 @@ async def test_a_resync_moves_the_data_that_differs_and_keeps_it_withheld(make, 
     with lent(source.store):
         difference = await source.engine.difference(BASE, digests)
     assert set(difference.differs) == {i for i in REAL if has.get(i) != DATA.get(i)}
-    await target.engine.patch(BASE, patch_of(digests, difference), int, False)
+    await target.engine.patch(BASE, patch_of(digests, difference), int)
     await assert_withheld(target)
 
 
@@ -116,7 +116,7 @@ async def test_a_copy_comes_back_from_quarantine_withheld():
     await when_ready(node.store.quarantine, BASE)
     (item,) = await node.engine.put_aside()
     kept = await node.engine.kept_content(BASE, item.name, True)
-    await node.engine.patch(BASE, patch_of(EMPTY_TABLE, kept), int, False)
+    await node.engine.patch(BASE, patch_of(EMPTY_TABLE, kept), int)
     await assert_withheld(node)
 
 

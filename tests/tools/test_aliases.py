@@ -12,8 +12,30 @@ import pytest
 REPOSITORY = Path(__file__).parents[2]
 RELEASE = "b71d4b1"
 PACKAGES = ("sheepfs", "storaged", "tools/sheepctl", "tools/ebs", "tools/console", "tools/local")
-GONE = {"storaged.replica.resync_from_peer:Children", "storaged.space.emptypools:waiting_pools"}
+GONE = {
+    "storaged.recovery.recovery": "MARK_AT_ONCE",
+    "storaged.replica.replica": "as_buffer",
+    "storaged.replica.resync_from_peer": "Children",
+    "storaged.replica.trust": "copy_map",
+    "storaged.space.emptypools": "waiting_pools",
+    "storaged.store.directory": "DataDirectory",
+    "storaged.store.doubts": "Doubter",
+    "storaged.store.entry": "Overlay OpenFile open_overlay",
+    "storaged.store.format": "mismatches bitmap_of",
+    "storaged.store.index": "INDEX MAX_CHANGES IndexKind Index",
+    "storaged.store.objects": "ObjectStore",
+    "storaged.store.reader": "HOLE MISSING Reader",
+    "storaged.store.removed": "RemovedFiles",
+    "storaged.store.startup": "complete",
+}
 """Internals of the daemon whose jobs no longer exist."""
+GONE_MODULES = {
+    "sheepfs.replication.local_copies",
+    "storaged.replica.durability",
+    *(f"storaged.store.{name}" for name in ("dirtylog", "flush", "open_files")),
+    *(f"storaged.store.{name}" for name in ("patcher", "sharing", "writer")),
+}
+"""Those that only served a file for each object."""
 
 
 def released_modules():
@@ -43,9 +65,10 @@ def test_every_released_name_imports():
     assert {
         f"{module}:{name}"
         for module, tree in released_modules()
+        if module not in GONE_MODULES
         for name in public_names(tree)
         if not hasattr(importlib.import_module(module), name)
-    } == GONE
+    } == {f"{module}:{name}" for module, names in GONE.items() for name in names.split()}
 
 
 def test_an_old_path_is_the_new_module_itself():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
@@ -13,7 +14,7 @@ from sheepctl.commands.cluster_upgrade import behind
 from sheepfs import __version__
 from sheepfs.api.session import Answers
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState, PlacementGroup
-from sheepfs.core.errors import UsageError
+from sheepfs.core.errors import NoSpaceError, UsageError
 
 
 def map_of(*addresses: str) -> ClusterMap:
@@ -67,3 +68,30 @@ async def test_nobody_waits_for_what_never_comes(
     printed = capsys.readouterr()
     assert "Now 10.0.0.1" in printed.out
     assert "while node 1 restarts, 1 groups of 1 copies" in printed.err
+
+
+def session_of(status):
+    async def cluster_map():
+        return map_of("host1:7000")
+
+    async def statuses(_):
+        return {1: status}
+
+    return SimpleNamespace(cluster_map=cluster_map, statuses=statuses)
+
+
+async def test_a_node_without_room_to_convert_is_not_restarted(monkeypatch, capsys):
+    monkeypatch.delenv("SHEEPFS_PREALLOCATE_MIB", raising=False)
+    full = {"version": "0.1.0", "total": 1 << 40, "free": 100 << 20, "objects": 1024}
+    with pytest.raises(NoSpaceError, match="node 1 lacks 732 MiB"):
+        await cluster_upgrade._lead_through(session_of(full), "host1", [1])
+    assert not capsys.readouterr().out
+    cluster_upgrade._check_room({1: full | {"format": 8}, 2: full | {"free": 832 << 20}}, [1, 2])
+
+
+async def test_a_node_that_stays_away_holds_up_the_others_and_is_named(autojump_clock, capsys):
+    with pytest.raises(trio.TooSlowError), trio.fail_after(60):
+        await cluster_upgrade._lead_through(session_of("no answer"), "host1", [1])
+    assert capsys.readouterr().err.count("node 1, which does not answer") == 1
+    statuses = {1: {"version": "0.1.0"}, 2: "no answer"}
+    assert list(behind(map_of("a:1", "b:1"), statuses, "0.2.0")) == ["b", "a"]

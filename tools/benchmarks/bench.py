@@ -34,7 +34,6 @@ SUBCOMMANDS = (
     "cold",
     "stalls",
     "layouts",
-    "stores",
 )
 EPILOG = (
     "`tools/bench recovery` measures recovery, on a cluster of its own, `tools/bench growth` what"
@@ -44,7 +43,7 @@ EPILOG = (
     " workloads` large, snapshotted and cold disks, `tools/bench proxmox` how fast Proxmox VE"
     " lists disks, `tools/bench backup` backups beside restic, `tools/bench cold` cold pools"
     " against their targets, `tools/bench stalls` waits under real faults, `tools/bench layouts`"
-    " models of store layouts, `tools/bench stores` both stores in turn: see their --help."
+    " models of store layouts: see their --help."
 )
 
 

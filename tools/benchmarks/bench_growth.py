@@ -28,9 +28,7 @@ from benchmarks.own_directory import place_for, run_in, say
 from sheepctl.quickstart.local_cluster import LocalCluster, direct_opener
 from sheepctl.quickstart.processes import wait_for
 from sheepfs.core.geometry import OBJECT_SIZE
-from storaged.engine.opening import FILES, VARIABLE
-from storaged.store.directory import DataDirectory
-from storaged.store.objects import ObjectStore
+from storaged.engine.opening import open_store
 
 COPIES = 2
 GROUPS = 256
@@ -56,7 +54,6 @@ class Node:
 
     def __init__(self, directory: Path) -> None:
         self.cluster = LocalCluster(directory, node_count=2)
-        self.cluster.env[VARIABLE] = FILES  # `fill` writes object files.
         self.data = self.cluster.node_directory(1)
         self._notes = directory / "turns"
         self._read = 0
@@ -180,7 +177,7 @@ def start(directory: Path, is_clean: bool) -> dict[str, float]:
     """Open the data directory and leave it as asked; return seconds, objects, bytes for each."""
     before = _resident_bytes()
     began = time.monotonic()
-    store = ObjectStore(DataDirectory.open(directory))
+    store = open_store(directory, "", GROUPS)
     seconds = time.monotonic() - began
     taken = _resident_bytes() - before
     count = store.usage().objects
@@ -208,9 +205,9 @@ def starts(data: Path, count: int) -> dict[str, Any]:
     began = time.monotonic()
     deleted = min(count // 4, DELETED)
     oids = chain(objects_of(0, COPIES, deleted), objects_of(1, COPIES, count - deleted))
-    fill(data, DataDirectory.cluster_of(data), oids, COPIES, GROUPS)
+    fill(data, oids)
     results: dict[str, Any] = {"objects": count, "made_s": time.monotonic() - began}
-    say("the first start reads all headers")
+    say("the first start reads all of the index")
     results["without_index"] = in_new_process(start, data, False)
     results["is_cold"] = drop_caches()
     say("start after a crash")
@@ -224,7 +221,7 @@ def starts(data: Path, count: int) -> dict[str, Any]:
 def measure(directory: Path, count: int, is_short: bool) -> dict[str, Any]:
     """Run it all; if `is_short`, only what needs no cluster."""
     if is_short:
-        ObjectStore(DataDirectory.open(directory, cluster="growth", create=True)).close(clean=False)
+        open_store(directory, "growth", GROUPS).close(clean=False)
         return starts(directory, count)
     node = Node(directory)
     try:
@@ -248,7 +245,7 @@ def table(results: dict[str, Any]) -> str:
     rows = {
         f"start after a crash, {how}": f"{results['crash']['seconds']:.1f} s",
         f"start after a clean stop, {how}": f"{results['clean']['seconds']:.1f} s",
-        "start without an index": f"{results['without_index']['seconds']:.0f} s",
+        "start without summaries": f"{results['without_index']['seconds']:.0f} s",
         "memory for each object": f"{results['crash']['bytes_each']:.0f} bytes",
     }
     if family := results.get("family"):

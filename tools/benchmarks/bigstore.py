@@ -1,23 +1,22 @@
-"""A data directory with very many objects, made by writing their files as the store would."""
+"""A data directory with very many objects."""
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
+from itertools import islice
 from pathlib import Path
 
+from sheepfs.core.errors import SheepError
 from sheepfs.core.geometry import (
     BLOCK_SIZE,
-    BLOCKS_PER_OBJECT,
     data_object,
-    format_oid,
     make_layer,
-    pg_of,
 )
-from storaged.store.format import META_OFFSET, SUMS, Header, block_sum, cluster_hash, encode_meta
+from storaged.engine.directory import SegmentDirectory
+from storaged.segments.rows import NOTHING, Write
 
-BYTES_OF_AN_OBJECT = 4 * BLOCK_SIZE
-"""On the disk: one block of data, the header and the table."""
+BYTES_OF_AN_OBJECT = 2 * BLOCK_SIZE
+"""On the disk: one block of data, and at most as much of the index."""
 FIRST_SERIAL = 2
 """Of the layer of a cluster's first VDI."""
 
@@ -29,32 +28,17 @@ def objects_of(number: int, copies: int, count: int) -> Iterator[int]:
     return (data_object(layer, index) for index in range(count))
 
 
-def fill(directory: Path, cluster: str, oids: Iterator[int], copies: int, groups: int) -> None:
-    """Write object files of one block each into a data directory that no daemon has open.
-
-    Args:
-        cluster: id of the cluster that the directory belongs to.
-        copies: the pool of the objects.
-        groups: placement groups that it has.
-    """
-    owner = cluster_hash(cluster)
+def fill(path: Path, oids: Iterator[int]) -> None:
+    """Write objects of one block each into a data directory that no daemon has open."""
     block = b"growth".ljust(BLOCK_SIZE, b".")
-    last = BLOCKS_PER_OBJECT - 1
-    # The last block lies right before the header: one write makes the file.
-    table = SUMS[BLOCKS_PER_OBJECT].pack(*[0] * last, block_sum(block))
-    places: dict[int, int] = {}
-    for oid in oids:
-        pg = pg_of(oid, groups)
-        place = places.get(pg)
-        if place is None:
-            path = directory / "objects" / str(copies) / f"{pg:04x}"
-            path.mkdir(parents=True, exist_ok=True, mode=0o700)
-            place = places[pg] = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-        data = block + encode_meta(Header(oid, 1 << 40 | 1, 0, copies, pg, 1, owner), table)
-        fd = os.open(format_oid(oid), os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=place)
-        try:
-            os.pwrite(fd, data, META_OFFSET - BLOCK_SIZE)
-        finally:
-            os.close(fd)
-    for place in places.values():
-        os.close(place)
+    rows = (Write(oid, 0, block, 0, 1 << 40 | 1, NOTHING) for oid in oids)
+    replies: list[list[SheepError | None] | SheepError] = []
+    directory = SegmentDirectory.open(path)
+    try:
+        while batch := list(islice(rows, 256)):
+            directory.segments.apply(batch, replies.append)
+            reply = replies.pop()
+            for error in filter(None, reply if isinstance(reply, list) else [reply]):
+                raise error
+    finally:
+        directory.close()

@@ -26,11 +26,11 @@ IDLE_CORES = 0.1
 IDLE_FOR_S = 0.25
 IDLE_WITHIN_S = 60.0
 _WITHOUT_LOCAL_READS = """
-from sheepfs.replication.local_copies import LocalCopies
-assert LocalCopies.asked
-LocalCopies.asked = lambda *_: None
 from sheepfs.replication import object_reader
-if hasattr(object_reader, "local_segments"):
+if hasattr(object_reader, "LocalCopies"):
+    assert object_reader.LocalCopies.asked
+    object_reader.LocalCopies.asked = lambda *_: None
+if hasattr(object_reader, "local_segments") or not hasattr(object_reader, "LocalCopies"):
     from sheepfs.replication.local_segments import LocalSegments
     assert LocalSegments._add
     LocalSegments._add = lambda *_: None

@@ -28,10 +28,9 @@ from storaged.segments.keys import SHELF
 from storaged.segments.rows import Block, Contents, Table
 from storaged.store.base_store import PutAside
 from storaged.store.doubts import Ballot, Doubts
-from storaged.store.entry import CORRUPT, Place
+from storaged.store.entry import CORRUPT, Checked, Place
 from storaged.store.format import SUMS, Sources
 from storaged.store.patch import Difference, Patch, nothing_but_damage
-from storaged.store.reader import Checked
 
 
 class ConvertingEngine(SegmentEngine):
@@ -139,11 +138,9 @@ class ConvertingEngine(SegmentEngine):
         await when_ready(self._resolve, evidence, (version, lineage), blocks)
         await ask(self._segments.commit)
 
-    async def patch(
-        self, oid: int, patch: Patch, floor: Callable[[], int], data_first: bool
-    ) -> None:
+    async def patch(self, oid: int, patch: Patch, floor: Callable[[], int]) -> None:
         if not (evidence := await self._evidence(oid, with_data=False)):
-            await super().patch(oid, patch, floor, data_first)
+            await super().patch(oid, patch, floor)
             return
         blocks, addresses = evidence.patched(patch), evidence.read.table.addresses
         growth = sum(bool(b.data) - bool(addresses[n]) for n, b in blocks.items() if not b.holder)

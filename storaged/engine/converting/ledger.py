@@ -20,8 +20,9 @@ from sheepfs.core.geometry import is_map_object, pg_of, pool_of
 from storaged.conversion.converter import Converted
 from storaged.conversion.inventory import NOTED, OldFile
 from storaged.conversion.notes import Fact, Note, is_placeholder
-from storaged.conversion.old_directory import Indexed, Meta, OldDirectory
+from storaged.conversion.old_directory import Meta, OldDirectory
 from storaged.engine.directory import SegmentDirectory
+from storaged.old_format.index import Indexed
 from storaged.segments.files import LOG
 from storaged.segments.keys import HIDDEN, RECORD, SHELF, name_in
 from storaged.segments.listing import stat_of

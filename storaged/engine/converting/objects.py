@@ -40,12 +40,16 @@ class ConvertingObjects(SegmentObjects):
         self.ledger = ledger = Ledger(directory, pg_count)
         self.unready = ledger
         self.worker = Worker(directory, ledger)
-        self.status = self.worker.status
-        self.own_work = lambda: self.worker.awaited_blocks
         self._peeked: dict[int, Table] = {}
         self._moving: dict[int, int] = {}
         """Suspects on their way to quarantine -> their names there."""
         self.segments.watch(lambda puts: self.mirror.follow(ledger.sift(puts)))
+
+    def status(self) -> dict[str, object]:
+        return self.worker.status()
+
+    def own_work(self) -> int:
+        return self.worker.awaited_blocks
 
     async def run(self, turn: Turn) -> None:
         """Convert all, and then get out of the way."""

@@ -11,14 +11,18 @@ from sheepfs import __version__
 from sheepfs.api.nodes import look_without, say_without
 from sheepfs.api.session import Answers, Session, open_session
 from sheepfs.core.clustermap import ClusterMap, endpoint
-from sheepfs.core.errors import UsageError
+from sheepfs.core.errors import NoSpaceError, UsageError
 from sheepfs.metadata.identities import Identities
 from sheepfs.version import age_key
+from storaged.conversion.beginning import room_to_convert
+from storaged.segments.sizes import Sizes
 
 POLL_S = 1.0
+SILENT_POLLS = 10
+"""A node that has not answered so many times is doing more than an ordinary restart."""
 CONVERSION = (
     "a node that still has object files converts them at its restart, and older versions then"
-    " refuse its directory. SHEEPFS_ENGINE=files puts that off: see docs/upgrade.md"
+    " refuse its directory: see docs/upgrade.md"
 )
 Hosts = dict[str, list[int]]
 """Address of a host -> nodes there."""
@@ -45,6 +49,7 @@ async def cluster_upgrade(arguments: Namespace) -> int:
 async def _lead_through(session: Session, host: str, nodes: list[int]) -> None:
     """Wait until a host may be upgraded, and then until it is."""
     names = ", ".join(map(str, nodes))
+    _check_room(await session.statuses(await session.cluster_map()), nodes)
     told = False
     while (without := await look_without(session, nodes)).may_change:
         if not told:
@@ -58,10 +63,36 @@ async def _lead_through(session: Session, host: str, nodes: list[int]) -> None:
     )
     if without.stopped:
         say(f"while node {names} restarts, {say_without(without)}")
-    left = await _behind(session)
-    while host in left:
+    polls = 0
+    while True:
+        statuses = await session.statuses(cluster_map := await session.cluster_map())
+        if not (left := behind(cluster_map, statuses, __version__).get(host)):
+            return
+        silent = [str(node) for node in left if isinstance(statuses[node], str)]
+        polls = polls + 1 if silent else 0
+        if polls == SILENT_POLLS:
+            say(
+                f"waiting for node {', '.join(silent)}, which does not answer: restart no other"
+                " host. Its log tells why, such as no room to convert:"
+                " journalctl -u 'sheepfs-storaged@*'"
+            )
         await trio.sleep(POLL_S)
-        left = await _behind(session)
+
+
+def _check_room(statuses: Answers, nodes: list[int]) -> None:
+    """Raise NoSpaceError if one of these nodes would refuse to convert its object files."""
+    for node in nodes:
+        status = statuses.get(node, "")
+        if isinstance(status, str) or "format" in status or "total" not in status:
+            continue
+        total, free = status["total"], status["free"]
+        lack = room_to_convert(Sizes.of_drive(total), status["objects"], total - free) - free
+        if lack > 0:
+            raise NoSpaceError(
+                f"node {node} lacks {-(-lack >> 20)} MiB to convert its data directory, so the new"
+                " version would not start there. Delete disks, lower its weight or grow its file"
+                " system, and run this again"
+            )
 
 
 async def _behind(session: Session) -> Hosts:
@@ -74,7 +105,7 @@ async def _behind(session: Session) -> Hosts:
 
 
 def behind(cluster_map: ClusterMap, statuses: Answers, version: str) -> Hosts:
-    """Return the hosts with nodes that run an older version or do not answer.
+    """Return the hosts with nodes that do not answer, then those with older versions.
 
     Raises UsageError: one is newer than `version`.
     """
@@ -90,4 +121,5 @@ def behind(cluster_map: ClusterMap, statuses: Answers, version: str) -> Hosts:
         if theirs != version:
             host = endpoint(node.address).rpartition(":")[0]
             found.setdefault(host, []).append(node.id)
-    return found
+    silent = {node for node, status in statuses.items() if isinstance(status, str)}
+    return dict(sorted(found.items(), key=lambda item: silent.isdisjoint(item[1])))

@@ -7,8 +7,6 @@ file's first two blocks is a label with the size that it has at least.
 Always holds:
 - One bad block loses no entry, and the data of at most one, whose checksum is still known.
 - A VM's data never passes for a header: the checksum is seeded with a nonce that no VM knows.
-- Golden bytes in tests/store/test_intent_log.py pin the layout; a change needs a new format number
-  in the superblock.
 """
 
 from __future__ import annotations
@@ -25,20 +23,15 @@ from sheepfs.core.wire import Buffer
 NAME = "intent.log"
 UNLABELLED = "intent.unlabelled"
 """An empty file: a replay has checked the labels, and freed them for their room."""
-SPENT = "intent.spent"
-"""Its name once nothing depends on it, if there was no room to say so in the superblock."""
-MAGIC = b"SHEEPIN2"
+MAGIC = b"SHEEPINT"
 _LABEL_MAGIC = b"SHEEPLEN"
 LABELS = 2
 REVOKE = 0xFFFF
 """In place of a block number: the object's entries numbered below `version` are void."""
 _SUM = struct.Struct("<Q")
 _HEADER = struct.Struct("<QQQQI")
-_ENTRY = struct.Struct("<QQQIHHB3xQI")
-_ENTRIES = {MAGIC: _ENTRY, b"SHEEPINT": struct.Struct("<QQQIHHB3x")}
-"""By a header's magic. Entries of formats 3 to 5 do not name the state that they build on."""
+_ENTRY = struct.Struct("<QQQIHHB3x")
 _START = len(MAGIC) + _SUM.size
-ENTRIES_PER_FRAME = (BLOCK_SIZE - _START - _HEADER.size) // _ENTRY.size
 
 
 class Entry(NamedTuple):
@@ -48,8 +41,6 @@ class Entry(NamedTuple):
         version: the object's, at that flush.
         check: the block's entry in the object's table.
         place: the block of the log that has the data.
-        prev, lineage: the state that the flush builds on: its blocks are all that the object
-            lacks at this version. 0: unknown.
     """
 
     oid: int
@@ -59,8 +50,6 @@ class Entry(NamedTuple):
     block: int
     pg: int
     pool: int
-    prev: int = 0
-    lineage: int = 0
 
 
 class Frame(NamedTuple):
@@ -92,21 +81,13 @@ def decode_label(nonce: int, block: bytes) -> int | None:
     return blocks if block == encode_label(nonce, blocks) else None
 
 
-def encode_frame(nonce: int, frame: Frame) -> bytes:
-    """Return a frame's header block."""
-    fields = _HEADER.pack(frame.first, frame.begin, frame.end, frame.floor, len(frame.entries))
-    body = b"".join([fields, *[_ENTRY.pack(*entry) for entry in frame.entries]])
-    return (MAGIC + _SUM.pack(xxh3_64_intdigest(body, nonce)) + body).ljust(BLOCK_SIZE, b"\0")
-
-
 def decode_frame(nonce: int, block: Buffer) -> Frame | None:
     """Return the frame whose header this block is; None if it is data, or damaged."""
-    layout = _ENTRIES.get(bytes(block[: len(MAGIC)]))
-    if len(block) != BLOCK_SIZE or layout is None:
+    if len(block) != BLOCK_SIZE or block[: len(MAGIC)] != MAGIC:
         return None
     first, begin, end, floor, count = _HEADER.unpack_from(block, _START)
-    body = block[_START : _START + _HEADER.size + count * layout.size]
+    body = block[_START : _START + _HEADER.size + count * _ENTRY.size]
     if _SUM.unpack_from(block, len(MAGIC)) != (xxh3_64_intdigest(body, nonce),):
         return None
-    entries = [Entry(*fields) for fields in layout.iter_unpack(body[_HEADER.size :])]
+    entries = [Entry(*fields) for fields in _ENTRY.iter_unpack(body[_HEADER.size :])]
     return Frame(first, begin, end, floor, entries)

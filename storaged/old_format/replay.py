@@ -7,8 +7,6 @@ Always holds:
 - A replayed object looks as if its last logged flush had synced its file, and is a suspect like
   any other. It gets that flush's version even if its header has a later one, whose data may be
   missing.
-- A file that is older than what a flush builds on gets its blocks, but never its version: the
-  drive has lost writes in between, and a peer's copy must win.
 - A block whose logged data is damaged still gets its checksum, so that peers are asked for it.
   If entries may be lost, no marked object's table is trusted. A revocation may be among them, so
   a block that is intact under a later header then stays.
@@ -28,21 +26,12 @@ from xxhash import xxh3_64_intdigest
 from sheepfs.core.errors import CorruptError
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT
 from sheepfs.core.runs import ranges
-from storaged.store import startup
-from storaged.store.disk import Disk, copies_on_write, fits, must_succeed, read_around, write_all
-from storaged.store.entry import StoredObject
-from storaged.store.format import (
-    EMPTY_TABLE,
+from storaged.old_format import names
+from storaged.old_format.headers import (
     HEADER_SIZE,
     LOST_BLOCK,
     META_OFFSET,
     META_SIZE,
-    SUMS,
-    ZERO_BLOCK,
-    Header,
-    Sources,
-    SourcesLostError,
-    block_sum,
     decode_first_sector,
     decode_header,
     encode_meta,
@@ -50,16 +39,25 @@ from storaged.store.format import (
     unchecked_table,
     with_first_sector,
 )
-from storaged.store.intent_format import (
+from storaged.old_format.intent_format import (
     LABELS,
     NAME,
     REVOKE,
-    SPENT,
     UNLABELLED,
     Entry,
     Frame,
     decode_frame,
     decode_label,
+)
+from storaged.store.disk import Disk, copies_on_write, fits, must_succeed, read_around, write_all
+from storaged.store.entry import StoredObject
+from storaged.store.format import (
+    EMPTY_TABLE,
+    SUMS,
+    ZERO_BLOCK,
+    Sources,
+    SourcesLostError,
+    block_sum,
 )
 
 log = logging.getLogger(__name__)
@@ -80,7 +78,6 @@ class Replay:
     Attributes:
         objects: object -> its entries that count, oldest first.
         is_damaged: entries that were durable may be lost.
-        stale: objects whose files `redo` found too old -> the version of their last logged flush.
     """
 
     def __init__(self, disk: Disk, cluster: int, nonce: int, *, is_rescue: bool = False) -> None:
@@ -98,15 +95,12 @@ class Replay:
         self._last_append: set[Entry] = set()
         self.objects: dict[int, list[Entry]] = {}
         self.is_damaged = False
-        self.stale: dict[int, int] = {}
         if not nonce:
             return
         unreadable = 0
         with suppress(*self._ignored), _opened(disk, NAME) as fd:
             if fd is not None:
                 self._data, unreadable = _read_all(disk, fd)
-            elif SPENT in disk.listdir(""):
-                return
         size = len(self._data) // BLOCK_SIZE
         frames = {i: frame for i in range(size) if (frame := decode_frame(nonce, self._block(i)))}
         entries, has_gaps = _in_order(frames.values())
@@ -139,7 +133,7 @@ class Replay:
         if self.is_damaged:
             files = (
                 file
-                for file in startup.object_files(self._disk)
+                for file in names.object_files(self._disk)
                 if marked is None or file.oid in marked or file.oid in self.objects
             )
         for file in files:
@@ -167,7 +161,7 @@ class Replay:
     def _not_overtaken(self, oid: int, fd: int, meta: bytes, entries: list[Entry]) -> list[Entry]:
         """Leave out the entries whose blocks the file has, as its own, in a later version."""
         try:
-            header, sources, _ = decode_header(oid, self._cluster, meta, strict=True)
+            header, sources, _ = decode_header(oid, self._cluster, meta)
         except CorruptError:
             return entries
         table = unchecked_table(meta)
@@ -216,13 +210,14 @@ class Replay:
         check = xxh3_64_intdigest(table) if is_good else 0
         # Version 0 is a later file that was still being fetched: it lacks the rest of that flush.
         if entries and header.version:
-            header = header._replace(version=self._version(header, entries))
+            newest = max(header.version, *(entry.version for entry in entries))
+            header = header._replace(version=newest if self.is_damaged else entries[-1].version)
         try:
-            sources = decode_header(oid, self._cluster, meta, strict=True)[1]
+            sources = decode_header(oid, self._cluster, meta)[1]
         except SourcesLostError:
             return with_first_sector(meta[:HEADER_SIZE] + table, header, bases, check)
         inherited = bytearray(BLOCKS_PER_OBJECT if sources is None else sources.sources)
-        # The count includes inherited blocks that were being overwritten; doubts.py relies on it.
+        # The count includes inherited blocks that were being overwritten; see `Meta.is_ahead`.
         pending = header.blocks - own_blocks(unchecked_table(meta), inherited) if is_good else 0
         for number in own:
             inherited[number] = 0
@@ -232,16 +227,6 @@ class Replay:
         sums = SUMS[BLOCKS_PER_OBJECT].unpack(table)
         header = header._replace(blocks=own_blocks(sums, inherited) + pending)
         return with_first_sector(encode_meta(header, table, sources), header, bases, check)
-
-    def _version(self, header: Header, entries: list[Entry]) -> int:
-        """Return the version that a file has once these entries are in it."""
-        reached = header.version
-        for entry in entries:
-            if not _builds_on(entry, reached, header.lineage):
-                self.stale[header.oid] = entries[-1].version
-                return reached
-            reached = max(reached, entry.version)
-        return reached if self.is_damaged else entries[-1].version
 
     def apply(self, marked: Collection[int] | None) -> None:
         """Replay durably, once what a killed process left is synced. Blocks. Raises OSError."""
@@ -256,15 +241,13 @@ class Replay:
             with _opened(self._disk, redo.path) as fd:
                 if fd is not None:
                     self._put_blocks(fd, redo.blocks)
-        startup.sync_leftovers(self._disk, changed)
+        names.sync_leftovers(self._disk, changed)
         for redo in self.redo(marked):
             with _opened(self._disk, redo.path) as fd:
                 if fd is not None:
                     write_all(self._disk, fd, redo.meta, META_OFFSET)
-        startup.sync_leftovers(self._disk, changed)
+        names.sync_leftovers(self._disk, changed)
         log.info("%d objects were replayed from %s", len(self.objects), NAME)
-        if self.stale:
-            log.error("%d objects lack flushed writes that %s builds on", len(self.stale), NAME)
 
     def _free_unused(self) -> None:
         with _opened(self._disk, NAME) as fd:
@@ -290,11 +273,6 @@ class Replay:
                 self._disk.punch(fd, number * BLOCK_SIZE, BLOCK_SIZE)
             else:
                 write_all(self._disk, fd, data, number * BLOCK_SIZE)
-
-
-def _builds_on(entry: Entry, version: int, lineage: int) -> bool:
-    """Return whether a file in this state has all that came before an entry's flush."""
-    return version > entry.version or (version >= entry.prev and lineage >= entry.lineage)
 
 
 @contextmanager
