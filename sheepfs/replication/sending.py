@@ -136,7 +136,7 @@ class Sender:
         """Send the gathered writes now, in one frame for each node."""
         gathered, self._gathered = self._gathered, {}
         self._gathered_bytes, self._is_awaited = 0, False
-        if len(gathered) > 1 and self.takes_batches:
+        if gathered and self.takes_batches:
             self._send_batch(gathered)
         else:
             for write in gathered:

@@ -170,16 +170,17 @@ async def test_a_write_waits_for_its_answer_when_a_node_is_full(tmp_path: Path) 
         go_on()
 
 
-async def test_a_flush_never_has_much_to_wait_for(tmp_path: Path) -> None:
+@pytest.mark.parametrize(("size", "most"), [(BLOCK, MOST_AHEAD), (32 * BLOCK, 32)])
+async def test_a_flush_never_has_much_to_wait_for(tmp_path: Path, size: int, most: int) -> None:
     async with written_once(tmp_path) as (cluster, mount):
         done = 0
         with held_up(cluster), trio.move_on_after(DEADLINE_S) as patience:
             while True:
-                await mount.write_back(0, b"b" * BLOCK)
+                await mount.write_back(0, b"b" * size)
                 done += 1
-                if done == MOST_AHEAD:
+                if done == most:
                     patience.deadline = trio.current_time() + 1
-        assert done == MOST_AHEAD
+        assert done == most
 
 
 async def test_who_writes_much_at_once_waits_for_one_write_not_for_all(tmp_path: Path) -> None:
