@@ -6,9 +6,10 @@ Always holds: only a loss leaves suspects. Each object is whole, at the version 
 from __future__ import annotations
 
 import secrets
-from collections.abc import Container, Sequence
+from collections.abc import Callable, Container, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from itertools import compress
 
 from sheepfs.core.errors import (
@@ -63,6 +64,8 @@ class SegmentObjects:
         self.health = directory.health
         self._catalog = directory.catalog
         self._space = directory.space
+        self.has_room: Callable[[], bool] = partial(getattr, self._space, "has_room")
+        """Whether a mount may acknowledge a write before this node has it (reserve.py)."""
         self.packs_of = self._catalog.packs_of
         self.has = self._catalog.__contains__
         self.has_group = self._catalog.has_group
@@ -214,10 +217,6 @@ class SegmentObjects:
     def own_work(self) -> int:
         """Return how many requests' worth of work it has had that its peers do not have."""
         return 0
-
-    def has_room(self) -> bool:
-        """Return whether a mount may acknowledge a write before this node has it (reserve.py)."""
-        return self._space.has_room
 
     def check_room(self, need_bytes: int, floor: int) -> None:
         """Raise NoSpaceError unless objects may grow so much: see `SpaceGuard.check`."""

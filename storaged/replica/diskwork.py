@@ -13,6 +13,7 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from operator import attrgetter
 from typing import TYPE_CHECKING, TypeAlias, TypeVar, TypeVarTuple
 
 import trio
@@ -144,10 +145,8 @@ class DiskWork:
         """Whether any work waits for the disk."""
         return bool(self._reading.under_way or self._writing.under_way)
 
-    @property
-    def is_writing(self) -> bool:
-        """Whether a write or sync waits for the disk."""
-        return bool(self._writing.under_way)
+    is_writing = property(attrgetter("_writing.under_way"))
+    """Nonzero while a write or sync waits for the disk. Each commit asks."""
 
     def look(self, activity: Activity | None) -> int:
         """Return the number of consecutive polls at which pending work had made no progress.
