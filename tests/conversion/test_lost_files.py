@@ -1,5 +1,7 @@
 """The engine after a loss of the log or a segment, during a conversion and after it."""
 
+import time
+
 import pytest
 import trio
 from store.helpers import open_store, put
@@ -8,6 +10,7 @@ from store.packs import BASE, DATA, HEIR, OTHER, family, noise
 from conversion.serving import serving
 from conversion.test_engine import HEIR_PATH, HEIRS, pull, with_suspect
 from fakes.faulty_disk import FaultyDisk
+from fakes.waiting import DEADLINE_S
 from sheepfs.core.errors import CorruptError
 from sheepfs.core.geometry import BLOCK_SIZE
 from sim.directories import remove_file
@@ -105,10 +108,10 @@ async def test_a_bad_file_does_not_keep_a_loss_open(disk, autojump_clock):
     async with serving(disk) as node:
         await convert(node, HEIR)
         assert set(node.store.suspects) == {HEIR}
-        for _ in range(300):
+        give_up = time.monotonic() + DEADLINE_S  # Its threads take real time.
+        while node.store.directory.superblock.lost:
+            assert time.monotonic() < give_up
             await trio.sleep(1)
-            await trio.to_thread.run_sync(int)
-        assert not node.store.directory.superblock.lost
 
 
 @pytest.mark.parametrize("is_inherited", [False, True])

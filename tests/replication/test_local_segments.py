@@ -25,6 +25,11 @@ OID = data_object(LAYER, 0)
 A, B, ZEROS = b"a" * BLOCK, b"b" * BLOCK, bytes(BLOCK)
 
 
+@pytest.fixture(autouse=True)
+def no_read_is_late(monkeypatch):
+    monkeypatch.setattr(local_segments, "PATIENCE_S", BLOCKED_S)
+
+
 def polled(test):
     @wraps(test)
     def run(**arguments):
@@ -185,7 +190,8 @@ async def test_a_hung_disk_keeps_no_read(tmp_path, monkeypatch, end):
         host.node.stop()
         host.cluster.publish(sorted(host.cluster.nodes.keys() - {host.link.node}))
 
-    monkeypatch.setattr(local_segments, "PATIENCE_S", 0.01 if end == "patience" else BLOCKED_S)
+    if end == "patience":
+        monkeypatch.setattr(local_segments, "PATIENCE_S", 0.01)
     async with holding(tmp_path) as host:
         monkeypatch.setattr(local_segments, "_start", start_late)
         host.make_cold()
