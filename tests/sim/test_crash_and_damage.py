@@ -166,6 +166,8 @@ def test_a_member_that_missed_the_acceptance_gets_it_when_it_rejoins():
         await world.wait_whole()
         assert await listed(cluster) == {"outdated"}
         await end(world.nodes[:1], "stop")
+        while len(cluster.router.links) > 1:
+            await trio.sleep(0.1)
         await accept_outdated(cluster)
         await start(world.nodes[:1])
         await world.wait_whole()

@@ -21,6 +21,7 @@ from sim.test_crash_and_damage import (
 from sim.test_peering import LATER, NEW, OLD, ZEROS, configure, end, start
 from sim.test_stories import change
 from storaged.replica.local import Local
+from storaged.scrub.selfcheck import AGAIN_S
 
 pytestmark = slow
 
@@ -40,6 +41,7 @@ async def after_its_return(world, cluster):
     """Return the causes of damage, and the content after one more crash."""
     await start(world.nodes[-1:])
     await world.wait_whole()
+    await trio.sleep(AGAIN_S)  # Then the record of a block that was also damaged is examined.
     causes = await listed(cluster)
     await end(world.nodes)
     return causes, await content_after_start(world, cluster)
@@ -100,7 +102,7 @@ def test_a_node_that_may_have_lost_the_same_flush_is_no_witness(loss):
         else:
             put_file(late.disk, "log", before)
         await go_on_without_the_last(world, cluster)
-        assert await after_its_return(world, cluster) == ({"outdated"}, [None] * 5)
+        assert await after_its_return(world, cluster) == ({"outdated", "corrupt"}, [None] * 5)
 
     told(story, 2)
 
