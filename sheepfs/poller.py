@@ -48,6 +48,7 @@ class Poller(trio.abc.Clock, trio.abc.Instrument):
 
     def __init__(self) -> None:
         self._epoll = select.epoll()
+        self._wait: Callable[[float, int], list[tuple[int, int]]] = self._epoll.poll
         self._handlers: dict[int, Handler] = {}
         self._tasks: dict[int, trio.lowlevel.Task] = {}
         self._soon: deque[Callable[[], object]] = deque()
@@ -176,7 +177,7 @@ class Poller(trio.abc.Clock, trio.abc.Instrument):
             self._has_polled = True
             if later and later[0][0] < until:
                 left_s = later[0][0] - now if later[0][0] > now else 0.0
-            events = self._epoll.poll(left_s, _ROUND)
+            events = self._wait(left_s, _ROUND)
 
     def _hear_trio(self) -> bool:
         self._is_trios_turn = True

@@ -29,6 +29,7 @@ class Turns(poller.Poller):
         super().__init__()
         self._file = file
         self._began = 0
+        self._wait = self._between_rounds
 
     def before_task_step(self, task: trio.lowlevel.Task) -> None:
         """A task goes on."""
@@ -38,11 +39,16 @@ class Turns(poller.Poller):
         """It waits for something, or has ended."""
         self._note(task.name)
 
-    def serve(self, events: list[tuple[int, int]]) -> None:
+    def serve(self, events: list[tuple[int, int]], until: float = 0) -> None:
         """Requests are handled between the turns of tasks."""
         self._began = time.thread_time_ns()
-        super().serve(events)
+        super().serve(events, until)
         self._note("requests")
+
+    def _between_rounds(self, timeout_s: float, most: int) -> list[tuple[int, int]]:
+        self._note("requests")
+        self._began = time.thread_time_ns()
+        return self._epoll.poll(timeout_s, most)
 
     def _note(self, what: str) -> None:
         took_ms = (time.thread_time_ns() - self._began) / 1e6
