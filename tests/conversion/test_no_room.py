@@ -4,8 +4,11 @@ import re
 from pathlib import Path
 
 import pytest
+import trio
 from store import helpers as released
+from trio.testing import wait_all_tasks_blocked
 
+from conversion.serving import started
 from fakes.faulty_disk import FaultyDisk
 from sheepfs.core.geometry import OBJECT_SIZE, data_object, make_layer
 from storaged.conversion.beginning import NoRoomToConvertError
@@ -62,3 +65,18 @@ def test_deleted_objects_are_freed_as_far_as_their_room_is_needed():
     for number in range(4):
         replace_file(disk, f"tmp/removed.{number}", b"x" * OBJECT_SIZE)
     assert len(start(disk).directory.old.removed) == 2
+
+
+async def test_deleted_objects_are_freed_much_faster_than_data_is_copied(nursery):
+    disk, paid = old_directory(), []
+    for number in range(8):
+        replace_file(disk, f"tmp/removed.{number}", b"x")
+
+    async def turn(size_bytes):
+        paid.append(size_bytes)
+        if sum(paid) > MIB:
+            await trio.sleep_forever()
+
+    started(disk, cluster=released.CLUSTER).engine.start(nursery, turn)
+    await wait_all_tasks_blocked()
+    assert not [name for name in disk.listdir("tmp") if name.startswith("removed")]

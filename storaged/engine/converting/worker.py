@@ -30,6 +30,8 @@ RETRY_S = 10.0
 _LOG_EVERY_S = 60.0
 _LEAST_COST = 1 << 20
 """Bytes that a thin file counts for: its holes are read too, and it takes several syncs."""
+_FREEING_COST = 64 << 10
+"""Likewise for the file of a deleted object: nothing is copied, and writes may need its room."""
 Job: TypeAlias = Callable[[], Awaitable[None]]
 Turn: TypeAlias = Callable[[int], Awaitable[None]]
 
@@ -141,7 +143,8 @@ class Worker:
             self._log_progress()
             file = directory.old.files.first()
             entry = directory.catalog.get(file.oid) if file else None
-            await turn(max(_LEAST_COST, entry.blocks * BLOCK_SIZE if entry else 0))
+            cost = max(_LEAST_COST, entry.blocks * BLOCK_SIZE if entry else 0)
+            await turn(_FREEING_COST if directory.old.removed else cost)
             if not (await self._converter.step() or ledger.dying):
                 await self._work.write(directory.end_conversion)
                 directory.old = self._converter = None
