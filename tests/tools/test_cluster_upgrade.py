@@ -95,3 +95,15 @@ async def test_a_node_that_stays_away_holds_up_the_others_and_is_named(autojump_
     assert capsys.readouterr().err.count("node 1, which does not answer") == 1
     statuses = {1: {"version": "0.1.0"}, 2: "no answer"}
     assert list(behind(map_of("a:1", "b:1"), statuses, "0.2.0")) == ["b", "a"]
+
+
+async def test_a_node_that_recovery_has_filled_is_not_restarted(autojump_clock, monkeypatch):
+    status = {"version": "0.1.0", "total": 1 << 40, "free": 1 << 30, "objects": 1024}
+
+    async def look_without(*_):
+        is_recovering, status["free"] = bool(status["free"]), 0
+        return SimpleNamespace(may_change=is_recovering, stopped=())
+
+    monkeypatch.setattr(cluster_upgrade, "look_without", look_without)
+    with pytest.raises(NoSpaceError, match="lacks at least"), trio.fail_after(60):
+        await cluster_upgrade._lead_through(session_of(status), "host1", [1])

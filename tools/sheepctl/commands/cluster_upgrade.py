@@ -49,9 +49,12 @@ async def cluster_upgrade(arguments: Namespace) -> int:
 async def _lead_through(session: Session, host: str, nodes: list[int]) -> None:
     """Wait until a host may be upgraded, and then until it is."""
     names = ", ".join(map(str, nodes))
-    _check_room(await session.statuses(await session.cluster_map()), nodes)
     told = False
-    while (without := await look_without(session, nodes)).may_change:
+    while True:
+        # Each time: the recovery that this waits for may fill them.
+        _check_room(await session.statuses(await session.cluster_map()), nodes)
+        if not (without := await look_without(session, nodes)).may_change:
+            break
         if not told:
             say(f"waiting until other nodes have what node {names} has")
             told = True
@@ -88,8 +91,10 @@ def _check_room(statuses: Answers, nodes: list[int]) -> None:
         total, free = status["total"], status["free"]
         lack = room_to_convert(Sizes.of_drive(total), status["objects"], total - free) - free
         if lack > 0:
+            # A node does not say how much of its reserve it has used.
+            amount = f"{'' if free else 'at least '}{-(-lack >> 20)} MiB"
             raise NoSpaceError(
-                f"node {node} lacks {-(-lack >> 20)} MiB to convert its data directory, so the new"
+                f"node {node} lacks {amount} to convert its data directory, so the new"
                 " version would not start there. Delete disks, lower its weight or grow its file"
                 " system, and run this again"
             )
