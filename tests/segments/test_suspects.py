@@ -63,6 +63,21 @@ def test_a_lost_segment_is_repaired_on_a_drive_that_has_filled_up_since(how):
     assert rig.read(A, 0, 10) == block(2) + block(1) * 9
 
 
+@pytest.mark.parametrize("how", ["missing", "empty"])
+def test_the_bitmaps_of_a_lost_segment_get_their_room_again(how):
+    rig = Rig()
+    rig.write(A, 0, block(1) * 10, NOTHING)
+    rig.used()
+    lose(rig, "segments/0", how)
+    losses(rig)
+    assert list(rig.store.prepare_repair({0})) == [A]
+    rig.restart()
+    rig.disk.fill(0)
+    rig.delete(A)
+    rig.call("settle")
+    assert not rig.health.failed
+
+
 async def test_a_suspect_of_a_lost_log_takes_a_few_bytes(tmp_path):
     count = 5000
     async with serving(FileDisk(tmp_path), sizes=SMALL) as node:
