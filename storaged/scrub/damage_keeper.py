@@ -100,6 +100,11 @@ class DamageKeeper:
         self._pace = pace
         self._watches: dict[tuple[int, str], _Watch] = {}
         self._missing_rest_s = 0.0
+        directory = replica.store.directory
+        if len(directory.lost_flushes) > len(self._record.of(OUTDATED)):
+            for pool, pg in directory.catalog.groups():
+                if pool == 1:  # No peer's resync resolves these, so an acceptance would miss them.
+                    self._record.overflowed(OUTDATED, (pool, pg))
 
     async def run(self) -> None:
         """Work until cancelled. Raises DiskError."""

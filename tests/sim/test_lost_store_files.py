@@ -55,6 +55,20 @@ def test_after_a_loss_of_all_logs_nothing_is_read_until_it_is_accepted(copies):
     told(story, copies)
 
 
+@pytest.mark.parametrize("copies", [1, 2])
+def test_acceptance_covers_the_suspects_that_the_record_had_no_room_for(copies):
+    async def story(world, cluster):
+        await lose_a_flush(world, cluster, copies)
+        with patch("storaged.replica.local.MAX_PROBLEMS", 1):
+            await start(world.nodes, IDLE_S)
+        await accept_outdated(cluster)
+        await end(world.nodes)
+        assert await content_after_start(world, cluster) == [None, ZEROS, OLD, OLD, ZEROS]
+        assert await listed(cluster) == {"corrupt"}
+
+    told(story, copies)
+
+
 @pytest.mark.parametrize("copies", [2, 3])
 def test_a_late_peer_makes_up_for_lost_logs(copies):
     async def story(world, cluster):
