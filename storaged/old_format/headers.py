@@ -6,7 +6,7 @@ An object file is sparse and describes itself:
     4 MiB      header, 4 KiB: the struct below, zero-padded; of an overlay also its sources
     + 4 KiB    table, 8 KiB: one little-endian xxh3_64 for each 4 KiB block of data
 
-Always holds: each sector of the header has its own checksum, so any mix of old and new is valid.
+Always holds: each sector of the header has its own checksum, and a blank one loses the sources.
 """
 
 from __future__ import annotations

@@ -136,6 +136,10 @@ def test_any_mix_of_old_and_new_sectors_tells_where_the_blocks_lie(new: set[int]
     plain = encode_meta(_HEADER._replace(version=10), _table())
     for old, current in ((before, after), (after, plain)):
         mixed = b"".join((current if i in new else old)[512 * i : 512 * (i + 1)] for i in range(8))
+        if current is plain and 0 not in new and new & {1, 2, 3}:  # It looks like a bad sector.
+            with pytest.raises(SourcesLostError):
+                decode_header(_HEADER.oid, _HEADER.cluster, mixed + _table())
+            continue
         header, sources, _ = decode_header(_HEADER.oid, _HEADER.cluster, mixed + _table())
         assert header.version in (_HEADER.version, 9, 10)
         if sources is not None:
