@@ -73,7 +73,7 @@ class WriteBack:
         self._untold: dict[ObjectWrite, _Untold] = {}
         """Writes beyond `MOST_AHEAD`, acknowledged as earlier ones complete."""
         self._most_ahead = MOST_AHEAD
-        """For writes of the latest size."""
+        """For writes as large as the largest of the latest batch."""
         self._flushes: dict[object, Done] = {}
         """The callers of flushes that wait for writes."""
         replicator.postponed.on_timeout = self._time_out
@@ -104,7 +104,7 @@ class WriteBack:
         if states and (count := replicator.sender.count_with_room(states)):
             places = self._cache.add_all(replicator.vdi, offsets[:count], data, firsts)
             taken = len(places)
-            self._most_ahead = min(MOST_AHEAD, MOST_AHEAD_BYTES // len(data[0]))
+            self._most_ahead = min(MOST_AHEAD, MOST_AHEAD_BYTES // max(map(len, data[:count])))
             told = min(taken, max(self._most_ahead - len(self._under_way), 0))
             writes = self._track(zip(places, states, offsets, data, strict=False), firsts)
             for index in range(told, taken):
