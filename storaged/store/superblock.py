@@ -178,8 +178,8 @@ def _decode(data: bytes) -> Superblock:
             )
         if found not in (FORMAT, WITH_LOG, WITH_PACKS, WITH_SEGMENTS):
             raise WrongClusterError(
-                f"the data directory has format {found}, which was never released: give the daemon"
-                " an empty directory, and the peers fill it"
+                f"the data directory has format {found}, which was never released: let a daemon of"
+                " commit 483db170 convert it first"
             )
         if check != _checksum(fields):
             raise CorruptError(f"{NAME}: the checksum does not match")

@@ -77,7 +77,7 @@ async def _lead_through(session: Session, host: str, nodes: list[int]) -> None:
             say(
                 f"waiting for node {', '.join(silent)}, which does not answer: restart no other"
                 " host. Its log tells why, such as no room to convert:"
-                " journalctl -u 'sheepfs-storaged@*'"
+                " journalctl -u 'sheepfs-storaged@*'. If it is gone for good: sheepctl node remove"
             )
         await trio.sleep(POLL_S)
 
