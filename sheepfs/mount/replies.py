@@ -9,10 +9,9 @@ from collections.abc import Awaitable, Callable, Sequence
 
 import trio
 
-from sheepfs import kernels, poller
+from sheepfs import poller
 from sheepfs.core.wire import Buffer
-from sheepfs.kernels import fuse_bursts
-from sheepfs.mount import protocol
+from sheepfs.mount import bursts, protocol
 from sheepfs.mount.handles import code_of
 from sheepfs.mount.interrupts import Interrupts
 
@@ -22,7 +21,6 @@ AT_ONCE = 8
 """After a round with a single reply, this many replies are written without delay."""
 Work = Callable[[bytes], Awaitable[bytes | None]]
 """Returns a reply's payload; None if it has seen to the reply itself."""
-_write_each = kernels.pick(fuse_bursts.write_each)
 _header = protocol.OUT_HEADER.unpack_from
 
 
@@ -83,7 +81,7 @@ class Replies:
         self._write(*replies)
 
     def _write(self, *replies: bytes) -> None:
-        refused = _write_each(self._device, replies)
+        refused = bursts.write_each(self._device, replies)
         self.answered += len(replies) - len(refused)
         if refused or self.on_ended:
             for index, reply in enumerate(replies):

@@ -1,4 +1,4 @@
-"""Both forms of the kernel against the mount's own description of FUSE's messages."""
+"""Bursts, against the mount's own description of FUSE's messages."""
 
 import errno
 import os
@@ -8,15 +8,8 @@ from collections import defaultdict
 
 import pytest
 
-from sheepfs import kernels
-from sheepfs.kernels import fuse_bursts
-from sheepfs.mount import protocol
+from sheepfs.mount import bursts, protocol
 from sheepfs.mount.protocol import Op
-
-
-@pytest.fixture(params=["compiled", "twin"])
-def kernel(request):
-    return fuse_bursts if request.param == "twin" else kernels.compiled("fuse_bursts")
 
 
 @pytest.fixture
@@ -27,7 +20,7 @@ def ends():
 
 
 def new_burst():
-    return fuse_bursts.Burst(defaultdict(dict), defaultdict(list), 8, 100, os.O_DSYNC)
+    return bursts.Burst(defaultdict(dict), defaultdict(list), 8, 100, os.O_DSYNC)
 
 
 def message(op, unique=2, fh=1, offset=0, size=0, flags=0, data=b""):
@@ -35,7 +28,7 @@ def message(op, unique=2, fh=1, offset=0, size=0, flags=0, data=b""):
     return header + protocol.TRANSFER.pack(fh, offset, size, 0, 0, flags, 0) + data
 
 
-def test_reads_and_plain_writes_are_gathered_and_all_else_is_left_whole(kernel, ends):
+def test_reads_and_plain_writes_are_gathered_and_all_else_is_left_whole(ends):
     rng, burst, wanted, buffer = (
         random.Random(1),
         new_burst(),
@@ -48,34 +41,34 @@ def test_reads_and_plain_writes_are_gathered_and_all_else_is_left_whole(kernel, 
         flags, cut = rng.choice([0, os.O_RDWR, os.O_DSYNC]), rng.choice([None, None, -1, 40])
         data = rng.randbytes(size) if op == Op.WRITE else b""
         ends[1].send(sent := message(op, unique, fh, offset, size, flags, data)[:cut])
-        found = kernel.gather(ends[0], buffer, burst, 5)
+        found = bursts.gather(ends[0], buffer, burst, 5)
         if op == Op.READ and not cut:
             wanted.reads[fh][unique] = offset, size
         elif op == Op.WRITE and not (cut or flags == os.O_DSYNC or size > 8 or offset + size > 100):
             wanted.writes[fh].append((unique, offset, size, data))
         else:
             assert (found, buffer[: len(sent)]) == ((0, len(sent)), sent)
-            assert not kernel.add(buffer, len(sent), burst)
+            assert not bursts.add(buffer, len(sent), burst)
             continue
         assert found == (1, None)
     assert burst == wanted
     assert len(burst.reads) == len(burst.writes) == 2
 
 
-def test_a_burst_ends_at_its_limit_or_at_another_request(kernel, ends):
+def test_a_burst_ends_at_its_limit_or_at_another_request(ends):
     burst, buffer = new_burst(), memoryview(bytearray(99))
     for unique, op in enumerate([Op.READ] * 3 + [Op.FSYNC, Op.READ]):
         ends[1].send(message(op, unique))
-    found = [kernel.gather(ends[0], buffer, burst, 2) for _ in range(4)]
+    found = [bursts.gather(ends[0], buffer, burst, 2) for _ in range(4)]
     assert found == [(2, None), (1, protocol.WRITE_DATA), (1, None), (0, None)]
     assert list(burst.reads[1]) == [0, 1, 2, 4]
-    assert not kernel.add(buffer, 100, burst)
+    assert not bursts.add(buffer, 100, burst)
     with pytest.raises(OSError, match="Bad file"):
-        kernel.gather(-1, buffer, burst, 2)
+        bursts.gather(-1, buffer, burst, 2)
 
 
-def test_a_refused_reply_keeps_no_other_back(kernel, ends):
-    replies = kernel.encode_replies({2**63: memoryview(b"abc"), 4: bytes(16 << 20), 6: b""})
-    assert kernel.write_each(ends[0], tuple(replies)) == {1: errno.EMSGSIZE}
+def test_a_refused_reply_keeps_no_other_back(ends):
+    replies = bursts.encode_replies({2**63: memoryview(b"abc"), 4: bytes(16 << 20), 6: b""})
+    assert bursts.write_each(ends[0], tuple(replies)) == {1: errno.EMSGSIZE}
     assert ends[1].recv(99) == protocol.encode_reply(2**63, b"abc")
     assert ends[1].recv(99) == protocol.encode_reply(6, b"")

@@ -1,4 +1,4 @@
-"""Taking a burst of requests from /dev/fuse, and writing its replies. The twin of fuse_bursts.c.
+"""Taking a burst of requests from /dev/fuse, and writing its replies.
 
 Source: linux/fuse.h (fuse_in_header, fuse_read_in, fuse_write_in, fuse_out_header).
 """
@@ -29,7 +29,7 @@ class Burst(NamedTuple):
     other_flags: int
 
 
-def gather(fd: int, buffer: memoryview, burst: Burst, most: int, /) -> tuple[int, int | None]:
+def gather(fd: int, buffer: memoryview, burst: Burst, most: int) -> tuple[int, int | None]:
     """Add up to `most` requests. Return how many, and the size of another one that is in `buffer`.
 
     Raises OSError only if it has added none.
@@ -46,7 +46,7 @@ def gather(fd: int, buffer: memoryview, burst: Burst, most: int, /) -> tuple[int
     return most, None
 
 
-def add(buffer: memoryview, length: int, burst: Burst, /) -> bool:
+def add(buffer: memoryview, length: int, burst: Burst) -> bool:
     """Add the request with which `buffer` begins, if it is a read or a small, plain write."""
     if not _REQUEST.size <= length <= len(buffer):
         return False
@@ -61,12 +61,12 @@ def add(buffer: memoryview, length: int, burst: Burst, /) -> bool:
     return True
 
 
-def encode_replies(payloads: dict[int, Buffer], /) -> list[bytes]:
+def encode_replies(payloads: dict[int, Buffer]) -> list[bytes]:
     """Return a reply for each request's number."""
     return [_REPLY.pack(_REPLY.size + len(data), key) + data for key, data in payloads.items()]
 
 
-def write_each(fd: int, replies: tuple[bytes, ...], /) -> dict[int, int]:
+def write_each(fd: int, replies: tuple[bytes, ...]) -> dict[int, int]:
     """Write them one by one; return index -> errno of those that were refused."""
     refused = {}
     for index, reply in enumerate(replies):
