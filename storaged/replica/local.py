@@ -134,6 +134,7 @@ class Local:
         stale = filter(store.directory.is_stale, store.directory.indexed)
         for oid in islice(chain(stale, store.directory.lost_flushes), MAX_PROBLEMS):
             self.damage.suspect(oid, OUTDATED)
+        store.directory.catalog.on_corrupt = self._found_bad_header
         self.packs = PackAccess(store, self.engine, self.gate, self.damage)
         self.counters = Counters()
         self.awaited: set[int] = set()
@@ -180,6 +181,11 @@ class Local:
         """Read an object's table into memory; damage or absence shows at the next access."""
         with suppress(ObjectNotFoundError, CorruptError, RecoveringError):
             await self.engine.sums(oid)
+
+    def _found_bad_header(self, oid: int) -> None:
+        """Have a file repaired that the conversion has met: it holds up packing, too."""
+        if self.gate.is_known or len(self.damage) < MAX_PROBLEMS:  # An overflow needs the map.
+            self.damage.suspect(oid, DAMAGED)
 
     def found_corrupt(self, oid: int, blocks: int) -> None:
         """Count and record an object's blocks that failed their checksums."""
