@@ -135,6 +135,13 @@ class Resyncer:
                 doubtful.append(node)
             except SheepError as error:
                 problem = error
+        are_all_damaged = self._gate.node in group.sync and damaged == others
+        if own and own.state == CORRUPT and own.version and are_all_damaged:
+            try:
+                if await self._adopt_any(oid, own.version):
+                    return None
+            except RetryableError as error:
+                return error
         if doubtful or damaged:
             self._judge_doubt(oid, group, damaged, doubtful)
         if self._gate.node not in group.joining or group.away or damaged != others:
@@ -263,6 +270,8 @@ class Resyncer:
 
     async def settle(self, oid: int) -> None:
         """Accept a held suspect, as corrected by the members that are there. Raises SheepError."""
+        if (own := self._local.store.get(oid)) and await self._undo_rollback(own):
+            return
         await self.accept_unverified(oid, await self.last_copy.verify(oid, wait_for_away=False))
 
     async def follow_majority(self, oid: int) -> None:
