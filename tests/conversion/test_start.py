@@ -1,16 +1,21 @@
 """The old log's replay, which is interrupted or meets a later start; and what else is left over."""
 
+import errno
 import itertools
 import os
 import random
+from contextlib import suppress
 
 import pytest
 from store.helpers import DyingDisk, Killed, commit, flush, open_store, put
 from store.packs import BASE, DATA, HEIR, NEW, OTHER, PATH, family, noise
+from store.test_errno_sweep import ERRNOS, OneFault
 
 from conversion.rig import Converting, twin
+from conversion.serving import serving
+from e2e.soak import SOAK, slow
 from fakes.faulty_disk import FaultyDisk
-from sheepfs.core.errors import CorruptError
+from sheepfs.core.errors import CorruptError, SheepError
 from sheepfs.core.geometry import BLOCK_SIZE, layer_of
 from storaged.conversion.inventory import SUSPECT
 from storaged.conversion.old_directory import OldDirectory
@@ -115,3 +120,29 @@ async def test_what_a_failed_flush_left_in_memory_only_is_not_taken_for_stored()
     await (rig := Converting(disk)).finish()
     assert rig.stat(BASE).version < version
     assert rig.content(SUSPECT + BASE) == DATA
+
+
+@slow
+@pytest.mark.parametrize("name", ["ENOSPC", "EMFILE", "EROFS"])
+async def test_any_call_of_a_start_or_a_conversion_may_fail(name, monkeypatch):
+    monkeypatch.setattr("conversion.serving.Work.failed", lambda *_: None)
+    monkeypatch.setattr("storaged.engine.converting.ledger._READERS", 1)
+    logged(crashed := FaultyDisk(), (HEIR, 2, noise(8)))
+    crashed.power_cut(random.Random(0))
+    for nth in itertools.count(0, 1 if SOAK else 5):
+        disk = twin(crashed)
+        fault = disk.faults = OneFault(getattr(errno, name), ERRNOS[name][1], nth)
+        with suppress(SheepError):
+            async with serving(disk) as node:
+                await node.finish()
+        disk.faults = {}
+        disk.power_cut(random.Random(nth))
+        async with serving(disk) as node:
+            await node.finish()
+            await node.accept(HEIR)
+            assert not node.store.status(), nth
+            assert await node.content(BASE) == DATA, nth
+            assert await node.content(HEIR) == DATA | {1: NEW, 2: noise(8)}, nth
+        if not fault.hit:
+            break
+    assert nth > 30

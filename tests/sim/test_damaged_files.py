@@ -7,11 +7,12 @@ import trio
 from store.helpers import open_store
 
 from e2e.soak import always_or_in_soak, slow
+from fakes.drive import Drive
 from sheepfs.api.damage import accept_outdated
 from sheepfs.callbacks import completion, read_bytes
 from sheepfs.core.errors import CorruptError, ObjectNotFoundError, UnreachableError
 from sheepfs.core.geometry import data_object, format_oid
-from sheepfs.core.records import RecoveryRecord
+from sheepfs.core.records import RecoveryRecord, ScrubRecord
 from sheepfs.core.wire import Op
 from sim import test_crash_and_damage as crashes
 from sim import test_peering as peering
@@ -19,13 +20,16 @@ from sim.converting import Conversions
 from sim.directories import copy_of, put_file, remove_file
 from sim.test_conversion import NEVER_S
 from sim.test_crash_and_damage import BLOCK, IDLE_S, content_after_start, listed, told
-from sim.test_peering import LATER, NEW, OLD, ZEROS, configure, end, health, prepare, start
+from sim.test_peering import LATER, NEW, OLD, ZEROS, configure, content, end, health, prepare, start
 from sim.test_stories import MIB, change, tell, write
 from sim.world import down
+from storaged.leader.leader import Leader
+from storaged.old_format import intent_format, replay
+from storaged.old_format.headers import META_OFFSET
+from storaged.recovery.recovery import Recovery
 from storaged.replica.comparing import Comparing
 from storaged.scrub.mapreading import MapReading
-from storaged.store import intent_format, replay, superblock
-from storaged.store.format import META_OFFSET
+from storaged.store import superblock
 
 pytestmark = slow
 
@@ -280,7 +284,85 @@ def test_two_suspects_that_were_accepted_in_one_epoch_end_up_equal(monkeypatch):
     tell(story, groups=1, as_it_is=True)
 
 
+def test_a_file_that_went_back_to_an_earlier_lineage_is_resynced(conversions):
+    conversions.is_due = bool
+
+    async def story(world, cluster):
+        await prepare(world, cluster)
+        stale = world.nodes[0]
+        path = min(stale.disk.paths("objects"))
+        await change(cluster, "v.raw", 4096, LATER * 256)
+        await end(world.nodes)
+        before = copy_of(stale.disk)
+        for node in world.nodes:
+            node.disk.replace_block(path, 5, b"u" * 4096)
+        for _ in range(2):  # Until a rejoin no longer compares the tables.
+            await start([node for node in world.nodes if node.kept_down])
+            await world.wait_whole()
+            await content(cluster)
+            await end([stale], "stop")
+            await trio.sleep(7)
+        conversions.is_due = lambda: True
+        put_file(stale.disk, path, before)
+        await start([stale])
+        await world.wait_whole()
+        await trio.sleep(1)
+        assert len(await tables(cluster, path)) == 1
+
+    tell(story, groups=1, nodes=2, as_it_is=True)
+
+
+def test_a_bad_header_that_only_background_work_meets_is_repaired(conversions):
+    async def story(world, cluster):
+        configure(world, "scrub", ScrubRecord(enabled=False))
+        await prepare(world, cluster)
+        await end(world.nodes, "stop in turn")
+        node = world.nodes[-1]
+        put_file(node.disk, path := oldest_file(node), None)
+        await start(world.nodes)
+        await world.wait_whole()
+        await conversions.finish(world)
+        with trio.fail_after(30):
+            while not Drive(node.disk).is_in_place(int(path[-16:], 16)):
+                await trio.sleep(1)
+
+    tell(story, groups=1, as_it_is=True)
+
+
+@pytest.mark.parametrize("loss", ["truncated", "old files"])
+def test_members_whose_files_are_all_bad_take_the_copy_of_a_node_that_joins(
+    conversions, loss, monkeypatch
+):
+    async def lead_late(leader, run=Leader.run):
+        await trio.sleep(3)  # Else the first node back may become the only member.
+        await run(leader)
+
+    monkeypatch.setattr(Leader, "run", lead_late)
+
+    async def story(world, cluster):
+        before = await prepare(world, cluster)
+        good, *stale = world.nodes
+        await end([good], "stop")
+        with patch.object(world.etcd, "is_down", True):  # Neither is voted out.
+            await end(stale, "stop")
+        world.etcd.elect()
+        await trio.sleep(15)
+        for node in stale:
+            spoil(node, before[node], loss)
+        with patch.object(Recovery, "_resync_group", lambda *_: trio.sleep_forever()):
+            await start(world.nodes, 15)
+            assert len(world.map().pools[3][0].sync) == 2
+            await conversions.finish(world)
+            await trio.sleep(IDLE_S)
+            assert await content(cluster) == [NEW] * 3
+
+    tell(story, groups=1, as_it_is=True)
+
+
 def spoil(node, before, loss):
+    if loss == "snapshot":
+        node.disk = before
+        return
     for path in node.disk.paths("objects"):
         if loss == "truncated":
             put_file(node.disk, path, None)
@@ -299,8 +381,12 @@ async def lose_logs(world, count):
 SHARED = [
     *(
         (peering.test_one_good_copy_wins_although_it_returns_last, 3, how, loss)
-        for how in ("kill", "stop")
+        for how in ("kill", "stop in turn")
         for loss in ("missing", "truncated", "old files")
+    ),
+    *(
+        (peering.test_the_holes_of_an_older_copy_do_not_vouch_for_a_truncated_file, n)
+        for n in (0, 1)
     ),
     (crashes.test_after_a_lost_log_a_peer_that_comes_too_late_loses_nothing,),
     (peering.test_a_truncated_overlay_of_the_first_node_back_is_fetched_whole, "kill"),
