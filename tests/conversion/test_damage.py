@@ -245,3 +245,14 @@ async def test_objects_stay_as_old_as_their_files_were(disk, first):
     rig.restart()
     await rig.finish()
     assert [rig.stat(name).changed for name in (BASE, HEIR)] == [1000, 2000]
+
+
+@pytest.mark.parametrize("new", range(16))
+async def test_any_mix_of_the_sectors_of_an_overlay_that_became_plain_keeps_its_data(disk, new):
+    before, store = read_file(disk, HEIR_PATH), open_store(disk)
+    store.mark([HEIR])
+    store.unshare(HEIR, BASE)
+    flush(store)
+    for at in (META_OFFSET + 512 * n for n in range(4) if not new >> n & 1):
+        disk.pwrite(disk.open(HEIR_PATH), before[at : at + 512], at)
+    assert (await converted(disk)).content(SUSPECT + HEIR) == HEIRS

@@ -28,6 +28,7 @@ from storaged.old_format import intent_format, replay
 from storaged.old_format.headers import META_OFFSET
 from storaged.recovery.recovery import Recovery
 from storaged.replica.comparing import Comparing
+from storaged.scrub import selfcheck
 from storaged.scrub.mapreading import MapReading
 from storaged.store import superblock
 
@@ -353,7 +354,7 @@ def test_members_whose_files_are_all_bad_take_the_copy_of_a_node_that_joins(
             await start(world.nodes, 15)
             assert len(world.map().pools[3][0].sync) == 2
             await conversions.finish(world)
-            await trio.sleep(IDLE_S)
+            await trio.sleep(4 * selfcheck.AGAIN_S)
             assert await content(cluster) == [NEW] * 3
 
     tell(story, groups=1, as_it_is=True)
