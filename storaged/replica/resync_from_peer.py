@@ -213,7 +213,7 @@ class Resyncer:
         _, body = await self._peers.ask(self._peers.link(node), Op.ADOPT, oid, flags=FLAG_ORIGINS)
         return Layout.decode(body)
 
-    async def _undo_rollback(self, own: StoredObject) -> bool:
+    async def undo_rollback(self, own: StoredObject) -> bool:
         """Fetch the version that index or log name, if the file is older; return whether it did.
 
         Raises RetryableError: a node that may have it is not back yet.
@@ -250,7 +250,7 @@ class Resyncer:
     async def _repair_last_copy(self, own: StoredObject) -> SheepError | None:
         """Repair the last copy with blocks from other nodes; return the error if that fails."""
         try:
-            if await self._undo_rollback(own):
+            if await self.undo_rollback(own):
                 return None
             try:
                 better = await self.last_copy.verify(own.oid)
@@ -270,8 +270,6 @@ class Resyncer:
 
     async def settle(self, oid: int) -> None:
         """Accept a held suspect, as corrected by the members that are there. Raises SheepError."""
-        if (own := self._local.store.get(oid)) and await self._undo_rollback(own):
-            return
         await self.accept_unverified(oid, await self.last_copy.verify(oid, wait_for_away=False))
 
     async def follow_majority(self, oid: int) -> None:

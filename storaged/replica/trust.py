@@ -156,7 +156,9 @@ class Trust:
         except FirstInDoubtError:
             if self._local.gate.group_of(oid).sync != sync:
                 raise
-            await self.resyncer.settle(oid)
+            own = self._local.store.get(oid)
+            if not (own and await self.resyncer.undo_rollback(own)):
+                await self.resyncer.settle(oid)
 
     # -- joining ----------------------------------------------------------------------------
 

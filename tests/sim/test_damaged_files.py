@@ -360,6 +360,21 @@ def test_members_whose_files_are_all_bad_take_the_copy_of_a_node_that_joins(
     tell(story, groups=1, as_it_is=True)
 
 
+def test_a_joining_node_that_is_asked_for_a_stale_file_does_not_wait_for_itself():
+    async def story(world, cluster):
+        before = await prepare(world, cluster)
+        await end([node := world.nodes[-1]], "stop")
+        put_file(node.disk, path := oldest_file(node), before[node])
+        with patch.object(Recovery, "_resync_group", lambda *_: trio.sleep_forever()):
+            await start([node], 15)
+            (joining,) = world.map().pools[2][0].joining
+            where = cluster.router.map.address(int(path[-16:], 16))
+            await cluster.router.links[joining].call(Op.ADOPT, b"", timeout_s=5, **where)
+            assert await content(cluster) == [NEW] * 3
+
+    tell(story, groups=1, nodes=2, as_it_is=True)
+
+
 def spoil(node, before, loss):
     if loss == "snapshot":
         node.disk = before
