@@ -53,7 +53,7 @@ async def delete(cluster):
 def large_reserve(monkeypatch):
     """A drive shrinks when it is filled; its reserve must not."""
     real = SpaceGuard.__init__
-    monkeypatch.setattr(SpaceGuard, "__init__", lambda s, d, _, r: real(s, d, RESERVE, r))
+    monkeypatch.setattr(SpaceGuard, "__init__", lambda s, d, _: real(s, d, RESERVE))
 
 
 @pytest.mark.parametrize("free", [discard, delete])

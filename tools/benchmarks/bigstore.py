@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import select
 from collections.abc import Iterator
 from itertools import islice
 from pathlib import Path
@@ -37,6 +38,9 @@ def fill(path: Path, oids: Iterator[int]) -> None:
     try:
         while batch := list(islice(rows, 256)):
             directory.segments.apply(batch, replies.append)
+            while directory.direct and not replies:  # The log is full, and no poller listens.
+                select.select([directory.direct], [], [])
+                directory.segments.hear()
             reply = replies.pop()
             for error in filter(None, reply if isinstance(reply, list) else [reply]):
                 raise error
