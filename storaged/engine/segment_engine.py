@@ -20,7 +20,6 @@ from sheepfs.core.geometry import (
     BLOCKS_PER_OBJECT,
     OBJECT_SIZE,
     format_oid,
-    layer_of,
 )
 from sheepfs.core.wire import Buffer
 from sheepfs.core.withheld import is_tagged
@@ -190,9 +189,8 @@ class SegmentEngine:
         """
         found: list[tuple[int, int, int, int]] = []
         catalog, turn = self._store.directory.catalog, Turn()
-        for oids in catalog.ids(after):
-            wanted = (oid for oid in oids if layers is None or layer_of(oid) in layers)
-            infos, unready = catalog.infos(wanted, count - len(found)), self._store.unready
+        for oids in catalog.ids(after, layers):
+            infos, unready = catalog.infos(oids, count - len(found)), self._store.unready
             # Of an object that owns all its blocks, the catalog tells enough.
             asked = [i.oid for i in infos if not charges or i.allocated < OBJECT_SIZE]
             masks = await ask(self._segments.kin.holdings, asked) if asked else {}

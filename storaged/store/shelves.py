@@ -11,7 +11,7 @@ from __future__ import annotations
 import struct
 from array import array
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 
 from sheepfs.core.geometry import data_object, kind_and_layer, layer_of, map_object
@@ -110,17 +110,16 @@ class Shelves:
         shelves = (next(iter(layer.values())) for layer in self._layers.values())
         return max((layer_of(shelf.oids[0]) for shelf in shelves), default=0)
 
-    def of_layer(self, layer: int) -> list[Shelf]:
-        """Return the shelves of a layer, data before maps."""
-        keys = (layer, kind_and_layer(map_object(layer, 0)))
-        return [shelf for key in keys for shelf in self._layers.get(key, {}).values()]
-
-    def in_order(self, after: int = -1) -> Iterator[Shelf]:
+    def in_order(self, after: int = -1, layers: Collection[int] | None = None) -> Iterator[Shelf]:
         """Yield the shelves in order, skipping those with no id above `after`.
 
         Shelves added or removed meanwhile may or may not appear.
         """
-        for key in sorted(self._layers):
+        keys: Collection[int] = self._layers
+        if layers is not None:
+            firsts = (kind(layer, 0) for layer in layers for kind in (data_object, map_object))
+            keys = {kind_and_layer(oid) for oid in firsts if layer_of(oid) in layers}
+        for key in sorted(keys):
             if key < kind_and_layer(max(after, 0)):
                 continue
             layer = self._layers.get(key, {})

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from sheepfs.core.geometry import data_object, kind_and_layer, map_object
 from storaged.store import object_catalog
 from storaged.store.disk import DiskHealth
 from storaged.store.entry import StoredObject
@@ -63,3 +64,18 @@ def test_an_object_at_rest_takes_little_memory() -> None:
         tracemalloc.stop()
     assert len(catalog) == count
     assert taken < after_use < 64 * count
+
+
+def test_some_layers_are_listed_in_order_without_the_others():
+    catalog = ObjectCatalog(DiskHealth(), 4)
+    kinds, indexes = (data_object, map_object), (0, 1, 5000)
+    for oid in [kind(n, i) for kind in kinds for n in (5, 6, 7) for i in indexes][::-1]:
+        catalog.add(StoredObject(oid, 3, 0, 1))
+
+    def listed(after, layers):
+        return [oid for oids in catalog.ids(after, layers) for oid in oids]
+
+    wanted = [kind(n, i) for kind in kinds for n in (5, 7) for i in indexes]
+    for done, after in enumerate([-1, *wanted]):
+        assert listed(after, {7, 5, 9}) == wanted[done:]
+    assert listed(-1, set()) == listed(-1, {kind_and_layer(map_object(6, 0))}) == []
