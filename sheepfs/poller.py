@@ -21,7 +21,7 @@ import threading
 from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from heapq import heappop, heappush
+from heapq import heapify, heappop, heappush
 from itertools import count
 from time import monotonic
 from typing import TypeAlias, TypeVar, TypeVarTuple
@@ -104,6 +104,23 @@ class Poller(trio.abc.Clock, trio.abc.Instrument):
     def call_later(self, delay_s: float, function: Callable[[], None]) -> None:
         """Like `call_soon`, but after a delay. Unlike a task that sleeps, it costs trio no turn."""
         heappush(self._later, (monotonic() + delay_s, next(self._numbers), function))
+
+    async def sleep_until(self, deadline: float) -> None:
+        """See the function of this name."""
+        sleepers = [trio.lowlevel.current_task()]
+
+        def wake() -> None:
+            if sleepers:  # It may be cancelled in the round in which it is due.
+                trio.lowlevel.reschedule(sleepers.pop())
+
+        def abort(_: object) -> trio.lowlevel.Abort:
+            sleepers.clear()
+            self._later[:] = [each for each in self._later if each[2] is not wake]
+            heapify(self._later)
+            return trio.lowlevel.Abort.SUCCEEDED
+
+        heappush(self._later, (deadline - _START_S, next(self._numbers), wake))
+        await trio.lowlevel.wait_task_rescheduled(abort)
 
     def call_from_thread(self, function: Callable[[], None]) -> None:
         """Like `call_soon`, but from any thread; does nothing once trio has ended."""
@@ -225,6 +242,14 @@ def run(main: Callable[[*_Arguments], Awaitable[_Result]], *arguments: *_Argumen
     finally:
         _running.poller = None
         poller.close()
+
+
+def sleep_until(deadline: float) -> Awaitable[None]:
+    """Like trio's, without its cancel scope and exception; for periodic tasks.
+
+    A cancellation costs a step for each timer.
+    """
+    return (_running.poller or trio).sleep_until(deadline)
 
 
 async def while_readable(fd: int, handler: Handler) -> None:

@@ -9,6 +9,8 @@ from typing import TypeVar
 
 import trio
 
+from sheepfs import poller
+
 Item = TypeVar("Item")
 Result = TypeVar("Result")
 
@@ -32,7 +34,7 @@ def tick_after(seconds: float) -> float:
 
 async def sleep_about(seconds: float) -> None:
     """Sleep until `tick_after(seconds)`."""
-    await trio.sleep_until(tick_after(seconds))
+    await poller.sleep_until(tick_after(seconds))
 
 
 async def gather(

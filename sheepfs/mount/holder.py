@@ -72,6 +72,7 @@ class Holder:
         self._is_locked = is_locked
         self._on_step = on_step
         self._scopes: dict[trio.CancelScope, None] = {}
+        self._now = trio.lowlevel.current_clock().current_time
         self._flushed = 0
         self._quiet_since = -math.inf
 
@@ -122,7 +123,7 @@ class Holder:
 
         def flushed(code: int) -> None:
             if not code and changes > self._flushed:
-                self._flushed, self._quiet_since = changes, trio.current_time()
+                self._flushed, self._quiet_since = changes, self._now()
             done(code)
 
         self._volume.flush(flushed)

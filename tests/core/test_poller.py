@@ -142,3 +142,27 @@ def test_what_is_called_later_comes_by_its_time_whatever_trio_does(is_busy: bool
         assert called == ["soon", "first"]
 
     poller.run(main)
+
+
+def test_a_sleep_lasts_until_its_deadline_or_its_cancellation(run):
+    async def main():
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(poller.sleep_until, trio.current_time() + 3600)
+            await poller.sleep_until(deadline := trio.current_time() + 0.01)
+            assert trio.current_time() >= deadline - 1e-6
+            nursery.cancel_scope.cancel()
+            await poller.sleep_until(0)
+            pytest.fail("it is no checkpoint")
+        assert not (poller.current() and poller.current()._later)
+
+    run(main)
+
+
+def test_a_sleep_that_is_cancelled_when_it_is_due_ends_once():
+    async def main():
+        with trio.CancelScope() as scope:
+            poller.current().call_soon(scope.cancel)
+            await poller.sleep_until(0)
+        assert scope.cancelled_caught
+
+    poller.run(main)

@@ -70,7 +70,7 @@ class Probe:
 
     async def flush(self):
         if isinstance(self._state.tasks.workers, Inline):
-            self._segments._journal.stop_direct()  # No daemon would hear of its end.
+            self._segments._journal.hear(stops=True)  # No daemon would hear of its end.
         await ask(self._segments.flush)
 
     async def put_in_place(self):

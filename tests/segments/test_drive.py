@@ -23,7 +23,7 @@ def test_damage_to_a_logged_block_survives_a_replay(is_real, tmp_path, monkeypat
 
     directory = opened()
     store = directory.segments
-    store._journal.stop_direct()
+    store._journal.hear(stops=True)
     assert answer(store.apply, [Write(OID, BLOCK, b"a" * 2 * BLOCK, 0, 7, NOTHING)]) == [None]
     answer(store.flush)
     assert (drive.objects(), drive.version(OID), drive.quarantined()) == ({OID}, 7, [])
