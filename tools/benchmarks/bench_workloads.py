@@ -39,10 +39,10 @@ COLUMNS = (
 )
 
 
-def undisturbed(run: Callable[[], Run]) -> Run:
+def undisturbed(run: Callable[[], Run], attempts: int = ATTEMPTS) -> Run:
     """Return the first run without much steal time, or else the one with the least."""
     runs = [run()]
-    while runs[-1].steal > MOST_STEAL and len(runs) < ATTEMPTS:
+    while runs[-1].steal > MOST_STEAL and len(runs) < attempts:
         say(f"  the hypervisor took {runs[-1].steal:.0%}: once more")
         runs.append(run())
     return min(runs, key=lambda one: one.steal)
@@ -122,7 +122,7 @@ def _measure_job(
         return tally
 
     def timed(testbed: Testbed) -> Run:
-        return undisturbed(lambda: once(testbed).run())
+        return undisturbed(lambda: once(testbed).run(), arguments.attempts)
 
     def counted(testbed: Testbed) -> dict[str, Any]:
         tally = once(testbed, counts_calls=True)
@@ -206,9 +206,7 @@ def table(results: dict[str, Any]) -> str:
     )
     text += f"\n\nPeak memory: {daemon} MiB in a daemon, {mount} MiB in a mount."
     if any(row["disturbed"] for row in results["jobs"]):
-        text += (
-            f"\n\n~ In all {ATTEMPTS} attempts at a run the hypervisor took over {MOST_STEAL:.0%}."
-        )
+        text += f"\n\n~ In all attempts at a run the hypervisor took over {MOST_STEAL:.0%}."
     return text
 
 
@@ -243,6 +241,13 @@ def build_parser() -> argparse.ArgumentParser:
         default="20",
         metavar="S",
         help="seconds per run (default 20), after a warm-up of a quarter of that",
+    )
+    add(
+        "--attempts",
+        type=argument_type(lambda text: parse_count(text, "attempts", 1, 1000)),
+        default=ATTEMPTS,
+        metavar="N",
+        help=f"at a run that the hypervisor disturbs (default {ATTEMPTS})",
     )
     calls = parser.add_mutually_exclusive_group().add_argument
     calls("--calls-only", action="store_true", help="count Python calls, and measure no rates")
