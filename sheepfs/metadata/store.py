@@ -199,18 +199,21 @@ async def hint_channel(
 
 
 class LeaseKeeper:
-    """One lease, renewed at a third of its time to live until it is revoked or gone.
+    """One lease, renewed every `renew_s` until it is revoked or gone.
 
     `async with trio.open_nursery() as n: await n.start(keeper.run)` has a lease on return. When
     the lease is gone, `lost` is set and `run` returns: the owner decides what that means (I10)
     and starts another keeper if it wants to go on.
     """
 
-    def __init__(self, store: Store, ttl_s: int = 10, lease: int = 0) -> None:
-        """`lease`: an existing lease; 0: `run` requests one."""
+    def __init__(self, store: Store, ttl_s: int = 10, lease: int = 0, renew_s: float = 0) -> None:
+        """`lease`: an existing one, or 0 to request one. `renew_s`: 0 is a third of `ttl_s`."""
         self.lost = trio.Event()
         """Set once the store said that the lease has ended, or `revoke` ended it."""
+        self.while_certain = trio.CancelScope()
+        """For work that must not outlast the lease: cancelled when `is_certain` ends."""
         self.ttl_s = ttl_s
+        self._renew_s = renew_s or ttl_s / 3
         self.on_renewal: Callable[[], None] = lambda: None
         self._store = store
         self._lease = lease
@@ -247,6 +250,7 @@ class LeaseKeeper:
             sent = trio.current_time()
             if await self._store.keep_alive(self._lease):
                 self._renewed = sent
+                self.while_certain.deadline = sent + self.ttl_s
             else:
                 self.lost.set()
         return not self.lost.is_set()
@@ -257,14 +261,12 @@ class LeaseKeeper:
         while not self._lease:
             if self.lost.is_set():
                 return
-            sent = trio.current_time()
             try:
-                self._lease = await self._store.grant(self.ttl_s)
+                await self._grant()
             except UnreachableError as error:
                 await trio.sleep(self._note_failure(error))
             else:
-                self._note_renewal(sent)
-                wait_s = self.ttl_s / 3
+                wait_s = self._renew_s
         task_status.started(self._lease)
         with plain_errors():
             async with trio.open_nursery() as nursery:
@@ -274,8 +276,24 @@ class LeaseKeeper:
                         break
                     # Beside one that hangs: a call sent during etcd's election may outlast a lease.
                     nursery.start_soon(self._renew)
-                    wait_s = self.ttl_s / 3
+                    wait_s = self._renew_s
+                self.while_certain.cancel()
                 nursery.cancel_scope.cancel()
+
+    @asynccontextmanager
+    async def held(self) -> AsyncIterator[int]:
+        """Grant the lease, and keep it alive during the block. Raises UnreachableError."""
+        await self._grant()
+        with plain_errors():
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self.run)
+                yield self._lease
+                nursery.cancel_scope.cancel()
+
+    async def _grant(self) -> None:
+        sent = trio.current_time()
+        self._lease = await self._store.grant(self.ttl_s)
+        self._note_renewal(sent)
 
     async def _renew(self) -> None:
         sent = trio.current_time()
@@ -288,11 +306,12 @@ class LeaseKeeper:
         if is_alive:
             self._note_renewal(sent)
         elif not self.lost.is_set():
-            log.warning("lease %x has ended: it was not renewed in time", self._lease)
+            log.warning("lease %x has ended: it was not renewed in time, or revoked", self._lease)
             self.lost.set()
 
     def _note_renewal(self, sent: float) -> None:
         self._renewed = max(self._renewed, sent)
+        self.while_certain.deadline = self._renewed + self.ttl_s
         self._complaint.end()
         self.on_renewal()
 
@@ -300,7 +319,7 @@ class LeaseKeeper:
         """Log it; return the seconds until the next try."""
         if self._complaint.due():
             log.warning("lease not renewed, retrying: %s", error)
-        return min(RETRY_S, self.ttl_s / 3)
+        return min(RETRY_S, self._renew_s)
 
     async def revoke(self) -> None:
         """End the lease now and stop renewing it (clean stop).
@@ -313,8 +332,7 @@ class LeaseKeeper:
             await self._store.revoke(self._lease)
 
 
-@asynccontextmanager
-async def leased(store: Store, ttl_s: int = 10) -> AsyncIterator[int]:
+def leased(store: Store, ttl_s: int = 10) -> AbstractAsyncContextManager[int]:
     """Hold a lease during the block; its keys are gone at most `ttl_s` afterwards.
 
     For work in progress: the lease ends whatever happens to the worker or the store.
@@ -322,9 +340,4 @@ async def leased(store: Store, ttl_s: int = 10) -> AsyncIterator[int]:
     Raises:
         UnreachableError: the store does not answer.
     """
-    lease = await store.grant(ttl_s)
-    with plain_errors():
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(LeaseKeeper(store, ttl_s, lease).run)
-            yield lease
-            nursery.cancel_scope.cancel()
+    return LeaseKeeper(store, ttl_s).held()

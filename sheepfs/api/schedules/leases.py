@@ -18,9 +18,8 @@ from sheepfs.api.client import Client
 from sheepfs.api.schedules.records import HostRecord, RunRecord, ScheduleKeys, ScheduleRecord
 from sheepfs.core.errors import SheepError, UnreachableError, VdiNotFoundError
 from sheepfs.core.quoting import excerpt
-from sheepfs.metadata.store import Store
+from sheepfs.metadata.store import LeaseKeeper, Store
 from sheepfs.metadata.transactions import Draft
-from sheepfs.tasks import plain_errors
 
 LEASE_S = 15
 RENEW_S = 2.0
@@ -47,31 +46,16 @@ def no_schedule(name: str) -> VdiNotFoundError:
 @asynccontextmanager
 async def leased(store: Store) -> AsyncIterator[int]:
     """Hold a lease for the block. Raises LeaseLostError."""
-    # Counted from before the request, so that it ends here first.
-    scope = trio.CancelScope(deadline=trio.current_time() + LEASE_S)
-    lease = await store.grant(LEASE_S)
-
-    async def renew() -> None:
-        while True:
-            await trio.sleep(RENEW_S)
-            sent = trio.current_time()
-            with suppress(SheepError):
-                if await store.keep_alive(lease):
-                    scope.deadline = sent + LEASE_S
-                else:
-                    scope.cancel()
-
+    keeper = LeaseKeeper(store, LEASE_S, renew_s=RENEW_S)
     try:
-        with scope, plain_errors():
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(renew)
+        with keeper.while_certain as scope:
+            async with keeper.held() as lease:
                 yield lease
-                nursery.cancel_scope.cancel()
         if scope.cancelled_caught:
             raise LeaseLostError
     finally:
         with trio.move_on_after(RELEASE_S, shield=True), suppress(SheepError):
-            await store.revoke(lease)
+            await keeper.revoke()
 
 
 @dataclass(frozen=True, slots=True)
