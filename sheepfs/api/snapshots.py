@@ -37,7 +37,7 @@ from sheepfs.metadata.snapshot_records import Snapshot
 from sheepfs.metadata.trash_records import TRASH_KEEP_S
 
 if TYPE_CHECKING:
-    from sheepfs.api.guest_agent import Frozen
+    from sheepfs.api.hypervisor.guest_agent import Frozen
     from sheepfs.cluster.group_snapshots import Wanted
 
 _LATE_S = 3600
@@ -245,7 +245,7 @@ async def take(
 async def _capture(client: Client, group: Mapping[int, Wanted], freeze: str | None) -> None:
     freezing: AbstractAsyncContextManager[Frozen | None] = nullcontext()
     if freeze:
-        from sheepfs.api.guest_agent import frozen
+        from sheepfs.api.hypervisor.guest_agent import frozen
 
         freezing = frozen(freeze)
     async with client.connect() as cluster, freezing as guest:

@@ -1,12 +1,13 @@
-"""Freezing guests that libvirt does not run, with a fake agent."""
+"""Finding and freezing guests, with a fake agent and the test driver built into virsh."""
 
 from types import SimpleNamespace
 
 import pytest
 from tools.test_guest_agent import running
 
-from sheepfs.api.guest_agent import GuestAgentError
-from sheepfs.api.schedules.guests import Guest, Hypervisor
+from harness.prerequisites import needs
+from sheepfs.api.hypervisor.guest_agent import GuestAgentError
+from sheepfs.api.hypervisor.guests import Guest, Hypervisor
 
 
 def test_a_disk_belongs_to_the_socket_with_the_longest_name(tmp_path):
@@ -33,3 +34,47 @@ async def test_a_guest_that_was_left_frozen_is_thawed_unless_it_has_ended(tmp_pa
         async with hypervisor.frozen(guest):
             assert agent.frozen
         assert agent.commands == ["thaw", "freeze", "thaw"]
+
+
+@needs("virsh")
+@pytest.mark.parametrize("pool", ["vdis", "--Bob's disks; new"])
+async def test_a_domain_has_its_files_and_its_volumes(tmp_path, pool):
+    def domain(name, *sources):
+        devices = "".join(
+            f"<disk type='{source.partition('=')[0]}'><source {source}/>"
+            f"<target dev='vd{letter}'/></disk>"
+            for letter, source in zip("abc", sources, strict=False)
+        )
+        return f"""<domain type='test'><name>{name}</name><memory>1024</memory>
+            <uuid>{name * 32}</uuid><os><type>hvm</type></os><devices>{devices}</devices>
+            </domain>"""
+
+    def disk(name):
+        (file := tmp_path / name).touch()
+        return SimpleNamespace(name=name, id=file.stat().st_ino, held_by=f"host:1:{tmp_path}")
+
+    (tmp_path / "node.xml").write_text(f"""<node>
+        {domain("1", f'file="{tmp_path}/a"', f'volume="b" pool="{pool}"')}
+        {domain("2", 'volume="d" pool="gone"', 'volume="d" pool="other"')}
+        {domain("3", f'volume="c" pool="{pool}"')}
+        <pool type='dir'><name>{pool}</name><target><path>{tmp_path}</path></target></pool>
+        <pool type='dir'><name>other</name><target><path>{tmp_path}/other</path></target></pool>
+        </node>""")
+    found = await Hypervisor(f"test://{tmp_path}/node.xml").in_libvirt([*map(disk, "abcd")])
+    assert {guest.name: [each.name for each in its] for guest, its in found.items()} == {
+        "1": ["a", "b"],
+        "3": ["c"],
+    }
+
+
+@pytest.mark.parametrize(
+    ("script", "told"),
+    [("", "cannot be run"), ("echo error: no >&2; exit 1", "^libvirt: no$"), ("echo '<'", "XML")],
+)
+async def test_a_virsh_that_fails_is_told(tmp_path, monkeypatch, script, told):
+    monkeypatch.setenv("PATH", str(tmp_path))
+    if script:
+        (tmp_path / "virsh").write_text(f"#!/bin/sh\n{script}\n")
+        (tmp_path / "virsh").chmod(0o755)
+    with pytest.raises(GuestAgentError, match=told):
+        await Hypervisor("test:///default").in_libvirt([])

@@ -11,8 +11,8 @@ from api.test_operations import MIB, simulated
 from sheepfs.api import snapshots, vdis
 from sheepfs.api.backups import history
 from sheepfs.api.backups.retention import Keep
+from sheepfs.api.hypervisor.guests import Hypervisor
 from sheepfs.api.schedules import leases, manage, running, status, taking
-from sheepfs.api.schedules.guests import Hypervisor
 from sheepfs.api.schedules.service import Scheduler
 from sheepfs.core.errors import UnreachableError
 from sheepfs.tasks import plain_errors

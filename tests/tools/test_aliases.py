@@ -79,6 +79,12 @@ def test_an_old_path_is_the_new_module_itself():
     assert health.__name__ == health.__spec__.name == "sheepfs.api.analysis.health"
 
 
+@pytest.mark.parametrize("old", ["api.guest_agent", "api.schedules.guests"])
+def test_what_talks_to_guests_keeps_its_paths(old):
+    new = f"sheepfs.api.hypervisor.{old.rpartition('.')[2]}"
+    assert importlib.import_module(f"sheepfs.{old}") is importlib.import_module(new)
+
+
 def test_what_never_was_there_is_the_usual_error():
     with pytest.raises(ModuleNotFoundError):
         importlib.import_module("sheepctl.analysis.nothing")

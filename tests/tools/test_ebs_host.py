@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import trio
 
-from ebs import local_machines, qmp
+from ebs import local_machines
 from ebs.api_errors import ApiError
 from ebs.libvirt import Domain
 from ebs.local_machines import LocalMachines
@@ -17,6 +17,7 @@ from ebs.qemu_machine import Drive, QemuMachine, check_device, drives, state_of
 from fakes.fake_qemu import UUID, serve
 from fakes.memory_etcd import FakeServer
 from fakes.waiting import DEADLINE_S
+from sheepfs.api.hypervisor import qmp
 from sheepfs.core.ebs_ids import Ids
 from sheepfs.core.keys import Keys
 from sheepfs.metadata.catalog import Catalog

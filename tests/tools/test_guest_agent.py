@@ -15,8 +15,8 @@ from typing import Any
 import pytest
 import trio
 
-from sheepfs.api import guest_agent
-from sheepfs.api.guest_agent import GuestAgentError, frozen
+from sheepfs.api.hypervisor import guest_agent
+from sheepfs.api.hypervisor.guest_agent import GuestAgentError, frozen
 from sheepfs.tasks import plain_errors
 
 Answer = Callable[["FakeAgent", trio.SocketStream], Awaitable[None]]
@@ -231,13 +231,22 @@ async def test_a_monitor_instead_of_an_agent_is_told(path: Path) -> None:
             await freeze(path)
 
 
-async def test_junk_instead_of_an_answer_is_told(path: Path) -> None:
+@pytest.mark.parametrize(
+    ("sent", "told"),
+    [
+        pytest.param(b"nonsense\n", "not a guest agent's answer", id="text"),
+        pytest.param(b"[]\n", "not a guest agent's answer", id="list"),
+        pytest.param(b"[" * 100_000 + b"\n", "not a guest agent's answer", id="nested"),
+        pytest.param(b" " * (2 << 20), "too long", id="endless"),
+    ],
+)
+async def test_junk_instead_of_an_answer_is_told(path: Path, sent: bytes, told: str) -> None:
     async def junk(agent: FakeAgent, stream: trio.SocketStream) -> None:
-        await stream.send_all(b"nonsense\n")
+        await stream.send_all(sent)
 
     async with running(path) as agent:
         agent.misfortunes["freeze"] = junk
-        with pytest.raises(GuestAgentError, match="not a guest agent's answer"):
+        with pytest.raises(GuestAgentError, match=told):
             await freeze(path)
         assert not agent.frozen
 

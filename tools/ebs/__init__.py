@@ -12,6 +12,7 @@ redirect(
         "ebs.open_snapshots": "sheepfs.api.snapshot_cache",
         "ebs.pending": "sheepfs.api.pending_snapshots",
         "ebs.pulls:MOST_COPIES,PARALLEL_BLOCKS,PATIENCE_S": "sheepfs.api.snapshot_pull",
+        "ebs.qmp": "sheepfs.api.hypervisor.qmp",
         "ebs.regions": "sheepfs.api.regions",
         "ebs.resources:SHOWN_PAUSES_S,SHOWN_S": "sheepfs.api.mounts",
         "ebs.shared_settings": "sheepfs.api.ebs_settings",

@@ -8,6 +8,7 @@ Always holds:
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator, Mapping
+from functools import partial
 from itertools import product
 from pathlib import Path
 from string import ascii_lowercase
@@ -28,41 +29,16 @@ from ebs.qemu_machine import (
     ident_of,
     name_with,
 )
-from ebs.qmp import MonitorError, QemuError, SilentError
+from sheepfs.api.hypervisor.qmp import MonitorError, QemuError
+from sheepfs.api.hypervisor.virsh import run_virsh
 
 ANSWER_S = 20.0
 ADD_CONTROLLER = "<controller type='scsi' model='virtio-scsi'/>"
 _ALIAS = "ua-"
 """The prefix that libvirt requires of user-defined aliases."""
 _END = "</domain>"
-_PATH = "/usr/local/bin:/usr/bin:/bin"
 
-
-async def virsh(uri: str, *words: str, given: str = "") -> str:
-    """Run a command of virsh, and return what it prints.
-
-    Args:
-        given: its standard input.
-
-    Raises:
-        QemuError: it could not be done.
-        MonitorError: libvirt does not answer, or there is no virsh.
-    """
-    argv = ["virsh", "--quiet", "--connect", uri, *words]
-    try:
-        with trio.fail_after(ANSWER_S):
-            done = await trio.run_process(
-                argv, stdin=given.encode(), capture_stdout=True, capture_stderr=True, check=False,
-                env={"LC_ALL": "C", "PATH": _PATH},
-            )  # fmt: skip
-    except trio.TooSlowError as error:
-        raise SilentError(f"libvirt ({uri}) does not answer") from error
-    except OSError as error:
-        raise MonitorError(f"virsh cannot be run: {error}") from error
-    if done.returncode:
-        lines = done.stderr.decode(errors="replace").replace("error: ", "").splitlines()
-        raise QemuError(" ".join(filter(None, lines)))
-    return done.stdout.decode(errors="replace")
+virsh = partial(run_virsh, timeout_s=ANSWER_S, env={"PATH": "/usr/local/bin:/usr/bin:/bin"})
 
 
 def drives(domain: Element) -> Iterator[Drive]:

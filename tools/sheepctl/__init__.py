@@ -30,7 +30,7 @@ redirect(
         "sheepctl.commands.scrub:USERS_TIMEOUT_S,ask_scrubbers": "sheepfs.api.scrub",
         "sheepctl.commands.top:Top": "sheepfs.api.traffic:TrafficMonitor",
         "sheepctl.disks": "sheepfs.api.disks",
-        "sheepctl.guest_agent": "sheepfs.api.guest_agent",
+        "sheepctl.guest_agent": "sheepfs.api.hypervisor.guest_agent",
         "sheepctl.output:moment,time_of_day": "sheepfs.api.text",
         "sheepctl.progress_bar:steps": "sheepfs.api.feedback",
         "sheepctl.transfer.access": "sheepfs.api.transfer.access",

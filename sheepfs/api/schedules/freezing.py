@@ -23,9 +23,9 @@ import trio
 from sheepfs.api import vdis
 from sheepfs.api.attributes import edit_attributes
 from sheepfs.api.client import Client
+from sheepfs.api.hypervisor.guests import Guest, Hypervisor
 from sheepfs.api.records import VdiInfo
 from sheepfs.api.schedules import status
-from sheepfs.api.schedules.guests import Guest, Hypervisor
 from sheepfs.api.schedules.leases import LEASE_S
 from sheepfs.api.schedules.outcome import Outcome, reason
 from sheepfs.api.schedules.records import FrozenRecord, ScheduleKeys

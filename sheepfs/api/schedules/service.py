@@ -19,9 +19,9 @@ import trio
 from sheepfs.api.alerts.status import open_alerts
 from sheepfs.api.backups import history
 from sheepfs.api.client import Client
+from sheepfs.api.hypervisor.guests import Hypervisor
 from sheepfs.api.schedules import leases, planning, running, status
 from sheepfs.api.schedules.freezing import Freezer
-from sheepfs.api.schedules.guests import Hypervisor
 from sheepfs.api.schedules.records import HostRecord, RunRecord, ScheduleKeys
 from sheepfs.api.schedules.status import Status
 from sheepfs.cluster.holder_requests import RequestServer

@@ -14,15 +14,14 @@ Source: QEMU, qga/qapi-schema.json and docs/interop/qemu-ga.rst (guest-sync-deli
 
 from __future__ import annotations
 
-import json
 import secrets
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
-from typing import Any
 
 import trio
 
+from sheepfs.api.hypervisor.qmp import JsonSocket
 from sheepfs.core.errors import SheepError
 from sheepfs.tasks import plain_errors
 
@@ -32,7 +31,6 @@ FREEZE_S = 30.0
 """Timeout for the freeze: the guest writes out its caches first."""
 THAW_S = 30.0
 _RETRY_S = 0.5
-_MAX_ANSWER = 1 << 20
 _DELIMITER = b"\xff"
 
 
@@ -49,29 +47,31 @@ class Frozen:
     """Set after the block: the guest had already thawed by itself, so the freeze was useless."""
 
 
-class _Agent:
+class _Agent(JsonSocket):
     """One connection to the agent."""
 
-    def __init__(self, stream: trio.SocketStream, path: str) -> None:
-        self._stream = stream
-        self._path = path
-        self._buffer = bytearray()
+    _peer, _error, _most_bytes = "guest agent", GuestAgentError, 1 << 20
 
     async def sync(self) -> None:
         """Synchronize: skip whatever an earlier client left unread or half-written."""
         number = secrets.randbits(31)
         request = {"execute": "guest-sync-delimited", "arguments": {"id": number}}
         # The leading delimiter makes the agent discard an earlier client's partial request.
-        await self._send(_DELIMITER + json.dumps(request).encode() + b"\n")
-        while True:
-            await self._until(_DELIMITER)
-            if (await self._answer()).get("return") == number:
+        await self._send(request, _DELIMITER)
+        while b'"QMP"' not in (line := await self._line()):
+            _, delimiter, answer = line.rpartition(_DELIMITER)
+            if delimiter and self._decode(answer).get("return") == number:
                 return
+        raise GuestAgentError(
+            f"{self._path} is QEMU's monitor (QMP); the guest agent's own socket is"
+            " needed: start QEMU with -chardev socket,path=...,server=on,wait=off,id=qga0"
+            " -device virtio-serial -device virtserialport,chardev=qga0,name=org.qemu.guest_agent.0"
+        )
 
     async def execute(self, command: str) -> int:
         """Run a command that returns a number. Raises GuestAgentError."""
-        await self._send(json.dumps({"execute": command}).encode() + b"\n")
-        answer = await self._answer()
+        await self._send({"execute": command})
+        answer = self._decode(await self._line())
         if "error" in answer:
             error = answer["error"]
             reason = error.get("desc", error) if isinstance(error, dict) else error
@@ -80,45 +80,6 @@ class _Agent:
         if not isinstance(result, int):
             raise GuestAgentError(f"{self._path}: {command} returned {result!r}, no number")
         return result
-
-    async def _send(self, data: bytes) -> None:
-        try:
-            await self._stream.send_all(data)
-        except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
-            raise GuestAgentError(f"{self._path}: QEMU closed the connection") from error
-
-    async def _answer(self) -> dict[str, Any]:
-        line = await self._until(b"\n")
-        try:
-            answer = json.loads(line)
-        except ValueError as error:
-            raise GuestAgentError(f"{self._path}: not a guest agent's answer: {error}") from error
-        if not isinstance(answer, dict):
-            raise GuestAgentError(f"{self._path}: not a guest agent's answer: {answer!r}")
-        return answer
-
-    async def _until(self, end: bytes) -> bytes:
-        """Take the bytes up to `end`, which is dropped."""
-        while (place := self._buffer.find(end)) < 0:
-            if b'"QMP"' in self._buffer:
-                raise GuestAgentError(
-                    f"{self._path} is QEMU's monitor (QMP); the guest agent's own socket is"
-                    " needed: start QEMU with -chardev socket,path=...,server=on,wait=off,id=qga0"
-                    " -device virtio-serial"
-                    " -device virtserialport,chardev=qga0,name=org.qemu.guest_agent.0"
-                )
-            if len(self._buffer) > _MAX_ANSWER:
-                raise GuestAgentError(f"{self._path}: the answer is too long")
-            try:
-                data = await self._stream.receive_some()
-            except (trio.BrokenResourceError, trio.ClosedResourceError):
-                data = b""
-            if not data:
-                raise GuestAgentError(f"{self._path}: QEMU closed the connection")
-            self._buffer += data
-        found = bytes(self._buffer[:place])
-        del self._buffer[: place + len(end)]
-        return found
 
 
 @asynccontextmanager

@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 from collections import deque
 from collections.abc import AsyncIterator, Iterator, Mapping
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +23,7 @@ EVENT_S = 5.0
 MOST_BYTES = 16 << 20
 """Largest message; a peer that sends more is not a monitor."""
 KEPT_EVENTS = 100
+_CLOSED = (trio.BrokenResourceError, trio.ClosedResourceError)
 
 
 class MonitorError(RetryableError):
@@ -37,13 +38,49 @@ class QemuError(SheepError):
     """QEMU refuses a command, for the reason in the message."""
 
 
-class Monitor:
-    """A connection to a QEMU. Not for two tasks at a time."""
+class JsonSocket:
+    """One JSON object per line, as the monitor and the guest agent speak. Raises only `_error`."""
 
-    def __init__(self, stream: trio.SocketStream, path: Path) -> None:
+    _peer: str
+    _error: type[SheepError]
+    _most_bytes: int
+
+    def __init__(self, stream: trio.SocketStream, path: Path | str) -> None:
         self._stream = stream
         self._path = path
         self._buffer = bytearray()
+
+    async def _send(self, request: dict[str, Any], prefix: bytes = b"") -> None:
+        try:
+            await self._stream.send_all(prefix + json.dumps(request).encode() + b"\n")
+        except _CLOSED as error:
+            raise self._error(f"{self._path}: QEMU closed the connection") from error
+
+    async def _line(self) -> bytes:
+        with suppress(*_CLOSED):
+            while b"\n" not in self._buffer and (data := await self._stream.receive_some()):
+                if len(self._buffer) > self._most_bytes:
+                    raise self._error(f"{self._path}: the answer is too long")
+                self._buffer += data
+        line, end, self._buffer = self._buffer.partition(b"\n")
+        if not end:
+            raise self._error(f"{self._path}: QEMU closed the connection")
+        return bytes(line)
+
+    def _decode(self, line: bytes) -> dict[str, Any]:
+        with suppress(ValueError, RecursionError):
+            if isinstance(message := json.loads(line), dict):
+                return message
+        raise self._error(f"{self._path}: not a {self._peer}'s answer: {line[:80]!r}")
+
+
+class Monitor(JsonSocket):
+    """A connection to a QEMU. Not for two tasks at a time."""
+
+    _peer, _error, _most_bytes = "QEMU monitor", MonitorError, MOST_BYTES
+
+    def __init__(self, stream: trio.SocketStream, path: Path) -> None:
+        super().__init__(stream, path)
         self._number = 0
         self._events: deque[Mapping[str, Any]] = deque(maxlen=KEPT_EVENTS)
 
@@ -64,9 +101,8 @@ class Monitor:
         """
         self._number += 1
         self._events.clear()
-        request = {"execute": command, "arguments": arguments or {}, "id": self._number}
         with self._within(ANSWER_S):
-            await self._stream.send_all(json.dumps(request).encode() + b"\n")
+            await self._send({"execute": command, "arguments": arguments or {}, "id": self._number})
             while (answer := await self._receive()).get("id") != self._number:
                 pass
         if "error" in answer:
@@ -92,30 +128,16 @@ class Monitor:
 
     @contextmanager
     def _within(self, seconds: float) -> Iterator[None]:
-        """Turn a timeout or a broken connection into MonitorError."""
+        """Turn a timeout into SilentError."""
         try:
             with trio.fail_after(seconds):
                 yield
         except trio.TooSlowError as error:
             raise _silent(self._path) from error
-        except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
-            raise MonitorError(f"the QEMU of {self._path} has ended") from error
 
     async def _receive(self) -> dict[str, Any]:
         """Return the next message; events are kept, too. Raises MonitorError."""
-        while (end := self._buffer.find(b"\n")) < 0:
-            data = await self._stream.receive_some()
-            if not data or len(self._buffer) > MOST_BYTES:
-                raise MonitorError(f"the QEMU of {self._path} has ended")
-            self._buffer += data
-        line = bytes(self._buffer[:end])
-        del self._buffer[: end + 1]
-        try:
-            message = json.loads(line)
-        except ValueError:
-            message = None
-        if not isinstance(message, dict):
-            raise MonitorError(f"{self._path} is not a QEMU monitor (QMP)")
+        message = self._decode(await self._line())
         if "event" in message:
             self._events.append(message)
         return message
@@ -136,7 +158,7 @@ async def connected(path: Path) -> AsyncIterator[Monitor]:
         yield monitor
 
 
-def _silent(path: Path) -> SilentError:
+def _silent(path: Path | str) -> SilentError:
     return SilentError(
         f"the QEMU of {path} does not answer: it hangs, or another program is connected"
     )

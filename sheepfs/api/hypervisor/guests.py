@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import os
-from collections.abc import AsyncIterator, Sequence
+import shlex
+from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -11,14 +12,15 @@ from xml.etree import ElementTree
 
 import trio
 
-from sheepfs.api import guest_agent
-from sheepfs.api.guest_agent import Frozen, GuestAgentError
+from sheepfs.api.hypervisor import guest_agent
+from sheepfs.api.hypervisor.guest_agent import Frozen, GuestAgentError
+from sheepfs.api.hypervisor.virsh import run_virsh
 from sheepfs.api.records import VdiInfo
+from sheepfs.core.errors import SheepError
 
 LIBVIRT = "qemu:///system"
 AGENTS = "/run/sheepfs/qga"
 ANSWER_S = 30.0
-_END = "</domain>"
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,16 +57,15 @@ class Hypervisor:
 
     async def in_libvirt(self, disks: Sequence[VdiInfo]) -> dict[Guest, list[VdiInfo]]:
         """Group disks by the running domain that has them. Raises GuestAgentError."""
-        uuids = (await self._virsh("list --uuid")).split()
-        # One process for all, as virsh is slow to start. `echo` succeeds even if a domain is gone.
-        said = await self._virsh("; ".join([*(f"dumpxml {uuid}" for uuid in uuids), "echo"]))
-        try:
-            domains = [ElementTree.fromstring(text + _END) for text in said.split(_END)[:-1]]
-        except ElementTree.ParseError as error:
-            raise GuestAgentError(f"libvirt describes a domain in invalid XML: {error}") from error
+        domains = await self._described("dumpxml", (await self._virsh("list --uuid")).split())
+        names = {each.attrib["pool"] for each in domains.iterfind("*/devices/disk/source[@pool]")}
+        # Not `vol-path`: it fails once the pool is stopped, while the guest keeps its disk.
+        pools = await self._described("pool-dumpxml --pool", names)
         # In a thread that can be abandoned: any of these files may be on a mount that hangs.
         with trio.move_on_after(ANSWER_S):
-            return await trio.to_thread.run_sync(_match, domains, disks, abandon_on_cancel=True)
+            return await trio.to_thread.run_sync(
+                _match, domains, pools, disks, abandon_on_cancel=True
+            )
         raise GuestAgentError("the files of libvirt's domains do not answer")
 
     async def ping(self, guest: Guest) -> None:
@@ -110,28 +111,28 @@ class Hypervisor:
                 if guest.uuid in await self._virsh("list --uuid"):
                     raise
 
-    async def _virsh(self, commands: str) -> str:
-        argv = ["virsh", "--quiet", "--connect", self.libvirt, commands]
+    async def _described(self, command: str, names: Iterable[str]) -> ElementTree.Element:
+        """Return the XML that `command` prints for each name, under one root."""
+        # One process for all, as virsh is slow to start. `echo` succeeds even if one is gone.
+        commands = "".join(f"{command} {shlex.quote(name)}; " for name in names)
+        said = commands and await self._virsh(f"{commands}echo")
         try:
-            with trio.fail_after(ANSWER_S):
-                done = await trio.run_process(
-                    argv, capture_stdout=True, capture_stderr=True, check=False,
-                    env={**os.environ, "LC_ALL": "C"},
-                )  # fmt: skip
-        except trio.TooSlowError as error:
-            raise GuestAgentError(f"libvirt does not answer within {ANSWER_S:g} s") from error
-        except OSError as error:
-            raise GuestAgentError(f"virsh cannot be run: {error.strerror}") from error
-        if done.returncode:
-            said = done.stderr.decode(errors="replace").replace("error: ", "")
-            raise GuestAgentError(f"libvirt: {' '.join(said.split())}")
-        return done.stdout.decode(errors="replace")
+            return ElementTree.fromstring(f"<all>{said}</all>")
+        except ElementTree.ParseError as error:
+            raise GuestAgentError(f"libvirt answers with invalid XML: {error}") from error
+
+    async def _virsh(self, commands: str) -> str:
+        try:
+            return await run_virsh(self.libvirt, commands, timeout_s=ANSWER_S, env=os.environ)
+        except SheepError as error:
+            raise GuestAgentError(f"libvirt: {error}") from error
 
 
 def _match(
-    domains: Sequence[ElementTree.Element], disks: Sequence[VdiInfo]
+    domains: ElementTree.Element, pools: ElementTree.Element, disks: Sequence[VdiInfo]
 ) -> dict[Guest, list[VdiInfo]]:
     """Compare inodes, not paths: a domain may name a disk by a link, or by its former name."""
+    folders = {pool.findtext("name"): pool.findtext("target/path") for pool in pools}
     by_inode = {}
     for disk in disks:
         mountpoint = (disk.held_by or "").split(":", 2)[-1]
@@ -141,8 +142,10 @@ def _match(
     for domain in domains:
         guest = Guest(domain.findtext("name", ""), domain.findtext("uuid", ""))
         for source in domain.iterfind("devices/disk/source"):
+            folder = folders.get(source.get("pool"))
+            path = f"{folder}/{source.get('volume')}" if folder else source.get("file", "")
             with suppress(OSError, KeyError):
-                file = os.stat(source.get("file", ""))
+                file = os.stat(path)
                 disk = by_inode.pop((file.st_dev, file.st_ino))
                 found.setdefault(guest, []).append(disk)
     return found
