@@ -5,11 +5,11 @@ from __future__ import annotations
 import errno
 import os
 import secrets
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from sheepfs.api.backups.store import DeniedError, Listed, MissingError
+from sheepfs.api.backups.store import DamagedError, DeniedError, Listed, MissingError
 from sheepfs.api.text import printable
 from sheepfs.core.errors import NoSpaceError, SheepError
 
@@ -18,6 +18,8 @@ _ERRORS: dict[int | None, type[SheepError]] = {
     **dict.fromkeys((errno.ENOSPC, errno.EDQUOT), NoSpaceError),
     **dict.fromkeys((errno.EACCES, errno.EPERM, errno.EROFS), DeniedError),
 }
+_READ_ERRORS = _ERRORS | dict.fromkeys((errno.EIO, errno.EBADMSG, errno.EUCLEAN), DamagedError)
+"""A bad sector, or a checksum of the file system."""
 
 
 class DirectoryStore:
@@ -54,7 +56,7 @@ class DirectoryStore:
 
     def get(self, name: str, offset: int = 0, length: int | None = None) -> bytes:
         """Read an object, or a range of it."""
-        with _errors(self._root / name), open(self._root / name, "rb") as file:
+        with _errors(self._root / name, _READ_ERRORS), open(self._root / name, "rb") as file:
             file.seek(offset)
             return file.read(length)
 
@@ -106,9 +108,9 @@ def _sync(folder: Path) -> None:
 
 
 @contextmanager
-def _errors(path: Path) -> Iterator[None]:
+def _errors(path: Path, kinds: Mapping[int | None, type[SheepError]] = _ERRORS) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        kind = _ERRORS.get(error.errno, SheepError)
+        kind = kinds.get(error.errno, SheepError)
         raise kind(f"{printable(str(path))}: {error.strerror}") from error

@@ -6,42 +6,44 @@ Always holds, with any number of backups and prunes at once, and if any of them 
   backup that could pass one of those objects on.
 - Nothing is swept while the index of a listed point cannot be read.
 - A disk's points are not forgotten while one that would stay lacks an object.
+- Nothing is deleted while the bucket shows that a needed object was overwritten.
+- Locks are renewed also if damage, or a lack of rights, stops the deleting.
 """
 
 from __future__ import annotations
 
-import re
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
-from sheepfs.api.backups import retention
+from sheepfs.api.backups import locking, retention
+from sheepfs.api.backups.marking import Marks, backup_of
 from sheepfs.api.backups.points import Point, by_disk
 from sheepfs.api.backups.repository import (
-    BACKUPS,
     DATA,
-    ID,
-    IN_FLIGHT,
     Listing,
     Repository,
     marker_name,
     pack_name,
-    page_name,
 )
 from sheepfs.api.backups.retention import Keep
-from sheepfs.api.backups.store import DamagedError, Listed
-from sheepfs.api.feedback import progress
-from sheepfs.api.text import command
-from sheepfs.core.errors import VdiNotFoundError
-from sheepfs.tasks import for_each
+from sheepfs.api.backups.store import (
+    Bucket,
+    DamagedError,
+    DeniedError,
+    Listed,
+    MissingError,
+    in_thread,
+)
+from sheepfs.api.backups.versions import is_overwritten
+from sheepfs.api.feedback import note, progress
+from sheepfs.api.text import command, moment
+from sheepfs.core.errors import SheepError, VdiNotFoundError
 
 ABANDONED_AFTER_S = 86400.0
 """A backup that has stored nothing for this long is taken for dead."""
 _DELETE_AT_ONCE = 1000
-_OURS = re.compile(
-    rf"{DATA}{ID}/(page|pack)-\d+(\.[0-9a-f]{{8}}\.part)?|{BACKUPS}{ID}\.[0-9a-f]{{16}}\.point"
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +54,11 @@ class Pruned:
     objects: int
     """How many were deleted."""
     freed: int
-    """Their bytes."""
+    """The bytes that the target has got back; in a versioned bucket, none."""
+    retained: int = 0
+    """The bytes of old versions in the bucket; if it does not list them, those from this prune."""
+    locked_until: float | None = None
+    """Until when Object Lock holds all that the listed points need, if that was ensured."""
 
 
 async def prune(
@@ -65,20 +71,24 @@ async def prune(
     period: Callable[[float, str], str] = retention.local_period,
     abandoned_after_s: float = ABANDONED_AFTER_S,
     dry_run: bool = False,
+    within_s: float = 0.0,
 ) -> Pruned:
     """Forget each disk's points that `keep` does not keep, never its newest; then free space.
 
     Args:
         schedule, cluster, names: only points of this schedule, this cluster id, these disks.
         period: see `retention.surplus`.
+        within_s: also keep each point that the target got in this time before now.
 
     Raises:
-        DeniedError: the credentials cannot delete.
         DamagedError: a point that should stay is damaged; the disk's older ones are kept.
+        DeniedError: the credentials cannot delete, and no damage was found.
     """
+    keep = keep or Keep(last=1 if within_s else 0)
+    arrivals = await _arrivals(repository) if keep else {}
     points = [
         point
-        for point in (await repository.points() if keep else ())
+        for point in arrivals
         if schedule in (None, point.schedule)
         and cluster in (None, point.cluster)
         and (not names or point.name in names)
@@ -86,21 +96,97 @@ async def prune(
     data = await repository.objects(DATA)
     sizes = {each.name: each.size_bytes for each in data}
     forgotten: list[Point] = []
-    damage = None
+    overwritten = await _find_overwritten(repository)
+    failure: SheepError | None = overwritten
     for group in by_disk(points):
-        old = retention.surplus(group, keep, lambda point: point.created, period)
+        old = retention.surplus_despite_false_dates(
+            group, keep, lambda point: point.created, arrivals.__getitem__, period
+        )
+        old = [each for each in old if not within_s or arrivals[each] < time.time() - within_s]
         try:
             await _check_present(repository, [each for each in group if each not in old], sizes)
             forgotten += old
         except DamagedError as error:
-            damage = error
-    garbage = []
-    if not dry_run:
-        await repository.delete([marker_name(point.id) for point in forgotten])
-        garbage = await _sweep(repository, data, abandoned_after_s)
-    if damage is not None:
-        raise damage
-    return Pruned(tuple(forgotten), len(garbage), sum(each.size_bytes for each in garbage))
+            failure = failure or error
+    done, garbage = Pruned(tuple(forgotten), 0, 0), []
+    try:
+        if not dry_run and not overwritten:
+            await repository.delete([marker_name(point.id) for point in forgotten])
+            garbage = await _sweep(repository, data, abandoned_after_s)
+    except (DamagedError, DeniedError) as error:
+        failure = failure or error
+    try:
+        if not dry_run:
+            done = await _count_and_lock(repository, done, garbage, bool(overwritten))
+    except DamagedError as error:
+        failure = failure if isinstance(failure, DamagedError) else error
+    if failure is not None:
+        raise failure
+    return done
+
+
+async def _arrivals(repository: Repository) -> dict[Point, float]:
+    """Return all points, oldest first, with the times at which the target got them."""
+    listing = await repository.listing()
+    modified = {each.name: each.modified for each in listing.objects}
+    points, _ = await repository.read_points(listing, listing.finished)
+    arrivals = {point: modified[listing.finished[point.id]] for point in points}
+    if early := [p for p, at in arrivals.items() if p.created > at + retention.CLOCK_SKEW_S]:
+        note(
+            f"point {early[0].id} is dated {moment(early[0].created)}, but was stored at"
+            f" {moment(arrivals[early[0]])}: a clock is wrong, or it is forged"
+            + (f"; likewise {len(early) - 1} more" if early[1:] else "")
+        )
+    return arrivals
+
+
+async def _find_overwritten(repository: Repository) -> DamagedError | None:
+    """Return the error to report if a listed point needs an object that was overwritten."""
+    bucket = repository.store
+    if not isinstance(bucket, Bucket):
+        return None
+    versions = await in_thread(bucket.versions) or {}
+    changed = set()
+    for name, history in versions.items():
+        # A version may just have expired; and not all credentials may read one.
+        with suppress(MissingError, DeniedError):
+            if history[1:] and await in_thread(is_overwritten, bucket, name, history):
+                changed.add(name)
+    marks = Marks(repository)
+    for manifest in (await repository.listing()).finished.values() if changed else ():
+        with suppress(DamagedError):
+            await marks.add_point(manifest)
+    if not (changed := changed & marks.names):
+        return None
+    at, name = min((versions[name][1].modified, name) for name in changed)
+    return DamagedError(
+        f"nothing was pruned, because {name} was overwritten at {moment(at)}"
+        + (f", and {len(changed) - 1} more since" if len(changed) > 1 else "")
+        + ". Restore with --as-of and an earlier time"
+    )
+
+
+async def _count_and_lock(
+    repository: Repository, done: Pruned, garbage: Sequence[Listed], suspect: bool
+) -> Pruned:
+    """Add what became of the deleted objects, and renew the locks of those that stay."""
+    bucket = repository.store
+    done = replace(done, objects=len(garbage), freed=sum(each.size_bytes for each in garbage))
+    if not isinstance(bucket, Bucket):
+        return done
+    listing = await repository.listing()
+    if (versions := await in_thread(bucket.versions)) is None:
+        return replace(done, freed=0, retained=done.freed) if bucket.keeps_deleted else done
+    # With versioning suspended, some are gone and some are not.
+    gone = [each for each in garbage if all(v.is_deletion for v in versions.get(each.name, ()))]
+    retained = sum(each.size_bytes for history in versions.values() for each in history[:-1])
+    done = replace(done, freed=sum(each.size_bytes for each in gone), retained=retained)
+    try:
+        until = await locking.renew(repository, bucket, listing, versions, suspect)
+    except DeniedError as error:
+        note(f"the locks of older data were not renewed: {error}")
+        return done
+    return replace(done, locked_until=until)
 
 
 async def _check_present(
@@ -145,7 +231,7 @@ async def _sweep(
     if not listing.objects:
         return []  # Nothing to free; or a copy of the target that has not got that far.
     await _forget_abandoned(repository, listing, data, time.time() - abandoned_after_s)
-    marks = _Marks(repository)
+    marks = Marks(repository)
     known: set[str] = set()
     while True:
         listing = await repository.listing()
@@ -167,72 +253,6 @@ async def _forget_abandoned(
     repository: Repository, listing: Listing, data: list[Listed], before: float
 ) -> None:
     """Delete the markers of dead backups. One that lives after all notices it, and fails."""
-    lively = {_backup_of(each) for each in (*data, *listing.objects) if each.modified > before}
+    lively = {backup_of(each) for each in (*data, *listing.objects) if each.modified > before}
     dead = listing.started.keys() - listing.finished.keys() - lively
     await repository.delete([marker_name(backup) for backup in sorted(dead)])
-
-
-def _backup_of(found: Listed) -> str:
-    return found.name.split("/")[1].partition(".")[0]
-
-
-class _Marks:
-    """The objects that are needed."""
-
-    def __init__(self, repository: Repository) -> None:
-        self._repository = repository
-        self._names: set[str] = set()
-        self._running: set[str] = set()
-
-    def needs(self, found: Listed) -> bool:
-        """Return whether an object must stay."""
-        is_marked = found.name in self._names or _backup_of(found) in self._running
-        return is_marked or not _OURS.fullmatch(found.name)
-
-    async def add(self, listing: Listing, known: Collection[str]) -> None:
-        """Mark what the backups need whose marker or manifest is not among the known names."""
-
-        async def add_one(backup: str) -> None:
-            manifest = listing.finished.get(backup)
-            if manifest is None and marker_name(backup) not in known:
-                await self._add_running(backup)
-            elif manifest is not None and not (manifest in known and marker_name(backup) in known):
-                await self._add_listed(backup, manifest)
-
-        await for_each(add_one, listing.started, IN_FLIGHT)
-
-    async def _add_running(self, backup: str) -> None:
-        self._running.add(backup)
-        # If its base cannot be read, it fails too; or it has finished, and is listed next time.
-        with suppress(DamagedError):
-            if base := await self._repository.base_of(backup):
-                await self._add_point(base)
-
-    async def _add_listed(self, backup: str, manifest: str) -> None:
-        try:
-            await self._add_point(manifest)
-        except DamagedError as error:
-            if await self._repository.is_listed(backup):
-                remedy = command("sheepctl backup forget", self._repository.name, backup)
-                raise DamagedError(
-                    f"no space was freed, because point {backup} cannot be read: {error}."
-                    f" To give it up: {remedy}"
-                ) from error
-
-    async def _add_point(self, manifest: str) -> None:
-        """Mark all that can be read; then raise DamagedError if that was not everything."""
-        self._names.add(manifest)
-        point, damage = await self._repository.manifest(manifest), None
-        for number, backup in point.pages.items():
-            if page_name(backup, number) in self._names:
-                continue
-            try:
-                page = await self._repository.page(point, number)
-            except DamagedError as error:
-                damage = error
-                continue
-            self._names.add(page_name(backup, number))
-            for segment in page.values():
-                self._names.update(pack_name(each.backup, each.pack) for each in segment.pieces)
-        if damage is not None:
-            raise damage

@@ -6,6 +6,7 @@ Always holds:
   before all its data and the manifest after; deleting the marker forgets it in one step.
 - A backup checks that its base is listed only after its own marker, which names that base, is
   written. So either it sees that the base is forgotten, or prune sees the marker.
+- No object that is added hides a point, or keeps a later one from being listed.
 Source: docs/internals/backup-targets.md.
 """
 
@@ -14,17 +15,23 @@ from __future__ import annotations
 import json
 import re
 import secrets
-from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
-from dataclasses import dataclass
-from typing import TypeVar
-
-import trio
+import struct
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, replace
+from itertools import pairwise
 
 from sheepfs.api.backups.index import Page, Piece, backup_id, decode_page
 from sheepfs.api.backups.points import Point, oldest_first
 from sheepfs.api.backups.sealing import Key
-from sheepfs.api.backups.store import DamagedError, DeniedError, Listed, MissingError, Store
+from sheepfs.api.backups.store import (
+    DamagedError,
+    DeniedError,
+    Listed,
+    MissingError,
+    Store,
+    in_thread,
+)
 from sheepfs.api.feedback import note
 from sheepfs.core.errors import MALFORMED, SheepError, UsageError, VdiNotFoundError
 from sheepfs.tasks import for_each
@@ -36,9 +43,12 @@ DATA = "data/"
 IN_FLIGHT = 8
 """Small objects that are read at once."""
 
-ID = r"\d{8}-[0-9a-f]{8}"
+ID = r"[0-9]{8}-[0-9a-f]{8}"
 _NAME = re.compile(rf"{BACKUPS}({ID})\.(?:start|([0-9a-f]{{16}})\.point)")
-_T = TypeVar("_T")
+_NUMBERS = 10**8
+_ROOM = 1 << 20
+_LAST_DATE = 200e9
+"""Before the year 9999, after which calendars fail."""
 
 
 def marker_name(backup: str) -> str:
@@ -70,11 +80,15 @@ class Listing:
     """The start markers, by id."""
     finished: dict[str, str]
     """The names of the manifests of listed points, by id."""
+    rivals: Sequence[str] = ()
+    """Further manifests with those ids. No backup writes one."""
+    reached: int = 0
+    """The number of a real point that `next_id` would otherwise take for a stray."""
 
     def next_id(self) -> str:
-        """Return an id that sorts after all others."""
-        last = max((int(backup.partition("-")[0]) for backup in self.started), default=0)
-        return backup_id(last + 1, secrets.token_bytes(4))
+        """Return an id that sorts after all others, except strays that leave no room for more."""
+        last = _last_with_room(self.started)
+        return backup_id(max(last, self.reached) + 1, secrets.token_bytes(4))
 
 
 class Repository:
@@ -106,7 +120,7 @@ class Repository:
         """
         problem: SheepError
         try:
-            config = json.loads(await _call(self.store.get, CONFIG))
+            config = json.loads(await in_thread(self.store.get, CONFIG))
             if int(config["format"]) > FORMAT:
                 raise UsageError(
                     f"{self.store.url} was made by a newer version (format {config['format']});"
@@ -120,52 +134,61 @@ class Repository:
         except MALFORMED:
             problem = DamagedError(f"{self.store.url}: {CONFIG} is damaged")
         # The loss of one small object must not lock anybody out of all backups.
-        for backup in list((await self.listing()).started)[-3:]:
+        for backup in await self._witnesses():
             with suppress(DamagedError):
                 await self.base_of(backup)
                 note(f"{self.store.url}: {CONFIG} is damaged, but the key fits the backups")
                 return
         raise problem
 
+    async def _witnesses(self) -> list[str]:
+        """Return a few backups to try the key on: also the oldest, which no stray can displace."""
+        started = (await self.listing()).started
+        by_age = sorted(started, key=lambda backup: started[backup].modified)
+        return by_age[:3] + by_age[3:][-3:]
+
     # -- objects --------------------------------------------------------------------------------
 
     async def put(self, name: str, data: bytes) -> None:
         """Write an object as it is."""
-        await _call(self.store.put, name, data)
+        await in_thread(self.store.put, name, data)
 
     async def put_sealed(self, name: str, data: bytes) -> int:
         """Seal and write an object; return its size."""
-        sealed = await _call(self.key.seal, name, data)
+        sealed = await in_thread(self.key.seal, name, data)
         await self.put(name, sealed)
         return len(sealed)
 
     async def delete(self, names: Sequence[str]) -> None:
         """Delete objects."""
         if names:
-            await _call(self.store.delete, names)
+            await in_thread(self.store.delete, names)
 
     async def objects(self, folder: str) -> list[Listed]:
         """Return all objects below a folder."""
-        return await _call(lambda: list(self.store.list(folder)))
+        return await in_thread(lambda: list(self.store.list(folder)))
 
     async def is_empty(self) -> bool:
         """Return whether the store has no object at all."""
-        return await _call(lambda: next(self.store.list(""), None) is None)
+        return await in_thread(lambda: next(self.store.list(""), None) is None)
 
     async def _unsealed(self, name: str) -> bytes:
-        return await _call(lambda: self.key.unseal(name, self.store.get(name), name))
+        return await in_thread(lambda: self.key.unseal(name, self.store.get(name), name))
 
     async def page(self, point: Point, number: int) -> Page:
         """Read a page of a point's index; it is empty where the disk has no data."""
         if number not in point.pages:
             return {}
-        return decode_page(number, await self._unsealed(page_name(point.pages[number], number)))
+        name = page_name(point.pages[number], number)
+        data = await self._unsealed(name)
+        with _parsing(name):
+            return decode_page(number, data)
 
     async def piece(self, segment: int, piece: Piece) -> bytes:
         """Read a piece."""
         name = pack_name(piece.backup, piece.pack)
         label = piece_label(piece.backup, segment, piece.first)
-        return await _call(
+        return await in_thread(
             lambda: self.key.unseal(label, self.store.get(name, piece.offset, piece.length), name)
         )
 
@@ -176,8 +199,33 @@ class Repository:
         objects = await self.objects(BACKUPS)
         named = [(found, each) for each in objects if (found := _NAME.fullmatch(each.name))]
         started = {found[1]: each for found, each in named if not found[2]}
-        finished = {found[1]: each.name for found, each in named if found[2]}
-        return Listing(objects, started, {b: name for b, name in finished.items() if b in started})
+        manifests: dict[str, list[Listed]] = {}
+        for found, each in named:
+            if found[2] and found[1] in started:
+                manifests.setdefault(found[1], []).append(each)
+        finished, rivals = {}, []
+        for backup, some in manifests.items():
+            finished[backup] = await self._first_readable(some) if some[1:] else some[0].name
+            rivals += [each.name for each in some if each.name != finished[backup]]
+        listing = Listing(objects, started, finished, rivals)
+        return replace(listing, reached=await self._reached(listing))
+
+    async def _reached(self, listing: Listing) -> int:
+        """Return `Listing.reached`. Without strays, this reads nothing."""
+        passed_over = range(_last_with_room(listing.started) + 1, _NUMBERS - _ROOM // 2)
+        for backup in sorted(listing.finished, reverse=True):
+            if _number(backup) in passed_over:
+                with suppress(DamagedError):
+                    await self.manifest(listing.finished[backup])
+                    return _number(backup)
+        return 0
+
+    async def _first_readable(self, manifests: Sequence[Listed]) -> str:
+        for each in sorted(manifests, key=lambda each: each.modified):
+            with suppress(DamagedError):
+                await self.manifest(each.name)
+                return each.name
+        return manifests[0].name
 
     def manifest_name(self, backup: str, identity: str) -> str:
         """Return the name of a manifest. It tells who has the key which snapshot this is."""
@@ -185,12 +233,18 @@ class Repository:
 
     async def manifest(self, name: str) -> Point:
         """Read a manifest, even that of a forgotten point."""
-        return Point.decode(await self._unsealed(name))
+        data = await self._unsealed(name)
+        with _parsing(name):
+            point = Point.decode(data)
+            # With another's id, it would have prune forget that one.
+            if not _is_valid(point) or name != self.manifest_name(point.id, point.identity):
+                raise ValueError(name)
+        return point
 
     async def is_listed(self, backup: str) -> bool:
         """Return whether a backup still has its marker."""
         try:
-            await _call(self.store.get, marker_name(backup))
+            await in_thread(self.store.get, marker_name(backup))
         except MissingError:
             return False
         return True
@@ -240,7 +294,12 @@ class Repository:
 
     async def base_of(self, backup: str) -> str:
         """Return the name of the manifest that a backup builds on; empty for a full one."""
-        return str(json.loads(await self._unsealed(marker_name(backup)))["base"])
+        data = await self._unsealed(marker_name(backup))
+        with _parsing(marker_name(backup)):
+            base = str(json.loads(data)["base"])
+            if base and not _NAME.fullmatch(base):
+                raise ValueError(base)
+        return base
 
     async def commit(self, point: Point) -> None:
         """Make a point appear, once all its data is stored."""
@@ -251,6 +310,35 @@ class Repository:
             )
 
 
-async def _call(work: Callable[..., _T], *arguments: object) -> _T:
-    # Abandoned at Ctrl-C: a late write is garbage, which prune removes.
-    return await trio.to_thread.run_sync(work, *arguments, abandon_on_cancel=True)
+def _number(backup: str) -> int:
+    return int(backup.partition("-")[0])
+
+
+def _last_with_room(backups: Iterable[str]) -> int:
+    taken = sorted({0, _NUMBERS, *map(_number, backups)})
+    return max((min(above - number, _ROOM), number) for number, above in pairwise(taken))[1]
+
+
+@contextmanager
+def _parsing(name: str) -> Iterator[None]:
+    """A host with the key can seal anything. That is damage to one object, and stops no listing."""
+    try:
+        yield
+    except (*MALFORMED, struct.error, UsageError) as error:
+        raise DamagedError(f"{name} is damaged: its contents are not valid") from error
+
+
+def _is_valid(point: Point) -> bool:
+    """Return whether a point can be sorted, grouped and shown."""
+    texts = point.name, point.tag, point.cluster, point.identity, point.schedule
+    numbers = point.size, point.copies, point.vdi, point.snapshot, point.allocated, point.stored
+    # These raise one of MALFORMED.
+    hash(point)
+    point.follows(point.identity)
+    return (
+        all(type(text) is str for text in texts)
+        and all(type(n) is int and 0 <= n < 1 << 64 for n in (*numbers, *point.versions.values()))
+        and 0 <= point.created < _LAST_DATE
+        and all(0 <= number < 1 << 34 for number in point.pages)
+        and all(re.fullmatch(ID, backup) for backup in set(point.pages.values()))
+    )

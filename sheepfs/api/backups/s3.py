@@ -20,7 +20,7 @@ import time
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from datetime import datetime
+from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 from queue import SimpleQueue
@@ -34,7 +34,16 @@ from botocore.configprovider import ConfiguredEndpointProvider
 from botocore.parsers import ResponseParserError
 
 from sheepfs.api.backups.s3_errors import refusal, tls_failure
-from sheepfs.api.backups.store import DeniedError, Listed, S3Access
+from sheepfs.api.backups.store import (
+    Bucket,
+    DeniedError,
+    Listed,
+    Lock,
+    LockRule,
+    S3Access,
+    Version,
+    Versions,
+)
 from sheepfs.core.errors import ClosedError, SheepError, UnreachableError, UsageError
 
 _Result = TypeVar("_Result")
@@ -47,6 +56,7 @@ _LONGEST_PAUSE_S = 5.0
 _DELETE_BATCH = 250
 """S3 takes 1,000, but a server on hard disks may not answer that many within the timeout."""
 _ASK_FIRST_BYTES = 1 << 20
+_NOT_LOCKED = ("NoSuchObjectLockConfiguration", "ObjectLockConfigurationNotFoundError")
 _URL = re.compile(r"s3://([\w.-]{1,255})(?:/(.*))?", re.ASCII)
 _ENDPOINT = re.compile(r"https?://[^/@?#\s]+(/[^@?#\s]*)?")
 
@@ -136,7 +146,7 @@ def _protect_body(request: Any, **_: Any) -> None:
         del request.headers["Expect"]
 
 
-class S3Store:
+class S3Store(Bucket):
     """The `Store` at `s3://BUCKET[/PREFIX]`. Making one sends nothing.
 
     Args:
@@ -197,7 +207,7 @@ class S3Store:
             aws_session_token=token,
             config=config,
         )
-        for operation in ("PutObject", "DeleteObjects"):
+        for operation in ("PutObject", "DeleteObjects", "PutObjectRetention"):
             client.meta.events.register(f"before-sign.s3.{operation}", _protect_body)
         return client
 
@@ -221,8 +231,8 @@ class S3Store:
         """Read an object, or a range of it; the result is short only where the object ends."""
         return self._retry(f"read {name}", partial(self._get, name, offset, length))
 
-    def _get(self, name: str, offset: int, length: int | None) -> bytes:
-        wanted = {"Bucket": self._bucket, "Key": self._prefix + name}
+    def _get(self, name: str, offset: int, length: int | None, version: str = "") -> bytes:
+        wanted = self._address(name, version)
         if offset or length is not None:
             # HTTP has no empty range.
             last = "" if length is None else offset + max(length, 1) - 1
@@ -243,6 +253,10 @@ class S3Store:
                 raise UnreachableError("the server sent another range than the one requested")
         return data[offset - start : None if length is None else offset - start + length]
 
+    def _address(self, name: str, version: str) -> dict[str, str]:
+        address = {"Bucket": self._bucket, "Key": self._prefix + name}
+        return address | {"VersionId": version} if version else address
+
     def list(self, folder: str) -> Iterator[Listed]:
         """Yield all objects below a folder (empty, or with a final `/`), ordered by name."""
         found: dict[str, Listed] = {}
@@ -253,8 +267,7 @@ class S3Store:
                 name = entry["Key"].removeprefix(self._prefix)
                 # Consoles and some servers make empty objects that stand for folders.
                 if not entry["Key"].endswith("/"):
-                    modified = datetime.fromisoformat(entry["LastModified"]).timestamp()
-                    found[name] = Listed(name, entry["Size"], modified)
+                    found[name] = Listed(name, entry["Size"], _seconds(entry["LastModified"]))
             if not page["IsTruncated"]:
                 break
             wanted["ContinuationToken"] = page["NextContinuationToken"]
@@ -282,7 +295,7 @@ class S3Store:
                     self._retry("delete objects", partial(self._delete_one, key))
 
     def _delete_batch(self, keys: Sequence[str]) -> None:
-        batch = {"Objects": [{"Key": key} for key in keys], "Quiet": True}
+        batch = {"Objects": [{"Key": key} for key in keys]}
         try:
             reply = self._client.delete_objects(Bucket=self._bucket, Delete=batch)
         except exceptions.ClientError as error:
@@ -290,6 +303,8 @@ class S3Store:
                 raise
             self._deletes_batches = False
             return
+        if any(each.get("DeleteMarker") for each in reply.get("Deleted", ())):
+            self.keeps_deleted = True
         # The status is 200 even if no object was deleted.
         for failure in reply.get("Errors", ()):
             if failure.get("Code") != "NoSuchKey":
@@ -297,10 +312,91 @@ class S3Store:
 
     def _delete_one(self, key: str) -> None:
         try:
-            self._client.delete_object(Bucket=self._bucket, Key=key)
+            if self._client.delete_object(Bucket=self._bucket, Key=key).get("DeleteMarker"):
+                self.keeps_deleted = True
         except exceptions.ClientError as error:
             if _code(error) != "NoSuchKey":
                 raise
+
+    def versions(self) -> Versions | None:
+        """Return all versions; None if it keeps none, or does not show them to this user."""
+        if not self._ask("read the versioning", self._client.get_bucket_versioning).get("Status"):
+            return None
+        found: Versions = {}
+        latest: dict[str, str] = {}
+        after: dict[str, str] = {}
+        while True:
+            request = partial(self._client.list_object_versions, Prefix=self._prefix, **after)
+            page = self._ask("list versions", request)
+            if not page and not after:
+                return None
+            for kind in ("Versions", "DeleteMarkers"):
+                for entry in page.get(kind, ()):
+                    name = entry["Key"].removeprefix(self._prefix)
+                    facts = entry.get("Size", 0), _seconds(entry["LastModified"])
+                    version = Version(entry["VersionId"], *facts, kind == "DeleteMarkers")
+                    found.setdefault(name, []).append(version)
+                    if entry["IsLatest"]:
+                        latest[name] = version.id
+            if page.get("IsTruncated") is False:
+                break
+            marks = {key: page.get(f"Next{key}", "") for key in ("KeyMarker", "VersionIdMarker")}
+            before, after = after, {key: text for key, text in marks.items() if text}
+            if after in ({}, before):
+                raise SheepError(f"the listing of the versions in {self.url} is incomplete")
+        for name, history in found.items():
+            # They came newest first, but the deletions apart; and times may be whole seconds.
+            history.reverse()
+            history.sort(key=lambda each: (each.id == latest.get(name), each.modified))
+        return found
+
+    def get_version(
+        self, name: str, version: str, offset: int = 0, length: int | None = None
+    ) -> bytes:
+        """Read a version, or a range of it."""
+        request = partial(self._get, name, offset, length, version)
+        return self._retry(f"read a version of {name}", request)
+
+    def lock_rule(self) -> LockRule | None:
+        """Return the default retention; None if it has none, or does not show it to this user."""
+        reply = self._ask("read the lock settings", self._client.get_object_lock_configuration)
+        rule = reply.get("ObjectLockConfiguration", {}).get("Rule", {}).get("DefaultRetention", {})
+        days = rule.get("Days") or 366 * rule.get("Years", 0)
+        return LockRule(rule["Mode"], days * 86400) if days else None
+
+    def lock_of(self, name: str, version: str) -> Lock:
+        """Return a version's lock, which may have ended."""
+
+        def request() -> Lock:
+            try:
+                held = self._client.get_object_retention(**self._address(name, version))
+            except exceptions.ClientError as error:
+                if _code(error) not in _NOT_LOCKED:
+                    raise
+                return Lock()
+            until = held.get("Retention", {}).get("RetainUntilDate")
+            return Lock(held["Retention"]["Mode"], _seconds(until)) if until else Lock()
+
+        return self._retry(f"read the lock of {name}", request)
+
+    def lock(self, name: str, version: str, lock: Lock) -> None:
+        """Set or extend a version's lock."""
+        wanted = {"Mode": lock.mode, "RetainUntilDate": datetime.fromtimestamp(lock.until, UTC)}
+        request = partial(self._client.put_object_retention, **self._address(name, version))
+        self._retry(f"lock {name}", partial(request, Retention=wanted))
+
+    def _ask(self, action: str, operation: Callable[..., dict[str, Any]]) -> dict[str, Any]:
+        """Ask about the bucket. The answer is empty if the feature, or the right, is lacking."""
+
+        def request() -> dict[str, Any]:
+            try:
+                return operation(Bucket=self._bucket)
+            except exceptions.ClientError as error:
+                if _explain(error)[0] is UnreachableError:
+                    raise
+                return {}
+
+        return self._retry(action, request)
 
     def close(self) -> None:
         """Release the connections. Calls in other threads raise ClosedError at once."""
@@ -346,6 +442,10 @@ class S3Store:
             return done.get().unwrap()
         finally:
             self._waiting.discard(done)
+
+
+def _seconds(text: str) -> float:
+    return datetime.fromisoformat(text).timestamp()
 
 
 def _status(error: Any) -> int:

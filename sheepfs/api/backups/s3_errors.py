@@ -19,6 +19,7 @@ _REGION: _Explained = UsageError, "the bucket is in another region"
 _DENIED: _Explained = DeniedError, "these credentials may not do that"
 _BY_CODE: dict[str, _Explained] = {
     "NoSuchKey": (MissingError, "there is no such object"),
+    "NoSuchVersion": (MissingError, "there is no such version"),
     "NoSuchBucket": (UsageError, "there is no such bucket: create it, or check the URL"),
     "InvalidBucketName": (UsageError, "the bucket's name is invalid"),
     "AccessDenied": _DENIED,

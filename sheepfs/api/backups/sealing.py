@@ -71,4 +71,7 @@ class Key:
         start = label.encode() + b"\n"
         if not plain.startswith(start):
             raise DamagedError(f"{where} is damaged: it holds another object's contents")
-        return bytes(zstd_module().decompress(memoryview(plain)[len(start) :]))
+        try:
+            return bytes(zstd_module().decompress(memoryview(plain)[len(start) :]))
+        except zstd_module().ZstdError as error:
+            raise DamagedError(f"{where} is damaged: it cannot be decompressed") from error

@@ -9,11 +9,16 @@ Always holds, for every kind of store:
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import NamedTuple, Protocol
+from typing import NamedTuple, Protocol, TypeAlias, TypeVar
+
+import trio
 
 from sheepfs.core.errors import ErrorCode, SheepError
+
+_T = TypeVar("_T")
 
 
 class DamagedError(SheepError):
@@ -80,3 +85,64 @@ class Store(Protocol):
 
     def close(self) -> None:
         """Release its connections."""
+
+
+class Version(NamedTuple):
+    """One state of an object in a versioned bucket."""
+
+    id: str
+    size_bytes: int
+    modified: float
+    is_deletion: bool = False
+
+
+Versions: TypeAlias = dict[str, list[Version]]
+"""By the object's name; oldest first."""
+
+
+class Lock(NamedTuple):
+    """A version's Object Lock. The defaults stand for none."""
+
+    mode: str = ""
+    until: float = 0.0
+
+
+class LockRule(NamedTuple):
+    """A bucket's default retention: how it locks each new version."""
+
+    mode: str
+    period_s: float
+
+
+class Bucket(ABC):
+    """What a `Store` offers besides if it can keep versions. The methods raise like a store's."""
+
+    keeps_deleted = False
+    """Whether a `delete` has only hidden an object, and so freed nothing."""
+
+    @abstractmethod
+    def versions(self) -> Versions | None:
+        """Return all versions; None if it keeps none, or does not show them to this user."""
+
+    @abstractmethod
+    def get_version(
+        self, name: str, version: str, offset: int = 0, length: int | None = None
+    ) -> bytes:
+        """Read like `Store.get`."""
+
+    @abstractmethod
+    def lock_rule(self) -> LockRule | None:
+        """Return the default retention; None if it has none, or does not show it to this user."""
+
+    @abstractmethod
+    def lock_of(self, name: str, version: str) -> Lock:
+        """Return a version's lock, which may have ended."""
+
+    @abstractmethod
+    def lock(self, name: str, version: str, lock: Lock) -> None:
+        """Set or extend a version's lock."""
+
+
+async def in_thread(work: Callable[..., _T], *arguments: object) -> _T:
+    """Call what blocks. It is abandoned at Ctrl-C: a late write is garbage, which prune removes."""
+    return await trio.to_thread.run_sync(work, *arguments, abandon_on_cancel=True)

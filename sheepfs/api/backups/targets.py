@@ -14,7 +14,8 @@ from sheepfs.api.backups import history
 from sheepfs.api.backups.directory import DirectoryStore
 from sheepfs.api.backups.repository import Repository
 from sheepfs.api.backups.sealing import Key
-from sheepfs.api.backups.store import S3Access, Store
+from sheepfs.api.backups.store import S3Access, Store, in_thread
+from sheepfs.api.backups.versions import PastStore
 from sheepfs.api.client import Client
 from sheepfs.api.text import printable
 from sheepfs.api.transfer.files import absolute, file_errors, write_file
@@ -152,20 +153,33 @@ async def remove(client: Client, name: str) -> Target:
 
 
 @asynccontextmanager
-async def opened(client: Client, name: str) -> AsyncIterator[Repository]:
+async def opened(
+    client: Client, name: str, *, as_of: float | None = None
+) -> AsyncIterator[Repository]:
     """Open a target by its name. Raises VdiNotFoundError, and see `Repository.check`."""
     record = await _record(client, name)
-    async with opened_at(record.url, Key(record.key), S3Access(**record.s3), name) as repository:
+    key, access = Key(record.key), S3Access(**record.s3)
+    async with opened_at(record.url, key, access, name, as_of=as_of) as repository:
         yield repository
 
 
 @asynccontextmanager
 async def opened_at(
-    url: str, key: Key, access: S3Access = _FROM_ENVIRONMENT, name: str = ""
+    url: str,
+    key: Key,
+    access: S3Access = _FROM_ENVIRONMENT,
+    name: str = "",
+    *,
+    as_of: float | None = None,
 ) -> AsyncIterator[Repository]:
-    """Open a target without a cluster. Raises: see `Repository.check`."""
+    """Open a target without a cluster. Raises: see `Repository.check`.
+
+    Args:
+        as_of: read it as it was at this time, by its own clock.
+    """
     with closing(await _store(_location(url), access)) as store:
-        repository = Repository(store, key, name)
+        shown = store if as_of is None else await in_thread(PastStore, store, as_of)
+        repository = Repository(shown, key, name)
         await repository.check()
         yield repository
 
