@@ -141,7 +141,7 @@ want_slow_test_tools() {
 
 # install_for_tests quick|all. Only the virtual environment is a must: a test names what it lacks.
 install_for_tests() {
-    local step steps=(fetch_guest_kernel fetch_prometheus fetch_seaweedfs)
+    local step steps=(fetch_guest_kernel fetch_prometheus fetch_seaweedfs fetch_minio)
     want_runtime
     want_test_tools
     if [ "$1" = all ]; then
@@ -248,17 +248,22 @@ fetch_kubernetes() {
 }
 
 # Backups are tested and measured against a real S3 server, of which Debian has no small one.
-fetch_seaweedfs() {
-    local directory=$cache_dir/seaweedfs
+fetch_seaweedfs() { fetch_from_conda SeaweedFS seaweedfs=4.18; }
+
+# For Object Lock, versions and credentials that cannot delete.
+fetch_minio() { fetch_from_conda MinIO minio-server=2025.01.20.14.49.07; }
+
+# fetch_from_conda NAME PACKAGE: have a program in the cache, under its name in lower case.
+fetch_from_conda() {
+    local directory=$cache_dir/${1,,}
     [ ! -e "$directory/complete" ] && has_command micromamba || return 0
-    say "Downloading SeaweedFS"
+    say "Downloading $1"
     rm -rf "$directory"
-    if micromamba create -q -y -p "$directory" --override-channels -c conda-forge \
-        seaweedfs=4.18 >&2; then
+    if micromamba create -q -y -p "$directory" --override-channels -c conda-forge "$2" >&2; then
         touch "$directory/complete"
     else
         rm -rf "$directory"
-        say "could not download SeaweedFS: what needs S3 is skipped"
+        say "could not download $1: what needs it is skipped"
     fi
 }
 
