@@ -34,8 +34,13 @@ class Client:
     checks_etcd: bool = True
 
     @classmethod
-    def over(cls, cluster: Cluster, config: ClusterConfig) -> Client:
-        """Return a client that does everything through an open connection."""
+    def over(cls, cluster: Cluster, config: ClusterConfig | None = None) -> Client:
+        """Return a client that does everything through an open connection.
+
+        Args:
+            config: None will do for disks and snapshots, which need only the cluster's id.
+        """
+        config = config or ClusterConfig(cluster.router.map.cluster)
         session = Session(cluster.store, cluster.keys, cluster.catalog, config)  # type: ignore[arg-type]
         return cls(session, lambda: nullcontext(cluster), cluster.names_changed, checks_etcd=False)
 

@@ -10,16 +10,16 @@ Always holds:
 from __future__ import annotations
 
 import logging
-import os
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any, NamedTuple
 
+from sheepfs.api import snapshots, vdis
+from sheepfs.api.client import Client
 from sheepfs.api.ebs_records import PENDING, PendingFacts, facts_of
-from sheepfs.cluster.birth import Birth
+from sheepfs.cluster.birth import ORIGIN, Birth
 from sheepfs.cluster.cluster import Cluster
-from sheepfs.cluster.holder_requests import delete_vdi
 from sheepfs.core.ebs_ids import Ids
 from sheepfs.core.errors import (
     HeldElsewhereError,
@@ -66,6 +66,7 @@ class PendingSnapshots:
 
     def __init__(self, cluster: Cluster, ids: Ids) -> None:
         self._cluster = cluster
+        self._client = Client.over(cluster)
         self._catalog = cluster.catalog
         self._ids = ids
 
@@ -104,13 +105,11 @@ class PendingSnapshots:
         name = f"{self._ids.snapshot(facts.snapshot)}.raw"
         if await self._catalog.store.get(self._catalog.keys.reserved_id(facts.snapshot)) is None:
             raise VdiExistsError(f"{name} was there already")
-        kept = {**attributes, PENDING: facts.encode().decode()}
-        if parent is not None:
-            await self._cluster.clone(parent.id, name, Birth(attributes=kept))
-            return
-        size, uid, gid = whole_size(facts.size), os.getuid(), os.getgid()
-        await self._catalog.vdis.create(name, size, None, 0o600, uid, gid, attributes=kept)
-        self._cluster.names_changed()
+        birth = Birth(attributes={**attributes, PENDING: facts.encode().decode()})
+        if parent is None:
+            await vdis.create(self._client, name, whole_size(facts.size), birth=birth)
+        else:
+            await snapshots.clone(self._client, parent.id, name, birth=birth)
 
     async def keep(self, pending: Pending) -> None:
         """Keep its id reserved until it is complete, and make room for its table of blocks."""
@@ -173,10 +172,11 @@ class PendingSnapshots:
         vdi, facts = pending.record.id, pending.facts
         try:
             if not await self._is_made(pending):
-                attributes = {k: v for k, v in pending.record.attributes.items() if k != PENDING}
-                await self._cluster.resize(vdi, facts.size)
-                birth = Birth(facts.snapshot, attributes)
-                await self._cluster.snapshot(vdi, self._ids.snapshot(facts.snapshot), birth)
+                found = pending.record.attributes
+                attributes = {k: v for k, v in found.items() if k not in (PENDING, ORIGIN)}
+                await vdis.resize(self._client, vdi, facts.size, shrink=True)
+                tag, birth = self._ids.snapshot(facts.snapshot), Birth(facts.snapshot, attributes)
+                await snapshots.create(self._client, vdi, tag, birth=birth)
         except (VdiNotFoundError, VdiExistsError) as error:
             if not await self._is_made(pending):
                 raise
@@ -204,12 +204,9 @@ class PendingSnapshots:
 
     async def _delete(self, pending: Pending) -> None:
         try:
-            await delete_vdi(self._catalog, pending.name, keep_s=0, vdi=pending.record.id)
-        except VdiNotFoundError:
-            pass
+            await vdis.delete(self._client, pending.record.id, keep_s=0, missing_ok=True)
         except HeldElsewhereError as error:
             log.info("%s will be deleted later: %s", pending.name, error)
-        self._cluster.names_changed()
 
     async def run(self) -> None:
         """Expire abandoned uploads and finish interrupted work, until cancelled."""

@@ -11,6 +11,7 @@ Source: docs/internals/snapshots.md.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from dataclasses import replace
 
 import trio.lowlevel
 
@@ -56,6 +57,15 @@ class LayerRecords:
             draft.put(self._keys.layer(layer), born)
         await self._add_pool(copies, draft)
         return layers
+
+    async def assign(self, layer: int, vdi: int) -> None:
+        """Count an empty layer as another VDI's. Daemons remember the VDI of one with objects."""
+
+        async def decide(draft: Draft) -> None:
+            if record := await draft.get(key := self._keys.layer(layer), LayerRecord):
+                draft.put(key, replace(record, vdi=vdi))
+
+        await self._records.commit(decide)
 
     async def want_pool(self, copies: int) -> None:
         """Ask the leader for a pool with this many copies. Idempotent."""

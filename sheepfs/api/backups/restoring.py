@@ -11,11 +11,9 @@ from __future__ import annotations
 
 import os
 from collections.abc import Collection, Sequence
-from contextlib import aclosing, suppress
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import NamedTuple
-
-import trio
 
 from sheepfs.api import snapshots
 from sheepfs.api.backups.index import SEGMENT_BYTES
@@ -27,6 +25,7 @@ from sheepfs.api.backups.store import DamagedError
 from sheepfs.api.client import Client
 from sheepfs.api.feedback import note, progress
 from sheepfs.api.text import command
+from sheepfs.api.transfer import switching
 from sheepfs.api.transfer.access import (
     Access,
     ImageInfo,
@@ -36,23 +35,18 @@ from sheepfs.api.transfer.access import (
 )
 from sheepfs.api.transfer.files import check_target, new_file, write_at
 from sheepfs.api.transfer.images import incoming
+from sheepfs.api.transfer.switching import free_tag, is_same
 from sheepfs.api.units import format_size
 from sheepfs.core.backend import OpenVolume
 from sheepfs.core.errors import (
     ConflictError,
-    CorruptError,
-    ObjectNotFoundError,
-    SheepError,
     SnapshotProtectedError,
     VdiNotFoundError,
 )
 from sheepfs.core.geometry import OBJECT_SIZE
-from sheepfs.core.names import INTERNAL
 
-UPDATED = INTERNAL + "updated"
-"""Attribute of a snapshot that `update` left, and that the next one removes."""
+UPDATED = switching.UPDATED
 _BY_UPDATE = {UPDATED: "1"}
-_CLEAN_UP_S = 30.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,7 +117,7 @@ async def restore(
                     continue
                 if await access.unreadable(disk):
                     raise _conflict(f"{name} exists, and is damaged", repository, disk, point)
-                if await _is_same(access, disk, each):
+                if await is_same(access, disk, each):
                     return Restored(point, name, 0, is_current=True)
         return await _create(access, repository, point, name, copies, {})
 
@@ -154,7 +148,7 @@ async def update(
             disk = await access.find(name)
         except VdiNotFoundError:
             return await _create(access, repository, point, name, None, _BY_UPDATE)
-        await _settle(access, disk)
+        await switching.settle(access, disk)
         has_reached = not overwrite and await _has_reached(access, disk, point)
         if has_reached and not await access.unreadable(disk):
             return Restored(point, name, 0, is_current=True)
@@ -166,7 +160,7 @@ async def update(
             if not await _is_behind(access, disk, local, point):
                 if not overwrite:
                     raise await _refusal(access, repository, disk, point)
-                keep_as = await _free_tag(access, disk, f"before-restore-{snapshots.default_tag()}")
+                keep_as = await free_tag(access, disk, f"before-restore-{snapshots.default_tag()}")
             data = await _switch(access, repository, disk, point, keep_as)
         for old in local:
             if UPDATED in old.attributes and not overwrite:
@@ -180,7 +174,7 @@ async def settle(client: Client, name: str) -> None:
     async with client.connect() as cluster:
         access = Access(cluster, exact_names=True)
         with suppress(VdiNotFoundError):
-            await _settle(access, await access.find(name))
+            await switching.settle(access, await access.find(name))
 
 
 async def _create(
@@ -234,16 +228,7 @@ async def _is_behind(
 ) -> bool:
     """Return whether the disk is unchanged since the last snapshot that the point follows."""
     common = [each for each in local if point.follows(access.identity(each))]
-    return bool(common) and await _is_same(access, disk, max(common, key=lambda s: s.snapshot))
-
-
-async def _is_same(access: Access, disk: ImageInfo, snapshot: ImageInfo) -> bool:
-    now, then = await access.image(disk), await access.image(snapshot)
-    try:
-        async with aclosing(now.changes(then)) as changes:
-            return now.size == then.size and await anext(changes, None) is None
-    except (CorruptError, ObjectNotFoundError):
-        return False  # Nobody can tell.
+    return bool(common) and await is_same(access, disk, max(common, key=lambda s: s.snapshot))
 
 
 async def _refusal(
@@ -269,51 +254,14 @@ async def _switch(
 ) -> int:
     """Build the point in a clone of a snapshot or in an empty disk, and roll the disk to it."""
     base = await _find_base(access, repository, disk, point)
-    temporary = _workspace(disk)
-    try:
-        if base:
-            await access.clone(base.snapshot, temporary)
-        else:
-            await access.create_relative(disk, temporary)
-        async with access.open(temporary) as volume, access.unlinked(temporary, volume):
-            # Whole objects are dropped from the map; a write would need what is lost of them.
-            for segment in sorted(base.damaged) if base else ():
-                await volume.punch(segment * SEGMENT_BYTES, SEGMENT_BYTES)
-            await volume.resize(point.size)
-            data = await _fill(repository, point, volume, base)
-        await access.apply(temporary, point.settings)
-        await access.snapshot_restored(temporary, point.tag, point.identity)
-        await access.roll_to(disk, temporary, point.tag, keep_as)
-    except BaseException:
-        with trio.move_on_after(_CLEAN_UP_S, shield=True), suppress(SheepError):
-            await _settle(access, disk)
-        raise
-    if keep_as:
-        note(f"what {disk.name} held is in its snapshot {keep_as}")
-    await _settle(access, disk)
-    return data
-
-
-async def _settle(access: Access, disk: ImageInfo) -> None:
-    """Finish an update that got as far as its switch, and delete its temporary disk."""
-    try:
-        temporary = await access.find(_workspace(disk))
-    except VdiNotFoundError:
-        return
-    # Attaching also makes sure that no other process is still at work on it.
-    async with access.open((await access.find_again(disk)).name) as volume:
-        await volume.attach()
-        disk = await access.find_again(disk)
-        for built in await access.snapshots(temporary):
-            if built.snapshot == disk.parent and await _is_same(access, disk, built):
-                await access.apply(disk.name, await access.settings(temporary))
-                tag = await _free_tag(access, disk, built.tag)
-                await access.snapshot_restored(disk.name, tag, access.identity(built), _BY_UPDATE)
-        await access.delete(temporary.name)
-
-
-def _workspace(disk: ImageInfo) -> str:
-    return f"incoming-update-{disk.vdi}.raw"
+    start = base.snapshot if base else None
+    new = switching.NewState(point.tag, point.identity, point.settings)
+    async with switching.replacement(access, disk, start, new, keep_as) as volume:
+        # Whole objects are dropped from the map; a write would need what is lost of them.
+        for segment in sorted(base.damaged) if base else ():
+            await volume.punch(segment * SEGMENT_BYTES, SEGMENT_BYTES)
+        await volume.resize(point.size)
+        return await _fill(repository, point, volume, base)
 
 
 async def _find_base(
@@ -339,9 +287,3 @@ async def _find_base(
                 segments = {index * OBJECT_SIZE // SEGMENT_BYTES for index in lost.indexes}
                 return _Base(snapshot, base, segments)
     return None
-
-
-async def _free_tag(access: Access, disk: ImageInfo, wanted: str) -> str:
-    taken = {each.tag for each in await access.snapshots(disk)}
-    tags = (wanted, *(f"{wanted[:40]}-{number}" for number in range(2, len(taken) + 2)))
-    return next(tag for tag in tags if tag not in taken)

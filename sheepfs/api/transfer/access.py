@@ -1,4 +1,7 @@
-"""Cluster access and data movement for import, export, backup and restore."""
+"""Cluster access and data movement for import, export, backup and restore.
+
+Always holds: a change that vdis.py or snapshots.py can make is made by them.
+"""
 
 from __future__ import annotations
 
@@ -6,13 +9,15 @@ import os
 import secrets
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TypeAlias
 
 import trio
 
-from sheepfs.api.names import find_snapshot, find_vdi
+from sheepfs.api import snapshots, vdis
+from sheepfs.api.client import Client
+from sheepfs.api.records import SnapshotInfo, VdiInfo
 from sheepfs.api.text import note_lookalike
 from sheepfs.api.transfer.disk_settings import DiskSettings
 from sheepfs.api.transfer.file_copy import CHUNK
@@ -36,10 +41,10 @@ from sheepfs.core.names import (
     check_vdi_name,
     full_name,
     size_of,
+    snapshot_file,
     user_attributes,
 )
-from sheepfs.core.records import VdiRecord
-from sheepfs.metadata.snapshot_records import Snapshot
+from sheepfs.core.records import SnapshotRecord
 from sheepfs.replication.object_reader import ObjectReader
 from sheepfs.volume.stored_image import Image
 from sheepfs.volume.volume import Volume
@@ -47,7 +52,10 @@ from sheepfs.volume.volume import Volume
 IN_FLIGHT = 8
 """Chunks read ahead, and chunks being written."""
 ORIGIN = "sheepfs.origin"
-"""Attribute of a restored snapshot: identifies the original snapshot and its cluster."""
+"""Attribute of a restored snapshot: identifies the original snapshot and its cluster.
+
+On a VDI the same key is `sheepfs.cluster.birth.ORIGIN`, which its snapshots do not inherit.
+"""
 _RESTORED = "sheepfs.restored"
 """The id of that snapshot's VDI. In 0.1.0, clones and their snapshots inherit all attributes."""
 _MIN_HOLE = 64 << 10
@@ -71,7 +79,7 @@ class ImageInfo:
     attributes: Mapping[str, str] = field(default_factory=dict)
     family: int = 0
     parent: int = 0
-    """The snapshot that a VDI last took, or was rolled to."""
+    """The snapshot that a VDI last took, or was rolled to; for a snapshot, at its time."""
 
     @property
     def is_restored(self) -> bool:
@@ -83,7 +91,7 @@ class ImageInfo:
 
 
 class Access:
-    """The cluster operations that import, export, backup and restore need, for one command.
+    """The operations by names and tags, and the steps that only transfers need; for one command.
 
     Args:
         exact_names: `vm1` never means `vm1.raw`.
@@ -96,30 +104,32 @@ class Access:
         self._verifier = Verifier(cluster.router, deep)
         self.exact_names = exact_names
         self._cluster = cluster
+        self._client = Client.over(cluster)
         self._catalog = cluster.catalog
         self.cluster = cluster.router.map.cluster
         """Its unique id."""
 
     async def find(self, name: str, tag: str = "") -> ImageInfo:
         """Find by the name as given (`vm1` or `vm1.raw`). Raises VdiNotFoundError."""
-        if tag and self.exact_names:
-            return _found(await self._catalog.snapshots.get(name, tag))
-        if tag:
-            return _found(await find_snapshot(self._catalog, f"{name}@{tag}"))
+        if not tag:
+            find = vdis.get if self.exact_names else vdis.resolve
+            return _found(await find(self._client, name))
         if self.exact_names:
-            record, _ = await self._catalog.vdis.get(name)
-        else:
-            name, record = await find_vdi(self._catalog, name)
-        return _found_vdi(name, record)
+            return _found(await snapshots.get(self._client, snapshot_file(name, tag)))
+        return _found(await snapshots.resolve(self._client, f"{name}@{tag}"))
 
     async def find_again(self, found: ImageInfo) -> ImageInfo:
         """Return a VDI as it is now, under whatever name. Raises VdiNotFoundError."""
-        name, record, _ = await self._catalog.vdis.find(found.vdi)
-        return _found_vdi(name, record)
+        return _found(await vdis.get(self._client, found.vdi))
 
     async def snapshots(self, found: ImageInfo) -> Sequence[ImageInfo]:
         """All snapshots of a VDI."""
-        return [_found(snapshot) for snapshot in await self._catalog.snapshots.of(found.vdi)]
+        # `snapshots.list_all` goes through all VDIs, and a standby asks this for each of them.
+        taken = await self._catalog.snapshots.of(found.vdi)
+        return [_found(SnapshotInfo.of(each)) for each in taken]
+
+    async def _frozen(self, name: str, tag: str) -> SnapshotRecord:
+        return (await snapshots.get(self._client, snapshot_file(name, tag))).record
 
     async def image(self, found: ImageInfo) -> Image:
         """Open a snapshot, or a VDI's map as it was last flushed.
@@ -128,7 +138,7 @@ class Access:
         """
         router = self._cluster.router
         if found.tag:
-            frozen = (await self._catalog.snapshots.get(found.name, found.tag)).record
+            frozen = await self._frozen(found.name, found.tag)
             return Image(ObjectReader(router, frozen.vdi), frozen.size, frozen.map, frozen.maps)
         _, record, _ = await self._catalog.vdis.find(found.vdi)
         compares = False
@@ -145,7 +155,7 @@ class Access:
     async def unreadable(self, found: ImageInfo) -> Unreadable:
         """Return what cannot be read of a snapshot, or of a VDI as it was last flushed."""
         if found.tag:
-            frozen = (await self._catalog.snapshots.get(found.name, found.tag)).record
+            frozen = await self._frozen(found.name, found.tag)
             return await self._verifier.unreadable(str(found), frozen)
         _, record, _ = await self._catalog.vdis.find(found.vdi)
         return await self._verifier.unreadable(str(found), record)
@@ -170,7 +180,7 @@ class Access:
         except VdiNotFoundError:
             if not found.tag:
                 raise
-        return DiskSettings.of((await self._catalog.snapshots.get(found.name, found.tag)).record)
+        return DiskSettings.of(await self._frozen(found.name, found.tag))
 
     async def apply(self, name: str, settings: DiskSettings) -> None:
         """Replace the settings of a VDI that no mount holds."""
@@ -178,16 +188,28 @@ class Access:
 
     async def clone(self, source: ImageInfo, name: str) -> None:
         """Make a VDI that begins as a VDI or a snapshot. Raises VdiExistsError."""
-        self._cluster.names_changed()
-        await self._cluster.clone(source.snapshot or source.vdi, name)
+        await snapshots.clone(self._client, source.snapshot or source.vdi, name)
 
     async def create_relative(self, found: ImageInfo, name: str) -> None:
         """Make an empty VDI in another's family, without reading that. Raises VdiExistsError."""
         await self._cluster.create_relative(found.vdi, name)
 
+    async def assign_writes(self, name: str, owner: ImageInfo) -> None:
+        """Count what a new VDI will write as another's, whose cold policy it then follows."""
+        layer = (await vdis.get(self._client, name)).record.layer
+        await self._catalog.layers.assign(layer, owner.vdi)
+
+    async def skip_ancestor(self, found: ImageInfo, ancestor: ImageInfo) -> None:
+        """Keep a VDI's snapshots in their tree when the parent of some is about to be deleted."""
+        for each in await self.snapshots(found):
+            if each.parent == ancestor.snapshot:
+                await self._catalog.snapshots.update(
+                    each.vdi, each.tag, lambda record: replace(record, parent=ancestor.parent)
+                )
+
     async def roll_to(self, found: ImageInfo, name: str, tag: str, keep_as: str = "") -> None:
         """Roll a VDI to a snapshot of another VDI of its family (`Cluster.rollback`)."""
-        record = (await self._catalog.snapshots.get(name, tag)).record
+        record = await self._frozen(name, tag)
         # Reclaim would not see that a VDI of another family uses its objects.
         if record.family != (await self.find_again(found)).family:
             raise UsageError(f"{name}@{tag} is not related to {found.name}")
@@ -195,21 +217,16 @@ class Access:
 
     async def create(self, name: str, size: int, copies: int | None) -> None:
         """Make an empty VDI. Raises VdiExistsError, UsageError."""
-        await self._catalog.entries.make_way(name, os.getuid(), os.getgid())
-        await self._catalog.vdis.create(name, size, copies)
-        self._cluster.names_changed()
+        await vdis.create(self._client, name, size, copies=copies)
 
     async def rename(self, old: str, new: str) -> None:
         """Rename. Raises VdiExistsError."""
-        await self._cluster.rename(old, new, False)
+        await vdis.rename(self._client, old, new)
 
     async def delete(self, name: str) -> None:
         """Delete a VDI and all its snapshots at once: nothing goes to the trash."""
         found = await self.find(name)
-        for snapshot in await self._catalog.snapshots.of(found.vdi):
-            await self._catalog.snapshots.delete(found.name, snapshot.tag, keep_s=0)
-        await self._catalog.vdis.delete(found.name, keep_s=0)
-        self._cluster.names_changed()
+        await vdis.delete(self._client, found.vdi, keep_s=0, with_snapshots=True)
 
     @asynccontextmanager
     async def unlinked(self, name: str, volume: OpenVolume) -> AsyncIterator[None]:
@@ -236,20 +253,18 @@ class Access:
 
     async def names_in_use(self) -> list[str]:
         """Return the names of all VDIs."""
-        return [name for name, _, _ in await self._catalog.vdis.all()]
+        return [each.name for each in await vdis.list_all(self._client)]
 
     async def snapshot(self, name: str, tag: str, attributes: Mapping[str, str]) -> None:
         """Make a snapshot, even of a VDI that this access has open and attached."""
         found = await self.find(name)
-        self._cluster.names_changed()
         wanted = {**user_attributes(found.attributes), **attributes}
-        await self._cluster.snapshot(found.vdi, tag, Birth(attributes=wanted))
+        await snapshots.create(self._client, found.vdi, tag, birth=Birth(attributes=wanted))
 
     async def rollback(self, name: str, tag: str) -> None:
         """Roll a VDI that is not open back to a snapshot."""
         found = await self.find(name)
-        record = (await self._catalog.snapshots.get(found.name, tag)).record
-        await self._cluster.rollback(found.vdi, record)
+        await snapshots.rollback(self._client, found.vdi, tag)
 
     @asynccontextmanager
     async def open(self, name: str) -> AsyncIterator[OpenVolume]:
@@ -265,18 +280,15 @@ class Access:
             yield volume
 
 
-def _found(snapshot: Snapshot) -> ImageInfo:
-    record = snapshot.record
+def _found(info: VdiInfo | SnapshotInfo) -> ImageInfo:
+    if isinstance(info, SnapshotInfo):
+        which = info.vdi_name, info.tag, info.vdi_id, info.id
+    else:
+        which = info.name, "", info.id, 0
+    record = info.record
     return ImageInfo(
-        snapshot.vdi_name, snapshot.tag, record.vdi, record.id, record.size, record.copies,
-        record.allocated, record.created, record.attributes, record.family,
-    )  # fmt: skip
-
-
-def _found_vdi(name: str, record: VdiRecord) -> ImageInfo:
-    return ImageInfo(
-        name, "", record.id, 0, record.size, record.copies, record.allocated, record.created,
-        record.attributes, record.family, record.parent,
+        *which, record.size, record.copies, record.allocated, record.created, record.attributes,
+        record.family, record.parent,
     )  # fmt: skip
 
 

@@ -3,14 +3,14 @@
 Always holds:
 - No VDI is touched before the whole stream is verified.
 - An increment is applied only to its exact base: a VDI that is unchanged since the snapshot with
-  the base's identity. A failed restore rolls the VDI back to that snapshot.
+  the base's identity. It is applied wholly or not at all (switching.py).
 """
 
 from __future__ import annotations
 
 import errno
 import os
-from collections.abc import AsyncGenerator, AsyncIterator, Iterator
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Sequence
 from contextlib import aclosing, asynccontextmanager, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 
@@ -58,6 +58,8 @@ from sheepfs.api.transfer.files import (
 )
 from sheepfs.api.transfer.image_formats import FORMATS, HEAD, identify, shown
 from sheepfs.api.transfer.images import incoming, read_exactly
+from sheepfs.api.transfer.switching import NewState, replacement, settle
+from sheepfs.api.transfer.verification import Unreadable
 from sheepfs.api.units import format_size
 from sheepfs.callbacks import read_bytes
 from sheepfs.core.backend import OpenVolume
@@ -259,7 +261,7 @@ async def restore(access: Access, file: str, name: str, *, copies: int | None = 
 
     Raises:
         BackupError: the stream is damaged or incomplete; nothing was touched.
-        UsageError, SheepError: the backup cannot be applied; the VDI is unchanged.
+        UsageError, SheepError: the VDI is unchanged, or has all of the increment.
     """
     with open_input(file) as fd:
         seekable = is_seekable(fd)
@@ -382,14 +384,10 @@ async def _restore_full(
     async with incoming(access, name, header.size, copies) as temporary:
         async with access.open(temporary) as volume, access.unlinked(temporary, volume):
             await stream.apply(volume, name)
-        await _finish(access, temporary, header)
+        if header.settings is not None:
+            await access.apply(temporary, header.settings)
+        await access.snapshot_restored(temporary, header.tag, header.identity)
     return _outcome(stream, name, "")
-
-
-async def _finish(access: Access, name: str, header: BackupHeader) -> None:
-    if header.settings is not None:
-        await access.apply(name, header.settings)
-    await access.snapshot_restored(name, header.tag, header.identity)
 
 
 def _outcome(stream: _Verified, name: str, since: str) -> Restored:
@@ -403,40 +401,56 @@ async def _restore_increment(access: Access, stream: _Verified, name: str) -> Re
     if tag:
         raise UsageError(f"{name} is a snapshot: those never change; give the VDI's name")
     found = await access.find(vdi)
-    base = await _find_base(access, found, header)
+    was_interrupted = await settle(access, found)
+    snapshots = await access.snapshots(found)
+    if taken := next((each for each in snapshots if each.tag == header.tag), None):
+        is_finished = was_interrupted and access.identity(taken) == header.identity
+        if is_finished and await _is_unchanged(access, found, taken):
+            return _outcome(stream, found.name, header.base_tag)
+        raise UsageError(f"{found.name} has a snapshot {header.tag!r} already")
+    base = _find_base(access, found, snapshots, header)
     lost = await access.unreadable(base)
     if lost.is_map_hit:
         raise _damaged(base)
-    began = False
-    try:
-        async with access.open(found.name) as volume:
-            await volume.attach()
-            now = await access.image(await access.find(found.name))
-            if not await now.is_same_map(await access.image(base)):
-                raise UsageError(
-                    f"{found.name} was written to since {base}, on which this backup builds. To go"
-                    f" back to that and lose what was written: {_rollback(base)}"
-                )
-            began = True
-            try:
-                if header.size != volume.size:
-                    await volume.resize(header.size)
-                await stream.apply(volume, found.name)
-                # The increment may have replaced all that was lost.
-                for at in sorted(index * OBJECT_SIZE for index in lost.indexes):
-                    if at < header.size:
-                        await read_bytes(volume, at, min(OBJECT_SIZE, header.size - at))
-            except SheepError as error:
-                if lost and error.errno == errno.EIO:
-                    raise _damaged(base) from error
-                raise
-            await _finish(access, found.name, header)
-    except BaseException as error:
-        if began:
-            with trio.CancelScope(shield=True):
-                await _take_back(access, base, error)
-        raise
+    async with access.open(found.name) as volume:
+        await volume.attach()
+        if not await _is_unchanged(access, found, base):
+            rollback = command("sheepctl vdi rollback", base.name, base.tag)
+            raise UsageError(
+                f"{found.name} was written to since {base}, on which this backup builds. To go"
+                f" back to that and lose what was written: {rollback}"
+            )
+        # A clone has its snapshot's copies. Only an empty VDI gets others and stays unchanged.
+        start = None if base.copies != found.copies and await _is_empty(access, base) else base
+        new = NewState(header.tag, header.identity, header.settings, stays=True)
+        async with replacement(access, found, start, new) as clone:
+            await _fill(clone, stream, base, lost)
     return _outcome(stream, found.name, base.tag)
+
+
+async def _is_unchanged(access: Access, found: ImageInfo, since: ImageInfo) -> bool:
+    return await (await access.image(found)).is_same_map(await access.image(since))
+
+
+async def _is_empty(access: Access, found: ImageInfo) -> bool:
+    async with aclosing((await access.image(found)).extents()) as extents:
+        return await anext(extents, None) is None
+
+
+async def _fill(clone: OpenVolume, stream: _Verified, base: ImageInfo, lost: Unreadable) -> None:
+    size = stream.header.size
+    try:
+        if size != clone.size:
+            await clone.resize(size)
+        await stream.apply(clone, base.name)
+        # The increment may have replaced all that was lost.
+        for at in sorted(index * OBJECT_SIZE for index in lost.indexes):
+            if at < size:
+                await read_bytes(clone, at, min(OBJECT_SIZE, size - at))
+    except SheepError as error:
+        if lost and error.errno == errno.EIO:
+            raise _damaged(base) from error
+        raise
 
 
 def _damaged(base: ImageInfo) -> CorruptError:
@@ -446,30 +460,10 @@ def _damaged(base: ImageInfo) -> CorruptError:
     )
 
 
-def _rollback(base: ImageInfo) -> str:
-    return command("sheepctl vdi rollback", base.name, base.tag)
-
-
-async def _take_back(access: Access, base: ImageInfo, error: BaseException) -> None:
-    try:
-        await access.rollback(base.name, base.tag)
-    except SheepError as problem:
-        note(
-            f"{base.name} is neither {base} nor the new state. Go back to {base} with:"
-            f" {_rollback(base)} (it failed just now: {problem})"
-        )
-        error.add_note(str(problem))
-
-
-async def _find_base(access: Access, found: ImageInfo, header: BackupHeader) -> ImageInfo:
-    """Find the snapshot that an increment builds on, by its identity, not its name.
-
-    Raises:
-        UsageError: there is none, or a snapshot with the backup's tag exists.
-    """
-    snapshots = await access.snapshots(found)
-    if any(snapshot.tag == header.tag for snapshot in snapshots):
-        raise UsageError(f"{found.name} has a snapshot {header.tag!r} already")
+def _find_base(
+    access: Access, found: ImageInfo, snapshots: Sequence[ImageInfo], header: BackupHeader
+) -> ImageInfo:
+    """Find the snapshot that an increment builds on, by its identity, not its name (UsageError)."""
     bases = {header.base_identity, header.base_origin} - {""}
     fitting = [
         snapshot

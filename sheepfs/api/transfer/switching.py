@@ -1,0 +1,129 @@
+"""Applying an increment, from a stream or from a backup target: by clone and switch.
+
+Always holds:
+- The disk has its old contents or its new ones, whenever the process dies. The new ones are built
+  in a temporary disk, to whose snapshot the disk is rolled in one transaction.
+- The temporary disk records all that is left to do after that, so `settle` needs no backup.
+Source: docs/internals/backup-targets.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import aclosing, asynccontextmanager, suppress
+from typing import NamedTuple
+
+import trio
+
+from sheepfs.api.feedback import note
+from sheepfs.api.transfer.access import Access, ImageInfo
+from sheepfs.api.transfer.disk_settings import DiskSettings
+from sheepfs.core.backend import OpenVolume
+from sheepfs.core.errors import CorruptError, ObjectNotFoundError, SheepError, VdiNotFoundError
+from sheepfs.core.names import INTERNAL
+
+UPDATED = INTERNAL + "updated"
+"""Attribute of a snapshot that an update from a target left, and that the next one removes."""
+_STAYS = INTERNAL + "stays"
+"""Attribute of the temporary disk's snapshot: the disk's own is not to be marked `UPDATED`."""
+_CLEAN_UP_S = 30.0
+
+
+class NewState(NamedTuple):
+    """What a disk gets besides its data.
+
+    Attributes:
+        tag: of a snapshot of the new contents; a number is added if it is taken.
+        identity: of those contents (`Access.identity`).
+        settings: None: the disk keeps its own.
+        stays: no later update removes that snapshot.
+    """
+
+    tag: str
+    identity: str
+    settings: DiskSettings | None
+    stays: bool = False
+
+
+@asynccontextmanager
+async def replacement(
+    access: Access, disk: ImageInfo, base: ImageInfo | None, new: NewState, keep_as: str = ""
+) -> AsyncIterator[OpenVolume]:
+    """Yield a temporary disk to fill, and switch `disk` to it unless the block raises.
+
+    The caller has called `settle`, and keeps the disk attached so that nobody writes to it.
+
+    Args:
+        base: the snapshot that the temporary disk begins as; None: it is empty.
+        keep_as: the tag of a snapshot that keeps what the disk held.
+    """
+    temporary = _workspace(disk)
+    try:
+        if base:
+            await access.clone(base, temporary)
+        else:
+            await access.create_relative(disk, temporary)
+        await access.assign_writes(temporary, disk)
+        async with access.open(temporary) as volume, access.unlinked(temporary, volume):
+            yield volume
+        await access.apply(temporary, new.settings or await access.settings(disk))
+        marks = {_STAYS: "1"} if new.stays else {}
+        await access.snapshot_restored(temporary, new.tag, new.identity, marks)
+        await access.roll_to(disk, temporary, new.tag, keep_as)
+        if keep_as:
+            note(f"what {disk.name} held is in its snapshot {keep_as}")
+        await settle(access, disk)
+    except BaseException:
+        with trio.move_on_after(_CLEAN_UP_S, shield=True), suppress(SheepError):
+            await settle(access, disk)
+        raise
+
+
+async def settle(access: Access, disk: ImageInfo) -> bool:
+    """Finish an update that got as far as its switch, and delete its temporary disk.
+
+    Returns: whether there was such a disk.
+    """
+    try:
+        temporary = await access.find(_workspace(disk))
+    except VdiNotFoundError:
+        return False
+    try:
+        disk = await access.find_again(disk)
+    except VdiNotFoundError:
+        await access.delete(temporary.name)
+        return True
+    # Attaching also makes sure that no other process is still at work on it.
+    async with access.open(disk.name) as volume:
+        await volume.attach()
+        disk = await access.find_again(disk)
+        for built in await access.snapshots(temporary):
+            if built.snapshot == disk.parent and await is_same(access, disk, built):
+                await access.apply(disk.name, await access.settings(temporary))
+                tag = await free_tag(access, disk, built.tag)
+                marks = {} if _STAYS in built.attributes else {UPDATED: "1"}
+                await access.snapshot_restored(disk.name, tag, access.identity(built), marks)
+            await access.skip_ancestor(disk, built)
+        await access.delete(temporary.name)
+    return True
+
+
+def _workspace(disk: ImageInfo) -> str:
+    return f"incoming-update-{disk.vdi}.raw"
+
+
+async def is_same(access: Access, disk: ImageInfo, snapshot: ImageInfo) -> bool:
+    """Return whether sizes and checksums show that a disk equals a snapshot."""
+    now, then = await access.image(disk), await access.image(snapshot)
+    try:
+        async with aclosing(now.changes(then)) as changes:
+            return now.size == then.size and await anext(changes, None) is None
+    except (CorruptError, ObjectNotFoundError):
+        return False  # Nobody can tell.
+
+
+async def free_tag(access: Access, disk: ImageInfo, wanted: str) -> str:
+    """Return a tag that the disk does not have: `wanted`, or that with a number."""
+    taken = {each.tag for each in await access.snapshots(disk)}
+    tags = (wanted, *(f"{wanted[:40]}-{number}" for number in range(2, len(taken) + 2)))
+    return next(tag for tag in tags if tag not in taken)
