@@ -15,32 +15,27 @@ import trio
 
 from console.uploads import SILENT_S
 from fakes.browser import Browser
-from fakes.memory_access import MemoryAccess
-from fakes.memory_backend import MemoryCluster, memory_namespace
 from fakes.memory_console import MemoryConsole, memory_console
+from fakes.one_node import Site, one_node
 from fakes.waiting import wait_until
 from sheepfs.api import console_users as users
-from sheepfs.tasks import plain_errors
 
 MIB = 1 << 20
 IMAGE = b"begin" + bytes(9 * MIB) + b"end" * 1000
 
 
 @pytest.fixture
-async def access() -> AsyncIterator[MemoryAccess]:
-    with plain_errors():
-        async with memory_namespace(MemoryCluster(), asynchronous=True) as namespace:
-            yield MemoryAccess(namespace)
+async def access() -> AsyncIterator[Site]:
+    async with one_node() as site:
+        yield site
 
 
 @pytest.fixture
-async def console(
-    access: MemoryAccess, monkeypatch: pytest.MonkeyPatch
-) -> AsyncIterator[MemoryConsole]:
+async def console(access: Site, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[MemoryConsole]:
     monkeypatch.setattr(users, "_COST", 2)
 
     @asynccontextmanager
-    async def connect() -> AsyncIterator[MemoryAccess]:
+    async def connect() -> AsyncIterator[Site]:
         yield access
 
     async with memory_console(connect=connect) as found:
@@ -61,7 +56,7 @@ async def send(user: Browser, number: int, at: int, data: bytes) -> Any:
 
 
 async def test_an_image_comes_in_pieces_and_goes_on_after_a_reload(
-    console: MemoryConsole, access: MemoryAccess
+    console: MemoryConsole, access: Site
 ) -> None:
     alice = await console.user()
     number = (await begin(alice, IMAGE))["upload"]
@@ -72,12 +67,12 @@ async def test_an_image_comes_in_pieces_and_goes_on_after_a_reload(
     assert "vm1.raw" not in access.names
     assert await send(alice, number, 5 * MIB, IMAGE[5 * MIB :]) == len(IMAGE)
     await wait_until(lambda: "vm1.raw" in access.names)
-    assert access.contents("vm1") == IMAGE
+    assert await access.contents("vm1") == IMAGE
     assert "alice imported vm1.raw from old.img" in (await alice.get("/")).text
 
 
 async def test_who_comes_back_is_asked_for_the_rest_and_silence_ends_it(
-    console: MemoryConsole, access: MemoryAccess, autojump_clock: trio.testing.MockClock
+    console: MemoryConsole, access: Site, autojump_clock: trio.testing.MockClock
 ) -> None:
     alice, wall = await console.user(), await console.user(is_read_only=True)
     number = (await begin(alice, IMAGE))["upload"]
@@ -91,9 +86,7 @@ async def test_who_comes_back_is_asked_for_the_rest_and_silence_ends_it(
     assert access.names == []
 
 
-async def test_what_is_given_up_leaves_nothing(
-    console: MemoryConsole, access: MemoryAccess
-) -> None:
+async def test_what_is_given_up_leaves_nothing(console: MemoryConsole, access: Site) -> None:
     alice = await console.user()
     number = (await begin(alice, IMAGE))["upload"]
     await send(alice, number, 0, IMAGE[: 5 * MIB])
@@ -105,7 +98,7 @@ async def test_what_is_given_up_leaves_nothing(
 
 @pytest.mark.skipif(shutil.which("qemu-img") is None, reason="no qemu-img")
 async def test_a_qcow2_image_becomes_a_disk(
-    console: MemoryConsole, access: MemoryAccess, tmp_path: Path
+    console: MemoryConsole, access: Site, tmp_path: Path
 ) -> None:
     raw, qcow2 = tmp_path / "a.raw", tmp_path / "a.qcow2"
     raw.write_bytes(IMAGE + bytes(-len(IMAGE) % 512))
@@ -115,15 +108,15 @@ async def test_a_qcow2_image_becomes_a_disk(
     number = (await begin(alice, data, "a.qcow2"))["upload"]
     assert await send(alice, number, 0, data) == len(data)
     await wait_until(lambda: "vm1.raw" in access.names)
-    assert access.contents("vm1") == raw.read_bytes()
+    assert await access.contents("vm1") == raw.read_bytes()
     number = (await begin(alice, data, "b.img", name="vm2"))["upload"]
     await send(alice, number, 0, data)
     await wait_until(lambda: "vm2.raw" in access.names)
-    assert access.contents("vm2") == raw.read_bytes()
+    assert await access.contents("vm2") == raw.read_bytes()
 
 
 async def test_the_form_chooses_a_member_or_raw_and_a_refusal_names_the_cause(
-    console: MemoryConsole, access: MemoryAccess, tmp_path: Path
+    console: MemoryConsole, access: Site, tmp_path: Path
 ) -> None:
     (tmp_path / "a.img").write_bytes(b"a" * 512)
     (tmp_path / "b.img").write_bytes(IMAGE)
@@ -136,20 +129,16 @@ async def test_the_form_chooses_a_member_or_raw_and_a_refusal_names_the_cause(
         while "vm.tgz: has 2 disks" not in (await alice.get("/")).text:
             await trio.sleep(0.01)
     await wait_until(lambda: access.names == ["b.raw", "raw.raw"])
-    assert (access.contents("b"), access.contents("raw")) == (IMAGE, data)
+    assert (await access.contents("b"), await access.contents("raw")) == (IMAGE, data)
 
 
 async def test_a_disk_is_fetched_whole_by_who_may_change_it(
-    console: MemoryConsole, access: MemoryAccess
+    console: MemoryConsole, access: Site
 ) -> None:
     record = await console.catalog.vdis.create("vm1.raw", 5 * MIB, 3)
     await access.create("vm1.raw", 5 * MIB, 3)
-    access.vdi("vm1").put(3 * MIB, b"data")
-    async with (
-        memory_namespace(access.namespace.cluster, asynchronous=True) as elsewhere,
-        MemoryAccess(elsewhere).open("vm1") as volume,
-    ):
-        await volume.attach()
+    await access.write("vm1", 3 * MIB, b"data")
+    async with access.held_elsewhere("vm1"):
         refused = await (await console.user()).get(f"/disks/{record.id}/raw")
         assert "make a snapshot" in refused.text
     page = await (await console.user()).get(f"/disks/{record.id}/raw")

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 import trio
 
-from sheepfs.api import provisioning, vdis
+from sheepfs.api import provisioning, snapshots, vdis
 from sheepfs.api.changed_blocks import Block, allocated_blocks, changed_blocks, read_block
 from sheepfs.api.client import Client
 from sheepfs.api.client_tokens import ClientToken, reserve_id
@@ -78,5 +78,17 @@ def test_an_upload_becomes_a_snapshot_whose_blocks_are_listed_in_pages() -> None
         page = await changed_blocks(images.nothing(), image, 20, 1, 60)
         assert (page.blocks, page.next_start) == ((Block(20, False, True),), None)
         assert await read_block(image, 20) == b"b" * BLOCK
+
+    tell_two(story)
+
+
+def test_an_upload_on_a_parent_has_only_its_own_attributes() -> None:
+    async def story(two: Two) -> None:
+        client = await client_of(two)
+        pending = PendingSnapshots(two.other, client.session.ids)
+        parent, item = await snapshots.create(client, "v1.raw"), await reserve_id(client.catalog)
+        await pending.start(PendingFacts(item, parent.size, 60), {"a": "b"}, parent.record)
+        await pending.finish(await pending.seal(await pending.find(item)))
+        assert (await snapshots.get(client, item)).record.attributes == {"a": "b"}
 
     tell_two(story)

@@ -9,7 +9,7 @@ import struct
 import subprocess
 import tarfile
 import zipfile
-from contextlib import aclosing, asynccontextmanager
+from contextlib import aclosing
 from pathlib import Path
 from random import Random
 
@@ -18,14 +18,14 @@ import trio
 import trio.testing
 
 from e2e.soak import slow
-from fakes.memory_access import MemoryAccess
-from fakes.memory_backend import MemoryCluster, memory_namespace
+from fakes.one_node import one_node
+from fakes.waiting import wait_until
 from sheepfs.api.feedback import SHOW_NOTE
 from sheepfs.api.transfer import archives, compression, files
 from sheepfs.api.transfer.backup import backup, restore
 from sheepfs.api.transfer.images import export_image, import_image, import_pieces, import_stream
 from sheepfs.core.errors import SheepError, UsageError
-from sheepfs.tasks import plain_errors
+from sheepfs.volume.volume import Volume
 
 PROGRAMS = ("qemu-img", "qemu-nbd", "gzip", "xz", "bzip2", "zstd", "lz4", "tar", "zip")
 pytestmark = pytest.mark.skipif(not all(map(shutil.which, PROGRAMS)), reason=f"needs {PROGRAMS}")
@@ -122,13 +122,6 @@ def make(tmp_path):
     return run
 
 
-@asynccontextmanager
-async def cluster():
-    with plain_errors():
-        async with memory_namespace(MemoryCluster(), asynchronous=True) as namespace:
-            yield MemoryAccess(namespace)
-
-
 async def from_file(access, path, **options):
     return await import_image(access, str(path), "vm", **options)
 
@@ -146,15 +139,15 @@ both_ways = pytest.mark.parametrize("how", [from_file, from_stream])
 
 
 async def imported(how, path, **options):
-    async with cluster() as access:
+    async with one_node() as access:
         await how(access, path, **options)
         assert access.names == ["vm.raw"]
-        return access.contents("vm")
+        return await access.contents("vm")
 
 
 async def refusal(how, path, **options):
     descriptors = len(os.listdir("/proc/self/fd"))
-    async with cluster() as access:
+    async with one_node() as access:
         with pytest.raises(SheepError) as caught:
             await how(access, path, **options)
         assert access.names == []
@@ -368,10 +361,10 @@ async def test_a_sparse_tar_member_beyond_8_gib_has_its_size(tmp_path):
     info.pax_headers = {f"GNU.sparse.{k}": v for k, v in sparse.items()} | {"size": "1024"}
     with tarfile.open(tmp_path / "a.tgz", "w:gz") as archive:
         archive.addfile(info, io.BytesIO(stored))
-    async with cluster() as access:
+    async with one_node() as access:
         done = await from_file(access, tmp_path / "a.tgz")
         assert (done.size, done.data) == (10 << 30, 512)
-        assert access.vdi("vm").get(9 << 30, 512) == b"x" * 512
+        assert await access.read("vm", 9 << 30, 512) == b"x" * 512
 
 
 @both_ways
@@ -389,9 +382,9 @@ async def test_a_vmdk_with_its_tables_at_the_end_as_vmware_writes_it(make, how):
 async def test_the_last_block_of_a_large_vhdx_is_checked(make):
     recipe = "truncate -s 5G d; printf x | dd of=d bs=1 seek=$((5*2**30-1)) status=none; "
     path = make("large.vhdx", recipe + IMAGES["d.vhdx"] + ",block_state_zero=on")
-    async with cluster() as access:
+    async with one_node() as access:
         assert (await from_file(access, path)).size == 5 << 30
-        assert access.vdi("vm").get((5 << 30) - 1, 1) == b"x"
+        assert await access.read("vm", (5 << 30) - 1, 1) == b"x"
     os.truncate(path, path.stat().st_size - 4096)
     assert "truncated" in await refusal(from_file, path)
 
@@ -402,7 +395,7 @@ def children():
 
 async def test_a_cancelled_import_ends_its_thread_and_qemu(make, monkeypatch):
     path, before = make("d.qcow2", IMAGES["d.qcow2"]), children()
-    async with cluster() as access:
+    async with one_node() as access:
         with trio.CancelScope() as scope:
 
             async def receive():
@@ -434,7 +427,7 @@ UNPACK = {"gz": "gzip", "xz": "xz", "bz2": "bzip2", "zst": "zstd", "lz4": "lz4"}
     ],
 )
 async def test_an_export_is_what_its_name_says(make, tmp_path, name):
-    async with cluster() as access:
+    async with one_node() as access:
         await from_file(access, tmp_path / "d")
         await export_image(access, "vm", str(tmp_path / name))
     assert sorted(os.listdir(tmp_path)) == ["d", name]
@@ -447,7 +440,7 @@ async def test_an_export_is_what_its_name_says(make, tmp_path, name):
 
 @pytest.mark.parametrize("name", ["o.ova", "o.tar.gz", "o.tgz", "o.zip", "o.7z", "o.gz.xz"])
 async def test_an_export_refuses_a_name_that_it_cannot_honour(make, tmp_path, name):
-    async with cluster() as access:
+    async with one_node() as access:
         await from_file(access, tmp_path / "d")
         with pytest.raises(UsageError, match="cannot be written"):
             await export_image(access, "vm", str(tmp_path / name))
@@ -455,7 +448,7 @@ async def test_an_export_refuses_a_name_that_it_cannot_honour(make, tmp_path, na
 
 
 async def test_an_export_that_the_format_cannot_hold_is_refused(tmp_path):
-    async with cluster() as access:
+    async with one_node() as access:
         await access.create("vm.raw", 4 << 40, 1)
         with pytest.raises(SheepError, match=r"o\.vhd cannot be made as vhd: .*too large"):
             await export_image(access, "vm", str(tmp_path / "o.vhd"))
@@ -470,7 +463,7 @@ async def test_a_file_has_no_name_until_it_is_complete(tmp_path):
 
 
 async def test_import_and_restore_point_to_each_other(make, tmp_path):
-    async with cluster() as access:
+    async with one_node() as access:
         await from_file(access, tmp_path / "d")
         await access.snapshot("vm", "t", {})
         await backup(access, "vm@t", str(tmp_path / "full"))
@@ -486,16 +479,15 @@ async def test_import_and_restore_point_to_each_other(make, tmp_path):
 
 async def test_a_stalled_cluster_stops_an_import_at_16_mib(monkeypatch):
     held = []
+    monkeypatch.setattr(Volume, "write", lambda _, __, data, ___: held.append(data))
 
     async def pieces():
         for index in range(10):
             yield index * 4 * MIB, b"x" * 4 * MIB
 
-    async with cluster() as access, aclosing(pieces()) as source, trio.open_nursery() as nursery:
-        await access.create("probe.raw", 0, 1)
-        async with access.open("probe.raw") as volume:
-            monkeypatch.setattr(type(volume), "write", lambda _, __, data, ___: held.append(data))
+    async with one_node() as access, aclosing(pieces()) as source, trio.open_nursery() as nursery:
         nursery.start_soon(import_pieces, access, source, "vm.raw", 0, 1, lambda _: None)
-        await trio.testing.wait_all_tasks_blocked(0.1)
+        await wait_until(lambda: held)
+        await trio.testing.wait_all_tasks_blocked()
         assert sum(map(len, held)) == 16 * MIB
         nursery.cancel_scope.cancel()

@@ -1,4 +1,4 @@
-"""Backup and restore on clusters in memory: full, increments, and everything that is refused."""
+"""Backup and restore on clusters of one node: full, increments, and everything that is refused."""
 
 from __future__ import annotations
 
@@ -13,13 +13,15 @@ from pathlib import Path
 import pytest
 import trio
 
-from fakes.memory_access import MemoryAccess
-from fakes.memory_backend import MemoryCluster, MemoryVolume, memory_namespace
+from fakes.one_node import Site, one_node
+from sheepfs.api import snapshots, vdis
 from sheepfs.api.feedback import SHOW_NOTE
 from sheepfs.api.transfer import files as transfer_files
 from sheepfs.api.transfer.backup import ORIGIN, backup, restore
 from sheepfs.api.transfer.backup_stream import AlteredError, BackupError, TruncatedError
 from sheepfs.api.transfer.disk_settings import DiskSettings
+from sheepfs.api.transfer.switching import UPDATED
+from sheepfs.cluster.space_used import stored_entries
 from sheepfs.core.backend import Done
 from sheepfs.core.errors import (
     HeldElsewhereError,
@@ -28,38 +30,28 @@ from sheepfs.core.errors import (
     VdiExistsError,
     VdiNotFoundError,
 )
-from sheepfs.tasks import plain_errors
+from sheepfs.replication.object_reader import ObjectReader
+from sheepfs.volume.volume import Volume
 
 MIB = 1 << 20
 
 
 @asynccontextmanager
-async def clusters() -> AsyncIterator[tuple[MemoryAccess, MemoryAccess]]:
+async def clusters() -> AsyncIterator[tuple[Site, Site]]:
     """One with a VDI vm1 of 12 MiB and snapshots a and b, and an empty one."""
-    with plain_errors():
-        async with (
-            memory_namespace(MemoryCluster(), asynchronous=True) as one,
-            memory_namespace(MemoryCluster(), asynchronous=True) as two,
-        ):
-            two.cluster.next_id = 100
-            source = MemoryAccess(one, "c0ffee")
-            await source.create("vm1.raw", 12 * MIB + 512, 2)
-            source.vdi("vm1").put(3 * MIB, os.urandom(2 * MIB))
-            source.vdi("vm1").put(12 * MIB, b"x" * 512)
-            await source.snapshot("vm1.raw", "a", {})
-            source.vdi("vm1").put(8 * MIB, os.urandom(8192))
-            source.vdi("vm1").zero(3 * MIB, MIB)
-            source.vdi("vm1").size = 14 * MIB
-            await source.snapshot("vm1.raw", "b", {})
-            yield source, MemoryAccess(two, "beef")
+    async with one_node() as source, one_node() as target:
+        await source.create("vm1.raw", 12 * MIB + 512, 2)
+        await source.write("vm1", 3 * MIB, os.urandom(2 * MIB))
+        await source.write("vm1", 12 * MIB, b"x" * 512)
+        await source.snapshot("vm1.raw", "a", {})
+        await source.write("vm1", 8 * MIB, os.urandom(8192))
+        await source.punch("vm1", 3 * MIB, MIB)
+        await source.resize("vm1", 14 * MIB)
+        await source.snapshot("vm1.raw", "b", {})
+        yield source, target
 
 
-async def snapshot_contents(access: MemoryAccess, name: str, tag: str) -> bytes:
-    image = await access.image(await access.find(name, tag))
-    return await image.read(0, image.size)
-
-
-async def write_both(source: MemoryAccess, folder: Path) -> tuple[str, str]:
+async def write_both(source: Site, folder: Path) -> tuple[str, str]:
     full, increment = str(folder / "full"), str(folder / "increment")
     await backup(source, "vm1@a", full)
     await backup(source, "vm1@b", increment, since="vm1@a")
@@ -77,13 +69,13 @@ async def test_a_full_backup_makes_an_equal_vdi_with_its_snapshot(
         assert done.length == os.path.getsize(file)
         restored = await restore(target, file, "copy")
         assert (restored.name, restored.tag, restored.size) == ("copy.raw", "a", 12 * MIB + 512)
-        wanted = await snapshot_contents(source, "vm1", "a")
-        assert target.contents("copy") == wanted
-        assert await snapshot_contents(target, "copy", "a") == wanted
+        wanted = await source.contents("vm1", "a")
+        assert await target.contents("copy") == wanted
+        assert await target.contents("copy", "a") == wanted
         assert target.names == ["copy.raw"]
         assert (await target.find("copy")).copies == 2
         origin = (await target.find("copy", "a")).attributes[ORIGIN]
-        assert origin.startswith("c0ffee/")
+        assert origin.startswith(f"{source.cluster}/")
         assert os.listdir(tmp_path) == ["full"]
 
 
@@ -93,24 +85,23 @@ async def test_an_increment_has_only_what_changed_and_brings_the_vdi_there(tmp_p
         await restore(target, full, "copy")
         done = await restore(target, increment, "copy")
         assert (done.since, done.tag, done.data, done.zeros) == ("a", "b", 8192, MIB)
-        assert target.contents("copy") == source.contents("vm1")
-        assert await snapshot_contents(target, "copy", "b") == source.contents("vm1")
-        source.vdi("vm1").size = 9 * MIB
-        source.vdi("vm1").zero(9 * MIB, 5 * MIB)
+        assert await target.contents("copy") == await source.contents("vm1")
+        assert await target.contents("copy", "b") == await source.contents("vm1")
+        await source.resize("vm1", 9 * MIB)
         await source.snapshot("vm1.raw", "c", {})
         await backup(source, "vm1@c", str(tmp_path / "third"), since="vm1@b")
         await restore(target, str(tmp_path / "third"), "copy")
-        assert target.contents("copy") == source.contents("vm1")
+        assert await target.contents("copy") == await source.contents("vm1")
 
 
 async def test_an_increment_fits_on_the_original_too(tmp_path: Path) -> None:
     async with clusters() as (source, _):
         _, increment = await write_both(source, tmp_path)
-        wanted = source.contents("vm1")
+        wanted = await source.contents("vm1")
         await source.rollback("vm1.raw", "a")
-        source._snapshots[source.vdi("vm1").attributes.id].pop("b")
+        await snapshots.delete(source.client, "vm1@b.raw")
         await restore(source, increment, "vm1")
-        assert source.contents("vm1") == wanted
+        assert await source.contents("vm1") == wanted
 
 
 async def test_an_increment_is_refused_where_its_base_is_not(tmp_path: Path) -> None:
@@ -140,23 +131,23 @@ async def test_an_increment_is_refused_on_a_vdi_that_was_written_to(
         full, increment = await write_both(source, tmp_path)
         await restore(target, full, "copy")
         if change == "write":
-            target.vdi("copy").put(10 * MIB, b"work")
+            await target.write("copy", 10 * MIB, b"work")
         else:
-            target.vdi("copy").size += MIB
-        before = target.contents("copy")
+            await target.resize("copy", 13 * MIB)
+        before = await target.contents("copy")
         with pytest.raises(UsageError, match=r"vdi rollback copy\.raw a"):
             await restore(target, increment, "copy")
-        assert target.contents("copy") == before
-        assert target.vdi("copy").holder is None
+        assert await target.contents("copy") == before
+        assert (await vdis.get(target.client, "copy.raw")).held_by is None
 
 
 async def test_an_increment_is_refused_while_the_vdi_is_in_use(tmp_path: Path) -> None:
     async with clusters() as (source, target):
         full, increment = await write_both(source, tmp_path)
         await restore(target, full, "copy")
-        target.vdi("copy").holder = object()
-        with pytest.raises(HeldElsewhereError):
-            await restore(target, increment, "copy")
+        async with target.held_elsewhere("copy"):
+            with pytest.raises(HeldElsewhereError):
+                await restore(target, increment, "copy")
 
 
 @pytest.mark.parametrize("damage", ["cut", "flip", "more", "other"])
@@ -183,25 +174,23 @@ async def test_a_damaged_backup_touches_nothing(
                 content = bytearray(b"x" * 1000)
                 wanted = BackupError
             Path(file).write_bytes(content)
-        before = target.contents("copy")
-        monkeypatch.setattr(MemoryVolume, "write", never)
-        monkeypatch.setattr(MemoryVolume, "punch", never)
+        before = await target.contents("copy")
+        monkeypatch.setattr(Volume, "write", never)
+        monkeypatch.setattr(Volume, "punch", never)
         monkeypatch.setattr(target, "create", never)
         with pytest.raises(wanted, match="full: "):
             await restore(target, full, "second")
         with pytest.raises(wanted, match="increment: "):
             await restore(target, increment, "copy")
         assert target.names == ["copy.raw"]
-        assert target.contents("copy") == before
+        assert await target.contents("copy") == before
 
 
-def failing_write(self: MemoryVolume, offset: int, data: bytes, done: Done) -> None:
-    self.vdi.put(offset, b"half")
-    done(errno.ENOSPC)
+real_write = Volume.write
 
 
-def endless_write(self: MemoryVolume, offset: int, data: bytes, done: Done) -> None:
-    self.vdi.put(offset, b"half")
+def failing_write(self: Volume, offset: int, data: bytes, done: Done) -> None:
+    real_write(self, offset, b"half", lambda _: done(errno.ENOSPC))
 
 
 async def test_a_full_restore_that_fails_leaves_nothing(
@@ -210,7 +199,7 @@ async def test_a_full_restore_that_fails_leaves_nothing(
     async with clusters() as (source, target):
         full, _ = await write_both(source, tmp_path)
         with monkeypatch.context() as patch:
-            patch.setattr(MemoryVolume, "write", failing_write)
+            patch.setattr(Volume, "write", failing_write)
             with pytest.raises(NoSpaceError):
                 await restore(target, full, "copy")
         assert target.names == []
@@ -218,14 +207,15 @@ async def test_a_full_restore_that_fails_leaves_nothing(
         await target.create("copy.raw", MIB, 3)
         with pytest.raises(VdiExistsError):
             await restore(target, full, "copy")
-        monkeypatch.setattr(MemoryAccess, "rename", _taken)
+        monkeypatch.setattr(Site, "rename", _taken)
         with pytest.raises(VdiExistsError):
             await restore(target, full, "second")
         assert target.names == ["copy.raw"]
-        assert not any(target._snapshots.values())
+        assert not await snapshots.list_all(target.client)
+        assert not await target.client.catalog.trash.all()
 
 
-async def _taken(self: MemoryAccess, old: str, new: str) -> None:
+async def _taken(self: Site, old: str, new: str) -> None:
     raise VdiExistsError(new)
 
 
@@ -236,19 +226,102 @@ async def test_an_increment_that_fails_leaves_the_vdi_as_its_base(
     async with clusters() as (source, target):
         full, increment = await write_both(source, tmp_path)
         await restore(target, full, "copy")
-        before = target.contents("copy")
+        before = await target.contents("copy")
         if how == "error":
-            monkeypatch.setattr(MemoryVolume, "write", failing_write)
+            monkeypatch.setattr(Volume, "write", failing_write)
             with pytest.raises(NoSpaceError):
                 await restore(target, increment, "copy")
         else:
-            monkeypatch.setattr(MemoryVolume, "write", endless_write)
-            with trio.move_on_after(0.2) as scope:
+
+            def endless_write(volume: Volume, offset: int, *_: object) -> None:
+                real_write(volume, offset, b"half", lambda _: scope.cancel())
+
+            monkeypatch.setattr(Volume, "write", endless_write)
+            with trio.CancelScope() as scope:
                 await restore(target, increment, "copy")
             assert scope.cancelled_caught
-        assert target.contents("copy") == before
+        assert await target.contents("copy") == before
         with pytest.raises(VdiNotFoundError):
             await target.find("copy", "b")
+        assert target.names == ["copy.raw"]
+
+
+class Killed(BaseException):
+    """The process is gone, and cleans nothing up."""
+
+
+async def test_a_killed_increment_leaves_a_whole_disk_and_the_same_command_finishes_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    left = 0
+
+    def counted(step):
+        async def counting(*arguments):
+            nonlocal left
+            if not left:
+                raise Killed
+            left -= 1
+            await step(*arguments)
+
+        return counting
+
+    async with clusters() as (source, target):
+        full, increment = await write_both(source, tmp_path)
+        before, after = await source.contents("vm1", "a"), await source.contents("vm1", "b")
+        for steps in range(5):
+            name, left = f"copy{steps}", steps
+            await restore(target, full, name)
+            with monkeypatch.context() as patch:
+                patch.setattr(Volume, "punch", counted(Volume.punch))
+                for step in ("snapshot", "roll_to", "rollback", "delete"):
+                    patch.setattr(target, step, counted(getattr(target, step)))
+                with pytest.raises(Killed):
+                    await restore(target, increment, name)
+            assert await target.contents(name) == (after if steps >= 3 else before)
+            assert (await restore(target, increment, name)).tag == "b"
+            assert await target.contents(name) == after
+            a, b = await target.snapshots(await target.find(name))
+            assert b.parent == a.snapshot
+            assert UPDATED not in b.attributes
+            await target.delete(name)
+            assert target.names == []
+
+
+async def test_a_disk_keeps_its_settings_and_copies_and_owns_an_increments_data(
+    tmp_path: Path,
+) -> None:
+    file, settings = str(tmp_path / "increment"), DiskSettings(0o440, 7, 8, 900, 0, {"a": "b"})
+    async with one_node() as site:
+        await site.create("vm1.raw", MIB, 2)
+        await site.snapshot("vm1", "a", {})
+        await site.write("vm1", 0, b"new")
+        await site.snapshot("vm1", "b", {})
+        await backup(site, "vm1@b", file, since="vm1@a", data_only=True)
+        for copies in (2, 3):
+            await site.rollback("vm1", "a")
+            await snapshots.delete(site.client, "vm1@b.raw")
+            await site.mount.change_copies((await site.find("vm1")).vdi, copies)
+            await site.apply("vm1", settings)
+            await restore(site, file, "vm1")
+            disk = (await vdis.get(site.client, "vm1.raw")).record
+            assert (DiskSettings.of(disk), disk.copies) == (settings, copies)
+            assert await site.contents("vm1") == b"new".ljust(MIB, b"\0")
+            # Data follows the cold policy of its layer's disk.
+            entries = stored_entries(ObjectReader(site.mount.router, 0), disk.map, disk.maps)
+            [(_, layer)] = [each async for each in entries]
+            assert layer in await site.client.catalog.layers.of_vdi(disk.id)
+
+
+async def test_a_disk_that_is_deleted_during_an_increment_leaves_no_clone(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with clusters() as (source, target):
+        full, increment = await write_both(source, tmp_path)
+        await restore(target, full, "copy")
+        monkeypatch.setattr(Volume, "punch", lambda *_: target.mount.delete("copy.raw"))
+        with pytest.raises(VdiNotFoundError):
+            await restore(target, increment, "copy")
+        assert await target.names_in_use() == []
 
 
 async def test_a_pipe_is_kept_until_it_is_proven_good(
@@ -270,7 +343,7 @@ async def test_a_pipe_is_kept_until_it_is_proven_good(
                 else:
                     await restore(target, "-", "copy")
             assert str(tmp_path) in notes.pop()
-        assert target.contents("copy") == await snapshot_contents(source, "vm1", "a")
+        assert await target.contents("copy") == await source.contents("vm1", "a")
         assert target.names == ["copy.raw"]
         assert sorted(os.listdir(tmp_path)) == ["full", "increment"]
 
@@ -335,7 +408,8 @@ async def test_settings_are_restored_unless_left_out(tmp_path: Path, data_only: 
         await backup(source, "vm1@a", str(file), data_only=data_only)
         await restore(target, str(file), "vm1")
         found = await target.settings(await target.find("vm1"))
-    assert (found, file.read_bytes()[8]) == ((DiskSettings(), 1) if data_only else (settings, 2))
+    new = DiskSettings(uid=os.getuid(), gid=os.getgid())
+    assert (found, file.read_bytes()[8]) == ((new, 1) if data_only else (settings, 2))
 
 
 async def test_changes_at_a_second_site_go_back_as_an_increment(tmp_path: Path) -> None:
@@ -343,11 +417,11 @@ async def test_changes_at_a_second_site_go_back_as_an_increment(tmp_path: Path) 
     async with clusters() as (first, second):
         await backup(first, "vm1@b", full)
         await restore(second, full, "vm1")
-        second.vdi("vm1").put(0, b"work at the second site")
+        await second.write("vm1", 0, b"work at the second site")
         await second.snapshot("vm1.raw", "c", {})
         await backup(second, "vm1@c", back, since="vm1@b")
         assert (await restore(first, back, "vm1")).data == 4096
-        assert first.contents("vm1") == second.contents("vm1")
+        assert await first.contents("vm1") == await second.contents("vm1")
 
 
 async def test_an_origin_that_a_clone_inherited_is_not_believed(tmp_path: Path) -> None:

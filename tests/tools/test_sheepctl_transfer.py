@@ -1,4 +1,4 @@
-"""Import, export and comparison on a cluster in memory; other formats by the real qemu-img."""
+"""Import, export and comparison on a cluster of one node; other formats by the real qemu-img."""
 
 from __future__ import annotations
 
@@ -6,8 +6,6 @@ import errno
 import os
 import shutil
 import subprocess
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
@@ -15,8 +13,8 @@ import trio
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fakes.memory_access import MemoryAccess
-from fakes.memory_backend import MemoryCluster, MemoryVolume, memory_namespace
+from fakes.one_node import Site, one_node
+from sheepfs.api import vdis
 from sheepfs.api.transfer.access import incoming_name, without_zeros
 from sheepfs.api.transfer.files import write_file
 from sheepfs.api.transfer.images import diff, export_image, import_image
@@ -24,23 +22,17 @@ from sheepfs.core.backend import Done
 from sheepfs.core.errors import (
     HeldElsewhereError,
     NoSpaceError,
+    ObjectNotFoundError,
     SheepError,
     UsageError,
     VdiExistsError,
-    VdiNotFoundError,
 )
-from sheepfs.tasks import plain_errors
+from sheepfs.core.geometry import data_object
 from sheepfs.volume.stored_image import Change
+from sheepfs.volume.volume import Volume
 
 MIB = 1 << 20
 needs_qemu_img = pytest.mark.skipif(shutil.which("qemu-img") is None, reason="no qemu-img")
-
-
-@asynccontextmanager
-async def cluster() -> AsyncIterator[MemoryAccess]:
-    with plain_errors():
-        async with memory_namespace(MemoryCluster(), asynchronous=True) as namespace:
-            yield MemoryAccess(namespace)
 
 
 @pytest.fixture
@@ -73,9 +65,9 @@ def test_a_vdi_under_way_has_a_name_that_fits() -> None:
 
 
 async def test_an_import_is_equal_and_stores_no_zeros(image_file: Path) -> None:
-    async with cluster() as access:
+    async with one_node() as access:
         done = await import_image(access, str(image_file), "vm1", copies=2)
-        assert access.contents("vm1") == image_file.read_bytes()
+        assert await access.contents("vm1") == image_file.read_bytes()
         assert access.names == ["vm1.raw"]
         assert (done.name, done.size, done.data) == (
             "vm1.raw",
@@ -86,11 +78,22 @@ async def test_an_import_is_equal_and_stores_no_zeros(image_file: Path) -> None:
         assert (await access.find("vm1")).allocated == 2 * MIB + 4096
 
 
+async def test_an_import_belongs_to_its_importer(
+    image_file: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(os, "getuid", lambda: 1234)
+    monkeypatch.setattr(os, "getgid", lambda: 56)
+    async with one_node() as access:
+        await import_image(access, str(image_file), "vm1")
+        found = await vdis.get(access.client, "vm1.raw")
+    assert (found.uid, found.gid, found.mode) == (1234, 56, 0o600)
+
+
 async def test_an_import_from_a_pipe_ends_where_the_pipe_does(
     image_file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     content = image_file.read_bytes() + bytes(5 * MIB)
-    async with cluster() as access:
+    async with one_node() as access:
         with subprocess.Popen(["cat"], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as cat:
             assert cat.stdin is not None
             assert cat.stdout is not None
@@ -99,7 +102,7 @@ async def test_an_import_from_a_pipe_ends_where_the_pipe_does(
                 nursery.start_soon(trio.to_thread.run_sync, _feed, cat.stdin, content)
                 done = await import_image(access, "-", "vm1")
         assert done.size == len(content)
-        assert access.contents("vm1") == content
+        assert await access.contents("vm1") == content
 
 
 def _feed(file: object, content: bytes) -> None:
@@ -107,21 +110,15 @@ def _feed(file: object, content: bytes) -> None:
     file.close()  # type: ignore[attr-defined]
 
 
-def failing_write(
-    self: MemoryVolume, offset: int, data: bytes, done: Done
-) -> None:  # pragma: no cover
+def failing_write(self: Volume, offset: int, data: bytes, done: Done) -> None:  # pragma: no cover
     done(errno.ENOSPC)
-
-
-def endless_write(self: MemoryVolume, offset: int, data: bytes, done: Done) -> None:
-    pass
 
 
 async def test_a_failed_import_leaves_nothing(
     image_file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(MemoryVolume, "write", failing_write)
-    async with cluster() as access:
+    monkeypatch.setattr(Volume, "write", failing_write)
+    async with one_node() as access:
         with pytest.raises(NoSpaceError, match=r"vm1\.raw cannot be written"):
             await import_image(access, str(image_file), "vm1")
         assert access.names == []
@@ -130,9 +127,9 @@ async def test_a_failed_import_leaves_nothing(
 async def test_an_interrupted_import_leaves_nothing(
     image_file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(MemoryVolume, "write", endless_write)
-    async with cluster() as access:
-        with trio.move_on_after(0.1) as scope:
+    async with one_node() as access:
+        with trio.CancelScope() as scope:
+            monkeypatch.setattr(Volume, "write", lambda *_: scope.cancel())
             await import_image(access, str(image_file), "vm1")
         assert scope.cancelled_caught
         assert access.names == []
@@ -141,19 +138,19 @@ async def test_an_interrupted_import_leaves_nothing(
 async def test_an_import_never_replaces_a_vdi_even_one_made_meanwhile(
     image_file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with cluster() as access:
+    async with one_node() as access:
         await access.create("vm1.raw", MIB, 3)
         with pytest.raises(VdiExistsError):
             await import_image(access, str(image_file), "vm1")
 
-        async def blind(name: str, tag: str = "") -> None:
-            raise VdiNotFoundError(name)
+        async def blind(_: Site, name: str) -> str:
+            return f"{name}.raw"
 
-        monkeypatch.setattr(access, "find", blind)
+        monkeypatch.setattr("sheepfs.api.transfer.images.check_new", blind)
         with pytest.raises(VdiExistsError):
             await import_image(access, str(image_file), "vm1")
         assert access.names == ["vm1.raw"]
-        assert access.vdi("vm1").size == MIB
+        assert (await access.find("vm1")).size == MIB
 
 
 @pytest.mark.parametrize(
@@ -167,14 +164,14 @@ async def test_an_import_never_replaces_a_vdi_even_one_made_meanwhile(
 async def test_what_cannot_be_imported_is_refused_before_it_begins(
     image_file: Path, name: str, options: dict[str, object], what: str
 ) -> None:
-    async with cluster() as access:
+    async with one_node() as access:
         with pytest.raises(UsageError, match=what):
             await import_image(access, str(image_file), name, **options)  # type: ignore[arg-type]
         assert access.names == []
 
 
 async def test_a_missing_file_is_one_sentence(tmp_path: Path) -> None:
-    async with cluster() as access:
+    async with one_node() as access:
         with pytest.raises(SheepError, match="No such file"):
             await import_image(access, str(tmp_path / "none"), "vm1")
         with pytest.raises(UsageError, match="is a directory"):
@@ -187,7 +184,7 @@ async def test_other_formats_go_out_and_come_back(
     image_file: Path, tmp_path: Path, image_format: str
 ) -> None:
     target = tmp_path / f"a:b.{image_format}"
-    async with cluster() as access:
+    async with one_node() as access:
         await import_image(access, str(image_file), "vm1")
         await export_image(access, "vm1", str(target))
         told = subprocess.check_output(["qemu-img", "info", "file:" + str(target)], text=True)
@@ -195,8 +192,8 @@ async def test_other_formats_go_out_and_come_back(
         assert sorted(os.listdir(tmp_path)) == sorted([target.name, "disk.raw"])
         await import_image(access, str(target), "vm2")
         content = image_file.read_bytes()
-        assert access.contents("vm2")[: len(content)] == content
-        assert not any(access.contents("vm2")[len(content) :])
+        assert (await access.contents("vm2"))[: len(content)] == content
+        assert not any((await access.contents("vm2"))[len(content) :])
 
 
 @needs_qemu_img
@@ -206,7 +203,7 @@ async def test_an_image_that_names_other_files_is_refused(tmp_path: Path) -> Non
     overlay = tmp_path / "overlay.qcow2"
     command = ["qemu-img", "create", "-q", "-f", "qcow2", "-b", str(secret), "-F", "raw"]
     subprocess.run([*command, str(overlay)], check=True)
-    async with cluster() as access:
+    async with one_node() as access:
         with pytest.raises(UsageError, match=f"takes data from another file, {str(secret)[:70]}"):
             await import_image(access, str(overlay), "vm1")
         assert access.names == []
@@ -216,17 +213,17 @@ async def test_an_image_that_names_other_files_is_refused(tmp_path: Path) -> Non
 async def test_a_broken_image_is_one_sentence(tmp_path: Path) -> None:
     broken = tmp_path / "broken.qcow2"
     broken.write_bytes(b"QFI\xfb" + b"\xff" * 500)
-    async with cluster() as access:
+    async with one_node() as access:
         with pytest.raises(SheepError, match=r"broken.qcow2: damaged: its header"):
             await import_image(access, str(broken), "vm1")
 
 
 async def test_an_export_is_equal_and_sparse(image_file: Path, tmp_path: Path) -> None:
     target = tmp_path / "out.raw"
-    async with cluster() as access:
+    async with one_node() as access:
         await import_image(access, str(image_file), "vm1")
         await access.snapshot("vm1", "daily", {})
-        access.vdi("vm1").put(0, b"later")
+        await access.write("vm1", 0, b"later")
         done = await export_image(access, "vm1@daily", str(target))
         assert target.read_bytes() == image_file.read_bytes()
         assert target.stat().st_blocks * 512 <= 3 * MIB
@@ -241,7 +238,7 @@ async def test_an_export_is_equal_and_sparse(image_file: Path, tmp_path: Path) -
 async def test_an_export_to_standard_output_has_every_byte(
     image_file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with cluster() as access:
+    async with one_node() as access:
         await import_image(access, str(image_file), "vm1")
         with (tmp_path / "out").open("wb") as file:
             monkeypatch.setattr("sys.stdout", file)
@@ -254,36 +251,34 @@ async def test_a_failed_export_leaves_what_was_there(
 ) -> None:
     target = tmp_path / "out.raw"
     target.write_bytes(b"precious")
-    async with cluster() as access:
+    async with one_node() as access:
         await import_image(access, str(image_file), "vm1")
         await access.snapshot("vm1", "daily", {})
         image = await access.image(await access.find("vm1", "daily"))
-        access.objects.objects = {
-            oid: blocks for oid, blocks in access.objects.objects.items() if oid >> 63
-        }
-        with pytest.raises(SheepError, match="no data layer"):
+        access.node.probe.delete(data_object((await access.find("vm1")).family, 0))
+        with pytest.raises(ObjectNotFoundError):
             await image.read(3 * MIB, 1)
-        with pytest.raises(SheepError, match="no data layer"):
+        with pytest.raises(ObjectNotFoundError):
             await export_image(access, "vm1@daily", str(target), force=True)
     assert target.read_bytes() == b"precious"
     assert sorted(os.listdir(tmp_path)) == ["disk.raw", "out.raw"]
 
 
 async def test_a_vdi_in_use_elsewhere_is_not_exported(image_file: Path, tmp_path: Path) -> None:
-    async with cluster() as access:
+    async with one_node() as access:
         await import_image(access, str(image_file), "vm1")
-        access.vdi("vm1").holder = object()
-        with pytest.raises(HeldElsewhereError, match="make a snapshot and export that"):
-            await export_image(access, "vm1", str(tmp_path / "out"))
+        async with access.held_elsewhere("vm1"):
+            with pytest.raises(HeldElsewhereError, match="make a snapshot and export that"):
+                await export_image(access, "vm1", str(tmp_path / "out"))
         assert not (tmp_path / "out").exists()
 
 
 async def test_diff_tells_changed_ranges_and_totals(image_file: Path) -> None:
-    async with cluster() as access:
+    async with one_node() as access:
         await import_image(access, str(image_file), "vm1")
         await access.snapshot("vm1", "a", {})
-        access.vdi("vm1").put(8192, b"new")
-        access.vdi("vm1").zero(3 * MIB, MIB)
+        await access.write("vm1", 8192, b"new")
+        await access.punch("vm1", 3 * MIB, MIB)
         await access.snapshot("vm1", "b", {})
         found = await diff(access, "vm1@a", "vm1@b")
     assert found.changes == [Change(8192, 12288, True), Change(3 * MIB, 4 * MIB, False)]
