@@ -16,6 +16,7 @@ import trio
 from fakes.memory_etcd import FakeServer
 from fakes.snapshot_taker import KEYS, put
 from fakes.static_cluster import PG_COUNT, StaticCluster
+from harness.scratch import SCRATCH
 from sheepfs.api.client import Client
 from sheepfs.api.transfer.access import Access
 from sheepfs.callbacks import completion
@@ -89,7 +90,7 @@ async def _start_when_needed(nodes: StaticCluster, etcd: FakeServer, router: Rou
 @asynccontextmanager
 async def one_node() -> AsyncIterator[Site]:
     """Run an empty cluster."""
-    with TemporaryDirectory(dir="/var/tmp") as folder, plain_errors():
+    with TemporaryDirectory(dir=SCRATCH) as folder, plain_errors():
         async with trio.open_nursery() as nursery:
             nodes, etcd = StaticCluster(Path(folder), nursery, 1, 1), FakeServer()
             await put(etcd.client(), KEYS.config, ClusterConfig(nodes.uuid, PG_COUNT).encode())

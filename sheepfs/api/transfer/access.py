@@ -171,7 +171,17 @@ class Access:
     ) -> None:
         """Snapshot a VDI whose contents are those of another snapshot, and record which."""
         vdi = str((await self.find(name)).vdi)
-        await self.snapshot(name, tag, {ORIGIN: identity, _RESTORED: vdi, **(more or {})})
+        await self.snapshot(name, tag, {**(more or {}), ORIGIN: identity, _RESTORED: vdi})
+
+    async def annotate(self, found: ImageInfo, attributes: Mapping[str, str]) -> None:
+        """Add internal attributes to a snapshot, unless its tag is another's by now."""
+
+        def edit(record: SnapshotRecord) -> SnapshotRecord:
+            if record.id != found.snapshot:
+                return record
+            return replace(record, attributes={**record.attributes, **attributes})
+
+        await self._catalog.snapshots.update(found.vdi, found.tag, edit)
 
     async def settings(self, found: ImageInfo) -> DiskSettings:
         """Return the current settings of a VDI, or of a snapshot's VDI."""

@@ -9,7 +9,7 @@ Source: docs/internals/backup-targets.md.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import aclosing, asynccontextmanager, suppress
 from typing import NamedTuple
 
@@ -20,7 +20,7 @@ from sheepfs.api.transfer.access import Access, ImageInfo
 from sheepfs.api.transfer.disk_settings import DiskSettings
 from sheepfs.core.backend import OpenVolume
 from sheepfs.core.errors import CorruptError, ObjectNotFoundError, SheepError, VdiNotFoundError
-from sheepfs.core.names import INTERNAL
+from sheepfs.core.names import INTERNAL, is_internal
 
 UPDATED = INTERNAL + "updated"
 """Attribute of a snapshot that an update from a target left, and that the next one removes."""
@@ -47,7 +47,12 @@ class NewState(NamedTuple):
 
 @asynccontextmanager
 async def replacement(
-    access: Access, disk: ImageInfo, base: ImageInfo | None, new: NewState, keep_as: str = ""
+    access: Access,
+    disk: ImageInfo,
+    base: ImageInfo | None,
+    new: NewState,
+    keep_as: str = "",
+    check: Callable[[ImageInfo], Awaitable[None]] | None = None,
 ) -> AsyncIterator[OpenVolume]:
     """Yield a temporary disk to fill, and switch `disk` to it unless the block raises.
 
@@ -56,6 +61,8 @@ async def replacement(
     Args:
         base: the snapshot that the temporary disk begins as; None: it is empty.
         keep_as: the tag of a snapshot that keeps what the disk held.
+        check: gets the temporary disk's snapshot, and raises to prevent the switch. The internal
+            attributes that it adds pass to the disk's snapshot.
     """
     temporary = _workspace(disk)
     try:
@@ -69,6 +76,8 @@ async def replacement(
         await access.apply(temporary, new.settings or await access.settings(disk))
         marks = {_STAYS: "1"} if new.stays else {}
         await access.snapshot_restored(temporary, new.tag, new.identity, marks)
+        if check:
+            await check(await access.find(temporary, new.tag))
         await access.roll_to(disk, temporary, new.tag, keep_as)
         if keep_as:
             note(f"what {disk.name} held is in its snapshot {keep_as}")
@@ -101,7 +110,9 @@ async def settle(access: Access, disk: ImageInfo) -> bool:
             if built.snapshot == disk.parent and await is_same(access, disk, built):
                 await access.apply(disk.name, await access.settings(temporary))
                 tag = await free_tag(access, disk, built.tag)
-                marks = {} if _STAYS in built.attributes else {UPDATED: "1"}
+                marks = {key: text for key, text in built.attributes.items() if is_internal(key)}
+                if not marks.pop(_STAYS, ""):
+                    marks[UPDATED] = "1"
                 await access.snapshot_restored(disk.name, tag, access.identity(built), marks)
             await access.skip_ancestor(disk, built)
         await access.delete(temporary.name)
