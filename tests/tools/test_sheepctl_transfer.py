@@ -7,6 +7,7 @@ import os
 import shutil
 import subprocess
 from pathlib import Path
+from unittest.mock import create_autospec
 
 import pytest
 import trio
@@ -64,7 +65,11 @@ def test_a_vdi_under_way_has_a_name_that_fits() -> None:
     assert len(incoming_name("é" * 60 + ".raw").encode()) <= 128
 
 
-async def test_an_import_is_equal_and_stores_no_zeros(image_file: Path) -> None:
+async def test_an_import_is_equal_and_stores_no_zeros(
+    image_file: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write = create_autospec(Volume.write, side_effect=Volume.write)
+    monkeypatch.setattr(Volume, "write", write)
     async with one_node() as access:
         done = await import_image(access, str(image_file), "vm1", copies=2)
         assert await access.contents("vm1") == image_file.read_bytes()
@@ -75,7 +80,8 @@ async def test_an_import_is_equal_and_stores_no_zeros(image_file: Path) -> None:
             2 * MIB + 1024,
         )
         assert (await access.find("vm1")).copies == 2
-        assert (await access.find("vm1")).allocated == 2 * MIB + 4096
+        assert (await access.find("vm1")).allocated == 12 * MIB, "three of four objects"
+        assert sum(len(call.args[2]) for call in write.call_args_list) == done.data
 
 
 async def test_an_import_belongs_to_its_importer(
