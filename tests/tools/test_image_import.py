@@ -145,13 +145,19 @@ async def imported(how, path, **options):
         return await access.contents("vm")
 
 
+def open_files():
+    """Count all but the directories of ended nodes, which the garbage collector closes."""
+    with os.scandir("/proc/self/fd") as entries:
+        return sum(not os.path.realpath(each).endswith("/n1 (deleted)") for each in entries)
+
+
 async def refusal(how, path, **options):
-    descriptors = len(os.listdir("/proc/self/fd"))
+    descriptors = open_files()
     async with one_node() as access:
         with pytest.raises(SheepError) as caught:
             await how(access, path, **options)
         assert access.names == []
-    assert len(os.listdir("/proc/self/fd")) <= descriptors
+    assert open_files() <= descriptors
     text = str(caught.value).removeprefix(f"{path.parent}/")
     assert text.isprintable()
     assert text.startswith(f"{path.name}: ")

@@ -81,7 +81,8 @@ async def test_an_import_is_equal_and_stores_no_zeros(
         )
         assert (await access.find("vm1")).copies == 2
         assert (await access.find("vm1")).allocated == 12 * MIB, "three of four objects"
-        assert sum(len(call.args[2]) for call in write.call_args_list) == done.data
+        written = {(call.args[1], len(call.args[2])) for call in write.call_args_list}
+        assert written == {(3 * MIB, MIB), (4 * MIB, MIB), (13 * MIB, 1024)}
 
 
 async def test_an_import_belongs_to_its_importer(
