@@ -169,10 +169,8 @@ class Image:
         pending: Change | None = None
         async with aclosing(self.sums_beside(older)) as found:
             async for index, new, old in found:
-                for first, stop, is_data in _differences(new, old):
-                    start, end = self._clamp(index, first, stop)
-                    if start >= end:
-                        continue
+                for change in self.changes_in(index, new, old):
+                    start, end, is_data = change.start, change.end, change.is_data
                     if pending and pending.end == start and pending.is_data == is_data:
                         start = pending.start
                     elif pending:
@@ -180,6 +178,35 @@ class Image:
                     pending = Change(start, end, is_data)
         if pending:
             yield pending
+
+    def changes_in(self, index: int, new: array[int], old: array[int]) -> Iterator[Change]:
+        """Yield the ranges of an object in which two tables differ, up to this image's size."""
+        for first, stop, is_data in _differences(new, old) if new != old else ():
+            start, end = self._clamp(index, first, stop)
+            if start < end:
+                yield Change(start, end, is_data)
+
+    async def indexes(self, older: Image | None = None) -> AsyncGenerator[int, None]:
+        """Yield the objects that may differ from `older`, or from zeros, unordered and not unique.
+
+        Beyond its end, each image counts as zeros.
+        """
+        start = 0
+        if older is not None:
+            async with aclosing(self._differing(older)) as places:
+                async for index, _, _ in places:
+                    yield index
+            if older.size == self.size:
+                return
+            start = min(self.size, older.size) // OBJECT_SIZE
+        for image in (self, older) if older else (self,):
+            async with aclosing(image._owned(start)) as owned:
+                async for index, _ in owned:
+                    yield index
+
+    async def table(self, index: int) -> bytes:
+        """Return an object's checksums, as `SummedObjects.sums` does; also those of a hole."""
+        return (await self._sums(await self.owner(index), index)).tobytes()
 
     async def sums_beside(
         self, older: Image, start: int = 0

@@ -6,11 +6,14 @@ from types import SimpleNamespace
 
 import pytest
 import trio
+from backups.in_memory import MemoryStore
 
 from api.test_operations import simulated
 from api.test_schedule_runs import add, ended, keys_of_problems, serving, tags, until
 from sheepfs.api.backups import pruning, restoring, sending, targets
+from sheepfs.api.backups.repository import Repository
 from sheepfs.api.backups.retention import Keep
+from sheepfs.api.backups.sealing import Key
 from sheepfs.api.backups.store import DeniedError
 from sheepfs.api.schedules import manage, running
 from sheepfs.core.errors import UnreachableError
@@ -18,8 +21,9 @@ from sheepfs.core.errors import UnreachableError
 NEVER = 300 * 86400
 
 
-class Engine:
+class Engine(Repository):
     def __init__(self):
+        super().__init__(MemoryStore(), Key.generate())
         self.is_up = True
         self.calls = []
         self.point = SimpleNamespace(name="v1.raw", cluster="another", created=time.time() - 7200)
@@ -40,7 +44,7 @@ class Engine:
     def newest(self, points):
         return {point.name: point for point in points}
 
-    async def back_up(self, client, repository, snapshot, schedule):
+    async def back_up(self, client, repository, snapshot, schedule, inventory):
         self.calls.append(snapshot)
 
     async def prune(self, repository, keep, **which):

@@ -148,9 +148,9 @@ def test_anything_else_is_refused(junk: bytes) -> None:
 
 
 def test_a_newer_format_says_so() -> None:
-    prefix = struct.pack("<8sII", b"SHEEPBAK", 3, 10)
+    prefix = struct.pack("<8sII", b"SHEEPBAK", 4, 10)
     stream = prefix + struct.pack("<Q", xxh3_64_intdigest(prefix)) + bytes(50)
-    with pytest.raises(NewerFormatError, match=r"made by a newer version \(format 3\)"):
+    with pytest.raises(NewerFormatError, match=r"made by a newer version \(format 4\)"):
         read(stream)
 
 
@@ -240,4 +240,21 @@ GOLDEN_2 = (
     "2261223a202262227d7d2c2022626173655f6f726967696e223a202263312f322f33227dcbc40e8afa643cbb"
     "030000002000000000000000000000000000000000000000881554f134e93a8f000000000000000034010000"
     "00000000630e88553715ed224814496fa2bcab2f002b77902926b033"
+)
+
+
+def test_golden_bytes_with_digests() -> None:
+    header = BackupHeader("c0", "v.raw", 2, "t", 3, 4096, 3, 1.5, "s", 1, None, "", "0a", "0b")
+    assert b"".join(write([], header=header)).hex() == GOLDEN_3
+    assert next(BackupReader().feed(bytes.fromhex(GOLDEN_3))) == header
+
+
+GOLDEN_3 = (
+    "534845455042414b03000000bc000000a9f30afb413d976d7b22636c7573746572223a20226330222c20226e"
+    "616d65223a2022762e726177222c2022766469223a20322c2022746167223a202274222c2022736e61707368"
+    "6f74223a20332c202273697a65223a20343039362c2022636f70696573223a20332c20226372656174656422"
+    "3a20312e352c2022626173655f746167223a202273222c2022626173655f736e617073686f74223a20312c20"
+    "22646967657374223a20223061222c2022626173655f646967657374223a20223062227dee8e73429eab7eb5"
+    "030000002000000000000000000000000000000000000000758244e017e62f9c0000000000000000dc000000"
+    "00000000b71919ed6a08930957acd95b574ae449a1f4808189b1d1fc"
 )

@@ -318,7 +318,13 @@ async def test_a_disk_that_is_deleted_during_an_increment_leaves_no_clone(
     async with clusters() as (source, target):
         full, increment = await write_both(source, tmp_path)
         await restore(target, full, "copy")
-        monkeypatch.setattr(Volume, "punch", lambda *_: target.mount.delete("copy.raw"))
+        punch = Volume.punch
+
+        async def punch_and_delete(*arguments) -> None:
+            await punch(*arguments)
+            await target.mount.delete("copy.raw")
+
+        monkeypatch.setattr(Volume, "punch", punch_and_delete)
         with pytest.raises(VdiNotFoundError):
             await restore(target, increment, "copy")
         assert await target.names_in_use() == []

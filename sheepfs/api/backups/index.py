@@ -19,12 +19,13 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple, TypeAlias
 
-from sheepfs.core.geometry import BLOCK_SIZE
+from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
 
 SEGMENT_BLOCKS = 8192
 SEGMENT_BYTES = SEGMENT_BLOCKS * BLOCK_SIZE
 PAGE_SEGMENTS = 32
 """The index is stored in pages, each for 1 GiB of the disk."""
+PAGE_BYTES = PAGE_SEGMENTS * SEGMENT_BYTES
 PIECE_BLOCKS = 1024
 MAX_PIECES = 254
 _GONE = MAX_PIECES + 1
@@ -73,6 +74,13 @@ def runs_of(marks: bytes | bytearray) -> list[Run]:
 def mark(marks: bytearray, start: int, end: int, value: int) -> None:
     """Set the bytes [start, end)."""
     marks[start:end] = bytes((value,)) * (end - start)
+
+
+def by_object(segment: int, values: bytes) -> dict[int, bytes]:
+    """Split the values of a segment's blocks by the index of their object."""
+    count = SEGMENT_BYTES // OBJECT_SIZE
+    step = len(values) // count
+    return {segment * count + n: values[n * step : (n + 1) * step] for n in range(count)}
 
 
 # -- backup ---------------------------------------------------------------------------------
@@ -163,14 +171,19 @@ def difference(new: Segment, old: Segment | None) -> tuple[bytes, list[Run]]:
     return changed, runs_of(bytes(before if not now else 0 for now, before in pairs))
 
 
-def lay_over(blocks: bytearray, contents: bytes) -> None:
+def header_bytes(contents: bytes) -> int:
+    """Return where a piece's blocks begin."""
+    count: int = _COUNT.unpack_from(contents)[0]
+    return _COUNT.size + count * _RUN.size
+
+
+def lay_over(blocks: bytearray, contents: bytes, block_bytes: int = BLOCK_SIZE) -> None:
     """Copy what a piece holds into the blocks of its segment."""
-    (count,) = _COUNT.unpack_from(contents)
-    at = _COUNT.size + count * _RUN.size
+    at = header_bytes(contents)
     with memoryview(contents) as view, memoryview(blocks) as target:
         for start, end in _RUN.iter_unpack(view[_COUNT.size : at]):
-            length = (end - start) * BLOCK_SIZE
-            target[start * BLOCK_SIZE : end * BLOCK_SIZE] = view[at : at + length]
+            length = (end - start) * block_bytes
+            target[start * block_bytes : end * block_bytes] = view[at : at + length]
             at += length
 
 

@@ -7,6 +7,8 @@ import sys
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, fields
+from functools import reduce
+from operator import xor
 from typing import Self
 
 from sheepfs.api.feedback import note
@@ -34,7 +36,7 @@ class Point:
     vdi: int
     snapshot: int
     identity: str
-    """Names the contents across clusters: see `Access.identity`."""
+    """Names the snapshot across clusters (`Access.identity`). It repeats after a rollback."""
     schedule: str = ""
     settings: DiskSettings = field(default_factory=DiskSettings)
     allocated: int = 0
@@ -44,6 +46,17 @@ class Point:
     """A version vector: for each `cluster/vdi` that this disk has been, its last snapshot."""
     pages: Mapping[int, str] = field(default_factory=dict, hash=False, repr=False)
     """For each page of its index, the backup that stored it."""
+    digests: Mapping[int, int] | None = field(default=None, hash=False, repr=False)
+    """Of each page of its source that has data. Earlier versions stored none."""
+    born: float = 0.0
+    """When the disk was created, which tells disks with one id apart; 0: unknown."""
+    is_latest: bool = False
+    """The disk had no later snapshot when the backup began."""
+
+    @property
+    def digest(self) -> str:
+        """That of the whole disk; empty if it is unknown."""
+        return "" if self.digests is None else f"{reduce(xor, self.digests.values(), 0):016x}"
 
     def __str__(self) -> str:
         return f"{self.name}@{self.tag}"
@@ -62,7 +75,9 @@ class Point:
         raw = json.loads(data)
         raw["settings"] = DiskSettings.parse(raw["settings"])
         raw["pages"] = {int(number): sys.intern(backup) for number, backup in raw["pages"].items()}
-        return cls(**{each.name: raw[each.name] for each in fields(cls)})
+        if raw.get("digests"):
+            raw["digests"] = {int(number): digest for number, digest in raw["digests"].items()}
+        return cls(**{each.name: raw[each.name] for each in fields(cls) if each.name in raw})
 
 
 def versions_of(identities: Iterable[str], known: Mapping[str, int]) -> dict[str, int]:
@@ -82,19 +97,34 @@ def includes(versions: Mapping[str, int], identity: str) -> bool:
 
 def by_disk(points: Iterable[Point]) -> list[list[Point]]:
     """Group points by the disk and cluster that they came from, keeping their order."""
-    groups = defaultdict(list)
+    points, groups = list(points), defaultdict(list)
+    # A point without `born` is of the same disk as the one before it, or else the next.
+    born = {(point.cluster, point.vdi): point.born for point in points[::-1] if point.born}
     for point in points:
-        groups[point.cluster, point.vdi].append(point)
+        disk = point.cluster, point.vdi
+        born[disk] = point.born or born.get(disk, 0.0)
+        groups[disk, born[disk]].append(point)
     return list(groups.values())
 
 
 def oldest_first(points: Iterable[Point]) -> list[Point]:
-    """Sort without trusting clocks: by id, and the points of one disk by their snapshots."""
+    """Sort by id, but a late backup of an old snapshot goes before the disk's newer ones."""
     ordered: dict[str, Point] = {}
     for group in by_disk(sorted(points, key=lambda point: point.id)):
-        by_age = sorted(group, key=lambda point: point.snapshot)
+        by_age: list[Point] = []
+        for point in group:
+            at = len(by_age)
+            while at and _is_older(point, by_age[at - 1]):
+                at -= 1
+            by_age.insert(at, point)
         ordered.update(zip((point.id for point in group), by_age, strict=True))
     return [ordered[place] for place in sorted(ordered)]
+
+
+def _is_older(point: Point, other: Point) -> bool:
+    """Ids go back with a cluster, and clocks by themselves: neither is believed alone."""
+    is_lower = point.snapshot < other.snapshot and point.created <= other.created
+    return is_lower and not point.is_latest
 
 
 def newest(points: Sequence[Point]) -> dict[str, Point]:

@@ -5,19 +5,22 @@ Always holds:
   to which the existing disk is rolled in one transaction.
 - Nothing that was written to an existing disk is lost: it is refused, or kept in a snapshot.
 - Data that is left in place has been read, so a restore repairs what is damaged.
+- The result has the digest of the point's source, unless damage was to be skipped and is named.
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import NamedTuple
 
 from sheepfs.api import snapshots
 from sheepfs.api.backups.index import SEGMENT_BYTES
-from sheepfs.api.backups.points import Point, includes, versions_of
+from sheepfs.api.backups.lineage import Lineage, holds
+from sheepfs.api.backups.points import Point
 from sheepfs.api.backups.points import newest as newest
 from sheepfs.api.backups.reading import read_point
 from sheepfs.api.backups.repository import Repository
@@ -25,7 +28,7 @@ from sheepfs.api.backups.store import DamagedError
 from sheepfs.api.client import Client
 from sheepfs.api.feedback import note, progress
 from sheepfs.api.text import command
-from sheepfs.api.transfer import switching
+from sheepfs.api.transfer import digests, switching
 from sheepfs.api.transfer.access import (
     Access,
     ImageInfo,
@@ -60,11 +63,15 @@ class Restored:
     """Bytes that were written."""
     is_current: bool = False
     """The disk had this point, or a later state, and was left alone."""
+    damaged: tuple[tuple[int, int], ...] = ()
+    """The ranges [start, end), in bytes, that could not be restored."""
 
     def __str__(self) -> str:
         if self.is_current:
             return f"{self.name} has {self.point}, or a later state, already"
-        return f"Restored {self.point} as {self.name}: {format_size(self.data)} of data"
+        lost = sum(end - start for start, end in self.damaged)
+        rest = f"; {format_size(lost)} could not be restored" if lost else ""
+        return f"Restored {self.point} as {self.name}: {format_size(self.data)} of data{rest}"
 
 
 class _Base(NamedTuple):
@@ -75,7 +82,14 @@ class _Base(NamedTuple):
     damaged: Collection[int]
 
 
-async def to_file(repository: Repository, point: Point, file: str, force: bool = False) -> Restored:
+async def to_file(
+    repository: Repository,
+    point: Point,
+    file: str,
+    force: bool = False,
+    *,
+    skip_damaged: bool = False,
+) -> Restored:
     """Write a point to a sparse raw file, which appears when it is complete. Needs no cluster."""
     check_target(file, force)
     async with new_file(file) as (fd, _):
@@ -87,7 +101,9 @@ async def to_file(repository: Repository, point: Point, file: str, force: bool =
                     await write_at(fd, start, part)
                 moved(len(data))
 
-            return Restored(point, file, await read_point(repository, point, write))
+            skipped: list[tuple[int, int]] | None = [] if skip_damaged else None
+            data = await read_point(repository, point, write, skipped=skipped)
+            return Restored(point, file, data, damaged=tuple(skipped or ()))
 
 
 async def restore(
@@ -97,11 +113,13 @@ async def restore(
     name: str | None = None,
     *,
     copies: int | None = None,
+    skip_damaged: bool = False,
 ) -> Restored:
     """Create a disk with a point's data and settings, and a snapshot of it.
 
     Args:
         name: exact; None: the name that it had.
+        skip_damaged: go on past damage. If there is any, the disk gets no snapshot.
 
     Raises:
         VdiExistsError: the name is taken, and not by this point, restored and unchanged.
@@ -113,13 +131,13 @@ async def restore(
         with suppress(VdiNotFoundError):
             disk = await access.find(name)
             for each in await access.snapshots(disk):
-                if access.identity(each) != point.identity:
+                if not await holds(access, each, point):
                     continue
                 if await access.unreadable(disk):
                     raise _conflict(f"{name} exists, and is damaged", repository, disk, point)
                 if await is_same(access, disk, each):
                     return Restored(point, name, 0, is_current=True)
-        return await _create(access, repository, point, name, copies, {})
+        return await _create(access, repository, point, name, copies, {}, skip_damaged)
 
 
 async def update(
@@ -149,7 +167,8 @@ async def update(
         except VdiNotFoundError:
             return await _create(access, repository, point, name, None, _BY_UPDATE)
         await switching.settle(access, disk)
-        has_reached = not overwrite and await _has_reached(access, disk, point)
+        lineage = Lineage(access, repository, point)
+        has_reached = not overwrite and await lineage.has_reached(disk)
         if has_reached and not await access.unreadable(disk):
             return Restored(point, name, 0, is_current=True)
         # Attached throughout, so that nobody writes between the check and the switch.
@@ -157,11 +176,11 @@ async def update(
             await volume.attach()
             disk, local = await access.find_again(disk), await access.snapshots(disk)
             keep_as = ""
-            if not await _is_behind(access, disk, local, point):
-                if not overwrite:
+            if not await lineage.is_behind(disk):
+                if not (overwrite or await lineage.was_left_behind(disk)):
                     raise await _refusal(access, repository, disk, point)
                 keep_as = await free_tag(access, disk, f"before-restore-{snapshots.default_tag()}")
-            data = await _switch(access, repository, disk, point, keep_as)
+            data = await _switch(access, repository, disk, point, keep_as, deep)
         for old in local:
             if UPDATED in old.attributes and not overwrite:
                 with suppress(SnapshotProtectedError):
@@ -184,19 +203,27 @@ async def _create(
     name: str,
     copies: int | None,
     marks: dict[str, str],
+    skip_damaged: bool = False,
 ) -> Restored:
     name = await check_new(access, name)
     copies = point.copies if copies is None else copies
+    skipped: list[tuple[int, int]] | None = [] if skip_damaged else None
     async with incoming(access, name, point.size, copies) as temporary:
         async with access.open(temporary) as volume, access.unlinked(temporary, volume):
-            data = await _fill(repository, point, volume, None)
+            data = await _fill(repository, point, volume, None, skipped)
         await access.apply(temporary, point.settings)
-        await access.snapshot_restored(temporary, point.tag, point.identity, marks)
-    return Restored(point, name, data)
+        if not skipped:  # Else it is not that point, and nothing may take it for that.
+            await access.snapshot_restored(temporary, point.tag, point.identity, marks)
+            await digests.check(access, point.digest, None, await access.find(temporary, point.tag))
+    return Restored(point, name, data, damaged=tuple(skipped or ()))
 
 
 async def _fill(
-    repository: Repository, point: Point, volume: OpenVolume, base: _Base | None
+    repository: Repository,
+    point: Point,
+    volume: OpenVolume,
+    base: _Base | None,
+    skipped: list[tuple[int, int]] | None = None,
 ) -> int:
     """Write a point to a disk that is empty, or that holds `base`; durably."""
     writer = VolumeWriter(volume, point.name)
@@ -208,27 +235,10 @@ async def _fill(
             moved(len(data))
 
         since = (base.point, volume.punch) if base else None
-        data = await read_point(repository, point, write, since, base.damaged if base else ())
+        emptied = base.damaged if base else ()
+        data = await read_point(repository, point, write, since, emptied, skipped)
         await writer.flush()
     return data
-
-
-async def _has_reached(access: Access, disk: ImageInfo, point: Point) -> bool:
-    """Return whether the disk descends from the point, or from a later state of that disk."""
-    parent = (await access.find_again(disk)).parent
-    # A rollback leaves the snapshots after it behind, and a restore those before it.
-    earlier = [each for each in await access.snapshots(disk) if each.snapshot <= parent]
-    start = max((each.snapshot for each in earlier if each.is_restored), default=0)
-    lineage = [access.identity(each) for each in earlier if each.snapshot >= start]
-    return includes(versions_of(lineage, {}), point.identity)
-
-
-async def _is_behind(
-    access: Access, disk: ImageInfo, local: Sequence[ImageInfo], point: Point
-) -> bool:
-    """Return whether the disk is unchanged since the last snapshot that the point follows."""
-    common = [each for each in local if point.follows(access.identity(each))]
-    return bool(common) and await is_same(access, disk, max(common, key=lambda s: s.snapshot))
 
 
 async def _refusal(
@@ -250,18 +260,26 @@ def _conflict(why: str, repository: Repository, disk: ImageInfo, point: Point) -
 
 
 async def _switch(
-    access: Access, repository: Repository, disk: ImageInfo, point: Point, keep_as: str
+    access: Access, repository: Repository, disk: ImageInfo, point: Point, keep_as: str, deep: bool
 ) -> int:
     """Build the point in a clone of a snapshot or in an empty disk, and roll the disk to it."""
-    base = await _find_base(access, repository, disk, point)
-    start = base.snapshot if base else None
     new = switching.NewState(point.tag, point.identity, point.settings)
-    async with switching.replacement(access, disk, start, new, keep_as) as volume:
-        # Whole objects are dropped from the map; a write would need what is lost of them.
-        for segment in sorted(base.damaged) if base else ():
-            await volume.punch(segment * SEGMENT_BYTES, SEGMENT_BYTES)
-        await volume.resize(point.size)
-        return await _fill(repository, point, volume, base)
+
+    async def build_on(base: _Base | None) -> int:
+        start = base.snapshot if base else None
+        check = partial(digests.check, access, point.digest, None if deep else start)
+        async with switching.replacement(access, disk, start, new, keep_as, check) as volume:
+            # Whole objects are dropped from the map; a write would need what is lost of them.
+            for segment in sorted(base.damaged) if base else ():
+                await volume.punch(segment * SEGMENT_BYTES, SEGMENT_BYTES)
+            await volume.resize(point.size)
+            return await _fill(repository, point, volume, base)
+
+    if base := await _find_base(access, repository, disk, point):
+        with suppress(digests.MismatchError):
+            return await build_on(base)
+        note(f"{base.snapshot} is not what point {base.point.id} holds, so all is fetched")
+    return await build_on(None)
 
 
 async def _find_base(
@@ -274,6 +292,8 @@ async def _find_base(
         if (snapshot.family, snapshot.copies) != (disk.family, disk.copies):
             continue
         for base in await repository.points_of(listing, access.identity(snapshot)):
+            if not await holds(access, snapshot, base):
+                continue
             with suppress(DamagedError):
                 for number, _ in base.pages.items() - point.pages.items():
                     await repository.page(base, number)

@@ -5,23 +5,31 @@ from __future__ import annotations
 import secrets
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import trio
 
 from sheepfs.api import snapshots
 from sheepfs.api.backups import history, targets
+from sheepfs.api.backups.inventory import Inventory
 from sheepfs.api.backups.points import Point, versions_of
 from sheepfs.api.backups.repository import Listing, Repository
+from sheepfs.api.backups.source import Source
 from sheepfs.api.backups.writing import Base, BaseLostError, write_point
 from sheepfs.api.client import Client
 from sheepfs.api.feedback import note, progress
 from sheepfs.api.records import SnapshotInfo
+from sheepfs.api.transfer import digests
 from sheepfs.api.transfer.access import Access, ImageInfo
 from sheepfs.api.units import format_size
 from sheepfs.api.vdis import Ref
 from sheepfs.cluster.birth import Birth
-from sheepfs.core.errors import SheepError, SnapshotNotFoundError, SnapshotProtectedError
+from sheepfs.core.errors import (
+    SheepError,
+    SnapshotNotFoundError,
+    SnapshotProtectedError,
+    VdiNotFoundError,
+)
 from sheepfs.core.names import INTERNAL
 
 TAKEN_FOR = INTERNAL + "backup"
@@ -56,21 +64,28 @@ class BackedUp:
         )
 
 
-async def run(client: Client, repository: Repository, item: Ref, *, full: bool = False) -> BackedUp:
+async def run(
+    client: Client,
+    repository: Repository,
+    item: Ref,
+    *,
+    full: bool = False,
+    inventory: Inventory | None = None,
+) -> BackedUp:
     """Back up a snapshot, or a disk as it is now.
 
     Of the snapshots that this takes, the last good one stays, as the base of the next increment.
     """
     found = await snapshots.get_either(client, item)
     if isinstance(found, SnapshotInfo):
-        return await back_up(client, repository, found.id, full=full)
+        return await back_up(client, repository, found.id, full=full, inventory=inventory)
     tag = f"backup-{snapshots.default_tag()}-{secrets.token_hex(2)}"
     birth = Birth(attributes={**found.attributes, TAKEN_FOR: repository.name})
     async with client.connected() as client:
         async with _noting_failure(client, repository, found.id):
             taken = await snapshots.create(client, found.id, tag, birth=birth)
         try:
-            done = await back_up(client, repository, taken.id, full=full)
+            done = await back_up(client, repository, taken.id, full=full, inventory=inventory)
         except BaseException:
             with trio.move_on_after(_CLEAN_UP_S, shield=True), suppress(SheepError):
                 await snapshots.delete(client, taken.id, keep_s=0)
@@ -83,21 +98,30 @@ async def run(client: Client, repository: Repository, item: Ref, *, full: bool =
 
 
 async def back_up(
-    client: Client, repository: Repository, snapshot: Ref, *, schedule: str = "", full: bool = False
+    client: Client,
+    repository: Repository,
+    snapshot: Ref,
+    *,
+    schedule: str = "",
+    full: bool = False,
+    inventory: Inventory | None = None,
 ) -> BackedUp:
     """Back up a snapshot, unless the target has it.
 
-    Only what differs from the disk's nearest snapshot that the target has is read and sent.
+    Only what differs from the disk's nearest snapshot that the target has is read and sent,
+    and what the target has lost of that one.
 
     Args:
         schedule: the schedule that the point belongs to, for its retention.
         full: store everything again, so that the point shares no object with older ones.
+        inventory: lets the backups of several disks share one listing.
     """
     info = await snapshots.get(client, snapshot)
     async with _noting_failure(client, repository, info.vdi_id), client.connect() as cluster:
         access = Access(cluster, exact_names=True)
         found = await access.find(info.vdi_name, info.tag)
-        done = await _Backup(access, repository, found, schedule).run(full)
+        inventory = inventory or Inventory(repository)
+        done = await _Backup(access, repository, inventory, found, schedule).run(full)
     if not targets.is_url(repository.name):
         await history.note_success(client, repository.name, done.point)
     return done
@@ -118,10 +142,16 @@ class _Backup:
     """The backup of one snapshot."""
 
     def __init__(
-        self, access: Access, repository: Repository, found: ImageInfo, schedule: str
+        self,
+        access: Access,
+        repository: Repository,
+        inventory: Inventory,
+        found: ImageInfo,
+        schedule: str,
     ) -> None:
         self._access = access
         self._repository = repository
+        self._inventory = inventory
         self._found = found
         self._schedule = schedule
         self._data = 0
@@ -135,9 +165,9 @@ class _Backup:
         )
         for other in () if full else nearest:
             points = await self._repository.points_of(listing, self._access.identity(other))
-            for point in points:
-                mine = (self._access.cluster, found.snapshot, self._schedule)
-                if (point.cluster, point.snapshot, point.schedule) == mine:
+            points = _fitting(points, other)
+            for point in points[::-1]:
+                if self._is_of_this(point) and not await self._inventory.damage(point):
                     return BackedUp(point, False, "", 0)
             if points:
                 try:
@@ -145,6 +175,12 @@ class _Backup:
                 except BaseLostError as error:
                     note(f"{found} cannot build on {other}: {error}")
         return await self._write(listing, siblings, None)
+
+    def _is_of_this(self, point: Point) -> bool:
+        found = self._found
+        mine = (self._access.cluster, found.snapshot, found.created, self._schedule)
+        is_same = (point.cluster, point.snapshot, point.created, point.schedule) == mine
+        return is_same and point.digest in ("", found.attributes.get(digests.DIGEST, point.digest))
 
     async def _write(
         self, listing: Listing, siblings: Sequence[ImageInfo], on: tuple[ImageInfo, Point] | None
@@ -157,13 +193,25 @@ class _Backup:
             access.cluster, found.vdi, found.snapshot, access.identity(found), self._schedule,
             await access.settings(found), found.allocated, versions=versions_of(earlier, known),
         )  # fmt: skip
-        image = await access.image(found)
-        base = Base(on[1], await access.image(on[0])) if on else None
+        with suppress(VdiNotFoundError):
+            disk = await access.find_again(found)
+            is_latest = found.snapshot == disk.parent and len(earlier) == len(siblings)
+            draft = replace(draft, born=disk.created, is_latest=is_latest)
+        source, base = Source(self._repository, await access.image(found)), None
+        if on:
+            whole = Base(on[1], await access.image(on[0]))
+            noted = on[0].attributes.get(digests.DIGEST, "")
+            damage = await self._inventory.damage(on[1])
+            base = await source.build_on(whole, noted, damage, found.created)
         needed = {found.snapshot, on[0].snapshot} if on else {found.snapshot}
 
         async def check() -> None:
             if not needed <= {each.snapshot for each in await access.snapshots(found)}:
                 raise SnapshotNotFoundError(f"{found}, or its base, was deleted during the backup")
+
+        async def finish() -> None:
+            await check()
+            await digests.remember(access, found, digests.total(source.digests))
 
         self._data = 0
         await check()
@@ -173,5 +221,13 @@ class _Backup:
                 self._data += count
                 show(count)
 
-            point = await write_point(self._repository, draft, image, base, moved, check)
+            point = await write_point(
+                self._repository, draft, source, base, moved, finish, lambda: source.digests
+            )
         return BackedUp(point, True, on[0].tag if on else "", self._data)
+
+
+def _fitting(points: Sequence[Point], snapshot: ImageInfo) -> list[Point]:
+    """Return the points with a snapshot's contents, or else those that are worth comparing."""
+    equal = [point for point in points if point.digest == snapshot.attributes.get(digests.DIGEST)]
+    return equal or [p for p in points if snapshot.is_restored or p.created == snapshot.created]

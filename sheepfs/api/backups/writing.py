@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field, replace
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 import trio
 
@@ -22,7 +22,6 @@ from sheepfs.api.backups.repository import (
 )
 from sheepfs.api.backups.store import DamagedError
 from sheepfs.api.feedback import Moved
-from sheepfs.api.transfer.images import read_exactly
 from sheepfs.core.errors import SheepError
 from sheepfs.core.geometry import BLOCK_SIZE
 from sheepfs.tasks import for_each, in_order, plain_errors
@@ -37,7 +36,22 @@ _CLEAN_UP_S = 10.0
 
 
 class BaseLostError(SheepError):
-    """The point that a backup builds on was pruned, or its index is damaged."""
+    """The point that a backup builds on was pruned, or its index or its snapshot is damaged."""
+
+
+class Contents(Protocol):
+    """What a backup needs of an `Image`."""
+
+    size: int
+
+    async def read(self, offset: int, length: int) -> bytes:
+        """Read a range."""
+
+    def extents(self) -> AsyncGenerator[tuple[int, int]]:
+        """Yield the ranges that may hold data, in order."""
+
+    def changes(self, older: Image) -> AsyncGenerator[Change]:
+        """Yield the ranges that may differ, in order."""
 
 
 class Base(NamedTuple):
@@ -70,16 +84,18 @@ class _NewPage(NamedTuple):
 async def write_point(
     repository: Repository,
     draft: Point,
-    image: Image,
+    image: Contents,
     base: Base | None,
     moved: Moved = lambda _count: None,
     check: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint,
+    digests: Callable[[], Mapping[int, int] | None] = lambda: None,
 ) -> Point:
     """Store an image, and return its point.
 
     Args:
         draft: the point, with a new id, but without its index.
         check: may raise to keep the point from appearing, after everything was read.
+        digests: gives the point's digests at that time.
 
     Raises:
         BaseLostError: try again without this base.
@@ -93,6 +109,7 @@ async def write_point(
             raise BaseLostError(f"point {base.point.id} was just pruned")
         point = await _Writer(repository, draft, image, base, moved).write()
         await check()
+        point = replace(point, digests=digests())
     except BaseException:
         with trio.move_on_after(_CLEAN_UP_S, shield=True), suppress(SheepError):
             await repository.delete([marker_name(draft.id)])
@@ -108,7 +125,7 @@ class _Writer:
     """Reads, seals and sends pieces, several at a time, and updates the index in their order."""
 
     def __init__(
-        self, repository: Repository, draft: Point, image: Image, base: Base | None, moved: Moved
+        self, repository: Repository, draft: Point, image: Contents, base: Base | None, moved: Moved
     ) -> None:
         self._repository = repository
         self._draft = draft
@@ -165,9 +182,8 @@ class _Writer:
                 yield change
         # What a smaller disk has lost, page by page: the disk may have been huge and sparse.
         end = -(-self._image.size // BLOCK_SIZE) * BLOCK_SIZE
-        page_bytes = PAGE_SEGMENTS * index.SEGMENT_BYTES
         for number in sorted(self._base.point.pages):
-            start, stop = max(end, number * page_bytes), (number + 1) * page_bytes
+            start, stop = max(end, number * index.PAGE_BYTES), (number + 1) * index.PAGE_BYTES
             if start < min(stop, self._base.point.size):
                 yield Change(start, stop, False)
 
@@ -186,7 +202,9 @@ class _Writer:
 
         async def read(run: Run) -> None:
             start, end = ((job.number * SEGMENT_BLOCKS + block) * BLOCK_SIZE for block in run)
-            data = await read_exactly(self._image, start, min(end, self._image.size))
+            length = min(end, self._image.size) - start
+            if len(data := await self._image.read(start, length)) != length:
+                raise SheepError(f"{len(data)} bytes instead of {length} at {start}")
             parts[run] = data.ljust(end - start, b"\0")
             self._moved(len(data))
 

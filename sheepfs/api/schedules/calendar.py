@@ -33,6 +33,11 @@ class Calendar:
     """0 is Monday; none: every day."""
     zone: tzinfo = UTC
 
+    @property
+    def interval_s(self) -> float:
+        """The mean time from one slot to the next."""
+        return self.every_s or 7 * 86400 / (len(self.times) * (len(self.days) or 7))
+
     def latest(self, now: float) -> float:
         """Return the last slot up to `now`."""
         if self.every_s:

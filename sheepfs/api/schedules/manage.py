@@ -21,7 +21,7 @@ from sheepfs.api.feedback import note
 from sheepfs.api.schedules import leases, offsite, status
 from sheepfs.api.schedules.calendar import DAYS, parse_days, parse_times, parse_zone
 from sheepfs.api.schedules.outcome import Outcome
-from sheepfs.api.schedules.records import RunRecord, ScheduleKeys, ScheduleRecord
+from sheepfs.api.schedules.records import VERIFY_EVERY_S, RunRecord, ScheduleKeys, ScheduleRecord
 from sheepfs.api.schedules.running import opened
 from sheepfs.api.schedules.status import Status
 from sheepfs.core.errors import UsageError, VdiExistsError
@@ -57,6 +57,7 @@ def define(
     backup: str = "",
     standby: str = "",
     max_lag_s: float | None = None,
+    verify_every_s: float | None = None,
 ) -> ScheduleRecord:
     """Check what a schedule is to do; the arguments are the options of `sheepctl schedule add`.
 
@@ -75,6 +76,8 @@ def define(
         raise UsageError("a standby only applies backups: leave out --backup, --freeze and --keep")
     if max_lag_s is not None and not (standby and max_lag_s >= 1):
         raise UsageError("--max-lag needs --standby, and a time like 1h")
+    if verify_every_s is not None and not (backup and (verify_every_s >= 1 or not verify_every_s)):
+        raise UsageError("--verify-every needs --backup, and a time like 30d, or 0 for never")
     record = ScheduleRecord(
         "\n".join(each + "*" if each.endswith("/") else each for each in patterns),
         every_s=round(every_s or 0),
@@ -86,6 +89,7 @@ def define(
         backup=backup,
         standby=standby,
         max_lag_s=round(max_lag_s or MAX_LAG_S) if standby else 0,
+        verify_every_s=VERIFY_EVERY_S if verify_every_s is None else round(verify_every_s),
     )
     record.calendar()
     return record

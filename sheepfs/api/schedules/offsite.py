@@ -8,12 +8,16 @@ import trio
 
 from sheepfs.api import vdis
 from sheepfs.api.attributes import edit_attributes
-from sheepfs.api.backups import pruning, restoring, sending, targets
+from sheepfs.api.backups import pruning, restoring, sending, targets, verifying
+from sheepfs.api.backups.inventory import Inventory
+from sheepfs.api.backups.points import Point
+from sheepfs.api.backups.repository import Repository
 from sheepfs.api.backups.store import DeniedError
 from sheepfs.api.client import Client
 from sheepfs.api.records import SnapshotInfo
-from sheepfs.api.schedules.outcome import Outcome
-from sheepfs.api.schedules.records import ScheduleRecord
+from sheepfs.api.schedules.outcome import MAX_REASON, Outcome
+from sheepfs.api.schedules.records import RunRecord, ScheduleRecord
+from sheepfs.api.schedules.status import summary
 from sheepfs.api.schedules.taking import BACKED_UP
 from sheepfs.core.errors import UnreachableError
 
@@ -32,25 +36,83 @@ async def back_up(
     schedule: ScheduleRecord,
     taken: Sequence[SnapshotInfo],
     outcome: Outcome,
+    run: RunRecord | None = None,
 ) -> None:
-    """Back up a run's snapshots, then prune the schedule's backups."""
+    """Verify a share of the schedule's backups, back up a run's snapshots, then prune."""
     target, mark = schedule.backup, {BACKED_UP: schedule.backup}
+    cluster = client.session.config.cluster
     with outcome.step(target_step(target)):
         async with targets.opened(client, target) as repository:
+            audit, inventory = _Audit(repository, outcome), Inventory(repository)
+            # First, so that this run's points do not build on what it finds.
+            with outcome.step(target_step(target)):
+                await audit.verify(cluster, name, schedule, run or RunRecord())
             for each in taken:
                 if each.record.attributes.get(BACKED_UP) != target:
                     with outcome.step(each.vdi_name):
-                        await sending.back_up(client, repository, each.id, schedule=name)
+                        await sending.back_up(
+                            client, repository, each.id, schedule=name, inventory=inventory
+                        )
                         await edit_attributes(client, [each.id], lambda old: old | mark)
             # Also after failures: the target may be full.
-            if keep := schedule.retention():
-                cluster, period = client.session.config.cluster, schedule.calendar().format
-                try:
-                    await pruning.prune(
-                        repository, keep, schedule=name, cluster=cluster, period=period
-                    )
-                except DeniedError:
-                    outcome.notes.append(f"not pruned: the credentials of {target} cannot delete")
+            with outcome.step(target_step(target)):
+                await _prune(repository, cluster, name, schedule, outcome)
+            await audit.report(inventory)
+
+
+async def _prune(
+    repository: Repository, cluster: str, name: str, schedule: ScheduleRecord, outcome: Outcome
+) -> None:
+    if keep := schedule.retention():
+        period = schedule.calendar().format
+        try:
+            await pruning.prune(repository, keep, schedule=name, cluster=cluster, period=period)
+        except DeniedError:
+            outcome.notes.append(f"not pruned: the credentials of {schedule.backup} cannot delete")
+
+
+class _Audit:
+    """Looks for damage in the points that a schedule had before this attempt."""
+
+    def __init__(self, repository: Repository, outcome: Outcome) -> None:
+        self._repository = repository
+        self._outcome = outcome
+        self._points: list[Point] | None = None
+        self._damaged: dict[str, str] = {}
+
+    async def verify(
+        self, cluster: str, name: str, schedule: ScheduleRecord, run: RunRecord
+    ) -> None:
+        """Read the run's share back, unless an earlier attempt has."""
+        listing = await self._repository.listing()
+        points, unreadable = await self._repository.read_points(listing, listing.finished)
+        self._damaged = {backup: str(error) for backup, error in unreadable.items()}
+        self._points = [
+            point
+            for point in points
+            if point.cluster == cluster
+            and (point.schedule == name or (not point.schedule and schedule.matches(point.name)))
+        ]
+        if schedule.verify_every_s and run.verified_by != run.tag:
+            share = schedule.calendar().interval_s / schedule.verify_every_s
+            self._outcome.verified_to = await verifying.verify_share(
+                self._repository, self._points, share, run.verified_to
+            )
+
+    async def report(self, inventory: Inventory) -> None:
+        """Record which of those that are still listed are damaged, whoever has found it."""
+        if self._points is None:
+            return
+        for point in self._points if await inventory.marked() else ():
+            if damage := await inventory.damage(point):
+                self._damaged[point.id] = f"{point}: {min(damage[min(damage)].values())}"
+        listed = (await self._repository.listing()).finished if self._damaged else {}
+        left = {backup: why for backup, why in sorted(self._damaged.items()) if backup in listed}
+        self._outcome.damage = ""
+        if left:
+            text = f"{self._repository.name} has damaged points ({len(left)})"
+            self._outcome.notes.append(text)
+            self._outcome.damage = f"{text}: {summary(left, 1)}"[:MAX_REASON]
 
 
 async def apply(

@@ -36,6 +36,9 @@ class Outcome:
     notes: list[str] = field(default_factory=list)
     has_conflict: bool = False
     as_of: float = 0.0
+    verified_to: str | None = None
+    damage: str | None = None
+    """For both, None means that this attempt has not looked."""
 
     @contextmanager
     def step(self, what: str) -> Iterator[None]:
@@ -63,4 +66,7 @@ class Outcome:
             note="; ".join(dict.fromkeys(self.notes)),
             has_conflict=self.has_conflict,
             as_of=self.as_of or run.as_of,
+            verified_to=run.verified_to if self.verified_to is None else self.verified_to,
+            verified_by=run.verified_by if self.verified_to is None else run.tag,
+            damage=run.damage if self.damage is None else self.damage,
         )

@@ -10,10 +10,11 @@ from sheepfs.api.names import is_incoming
 from sheepfs.api.schedules.calendar import Calendar, parse_days, parse_times, parse_zone
 from sheepfs.core.errors import UsageError
 from sheepfs.core.keys import Keys
-from sheepfs.core.record_format import Record
+from sheepfs.core.record_format import LATER, Record
 
 FIRST_RETRY_S = 60
 LAST_RETRY_S = 3600
+VERIFY_EVERY_S = 30 * 86400
 
 
 class ScheduleKeys:
@@ -46,6 +47,8 @@ class ScheduleRecord(Record):
     max_lag_s: int = 0
     paused: bool = False
     promoted: bool = False
+    verify_every_s: int = field(default=VERIFY_EVERY_S, metadata=LATER)
+    """In about this time its runs read all its backups back; 0: never."""
 
     def calendar(self) -> Calendar:
         """Return when it is due. Raises UsageError."""
@@ -94,6 +97,12 @@ class RunRecord(Record):
     has_conflict: bool = False
     as_of: float = 0.0
     """Of a standby: the time of the newest backup, when all disks were last up to date."""
+    verified_to: str = field(default="", metadata=LATER)
+    """Where in the target the next run goes on verifying."""
+    verified_by: str = field(default="", metadata=LATER)
+    """The tag of the last run that has verified its share."""
+    damage: str = field(default="", metadata=LATER)
+    """Which of its points are known to be damaged."""
 
     @property
     def retry_at(self) -> float | None:

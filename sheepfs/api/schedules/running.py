@@ -111,7 +111,7 @@ async def _protect(client: Client, held: Claim, outcome: Outcome) -> None:
         if flaw := each.record.attributes.get(taking.FLAW):
             outcome.warnings[each.vdi_name] = flaw
     if schedule.backup:
-        await offsite.back_up(client, name, schedule, list(taken.values()), outcome)
+        await offsite.back_up(client, name, schedule, list(taken.values()), outcome, held.run)
     await taking.expire(client, name, schedule, outcome)
 
 

@@ -100,6 +100,7 @@ class Status:
             "freeze": schedule.freeze,
             "keep": {rule: int(count) for rule, count in schedule.keep.items()},
             "backup": schedule.backup or None,
+            "verify_every_s": schedule.verify_every_s if schedule.backup else None,
             "standby": schedule.standby or None,
             "max_lag_s": schedule.max_lag_s or None,
             "state": self.state,
@@ -176,6 +177,12 @@ def problems_of(status: Status, now: float) -> Iterator[Problem]:
         text = f"schedule {name} took snapshots as after a power failure: {summary(run.warnings)}"
         remedy = "freezing needs qemu-guest-agent in the guest, and sheepfs-scheduler on its host"
         yield Problem(f"schedule:{name}:inconsistent", text, remedy)
+    if run.damage and schedule.backup:
+        remedy = (
+            f"check the target's storage; sheepctl backup verify {schedule.backup} lists the"
+            " points, and this ends with the first run after they are forgotten or pruned"
+        )
+        yield Problem(f"schedule:{name}:damaged", f"schedule {name}: {run.damage}", remedy)
     calendar = status.calendar()
     due = calendar.due_since(run.slot, now) if calendar else None
     if due is not None and now - due > GRACE_S:

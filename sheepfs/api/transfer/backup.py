@@ -3,7 +3,7 @@
 Always holds:
 - No VDI is touched before the whole stream is verified.
 - An increment is applied only to its exact base: a VDI that is unchanged since the snapshot with
-  the base's identity. It is applied wholly or not at all (switching.py).
+  the base's identity and digest. It is applied wholly or not at all (switching.py).
 """
 
 from __future__ import annotations
@@ -11,13 +11,15 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Sequence
-from contextlib import aclosing, asynccontextmanager, contextmanager, nullcontext
+from contextlib import aclosing, asynccontextmanager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, replace
+from functools import partial
 
 import trio
 
 from sheepfs.api.feedback import Moved, note, progress
 from sheepfs.api.text import command, printable
+from sheepfs.api.transfer import digests
 from sheepfs.api.transfer.access import (
     IN_FLIGHT,
     ORIGIN,
@@ -64,7 +66,7 @@ from sheepfs.api.units import format_size
 from sheepfs.callbacks import read_bytes
 from sheepfs.core.backend import OpenVolume
 from sheepfs.core.errors import CorruptError, SheepError, UsageError
-from sheepfs.core.geometry import OBJECT_SIZE
+from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
 from sheepfs.core.names import check_tag, split_name
 from sheepfs.tasks import in_order
 from sheepfs.volume.stored_image import Change, Image
@@ -170,6 +172,12 @@ async def _header(
         return header
     if base and access.identity(base) != header.base_identity:
         header = replace(header, base_origin=access.identity(base))
+    # Also for a full stream, which does not carry it: a new chain relies on nothing noted before.
+    digest = await digests.compute(access, found, base)
+    if base:
+        header = replace(header, digest=digest)
+        with suppress(*digests.UNREADABLE):
+            header = replace(header, base_digest=await digests.of_snapshot(access, base))
     settings = await access.settings(found)
     return replace(header, settings=None if settings == DiskSettings() else settings)
 
@@ -287,18 +295,24 @@ class _Verified:
     header: BackupHeader
     totals: Totals
 
-    async def apply(self, volume: OpenVolume, name: str) -> None:
-        """Write all records and make them durable."""
+    async def apply(self, volume: OpenVolume, name: str) -> str:
+        """Write all records and make them durable; return the digest to expect, if it is known."""
+        hasher = None if self.header.base_identity else digests.Hasher()
         writer = VolumeWriter(volume, name)
         async with _reading(self.fd, self.file, name) as parts:
             async for part in parts:
                 if isinstance(part, Data):
                     await writer.write(part.offset, part.data)
+                    if part.offset % BLOCK_SIZE:  # The format allows what sheepfs never writes.
+                        hasher = None
+                    elif hasher:
+                        hasher.add(part.offset, part.data)
                 elif isinstance(part, Zeros):
                     await volume.punch(part.offset, part.length)
                 elif part not in (self.header, self.totals):
                     raise BackupError(f"{self.file} was replaced while it was read")
         await writer.flush()
+        return digests.total(hasher.finish()) if hasher else self.header.digest
 
 
 @asynccontextmanager
@@ -383,10 +397,11 @@ async def _restore_full(
     copies = header.copies if copies is None else copies
     async with incoming(access, name, header.size, copies) as temporary:
         async with access.open(temporary) as volume, access.unlinked(temporary, volume):
-            await stream.apply(volume, name)
+            digest = await stream.apply(volume, name)
         if header.settings is not None:
             await access.apply(temporary, header.settings)
         await access.snapshot_restored(temporary, header.tag, header.identity)
+        await digests.check(access, digest, None, await access.find(temporary, header.tag))
     return _outcome(stream, name, "")
 
 
@@ -405,10 +420,11 @@ async def _restore_increment(access: Access, stream: _Verified, name: str) -> Re
     snapshots = await access.snapshots(found)
     if taken := next((each for each in snapshots if each.tag == header.tag), None):
         is_finished = was_interrupted and access.identity(taken) == header.identity
+        is_finished = is_finished and await digests.may_hold(access, taken, header.digest)
         if is_finished and await _is_unchanged(access, found, taken):
             return _outcome(stream, found.name, header.base_tag)
         raise UsageError(f"{found.name} has a snapshot {header.tag!r} already")
-    base = _find_base(access, found, snapshots, header)
+    base = await _find_base(access, found, snapshots, header)
     lost = await access.unreadable(base)
     if lost.is_map_hit:
         raise _damaged(base)
@@ -423,7 +439,8 @@ async def _restore_increment(access: Access, stream: _Verified, name: str) -> Re
         # A clone has its snapshot's copies. Only an empty VDI gets others and stays unchanged.
         start = None if base.copies != found.copies and await _is_empty(access, base) else base
         new = NewState(header.tag, header.identity, header.settings, stays=True)
-        async with replacement(access, found, start, new) as clone:
+        check = partial(digests.check, access, header.digest, start)
+        async with replacement(access, found, start, new, check=check) as clone:
             await _fill(clone, stream, base, lost)
     return _outcome(stream, found.name, base.tag)
 
@@ -460,10 +477,10 @@ def _damaged(base: ImageInfo) -> CorruptError:
     )
 
 
-def _find_base(
+async def _find_base(
     access: Access, found: ImageInfo, snapshots: Sequence[ImageInfo], header: BackupHeader
 ) -> ImageInfo:
-    """Find the snapshot that an increment builds on, by its identity, not its name (UsageError)."""
+    """Find the snapshot that an increment builds on, by identity and content (UsageError)."""
     bases = {header.base_identity, header.base_origin} - {""}
     fitting = [
         snapshot
@@ -478,4 +495,10 @@ def _find_base(
             f" {header.base_snapshot} of cluster {shown(header.cluster)}), on which this increment"
             " builds: restore that backup first"
         )
-    return max(fitting, key=lambda snapshot: snapshot.snapshot)
+    for snapshot in sorted(fitting, key=lambda each: -each.snapshot):
+        if await digests.may_hold(access, snapshot, header.base_digest):
+            return snapshot
+    raise UsageError(
+        f"{fitting[-1]} has the id of this increment's base, but other contents, as after a cluster"
+        " was rolled back: restore a new full backup"
+    )

@@ -10,6 +10,7 @@ Always holds:
   format number. What `_PREFIX` holds stays in every format.
 - Format 2 only adds `settings` and `base_origin` to the header. A stream without them has format
   1, which earlier releases read.
+- Format 3 only adds `digest` and `base_digest` to the header of an increment.
 
 Layout, all numbers little-endian:
 - prefix: magic "SHEEPBAK", format (u32), length of the JSON (u32), checksum (u64) of these 16;
@@ -42,11 +43,15 @@ from sheepfs.core.wire import Buffer
 
 FORMAT = 1
 FORMAT_WITH_SETTINGS = 2
+FORMAT_WITH_DIGESTS = 3
 MAGIC = b"SHEEPBAK"
 MAX_HEADER = 64 << 10
-_MAX_HEADERS = {FORMAT: MAX_HEADER, FORMAT_WITH_SETTINGS: 1 << 20}
+_MAX_HEADERS = {FORMAT: MAX_HEADER, FORMAT_WITH_SETTINGS: 1 << 20, FORMAT_WITH_DIGESTS: 1 << 20}
 """JSON takes up to six bytes for one of an attribute."""
-_ADDED = ("settings", "base_origin")
+_ADDED = {
+    **dict.fromkeys(("settings", "base_origin"), FORMAT_WITH_SETTINGS),
+    **dict.fromkeys(("digest", "base_digest"), FORMAT_WITH_DIGESTS),
+}
 MAX_DATA = OBJECT_SIZE
 """Maximum bytes in one data record, before and after compression."""
 
@@ -104,6 +109,9 @@ class BackupHeader:
     """None: the disk has those of a new one, or the stream is of format 1."""
     base_origin: str = ""
     """If the base was itself restored from a backup: the identity of that one."""
+    digest: str = ""
+    base_digest: str = ""
+    """Of an increment: what the disk holds after it, and before (`digests.py`)."""
 
     @property
     def identity(self) -> str:
@@ -167,7 +175,7 @@ class BackupWriter:
     def header(self) -> bytes:
         """Return the start of the stream."""
         raw = {name: v for name, v in asdict(self._header).items() if v or name not in _ADDED}
-        version = FORMAT_WITH_SETTINGS if raw.keys() & _ADDED else FORMAT
+        version = max(_ADDED.get(name, FORMAT) for name in raw)
         content = json.dumps(raw).encode()
         if len(content) > _MAX_HEADERS[version]:
             raise ValueError(f"a header of {len(content)} bytes")

@@ -152,6 +152,7 @@ AREA = Area(
         flag("--overwrite", "like --update, but keep such changes in a snapshot and go on"),
         Argument("--file", metavar="FILE", completer=files, help="write a raw file, not a disk"),
         flag("--force", "replace that file"),
+        flag("--skip-damaged", "go on past damage, name its ranges, and exit with 1 if any"),
     ),
     Command(
         "verify",
@@ -160,8 +161,8 @@ AREA = Area(
 
           sheepctl backup verify offsite
 
-        Exit status 1 means damage. Later backups may build on a damaged one, so
-        forget those points, and back up the disk again.
+        Exit status 1 means damage. It is marked in the target, so that each disk's
+        next backup sends that data again.
         """,
         *_TARGET,
         _DISKS,

@@ -2,7 +2,16 @@
 
 from __future__ import annotations
 
-from sheepctl.commandline.command import VDIS, Area, Argument, Command, existing, files, flag
+from sheepctl.commandline.command import (
+    VDIS,
+    Area,
+    Argument,
+    Command,
+    duration_in,
+    existing,
+    files,
+    flag,
+)
 from sheepfs.core.addresses import socket_address
 from sheepfs.service import argument_type
 
@@ -45,6 +54,12 @@ AREA = Area(
             for rule, text in KEEP.items()
         ),
         Argument("--backup", metavar="TARGET", default="", help="also back the snapshots up"),
+        Argument(
+            "--verify-every",
+            metavar="TIME",
+            type=duration_in("s"),
+            help="read all its backups back in this time, a share a run (default 30d; 0: never)",
+        ),
         Argument("--standby", metavar="TARGET", default="", help="apply another site's backups"),
         Argument("--max-lag", metavar="TIME", help="a standby's tolerated lag (default 26h)"),
         flag("--replace", "change the schedule of that name, if there is one"),

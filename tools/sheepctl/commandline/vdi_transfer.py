@@ -94,7 +94,7 @@ COMMANDS = (
         NEW_FILE,
         Argument("--since", metavar="VDI@TAG", help="an older snapshot that the other side has"),
         flag("--compress", "compress the data a little"),
-        flag("--data-only", "without the disk's settings, so that 0.2.0 and older can restore it"),
+        flag("--data-only", "without settings and digests, so that older versions can restore it"),
         FORCE,
         EXACT,
         module="vdi_transfer",

@@ -13,10 +13,11 @@ from sheepctl.commands.backup_target import s3_access
 from sheepctl.output import answer, complain, print_json, print_list
 from sheepfs.api import snapshots, vdis
 from sheepfs.api.backups import points, pruning, restoring, sending, targets, verifying
+from sheepfs.api.backups.inventory import Inventory
 from sheepfs.api.backups.points import Point
 from sheepfs.api.backups.repository import Repository
 from sheepfs.api.backups.retention import Keep
-from sheepfs.api.backups.store import S3Access
+from sheepfs.api.backups.store import DamagedError, S3Access
 from sheepfs.api.client import Client, open_client
 from sheepfs.api.names import is_incoming, mount_name
 from sheepfs.api.text import command, moment, printable
@@ -70,12 +71,13 @@ async def _each(
             print(printable(line), flush=True)
     if arguments.json:
         print_json({"done": done, "failed": failed})
-    return 1 if failed else 0
+    return 1 if failed or any(facts.get("damaged") for facts in done) else 0
 
 
 def _facts(point: Point) -> dict[str, Any]:
     wanted = ("id", "name", "tag", "created", "size", "copies", "stored", "schedule", "cluster")
-    return {name: getattr(point, name) for name in wanted} | asdict(point.settings)
+    facts = {name: getattr(point, name) for name in wanted} | {"digest": point.digest or None}
+    return facts | asdict(point.settings)
 
 
 def _check_names_or_all(arguments: Namespace) -> None:
@@ -97,9 +99,12 @@ async def backup_run(arguments: Namespace) -> int:
             for text in arguments.names
         ] or [disk for disk in await vdis.list_all(client) if not is_incoming(disk.name)]
         async with _opened(arguments, client) as repository:
+            inventory = Inventory(repository)
 
             async def work(item: int) -> tuple[str, dict[str, Any]]:
-                done = await sending.run(client, repository, item, full=arguments.full)
+                done = await sending.run(
+                    client, repository, item, full=arguments.full, inventory=inventory
+                )
                 more = {"is_new": done.is_new, "since": done.since, "data": done.data}
                 return str(done), _facts(done.point) | more
 
@@ -135,12 +140,16 @@ async def backup_restore(arguments: Namespace) -> int:
         chosen = points.choose(await repository.points(), arguments.names, until)
 
         async def work(point: Point) -> tuple[str, dict[str, Any]]:
-            if client is None:
-                done = await restoring.to_file(repository, point, arguments.file, arguments.force)
-            else:
-                done = await _restore_disk(arguments, client, repository, point)
+            try:
+                done = await _restore(arguments, client, repository, point)
+            except DamagedError as error:
+                advice = "--skip-damaged restores the rest, to a new disk or a file"
+                raise DamagedError(f"{error}. {advice}") from error
+            for start, end in () if arguments.json else done.damaged:
+                complain(f"{done.name}: damaged: {end - start} bytes at offset {start}")
+            damaged = [{"offset": start, "length": end - start} for start, end in done.damaged]
             facts = {"name": done.name, "data": done.data, "is_current": done.is_current}
-            return str(done), facts | {"point": _facts(point)}
+            return str(done), facts | {"point": _facts(point), "damaged": damaged}
 
         return await _each(arguments, {str(point): point for point in chosen}, work)
 
@@ -154,18 +163,27 @@ def _check_restore(arguments: Namespace) -> None:
         raise UsageError("--file makes no disk: leave out --name, --copies, --update, --overwrite")
     if changes and arguments.copies is not None:
         raise UsageError("--copies is for new disks")
+    if changes and getattr(arguments, "skip_damaged", False):
+        raise UsageError("--skip-damaged replaces no disk: give --name or --file")
 
 
-async def _restore_disk(
-    arguments: Namespace, client: Client, repository: Repository, point: Point
+async def _restore(
+    arguments: Namespace, client: Client | None, repository: Repository, point: Point
 ) -> restoring.Restored:
+    skip = getattr(arguments, "skip_damaged", False)
+    if client is None:
+        return await restoring.to_file(
+            repository, point, arguments.file, arguments.force, skip_damaged=skip
+        )
     name = mount_name(arguments.name) if arguments.name else point.name
     if arguments.update or arguments.overwrite:
         return await restoring.update(
             client, repository, point, name, overwrite=arguments.overwrite
         )
     try:
-        return await restoring.restore(client, repository, point, name, copies=arguments.copies)
+        return await restoring.restore(
+            client, repository, point, name, copies=arguments.copies, skip_damaged=skip
+        )
     except VdiExistsError as error:
         raise VdiExistsError(f"{error}: give --name, --update or --overwrite") from error
 
@@ -186,7 +204,11 @@ async def backup_verify(arguments: Namespace) -> int:
     lines.append(f"{intact} of {found.points} points are intact; read {format_size(found.read)}")
     if damaged:
         remedy = command("sheepctl backup forget", repository.name, *(d.id for d in found.damaged))
-        lines.append(f"Keep later backups from building on the damage: {remedy}")
+        if found.is_recorded:
+            lines.append("The next backup of each disk sends again what it needs of this data")
+            lines.append(f"Restore these points with --skip-damaged, or give them up: {remedy}")
+        else:
+            lines.append(f"Keep later backups from building on the damage: {remedy}")
     answer(arguments, {"points": found.points, "read": found.read, "damaged": damaged}, *lines)
     return 1 if damaged else 0
 

@@ -39,6 +39,7 @@ async def schedule_add(arguments: Namespace) -> int:
         backup=arguments.backup,
         standby=arguments.standby,
         max_lag_s=None if max_lag is None else parse_duration(max_lag, "--max-lag"),
+        verify_every_s=getattr(arguments, "verify_every", None),
     )
     async with open_client(arguments) as client:
         added = await manage.add(client, arguments.name, schedule, replace_ok=arguments.replace)
