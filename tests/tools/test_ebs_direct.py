@@ -22,7 +22,7 @@ from ebs.direct import Tokens
 from ebs.resources import GIB, Service
 from ebs.writer_turns import WriterTurns
 from fakes.aws_client import AwsClient, read, signed_by_path
-from sheepfs.api import pending_snapshots
+from sheepfs.api import vdis
 from sheepfs.api.ebs_records import EbsSettings
 from sheepfs.api.pending_snapshots import BLOCK, LOOK_S
 from sheepfs.api.snapshot_cache import KNOWN_S
@@ -388,7 +388,7 @@ def test_what_a_killed_service_left_half_done_is_done_by_the_next_try(
         for place, method in (
             (cluster, "resize"),
             (cluster, "snapshot"),
-            (pending_snapshots, "delete_vdi"),
+            (vdis, "delete_vdi"),
         ):
             snapshot = await direct.start()
             await direct.put(snapshot, 3, blocks[3])
