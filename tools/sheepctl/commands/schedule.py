@@ -17,7 +17,8 @@ from sheepfs.api.backups.retention import Keep
 from sheepfs.api.client import open_client
 from sheepfs.api.connection import connect_async
 from sheepfs.api.feedback import SHOW_NOTE, SHOW_PROGRESS
-from sheepfs.api.schedules import guests, manage, running, status
+from sheepfs.api.hypervisor import guests
+from sheepfs.api.schedules import manage, running, status
 from sheepfs.api.schedules.service import Scheduler
 from sheepfs.api.text import moment
 from sheepfs.api.units import format_duration, parse_duration
