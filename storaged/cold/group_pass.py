@@ -254,7 +254,9 @@ class GroupPass:
         if not used:
             return
         record = self._replica.local.damage
-        is_worn = pack in record.to_repack and not record.get(pack, LOST_PACK)
+        # A suspicion does not count: the nodes of its bad shards renew it as soon as it has ended.
+        loss = record.get(pack, LOST_PACK)
+        is_worn = pack in record.to_repack and not (loss and loss.is_final)
         may_stay = is_placed and not is_worn
         if not (
             size := used if is_worn else await self._adoption.reader.size(self._group[1], pack)

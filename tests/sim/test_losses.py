@@ -32,11 +32,12 @@ from sheepfs.core.records import AcceptedLoss
 from sheepfs.core.wire import Op
 from sim import world as worlds
 from sim.directories import remove_file
-from sim.packed_cluster import BLOCKS, DISK, POOL, noise, told, with_packs, within
+from sim.packed_cluster import BLOCKS, DISK, GROUP, POOL, noise, told, with_packs, within
 from sim.test_stories import change
 from sim.world import down
 from storaged.leader.cold_decision import with_losses
 from storaged.replica import damage
+from storaged.scrub.damage_keeper import DamageKeeper
 from storaged.scrub.schedule import Kind
 
 pytestmark = slow
@@ -191,6 +192,18 @@ def test_an_entry_ends_when_the_lost_blocks_are_overwritten(kind):
         await cold.check_reads()
 
     with_packs(story)
+
+
+@told()
+async def test_a_worn_pack_is_replaced_although_it_is_suspected_again(world, cold):
+    await cold.pack()
+    first = cold.members[0]
+    record, (pack,) = cold.at(first).replica.local.damage, cold.packs_at(first)
+    with cold.stopping(DamageKeeper, "_round", first):
+        record.want_repacked(pack, GROUP)
+        record.suspect(pack, damage.LOST_PACK, GROUP)
+        await cold.until("it is replaced", lambda: pack not in cold.packs_at(first))
+    await cold.check_reads()
 
 
 @pytest.mark.parametrize("kind", ["rot", pytest.param("missing", marks=in_soak)])
