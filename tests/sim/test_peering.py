@@ -427,7 +427,12 @@ def test_diverged_histories_are_both_kept_until_an_operator_chooses(keep, first)
         for node in stale:
             node.disk = before[node]
         await start(stale)
+        # A group that the write finds too small stays unwritten, and takes the newer copies (I8).
+        while any(len(group.sync) != 2 for group in world.map().pools[3]):
+            await trio.sleep(1)
+        await trio.sleep(1)
         await change(cluster, "v.raw", 0, LATER)
+        assert not world.map().unwritten.keys() & {(3, 0), (3, 1)}
         await start([good], 5)
         await end([good])
         await start([good], 150)  # Neither a restart nor the quarantine's expiry forgets them.

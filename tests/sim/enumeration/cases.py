@@ -28,7 +28,8 @@ FINDERS = {
     "read_without_a_lease": "3.head.none.live.cut-off.none",
     "collect_after_an_import": "3.head.none.live.stays.move-import",
     "repair_only_from_whole_shards": "3.head.flip-two-shards.live.stays.drain",
-    "count_shards_by_the_map": "3.tail.missing-shards.stop.together.stop-peer",
+    # Back first, the victim has the replicas. So only the shards speak against stopping its peer.
+    "count_shards_by_the_map": "2.tail.missing-shards.kill.first.stop-peer",
     "serve_an_outdated_copy": "1.head.missing-log.kill.together.none",
     "record_no_damage": "1.head.flip-data.stop.together.none",
     "take_the_first_manifest": "1.head.stale-manifest.kill.together.none",
