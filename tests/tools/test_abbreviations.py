@@ -15,6 +15,9 @@ from storaged.__main__ import build_parser as storaged_parser
         ("vdi create a 1G --e h:1", "etcd", "h:1"),
         ("vdi limit a --b 5M", "bandwidth", "5M"),
         ("identity renew --et h:1", "etcd", "h:1"),
+        ("backup prune t --keep-w 4", "keep_weekly", 4),
+        ("backup prune t --re mars", "region", "mars"),
+        ("backup list t --a ID", "access_key", "ID"),
     ],
 )
 def test_older_options_of_sheepctl_keep_their_abbreviations(line, field, value):

@@ -150,7 +150,7 @@ async def _find_overwritten(repository: Repository) -> DamagedError | None:
     for name, history in versions.items():
         # A version may just have expired; and not all credentials may read one.
         with suppress(MissingError, DeniedError):
-            if history[1:] and await in_thread(is_overwritten, bucket, name, history):
+            if len(history) > 1 and await in_thread(is_overwritten, bucket, name, history):
                 changed.add(name)
     marks = Marks(repository)
     for manifest in (await repository.listing()).finished.values() if changed else ():

@@ -333,7 +333,7 @@ def _is_valid(point: Point) -> bool:
     texts = point.name, point.tag, point.cluster, point.identity, point.schedule
     numbers = point.size, point.copies, point.vdi, point.snapshot, point.allocated, point.stored
     # These raise one of MALFORMED.
-    hash(point)
+    hash((point, point.digest))
     point.follows(point.identity)
     return (
         all(type(text) is str for text in texts)

@@ -33,6 +33,12 @@ _TARGET = (
     Argument("--key-file", metavar="FILE", completer=files, help="the key, with a location"),
     *_S3,
 )
+_AS_OF = Argument(
+    "--as-of",
+    generation=1,
+    metavar="TIME",
+    help="read the target as it was then, such as before an attack",
+)
 _DISKS = Argument("names", metavar="VDI", nargs="*", help="only these disks", completer=VDIS)
 
 
@@ -120,6 +126,7 @@ AREA = Area(
           sheepctl backup list s3://bucket/site1 vm1 --key-file KEY    needs no cluster
         """,
         *_TARGET,
+        _AS_OF,
         _DISKS,
         flag("--ids", "only the ids, one a line"),
     ),
@@ -137,6 +144,7 @@ AREA = Area(
         data is there. After an interruption, the same command goes on with the rest.
         """,
         *_TARGET,
+        _AS_OF,
         Argument(
             "names",
             metavar="VDI[@TAG]|POINT",
@@ -165,6 +173,7 @@ AREA = Area(
         next backup sends that data again.
         """,
         *_TARGET,
+        _AS_OF,
         _DISKS,
     ),
     Command(
@@ -177,10 +186,24 @@ AREA = Area(
 
         Each disk keeps its newest point. Backups may run meanwhile. This needs
         credentials that can delete: give the location and --key-file to use others.
+        In a bucket with Object Lock, it extends the locks of all that stays.
         """,
         *_TARGET,
         _DISKS,
         *map(_keep, KEEP_RULES),
+        Argument(
+            "--keep-within",
+            generation=1,
+            metavar="TIME",
+            type=duration_in("d"),
+            default=0.0,
+            help="all points that the target got in the last days, whatever their dates",
+        ),
+        flag(
+            "--require-lock",
+            "exit with 1 unless Object Lock holds all that the points need",
+            generation=1,
+        ),
         Argument("--schedule", metavar="NAME", help="only the points of this schedule"),
         Argument(
             "--abandoned-after",

@@ -33,12 +33,14 @@ async def _opened(arguments: Namespace, client: Client | None = None) -> AsyncIt
     """Open the target. Only one that is given by its name needs a cluster."""
     share_one_heap()
     access = s3_access(arguments)
+    when = getattr(arguments, "as_of", None)
+    as_of = None if when is None else parse_since(when, "--as-of")
     async with AsyncExitStack() as stack:
         if targets.is_url(arguments.target):
             if not arguments.key_file:
                 raise UsageError("a target that is given by its location needs --key-file")
             key = await targets.read_key(arguments.key_file)
-            opening = targets.opened_at(arguments.target, key, access)
+            opening = targets.opened_at(arguments.target, key, access, as_of=as_of)
         else:
             if arguments.key_file or access != S3Access():
                 raise UsageError(
@@ -46,7 +48,7 @@ async def _opened(arguments: Namespace, client: Client | None = None) -> AsyncIt
                     f" others, give a location, like ./{arguments.target} or s3://BUCKET/PREFIX"
                 )
             client = client or await stack.enter_async_context(open_client(arguments))
-            opening = targets.opened(client, arguments.target)
+            opening = targets.opened(client, arguments.target, as_of=as_of)
         yield await stack.enter_async_context(opening)
 
 
@@ -223,14 +225,29 @@ async def backup_prune(arguments: Namespace) -> int:
             names=await _disks(repository, arguments.names),
             abandoned_after_s=arguments.abandoned_after,
             dry_run=arguments.dry_run,
+            within_s=arguments.keep_within * 86400,
         )
     verb = "Would forget" if arguments.dry_run else "Forgot"
     lines = [f"{verb} {point.id} ({point}, {moment(point.created)})" for point in done.forgotten]
     if not arguments.dry_run:
         lines.append(f"Freed {format_size(done.freed)} in {done.objects} objects")
-    facts = {"objects": done.objects, "freed": done.freed}
+    if done.retained:
+        lines.append(
+            f"The bucket keeps {format_size(done.retained)} in old versions, until a lifecycle"
+            " rule removes them"
+        )
+    if done.locked_until:
+        lines.append(f"All that the points need is locked until {moment(done.locked_until)}")
+    facts = {name: getattr(done, name) for name in ("objects", "freed", "retained", "locked_until")}
     content = {"forgotten": [_facts(point) for point in done.forgotten], **facts}
-    return answer(arguments, content, *(lines or ["Nothing to forget"]))
+    answer(arguments, content, *(lines or ["Nothing to forget"]))
+    if arguments.require_lock and not (done.locked_until or arguments.dry_run):
+        complain(
+            "the points are not locked: that needs a bucket with Object Lock and a default"
+            " retention, and the rights that docs/ransomware.md lists"
+        )
+        return 1
+    return 0
 
 
 async def backup_forget(arguments: Namespace) -> int:
