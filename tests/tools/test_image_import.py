@@ -9,7 +9,7 @@ import struct
 import subprocess
 import tarfile
 import zipfile
-from contextlib import aclosing
+from contextlib import aclosing, asynccontextmanager, nullcontext
 from pathlib import Path
 from random import Random
 
@@ -110,7 +110,7 @@ def make(tmp_path):
     """Run a recipe in a folder that has the disk as the sparse file `d`; return `$F`."""
     with (tmp_path / "d").open("wb") as file:
         for offset in range(0, len(DISK), 4096):
-            if any(block := DISK[offset : offset + 4096]):
+            if (block := DISK[offset : offset + 4096]) != bytes(len(block)):
                 os.pwrite(file.fileno(), block, offset)
         file.truncate(len(DISK))
 
@@ -138,11 +138,13 @@ async def from_stream(access, path, **options):
 both_ways = pytest.mark.parametrize("how", [from_file, from_stream])
 
 
-async def imported(how, path, **options):
-    async with one_node() as access:
+async def imported(how, path, site=None, **options):
+    async with nullcontext(site) if site else one_node() as access:
         await how(access, path, **options)
         assert access.names == ["vm.raw"]
-        return await access.contents("vm")
+        contents = await access.contents("vm")
+        await access.delete("vm")
+        return contents
 
 
 def open_files():
@@ -151,13 +153,19 @@ def open_files():
         return sum(not os.path.realpath(each).endswith("/n1 (deleted)") for each in entries)
 
 
-async def refusal(how, path, **options):
+@asynccontextmanager
+async def without_leaks():
     descriptors = open_files()
-    async with one_node() as access:
+    async with one_node() as site:
+        yield site
+    assert open_files() <= descriptors
+
+
+async def refusal(how, path, site=None, **options):
+    async with nullcontext(site) if site else without_leaks() as access:
         with pytest.raises(SheepError) as caught:
             await how(access, path, **options)
         assert access.names == []
-    assert open_files() <= descriptors
     text = str(caught.value).removeprefix(f"{path.parent}/")
     assert text.isprintable()
     assert text.startswith(f"{path.name}: ")
@@ -169,14 +177,15 @@ async def refusal(how, path, **options):
 @pytest.mark.parametrize("file", IMAGES)
 async def test_an_image_is_imported_whole_or_not_at_all(make, file):
     path = make(file, IMAGES[file])
-    for how in (from_file, from_stream):
-        assert await imported(how, path) == DISK
     size = path.stat().st_size
     padding = PADDING.get(file, 512 if file.endswith((".tar", ".ova")) else 0)
-    for length in (size - padding - 1, size * 3 // 4 & ~511, size // 3, 600):
-        os.truncate(path, length)
+    async with without_leaks() as site:
         for how in (from_file, from_stream):
-            assert "truncated" in await refusal(how, path), length
+            assert await imported(how, path, site) == DISK
+        for length in (size - padding - 1, size * 3 // 4 & ~511, size // 3, 600):
+            os.truncate(path, length)
+            for how in (from_file, from_stream):
+                assert "truncated" in await refusal(how, path, site), length
 
 
 @pytest.mark.parametrize(
