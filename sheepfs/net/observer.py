@@ -7,6 +7,7 @@ Always holds:
 - While no node is suspected or sick, nothing is sent.
 - A mount tries a new connection before it blames a silent node: TCP's backoff keeps the old one
   silent long after a fault of the mount's own link has ended.
+- Probing that has ended leaves no samples.
 - Reports go to the suspect's probers, which pass them on: the leader may be the suspect.
 """
 
@@ -51,50 +52,42 @@ SICK_PAUSE_S = 1.0
 """Between the probes that watch a node which is out already; that may go on for days."""
 
 
-class _Peer:
-    """What was measured of one run of a node."""
+class _Probes:
+    """What one task has measured by probing a node."""
 
-    def __init__(self, incarnation: int, now: float) -> None:
-        self.incarnation = incarnation
-        self.heard = now
-        self.suspected_until = 0.0
-        self.redials = deque([-inf] * REDIALS, maxlen=REDIALS)
-        """When its link was last replaced."""
-        self.requests: deque[float] = deque(maxlen=SAMPLES)
-        self.probes: deque[float] = deque(maxlen=SAMPLES)
-        self.work: deque[tuple[float, int]] = deque(maxlen=SAMPLES)
+    def __init__(self) -> None:
+        self.samples: deque[float] = deque(maxlen=SAMPLES)
+        self._work: deque[tuple[float, int]] = deque(maxlen=SAMPLES)
         """When probes were answered, and how much work the node had done by then."""
-        self.probing: trio.CancelScope | None = None
-        self.flags = 0
-        self.is_urgent = False
+        self._disk_asked = inf
+        """When the exchange under way was sent, if it involves the disk."""
         self._echo_sent = inf
         """When the echo under way was sent."""
         self._lagging_since = inf
         """When the first late echo was sent, after the last probe that had none."""
-        self._link: Link | None = None
-        self._received_bytes = 0
-        self._sample: Sample | None = None
 
-    def look(self, link: Link | None, now: float) -> None:
-        """End the last sample, begin the next, and note whether anything has arrived."""
-        if self._sample is not None:
-            self.requests.append(self._sample.end())
-        self._sample = None if link is None else Sample(link)
+    def look(self, now: float) -> None:
+        """Count a late exchange that is still under way."""
         if now - self._echo_sent > outliers.LATE_S:
             # Or the worse a link is, the longer it would take to collect samples.
-            self.probes.append(now - self._echo_sent)
+            self.samples.append(now - self._echo_sent)
             self._lagging_since = min(self._lagging_since, self._echo_sent)
-        if link is not None:
-            received_bytes = link.answered_bytes
-            # A greeting proves little: it passes a link that drops all large packets.
-            if link is self._link and received_bytes > self._received_bytes:
-                self.heard = now
-            self._link, self._received_bytes = link, received_bytes
+        elif now - self._disk_asked > outliers.LATE_S and len(self.samples) < outliers.MIN_SAMPLES:
+            # Only after a late answer and no timeout: one long sync must not count many times.
+            slowest_s = max(self.samples, default=0.0)
+            if outliers.LATE_S < slowest_s < 0.9 * PROBE_TIMEOUT_S:
+                self.samples.append(now - self._disk_asked)
 
-    async def probe(self, link: Link) -> float:
+    @property
+    def is_in_a_hurry(self) -> bool:
+        """Whether the last probe was late, and a pause would delay the verdict."""
+        are_few = 0 < len(self.samples) < outliers.MIN_SAMPLES
+        return self._lagging_since < inf or (are_few and self.samples[-1] > outliers.LATE_S)
+
+    async def probe(self, link: Link, flags: int) -> float:
         """Return how long the slowest exchange of one probe takes. A late echo ends it."""
         slowest_s = 0.0
-        for number in range(ECHOES if self.flags else 1):
+        for number in range(ECHOES if flags else 1):
             self._echo_sent = sent = trio.current_time()
             took_s = await self._exchange(link, ECHO_BYTES, 0, notes_work=not number)
             self._echo_sent = inf
@@ -103,8 +96,10 @@ class _Peer:
                 return took_s
             slowest_s = max(slowest_s, took_s)
         self._lagging_since = inf
-        if self.flags:
-            return max(slowest_s, await self._exchange(link, PROBE_BYTES, self.flags))
+        if flags:
+            self._disk_asked = trio.current_time()
+            slowest_s = max(slowest_s, await self._exchange(link, PROBE_BYTES, flags))
+            self._disk_asked = inf
         return slowest_s
 
     async def _exchange(self, link: Link, size: int, flags: int, notes_work: bool = False) -> float:
@@ -115,34 +110,66 @@ class _Peer:
                 Op.PROBE, bytes(size), flags=flags, timeout_s=PROBE_TIMEOUT_S
             )
             if notes_work:
-                self.work.append((trio.current_time(), header.version))
+                self._work.append((trio.current_time(), header.version))
         return trio.current_time() - began
+
+    def lag_s(self, now: float) -> float:
+        """Return for how long every probe has had a late echo."""
+        return max(now - self._lagging_since, 0.0)
+
+    @property
+    def work_per_s(self) -> float:
+        """The node's load while it was probed."""
+        if len(self._work) < 2:
+            return 0.0
+        (first, before), (last, after) = self._work[0], self._work[-1]
+        return (after - before) / max(last - first, LOOK_EVERY_S)
+
+
+class _Peer:
+    """What was measured of one run of a node."""
+
+    def __init__(self, incarnation: int, now: float) -> None:
+        self.incarnation = incarnation
+        self.heard = now
+        self.suspected_until = 0.0
+        self.redials = deque([-inf] * REDIALS, maxlen=REDIALS)
+        """When its link was last replaced."""
+        self.requests: deque[float] = deque(maxlen=SAMPLES)
+        self.probes = _Probes()
+        self.probing: trio.CancelScope | None = None
+        self.flags = 0
+        self.is_urgent = False
+        self._link: Link | None = None
+        self._received_bytes = 0
+        self._sample: Sample | None = None
+
+    def look(self, link: Link | None, now: float) -> None:
+        """End the last sample, begin the next, and note whether anything has arrived."""
+        if self._sample is not None:
+            self.requests.append(self._sample.end())
+        self._sample = None if link is None else Sample(link)
+        if self.probing is not None:
+            self.probes.look(now)
+        if link is not None:
+            received_bytes = link.answered_bytes
+            # A greeting proves little: it passes a link that drops all large packets.
+            if link is self._link and received_bytes > self._received_bytes:
+                self.heard = now
+            self._link, self._received_bytes = link, received_bytes
 
     @property
     def next_redial(self) -> float:
         """When its link may be replaced again."""
         return max(self.redials[-1] + REDIAL_PAUSE_S, self.redials[0] + REDIALS_WITHIN_S)
 
-    def lag_s(self, now: float) -> float:
-        """Return for how long every probe has had a late echo."""
-        return max(now - self._lagging_since, 0.0)
-
     def stop_probing(self) -> None:
         """Forget the probes, too: they would be stale next time."""
         if self.probing is not None:
             self.probing.cancel()
             self.probing = None
-            self.probes.clear()
-            self.work.clear()
-            self._echo_sent = self._lagging_since = inf
-
-    @property
-    def work_per_s(self) -> float:
-        """The node's load while it was probed."""
-        if len(self.work) < 2:
-            return 0.0
-        (first, before), (last, after) = self.work[0], self.work[-1]
-        return (after - before) / max(last - first, LOOK_EVERY_S)
+            # Not cleared: a task that is awake already goes on, and begins an echo that never ends.
+            self.probes = _Probes()
 
 
 class Observer:
@@ -276,16 +303,19 @@ class Observer:
             peer.flags, peer.is_urgent = flags, node in urgent
             if is_probed and peer.probing is None:
                 peer.probing = trio.CancelScope()
-                nursery.start_soon(self._keep_probing, node, peer, peer.probing)
+                nursery.start_soon(self._keep_probing, node, peer, peer.probes, peer.probing)
 
-    async def _keep_probing(self, node: int, peer: _Peer, scope: trio.CancelScope) -> None:
+    async def _keep_probing(
+        self, node: int, peer: _Peer, probes: _Probes, scope: trio.CancelScope
+    ) -> None:
         with scope:
             while True:
                 link = self._router.link(node)
-                peer.probes.append(PROBE_TIMEOUT_S if link is None else await peer.probe(link))
+                took_s = PROBE_TIMEOUT_S if link is None else await probes.probe(link, peer.flags)
+                probes.samples.append(took_s)
                 if not peer.is_urgent:
                     await sleep_about(SICK_PAUSE_S)
-                elif link is None or not peer.lag_s(trio.current_time()):
+                elif link is None or not probes.is_in_a_hurry:
                     await sleep_about(LOOK_EVERY_S)
 
     def _observation(
@@ -295,7 +325,7 @@ class Observer:
         others = [self._peers[n] for n in peers if n != self._node]
         alike = self._alike(node)
         # Echoes involve no disk, so a bad link shows against nodes of any class.
-        if peer.flags and peer.lag_s(now) <= outliers.LAG_S:
+        if peer.flags and peer.probes.lag_s(now) <= outliers.LAG_S:
             others = alike
         return Observation(
             *(self._name, self._node, node, peer.incarnation),
@@ -303,9 +333,9 @@ class Observer:
             silent_s=now - peer.heard,
             hears_others=outliers.hears_others(self._router.map, silent),
             requests=compare(peer.requests, [other.requests for other in alike]),
-            probes=compare(peer.probes, [other.probes for other in others]),
-            is_busy=outliers.is_busy(peer.work_per_s, [other.work_per_s for other in others]),
-            lag_s=peer.lag_s(now),
+            probes=compare(peer.probes.samples, [other.probes.samples for other in others]),
+            is_busy=outliers.is_busy(peer.probes.work_per_s, [o.probes.work_per_s for o in others]),
+            lag_s=peer.probes.lag_s(now),
         )
 
     def _report(self, observation: Observation, peers: list[int]) -> None:

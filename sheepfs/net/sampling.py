@@ -47,6 +47,9 @@ class Sample:
             link.pending[request] = self._answer
         elif request in link.changes:
             link.changes[request] = self._change
+        else:
+            # It was cancelled, as the last probe is. A sound node that seems slow hides a sick one.
+            return 0.0
         return trio.current_time() - self._began
 
     def _answered(self, link: Link, header: Header | None, payload: memoryview | None) -> None:

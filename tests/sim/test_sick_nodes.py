@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from itertools import cycle
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -17,10 +18,15 @@ from sheepfs.core.kv import Put, Transaction
 from sheepfs.core.outliers import SILENT_S
 from sheepfs.core.records import Patience, RecoveryRecord
 from sheepfs.core.wire import Op
+from sheepfs.net.link import connect_node
+from sheepfs.net.observer import SUSPECTED_S, Observer
+from sheepfs.net.sampling import Sample
 from sim.machine import HOST
+from sim.promises import PROMISES
 from sim.test_stories import MIB, change, cut_off, tell, write
 from sim.world import CLUSTER, POLL_S, SimNode, down
 from storaged.leader.ejection import PROBATION_S
+from storaged.replica.diskwork import DiskWork
 from storaged.server import Server
 
 pytestmark = slow
@@ -171,6 +177,66 @@ def test_a_very_bad_link_is_out_before_a_flush_of_many_round_trips_is_late(table
         heal(world)
 
     with_vm(story)
+
+
+@pytest.mark.parametrize(("job_s", "role"), [(0.3, "follower"), (1.3, "leader")])
+def test_a_slow_disk_is_out_before_a_flush_of_many_jobs_is_late(job_s, role):
+    async def story(world, vm):
+        name = pick(world, role)
+        world.threads._rng = SimpleNamespace(expovariate=lambda rate: 1 / rate, random=lambda: 1)
+        world.threads.delay_s[name] = job_s
+        await until(lambda: vm.sick == {name}, PROMISES["slow_disk"].io.seconds)
+        assert world.state_of(name) is NodeState.DOWN
+        heal(world)
+
+    with_vm(story)
+
+
+def test_one_long_sync_of_a_busy_disk_takes_no_node_out(monkeypatch):
+    monkeypatch.setattr(DiskWork, "look", lambda *_: 0)  # The device's counters show progress.
+
+    async def story(world, vm):
+        epoch = world.map().epoch
+        with world.threads.hanging(pick(world, "follower")):
+            await trio.sleep(10)
+        await trio.sleep(6)
+        assert world.map().epoch == epoch
+
+    with_vm(story)
+
+
+def test_a_suspicion_that_has_ended_leaves_no_samples_for_the_next():
+    async def story(world, cluster):
+        world.network.latency_s, world.network.far = 0.0002, (1.0,)
+        world.network._factors.clear()
+        reports = []
+        observer = Observer(cluster.router, "second", on_observation=reports.append)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(observer.run)
+            # Probing ends on the tick on which the next probes begin, in either order.
+            for _ in range(5):
+                await trio.sleep(2)
+                observer.suspect(1)
+                await trio.sleep(SUSPECTED_S)
+            nursery.cancel_scope.cancel()
+        assert max(max(each.probes.upper_s, each.probes.peers_s) for each in reports) < 0.05
+
+    tell(story, as_it_is=True)
+
+
+def test_a_cancelled_request_does_not_make_its_node_look_slow():
+    async def story(world, cluster):
+        async with connect_node("n1:7000", world.map().cluster, network=HOST.get()) as link:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(link.call, Op.PING)
+                while not link.pending:
+                    await trio.lowlevel.checkpoint()
+                sample = Sample(link)
+                nursery.cancel_scope.cancel()
+            await trio.sleep(0.5)
+            assert sample.end() == 0
+
+    tell(story)
 
 
 async def back_off(world, vm, node):
