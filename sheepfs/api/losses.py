@@ -10,6 +10,8 @@ Always holds:
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Collection, Iterable
+from contextlib import suppress
+from dataclasses import replace
 
 import trio
 
@@ -24,6 +26,7 @@ from sheepfs.api.analysis.loss_assessment import (
 )
 from sheepfs.api.client import Client
 from sheepfs.api.session import Session
+from sheepfs.api.transfer.digests import DIGEST
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.cluster.space_used import stored_entries
 from sheepfs.core.clustermap import ClusterMap, NodeState
@@ -31,13 +34,14 @@ from sheepfs.core.errors import (
     CorruptError,
     FencedError,
     ObjectNotFoundError,
+    SnapshotNotFoundError,
     TerminalError,
     UnreachableError,
 )
 from sheepfs.core.fence_table import FenceTable
 from sheepfs.core.geometry import data_object, layer_of, map_object
 from sheepfs.core.kv import KeyValue, Put, Transaction, Unchanged
-from sheepfs.core.records import AcceptedLoss, FencingRecord, LockRecord
+from sheepfs.core.records import AcceptedLoss, FencingRecord, LockRecord, SnapshotRecord
 from sheepfs.core.runs import set_bits
 from sheepfs.core.stripes import POOL_SHIFT
 from sheepfs.core.wire import Op
@@ -82,6 +86,7 @@ async def accept_loss(client: Client, cluster_map: ClusterMap, losses: Assessmen
     chosen |= {(stripe.pool, stripe.pg): (0, 0) for stripe in losses.stripes}
     async with client.connect() as cluster:
         await _fence(session, cluster, losses.survivors)
+    await _forget_digests(client, losses)
     while True:
         # Other groups may be recovering, with a new map each second.
         now, revision = await session.known_map()
@@ -98,6 +103,22 @@ async def accept_loss(client: Client, cluster_map: ClusterMap, losses: Assessmen
             f"{left} groups or stripes still wait, as a node changed meanwhile or the leader runs"
             " an older version: look again with sheepctl cluster recover"
         )
+
+
+async def _forget_digests(client: Client, losses: Assessment) -> None:
+    """Have backups compare anew the snapshots whose contents stale replicas may change."""
+
+    def edit(record: SnapshotRecord) -> SnapshotRecord:
+        rest = {key: text for key, text in record.attributes.items() if key != DIGEST}
+        return replace(record, attributes=rest)
+
+    stale = {
+        losses.names.get(what) for what, hit in losses.damage.items() if hit.old + hit.maps_old
+    }
+    for each in await client.catalog.snapshots.all() if stale else ():
+        if each.file in stale and DIGEST in each.record.attributes:
+            with suppress(SnapshotNotFoundError):
+                await client.catalog.snapshots.update(each.record.vdi, each.tag, edit)
 
 
 def _situation(cluster_map: ClusterMap) -> object:

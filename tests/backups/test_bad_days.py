@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import asynccontextmanager
 from dataclasses import replace
+from unittest.mock import AsyncMock
 
 import pytest
 from api.test_schedule_runs import add, keys_of_problems
@@ -11,16 +12,22 @@ from api.test_schedule_runs import add, keys_of_problems
 from backups.in_memory import BLOCK, MemoryStore, restored
 from fakes.one_node import Site, one_node
 from fakes.snapshot_taker import KEYS, put
-from sheepfs.api import snapshots
+from sheepfs.api import losses, snapshots
+from sheepfs.api.analysis.loss_assessment import Assessment, Damage
 from sheepfs.api.backups import pruning, restoring, sending, targets
 from sheepfs.api.backups.points import Point
 from sheepfs.api.backups.repository import Repository
+from sheepfs.api.backups.retention import Keep
 from sheepfs.api.backups.sealing import Key
+from sheepfs.api.backups.store import DamagedError
+from sheepfs.api.backups.verifying import verify
 from sheepfs.api.schedules import running
 from sheepfs.api.transfer import backup
-from sheepfs.api.transfer.access import VolumeWriter
+from sheepfs.api.transfer.access import Access, VolumeWriter
 from sheepfs.api.transfer.digests import MismatchError
-from sheepfs.core.errors import ConflictError, UsageError
+from sheepfs.core.errors import ConflictError, ObjectNotFoundError, UsageError
+from sheepfs.core.geometry import OBJECT_SIZE, index_of
+from sheepfs.replication.object_reader import ObjectReader
 
 VM = "vm.raw"
 
@@ -173,3 +180,63 @@ async def test_a_schedule_finds_rot_heals_and_reports_until_the_points_are_gone(
             await pruning.forget(repository, [old.id])
         await running.run_now(client, "s")
         assert "schedule:s:damaged" not in await keys_of_problems(client)
+
+
+async def test_prune_keeps_older_points_while_the_newest_is_known_to_be_rotten(repository) -> None:
+    async with sites() as (site, _):
+        a, b = [await send(site, repository, tag) for tag in "ab"]
+        stored, pack = repository.store.objects, f"data/{b.id}/pack-0"
+        stored[pack] = stored[pack][::-1]
+        await verify(repository)
+        with pytest.raises(DamagedError, match=pack):
+            await pruning.prune(repository, Keep(last=1))
+        assert len(await restored(repository, a)) == 100
+        await send(site, repository, "c")
+        assert (await pruning.prune(repository, Keep(last=2))).forgotten == (a,)
+
+
+async def test_a_backup_restores_after_an_accepted_loss_changed_its_base(repository, monkeypatch):
+    async with sites() as (site, _):
+        await site.resize(VM, 3 << 30)
+        for page in range(3):
+            await site.write(VM, page << 30, b"old")
+        snapshot = await change(site, "a")
+        for page in range(3):
+            await site.write(VM, page << 30, b"lost")
+        await site.snapshot(VM, "true", {})
+        # The target gets what the snapshot held before stale replicas took over.
+        with monkeypatch.context() as patch:
+            true = await site.image(await site.find(VM, "true"))
+            patch.setattr(Access, "image", AsyncMock(return_value=true))
+            await sending.back_up(site.client, repository, snapshot)
+        await site.rollback(VM, "a")
+        cluster_map = await site.client.session.cluster_map()
+        hit = Assessment(damage={"a": Damage(old=3)}, names={"a": "vm@a.raw"})
+        monkeypatch.setattr(losses, "_wait", AsyncMock(return_value=0))
+        await losses.accept_loss(site.client, cluster_map, hit)
+        for page in range(3):
+            await site.write(VM, page << 30, b"again")
+        await sending.run(site.client, repository, VM)
+        assert not (await verify(repository)).damaged
+
+
+async def test_an_incremental_stream_needs_no_object_that_is_unchanged(tmp_path, monkeypatch):
+    full, increment = str(tmp_path / "full"), str(tmp_path / "increment")
+    async with sites() as (first, second):
+        await backup.backup(first, "vm@start", full, data_only=True)
+        await first.resize(VM, 2 * OBJECT_SIZE)
+        await first.write(VM, OBJECT_SIZE, b"new")
+        await first.snapshot(VM, "a", {})
+        sums = ObjectReader.sums
+
+        async def without_the_first(self, oid):
+            if not index_of(oid):
+                raise ObjectNotFoundError("lost")
+            return await sums(self, oid)
+
+        with monkeypatch.context() as patch:
+            patch.setattr(ObjectReader, "sums", without_the_first)
+            await backup.backup(first, "vm@a", increment, since="vm@start")
+        for file in (full, increment):
+            await backup.restore(second, file, VM)
+        assert await second.contents(VM) == await first.contents(VM)

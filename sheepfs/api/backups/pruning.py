@@ -5,7 +5,8 @@ Always holds, with any number of backups and prunes at once, and if any of them 
 - Marking goes on until a listing shows nothing new, so it includes every point and every running
   backup that could pass one of those objects on.
 - Nothing is swept while the index of a listed point cannot be read.
-- A disk's points are not forgotten while one that would stay lacks an object.
+- A disk's points are not forgotten while one that would stay lacks an object, or the newest needs
+  one that is marked as damaged.
 - Nothing is deleted while the bucket shows that a needed object was overwritten.
 - Locks are renewed also if damage, or a lack of rights, stops the deleting.
 """
@@ -18,6 +19,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from sheepfs.api.backups import locking, retention
+from sheepfs.api.backups.inventory import mark_name
 from sheepfs.api.backups.marking import Marks, backup_of
 from sheepfs.api.backups.points import Point, by_disk
 from sheepfs.api.backups.repository import (
@@ -26,6 +28,7 @@ from sheepfs.api.backups.repository import (
     Repository,
     marker_name,
     pack_name,
+    page_name,
 )
 from sheepfs.api.backups.retention import Keep
 from sheepfs.api.backups.store import (
@@ -104,7 +107,8 @@ async def prune(
         )
         old = [each for each in old if not within_s or arrivals[each] < time.time() - within_s]
         try:
-            await _check_present(repository, [each for each in group if each not in old], sizes)
+            kept = [each for each in group if each not in old]
+            await _check_present(repository, kept, sizes, group[-1] if old else None)
             forgotten += old
         except DamagedError as error:
             failure = failure or error
@@ -190,18 +194,24 @@ async def _count_and_lock(
 
 
 async def _check_present(
-    repository: Repository, points: Sequence[Point], sizes: Mapping[str, int]
+    repository: Repository, points: Sequence[Point], sizes: Mapping[str, int], newest: Point | None
 ) -> None:
-    """Raise DamagedError if a listed point lacks an object; an increment would not notice."""
+    """Raise DamagedError if a listed point lacks an object; an increment would not notice.
+
+    Marks of damage count only for `newest`, so that the next backup lets pruning go on.
+    """
     checked: set[tuple[int, str]] = set()
-    for point in points:
+    for point in points[::-1]:
         try:
             for number, backup in point.pages.items() - checked:
+                needed = {page_name(backup, number)}
                 for segment in (await repository.page(point, number)).values():
                     for piece in segment.pieces:
-                        name = pack_name(piece.backup, piece.pack)
+                        needed.add(name := pack_name(piece.backup, piece.pack))
                         if sizes.get(name, 0) < piece.offset + piece.length:
                             raise DamagedError(f"{name} is missing or cut off")
+                if point is newest and (bad := [n for n in needed if mark_name(n) in sizes]):
+                    raise DamagedError(f"{min(bad)} was found damaged")
                 checked.add((number, backup))
         except DamagedError as error:
             if await repository.is_listed(point.id):

@@ -173,10 +173,11 @@ async def _header(
     if base and access.identity(base) != header.base_identity:
         header = replace(header, base_origin=access.identity(base))
     # Also for a full stream, which does not carry it: a new chain relies on nothing noted before.
-    digest = await digests.compute(access, found, base)
-    if base:
-        header = replace(header, digest=digest)
-        with suppress(*digests.UNREADABLE):
+    # An increment does without, if the cluster has lost an object that it does not need.
+    with suppress(*digests.UNREADABLE):
+        digest = await digests.compute(access, found, base)
+        if base:
+            header = replace(header, digest=digest)
             header = replace(header, base_digest=await digests.of_snapshot(access, base))
     settings = await access.settings(found)
     return replace(header, settings=None if settings == DiskSettings() else settings)
