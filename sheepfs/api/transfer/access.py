@@ -111,12 +111,16 @@ class Access:
 
     async def find(self, name: str, tag: str = "") -> ImageInfo:
         """Find by the name as given (`vm1` or `vm1.raw`). Raises VdiNotFoundError."""
-        if not tag:
-            find = vdis.get if self.exact_names else vdis.resolve
-            return _found(await find(self._client, name))
-        if self.exact_names:
-            return _found(await snapshots.get(self._client, snapshot_file(name, tag)))
-        return _found(await snapshots.resolve(self._client, f"{name}@{tag}"))
+        if tag and self.exact_names:
+            return _found(SnapshotInfo.of(await self._catalog.snapshots.get(name, tag)))
+        if tag:
+            return _found(await snapshots.resolve(self._client, f"{name}@{tag}"))
+        if not self.exact_names:
+            return _found(await vdis.resolve(self._client, name))
+        try:
+            return _found(await vdis.get(self._client, name))
+        except UsageError as error:  # Callers rely on this class, and on its exit status.
+            raise VdiNotFoundError(str(error)) from error
 
     async def find_again(self, found: ImageInfo) -> ImageInfo:
         """Return a VDI as it is now, under whatever name. Raises VdiNotFoundError."""
