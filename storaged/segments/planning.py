@@ -130,14 +130,18 @@ def _patch(draft: Draft, row: Patch) -> None:
     draft.save(record)
 
 
-def _summarize(record: Record, table: list[Slot]) -> None:
-    """Work out a record's `packs` and `inherited` anew."""
+def _name_packs(record: Record, table: list[Slot]) -> None:
     packs = set(filter(is_pack, {source for _, _, source in table}))
     if LOST_SLOT in table:  # The page may become readable again.
         packs.update(stat_of(record).packs)
     if len(packs) > MOST_PACKS:
         raise UsageError(f"object {format_oid(record.name)} would name over {MOST_PACKS} packs")
     record.packs = struct.pack(f"<{len(packs)}Q", *sorted(packs))
+
+
+def _summarize(record: Record, table: list[Slot]) -> None:
+    """Work out a record's `packs` and `inherited` anew."""
+    _name_packs(record, table)
     layer, backwards = layer_of(record.name), table[::-1]
     filled = int("".join(["1" if slot[1] else "0" for slot in backwards]), 2)
     written = int("".join(["1" if slot[2] == layer else "0" for slot in backwards]), 2)
@@ -189,6 +193,8 @@ def _move(draft: Draft, row: Move) -> None:
     record = _at_version(draft.state, row.name, row.prev)
     if (row.to - row.name) % SHELF or _find(draft.state, row.to):
         raise UsageError(f"object {format_oid(row.name)} cannot move to {format_oid(row.to)}")
+    if record.packs:  # No pass visits the quarantine, to drop those that it has overwritten.
+        _name_packs(record, record.table(draft.state.cache))
     draft.remove_name(row.name)
     draft.add_name(row.to)
     draft.borrower = row.to

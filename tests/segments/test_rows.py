@@ -157,6 +157,15 @@ def test_a_copy_in_quarantine_keeps_what_it_inherits_and_can_return(rig):
     assert rig.read(B, 0, 10) == block(20) + TEN[BLOCK_SIZE:]
 
 
+def test_a_copy_in_quarantine_keeps_only_the_packs_that_it_uses(rig):
+    sources = {0: PACK, 1: PACK + 1}
+    packed = {n: Block(checksum=block_sum(block(n + 1)), source=p) for n, p in sources.items()}
+    rebase(rig, A, packed)
+    rig.write(A, 0, block(20))
+    rig.apply(Move(A, rig.stat(A).version, aside := quarantined(A, 1)))
+    assert rig.stat(aside).packs == (PACK + 1,)
+
+
 def test_packed_blocks_take_no_room_and_are_verified_when_lent(rig):
     rig.write(B, 0, b"", A)
     packed = {n: Block(checksum=block_sum(block(n + 1)), source=PACK) for n in (0, 1)}
