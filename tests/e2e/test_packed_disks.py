@@ -96,6 +96,7 @@ def test_a_backup_and_its_increment_are_restored(site, tmp_path):
 def test_scrubbing_repairs_rotten_and_missing_shards(site):
     data, before = content(6), pack_files.stored_packs(site.directories)
     site.packed_disk("rotten", data)
+    site.wait_tidy()  # The nodes' files name a new pack only once that is logged.
     packs = pack_files.stored_packs(site.directories)
     new = [{path.suffix: path for path in packs[pack]} for pack in packs.keys() - before.keys()]
     rotten, parity, missing = new[0][".0"], new[1][".2"], new[2][".1"]
@@ -104,8 +105,8 @@ def test_scrubbing_repairs_rotten_and_missing_shards(site):
         with path.open("r+b") as file:
             file.seek(-100_000, 2)
             file.write(b"rot" * 100)
-    missing.unlink()
-    assert len(pack_files.incomplete_packs(site.directories)) == 3
+    assert len(pack_files.incomplete_packs(site.directories)) == 2
+    missing.unlink()  # Not counted: a census may have it rebuilt at once.
     site.ask("scrub start")
     site.wait_tidy()
     assert all(path.read_bytes() == was for path, was in good.items())
