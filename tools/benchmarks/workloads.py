@@ -142,8 +142,11 @@ class Testbed(LocalCluster):
     def snapshotted(self) -> Path:
         """Return a full disk right after a snapshot."""
         path = self.full("snapshotted")
-        self.sheepctl("vdi", "snapshot", path.name, "--tag", f"t{next(self._numbers)}")
+        self._snapshot(path)
         return path
+
+    def _snapshot(self, path: Path) -> None:
+        self.sheepctl("vdi", "snapshot", path.name, "--tag", f"t{next(self._numbers)}")
 
     def overlaid(self) -> Path:
         """Return a disk that was written a little everywhere since its last snapshot."""
@@ -187,8 +190,8 @@ class LocalFiles(Testbed):
     def serving(self, disk: Path) -> list[ManagedProcess]:
         return []
 
-    def snapshotted(self) -> Path:
-        return self.full("snapshotted")
+    def _snapshot(self, path: Path) -> None:
+        pass
 
 
 def _make(path: Path, size_bytes: int) -> Path:
