@@ -28,6 +28,11 @@ def mark_name(name: str) -> str:
     return _MARK.join(name.rsplit("/", 1))
 
 
+def marked_by(name: str) -> str:
+    """Return the object that a mark names; any other name as it is."""
+    return name.replace(_MARK, "/")
+
+
 async def mark(repository: Repository, names: Iterable[str]) -> bool:
     """Mark packs and pages as damaged; return whether the target took that."""
 
@@ -61,7 +66,7 @@ class Inventory:
         for each in await self._repository.objects(folder):
             self._sizes[each.name] = each.size_bytes
             if _MARK in each.name:
-                self._marked.add(each.name.replace(_MARK, "/"))
+                self._marked.add(marked_by(each.name))
         self._listed.add(folder)
 
     async def marked(self) -> set[str]:

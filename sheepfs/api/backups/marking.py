@@ -6,6 +6,7 @@ import re
 from collections.abc import Collection
 from contextlib import suppress
 
+from sheepfs.api.backups.inventory import marked_by
 from sheepfs.api.backups.repository import (
     BACKUPS,
     DATA,
@@ -49,7 +50,7 @@ class Marks:
     def needs(self, found: Listed) -> bool:
         """Return whether an object must stay."""
         # A note of damage stays as long as the object that it names.
-        name = found.name.replace("/damaged-", "/")
+        name = marked_by(found.name)
         is_marked = name in self.names or backup_of(found) in self._running
         return is_marked or not is_ours(found.name)
 

@@ -88,20 +88,13 @@ async def prune(
         DeniedError: the credentials cannot delete, and no damage was found.
     """
     keep = keep or Keep(last=1 if within_s else 0)
-    arrivals = await _arrivals(repository) if keep else {}
-    points = [
-        point
-        for point in arrivals
-        if schedule in (None, point.schedule)
-        and cluster in (None, point.cluster)
-        and (not names or point.name in names)
-    ]
+    arrivals = await _arrivals(repository, schedule, cluster, names) if keep else {}
     data = await repository.objects(DATA)
     sizes = {each.name: each.size_bytes for each in data}
     forgotten: list[Point] = []
     overwritten = await _find_overwritten(repository)
     failure: SheepError | None = overwritten
-    for group in by_disk(points):
+    for group in by_disk(arrivals):
         old = retention.surplus_despite_false_dates(
             group, keep, lambda point: point.created, arrivals.__getitem__, period
         )
@@ -129,8 +122,10 @@ async def prune(
     return done
 
 
-async def _arrivals(repository: Repository) -> dict[Point, float]:
-    """Return all points, oldest first, with the times at which the target got them."""
+async def _arrivals(
+    repository: Repository, schedule: str | None, cluster: str | None, names: Collection[str]
+) -> dict[Point, float]:
+    """Return the chosen points, oldest first, with the times at which the target got them."""
     listing = await repository.listing()
     modified = {each.name: each.modified for each in listing.objects}
     points, _ = await repository.read_points(listing, listing.finished)
@@ -141,7 +136,13 @@ async def _arrivals(repository: Repository) -> dict[Point, float]:
             f" {moment(arrivals[early[0]])}: a clock is wrong, or it is forged"
             + (f"; likewise {len(early) - 1} more" if early[1:] else "")
         )
-    return arrivals
+    return {
+        point: at
+        for point, at in arrivals.items()
+        if schedule in (None, point.schedule)
+        and cluster in (None, point.cluster)
+        and (not names or point.name in names)
+    }
 
 
 async def _find_overwritten(repository: Repository) -> DamagedError | None:
