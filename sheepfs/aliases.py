@@ -2,7 +2,7 @@
 
 Each package passes one table to `redirect`. A row maps an old path to the new one:
 
-    "sheepctl.units": "sheepfs.api.units"              a module: both are the same object
+    "sheepctl.units": "sheepfs.units"              a module: both are the same object
     "sheepctl.output:moment,time_of_day": "sheepfs.api.text"    some of a module's names
     "console.jobs:Works": "console.jobs:Jobs"                   a name that changed
 

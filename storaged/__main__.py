@@ -12,7 +12,6 @@ from typing import NoReturn
 import trio
 
 from sheepfs import __version__, kernels, poller
-from sheepfs.api.units import parse_count, parse_number, parse_size
 from sheepfs.core.addresses import socket_address
 from sheepfs.core.clustermap import DEVICE_CLASSES
 from sheepfs.core.errors import DiskError, SheepError, UsageError
@@ -38,6 +37,7 @@ from sheepfs.service import (
     run_program,
 )
 from sheepfs.tasks import plain_errors
+from sheepfs.units import parse_count, parse_number, parse_size
 from storaged.daemon import Daemon, Options
 from storaged.standstill import Standstill
 

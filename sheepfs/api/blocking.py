@@ -31,11 +31,11 @@ from sheepfs.api.records import (
     VdiColdPolicy,
     VdiInfo,
 )
-from sheepfs.api.units import parse_duration, parse_new_size, parse_rate, parse_size
 from sheepfs.api.vdi_file import VdiFile
 from sheepfs.api.vdis import Ref
 from sheepfs.core.errors import ClosedError, UsageError
 from sheepfs.metadata.trash_records import TRASH_KEEP_S
+from sheepfs.units import parse_duration, parse_new_size, parse_rate, parse_size
 
 if TYPE_CHECKING:
     from sheepfs.api.backups import restoring, sending

@@ -12,7 +12,6 @@ from sheepfs.api.analysis.classes import changed, cold_problem, hot_problem
 from sheepfs.api.features import require_feature
 from sheepfs.api.nodes import all_wishes, known_nodes, wish
 from sheepfs.api.session import Session
-from sheepfs.api.units import format_size
 from sheepfs.core.clustermap import DEVICE_CLASSES, HOT, SSD, ClusterMap
 from sheepfs.core.device_classes import candidates, hot_shortfall
 from sheepfs.core.errors import TerminalError, UsageError
@@ -22,6 +21,7 @@ from sheepfs.core.quoting import excerpt
 from sheepfs.core.records import AliveRecord, ClassesRecord
 from sheepfs.core.room import room_of
 from sheepfs.metadata.transactions import Draft
+from sheepfs.units import format_size
 
 ANY = "any"
 AUTO = "auto"

@@ -21,18 +21,18 @@ from sheepfs.api.cold_pools import (
 )
 from sheepfs.api.cold_progress import SLACK_S, Progress
 from sheepfs.api.cold_survey import Survey, stored_bytes, take_survey
-from sheepfs.api.feedback import note
 from sheepfs.api.records import VdiColdPolicy, VdiInfo
 from sheepfs.api.session import Session
 from sheepfs.api.text import command
-from sheepfs.api.units import format_size
 from sheepfs.core.cold_records import NO_POOL, ColdPolicy, ColdPoolRecord, PackingRecord
 from sheepfs.core.errors import ConflictError, NoSpaceError, UsageError
 from sheepfs.core.geometry import BLOCK_SIZE, copies_of, layer_of, pool_of
 from sheepfs.core.records import LayerRecord
 from sheepfs.core.room import NEARLY_FULL, hot_rooms, room_of
 from sheepfs.core.stripes import POOL_SHIFT, Code
+from sheepfs.feedback import note
 from sheepfs.metadata.transactions import Draft
+from sheepfs.units import format_size
 
 
 async def get_policy(session: Session, vdi: int) -> VdiColdPolicy:

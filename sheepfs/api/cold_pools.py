@@ -18,10 +18,8 @@ from sheepfs.api.analysis.shard_gaps import ShardGaps
 from sheepfs.api.classes import ANY, parse_class, wished_map
 from sheepfs.api.cold_survey import ask_running
 from sheepfs.api.features import require_feature
-from sheepfs.api.feedback import note
 from sheepfs.api.records import Protection
 from sheepfs.api.session import Session
-from sheepfs.api.units import MAX_DURATION_S
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.cold_records import DEFAULT_AFTER_S, NO_POOL, ColdPoolRecord, PackingRecord
 from sheepfs.core.device_classes import candidates
@@ -38,8 +36,10 @@ from sheepfs.core.quoting import excerpt
 from sheepfs.core.stripe_layouts import default_code, shortfall
 from sheepfs.core.stripe_placement import is_writable, nodes_in
 from sheepfs.core.stripes import COLD_POOLS, Code
+from sheepfs.feedback import note
 from sheepfs.metadata.transactions import Draft
 from sheepfs.net.pack_usage import pools_on_disk, stripes_of
+from sheepfs.units import MAX_DURATION_S
 
 NONE = "none"
 DEFAULT = "default"

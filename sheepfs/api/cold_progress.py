@@ -12,13 +12,13 @@ import trio
 
 from sheepfs.api.cold_pools import get_status
 from sheepfs.api.cold_survey import Survey, take_survey
-from sheepfs.api.feedback import note, progress
 from sheepfs.api.records import VdiInfo
 from sheepfs.api.session import Session
 from sheepfs.core.cold_records import NO_POOL, ColdPolicy, ColdPoolRecord
 from sheepfs.core.errors import TerminalError
 from sheepfs.core.geometry import BLOCK_SIZE, pool_of
 from sheepfs.core.stripes import POOL_SHIFT, Code
+from sheepfs.feedback import note, progress
 from sheepfs.metadata.transactions import Draft
 
 LEAST_BLOCKS = 64

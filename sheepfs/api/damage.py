@@ -17,7 +17,6 @@ from sheepfs.api.analysis.damage_search import (
     Causes,
 )
 from sheepfs.api.analysis.node_groups import groups_of
-from sheepfs.api.feedback import progress
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.cluster.space_used import stored_entries
 from sheepfs.core.errors import CorruptError, ObjectNotFoundError, UsageError
@@ -33,6 +32,7 @@ from sheepfs.core.geometry import (
 from sheepfs.core.names import snapshot_file
 from sheepfs.core.records import SnapshotRecord, VdiRecord
 from sheepfs.core.runs import bit_ranges, set_bits
+from sheepfs.feedback import progress
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.net.damage_queries import ALL_BLOCKS, forget_outdated
 from sheepfs.net.router import Router

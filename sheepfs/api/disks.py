@@ -7,14 +7,6 @@ from typing import TYPE_CHECKING, Any
 
 from sheepfs.api.records import VdiColdPolicy
 from sheepfs.api.session import Session
-from sheepfs.api.units import (
-    format_duration,
-    format_size,
-    is_unlimited,
-    parse_iops,
-    parse_rate,
-    parse_size,
-)
 from sheepfs.cluster.birth import AS_USUAL, ORIGIN, PRIVATE, Birth
 from sheepfs.cluster.holder_requests import delete_vdi
 from sheepfs.core.cold_records import ColdPolicy
@@ -24,6 +16,14 @@ from sheepfs.core.records import SnapshotRecord, TrashRecord, VdiRecord
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.snapshot_records import Snapshot
 from sheepfs.metadata.trash_records import TRASH_KEEP_S
+from sheepfs.units import (
+    format_duration,
+    format_size,
+    is_unlimited,
+    parse_iops,
+    parse_rate,
+    parse_size,
+)
 
 if TYPE_CHECKING:
     from sheepfs.cluster.cluster import Cluster

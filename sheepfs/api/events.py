@@ -7,10 +7,10 @@ from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from typing import Any
 
-from sheepfs.api.feedback import note
 from sheepfs.api.session import Session
 from sheepfs.core.errors import SheepError
 from sheepfs.core.records import EventRecord
+from sheepfs.feedback import note
 from sheepfs.metadata.event_log import EventRecords, events_kept
 
 

@@ -26,7 +26,6 @@ from sheepfs.api.analysis.loss_assessment import (
 )
 from sheepfs.api.client import Client
 from sheepfs.api.session import Session
-from sheepfs.api.transfer.digests import DIGEST
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.cluster.space_used import stored_entries
 from sheepfs.core.clustermap import ClusterMap, NodeState
@@ -41,6 +40,7 @@ from sheepfs.core.errors import (
 from sheepfs.core.fence_table import FenceTable
 from sheepfs.core.geometry import data_object, layer_of, map_object
 from sheepfs.core.kv import KeyValue, Put, Transaction, Unchanged
+from sheepfs.core.names import DIGEST
 from sheepfs.core.records import AcceptedLoss, FencingRecord, LockRecord, SnapshotRecord
 from sheepfs.core.runs import set_bits
 from sheepfs.core.stripes import POOL_SHIFT

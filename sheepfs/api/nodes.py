@@ -26,13 +26,13 @@ from sheepfs.api.analysis.node_groups import (
 )
 from sheepfs.api.analysis.shard_gaps import ShardGaps
 from sheepfs.api.analysis.shortages import etcd_alarms
-from sheepfs.api.feedback import note, steps
 from sheepfs.api.session import Answers, Session
 from sheepfs.core.clustermap import SSD, ClusterMap, Node, NodeState
 from sheepfs.core.errors import ErrorCode, TerminalError, UnreachableError, UsageError
 from sheepfs.core.records import BY_CAPACITY, MAX_WEIGHT, NodeWish
 from sheepfs.core.stripes import COLD_POOLS
 from sheepfs.core.wire import Op
+from sheepfs.feedback import note, steps
 from sheepfs.metadata.transactions import Draft
 
 POLL_S = 0.3

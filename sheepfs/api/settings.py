@@ -7,7 +7,6 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Generic, TypeVar
 
 from sheepfs.api.session import Session
-from sheepfs.api.units import MAX_INTEGER
 from sheepfs.core.errors import UsageError
 from sheepfs.core.records import (
     DiskPatience,
@@ -19,6 +18,7 @@ from sheepfs.core.records import (
     ScrubRecord,
     SecurityRecord,
 )
+from sheepfs.units import MAX_INTEGER
 
 Value = TypeVar("Value", bound=Record)
 

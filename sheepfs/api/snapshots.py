@@ -17,11 +17,9 @@ from sheepfs.api import disks, vdis
 from sheepfs.api.analysis.ancestry import Branch, forest, of_vdi, with_snapshots
 from sheepfs.api.client import Client
 from sheepfs.api.exist_ok import check_same, make_or_find
-from sheepfs.api.feedback import note
 from sheepfs.api.names import find_snapshot, snapshot_name
 from sheepfs.api.records import Deleted, SnapshotInfo, VdiInfo
 from sheepfs.api.text import note_lookalike
-from sheepfs.api.units import MAX_DURATION_S
 from sheepfs.api.vdis import Ref
 from sheepfs.cluster.birth import AS_USUAL, Birth
 from sheepfs.core.errors import (
@@ -33,8 +31,10 @@ from sheepfs.core.errors import (
 )
 from sheepfs.core.names import check_tag, check_vdi_name, check_vdi_size, snapshot_file
 from sheepfs.core.snapshot_lock import UNLOCKED, SnapshotLock
+from sheepfs.feedback import note
 from sheepfs.metadata.snapshot_records import Snapshot
 from sheepfs.metadata.trash_records import TRASH_KEEP_S
+from sheepfs.units import MAX_DURATION_S
 
 if TYPE_CHECKING:
     from sheepfs.api.hypervisor.guest_agent import Frozen

@@ -6,8 +6,8 @@ import time
 import unicodedata
 from collections.abc import Iterable
 
-from sheepfs.api.feedback import note
 from sheepfs.core.quoting import command, excerpt, message, printable, quoted
+from sheepfs.feedback import note
 
 __all__ = [
     "command",

@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, TypeAlias
 from sheepfs.api import disks
 from sheepfs.api.client import Client
 from sheepfs.api.exist_ok import check_same, make_or_find
-from sheepfs.api.feedback import note, steps
 from sheepfs.api.names import find_vdi, vdi_only
 from sheepfs.api.records import (
     Deleted,
@@ -38,6 +37,7 @@ from sheepfs.core.errors import (
 from sheepfs.core.geometry import OBJECT_SIZE
 from sheepfs.core.names import DELETED, check_copies, check_vdi_name, check_vdi_size
 from sheepfs.core.records import LockRecord, VdiRecord
+from sheepfs.feedback import note, steps
 from sheepfs.metadata.catalog import with_texts
 from sheepfs.metadata.snapshot_records import check_deletable
 from sheepfs.metadata.trash_records import TRASH_KEEP_S
@@ -289,6 +289,16 @@ async def resize(
         # Another program may have grown it further meanwhile.
         await (cluster.resize if shrink else cluster.grow)(found.id, size)
     return await get(client, found.id)
+
+
+async def grow(client: Client, vdi: int, size: int) -> VdiInfo:
+    """Make a disk at least `size` bytes large.
+
+    Unlike `resize`, it accepts a disk that is larger: another request may have overtaken it.
+    """
+    async with client.connect() as cluster:
+        await cluster.grow(vdi, size)
+    return await get(client, vdi)
 
 
 async def limit(

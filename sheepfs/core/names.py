@@ -22,6 +22,8 @@ HANDOVER = "sheepfs.handover"
 """A setting of a VDI or folder, `on` or `off`: other hosts may ask the holder for the VDI."""
 INTERNAL = "sheepfs."
 """Prefix of internal attributes, which a copy of a VDI or snapshot does not inherit."""
+DIGEST = INTERNAL + "digest"
+"""Attribute of a snapshot: its digest, once a backup or a restore has needed it."""
 
 
 def check_cluster_name(name: str) -> None:

@@ -20,7 +20,6 @@ from typing import NoReturn
 import trio
 
 from sheepfs import __version__, kernels, poller
-from sheepfs.api.units import parse_duration
 from sheepfs.core.addresses import socket_address
 from sheepfs.core.backend import Namespace
 from sheepfs.core.errors import SheepError, UnreachableError, UsageError
@@ -54,6 +53,7 @@ from sheepfs.service import (
     run_program,
 )
 from sheepfs.tasks import first_error
+from sheepfs.units import parse_duration
 
 log = logging.getLogger(__name__)
 

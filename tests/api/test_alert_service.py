@@ -10,10 +10,11 @@ import trio
 
 from fakes.memory_etcd import FakeServer
 from fakes.snapshot_taker import KEYS, put
-from sheepfs.api.alerts import cache, checks, conditions, delivery, status
+from sheepfs.api.alerts import cache, conditions, delivery, status
 from sheepfs.api.alerts.receivers import ReceiverRecord
-from sheepfs.api.alerts.service import TURN_S, Service
 from sheepfs.api.schedules.records import HostRecord, RunRecord, ScheduleKeys, ScheduleRecord
+from sheepfs.api.services import alert_checks
+from sheepfs.api.services.alerter import TURN_S, Service
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState
 from sheepfs.core.records import ClusterConfig, NodeRecord
 from sheepfs.metadata.catalog import Catalog
@@ -96,9 +97,9 @@ def new_site(monkeypatch, tmp_path):
         async with trio.open_nursery() as nursery:
             site = Site(nursery, tmp_path)
             monkeypatch.setattr(delivery, "deliver", site.deliver)
-            monkeypatch.setattr(checks, "_health", site.check_health)
-            monkeypatch.setattr(checks, "_backups", site.check_backups)
-            monkeypatch.setattr(checks, "any_daemon_answers", site.any_daemon_answers)
+            monkeypatch.setattr(alert_checks, "_health", site.check_health)
+            monkeypatch.setattr(alert_checks, "_backups", site.check_backups)
+            monkeypatch.setattr(alert_checks, "any_daemon_answers", site.any_daemon_answers)
             store, nodes = site.server.client(), {}
             await put(store, KEYS.config, ClusterConfig(CLUSTER).encode())
             for name in site.got:
@@ -159,9 +160,9 @@ async def test_a_broken_check_is_an_alert_and_resolves_nothing(new_site, autojum
 
 
 async def test_a_failed_schedule_is_an_alert(new_site, autojump_clock, monkeypatch):
-    check_backups, keys = checks._backups, ScheduleKeys(KEYS)
+    check_backups, keys = alert_checks._backups, ScheduleKeys(KEYS)
     async with new_site() as site:
-        monkeypatch.setattr(checks, "_backups", check_backups)
+        monkeypatch.setattr(alert_checks, "_backups", check_backups)
         store, slot = site.server.client(), time.time()
         await put(store, keys.services + "x", HostRecord("a").encode())
         await put(

@@ -13,7 +13,7 @@ from sheepfs.api.backups import history
 from sheepfs.api.backups.retention import Keep
 from sheepfs.api.hypervisor.guests import Hypervisor
 from sheepfs.api.schedules import leases, manage, running, status, taking
-from sheepfs.api.schedules.service import Scheduler
+from sheepfs.api.services.scheduler import Scheduler
 from sheepfs.core.errors import UnreachableError
 from sheepfs.tasks import plain_errors
 

@@ -18,8 +18,8 @@ from sheepfs.api.backups.retention import Keep, surplus, surplus_despite_false_d
 from sheepfs.api.backups.sealing import Key
 from sheepfs.api.backups.store import DamagedError, DeniedError
 from sheepfs.api.backups.versions import PastStore
-from sheepfs.api.feedback import SHOW_NOTE
 from sheepfs.core.zstd import zstd_module
+from sheepfs.feedback import SHOW_NOTE
 
 NOW, DAY = time.time(), 86400
 KEEP = Keep(daily=7, weekly=4)

@@ -16,9 +16,9 @@ from sheepfs.api.alerts.ledger import Alert, Ledger
 from sheepfs.api.alerts.receivers import ReceiverRecord
 from sheepfs.api.backups import restoring, targets
 from sheepfs.api.backups.history import LastBackup
-from sheepfs.api.feedback import progress
 from sheepfs.api.schedules.records import RunRecord, ScheduleKeys, ScheduleRecord
 from sheepfs.api.text import moment
+from sheepfs.feedback import progress
 
 SECRET = "hunter2"
 TAKEN, FAILED = 1.7e9, 1.8e9

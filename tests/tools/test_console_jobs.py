@@ -12,8 +12,8 @@ from console.changes import Done, Later
 from console.jobs import MOST, SHOWN_S
 from fakes.memory_console import memory_console
 from sheepfs.api import console_users
-from sheepfs.api.feedback import note
 from sheepfs.core.errors import UsageError
+from sheepfs.feedback import note
 
 
 @pytest.fixture

@@ -19,8 +19,8 @@ from ebs.api import Api
 from ebs.resources import GIB, Service
 from fakes.aws_client import KEY, SECRET, AwsClient
 from fakes.memory_host import VM1, MemoryHost
-from sheepfs.api.access_keys import create_key, delete_key
-from sheepfs.api.ebs_records import EbsSettings
+from sheepfs.api.ebs.access_keys import create_key, delete_key
+from sheepfs.api.ebs.records import EbsSettings
 from sheepfs.callbacks import read_bytes
 from sheepfs.core.errors import OutcomeUnknownError, RetryableError
 from sheepfs.core.kv import Delete, Put, Transaction

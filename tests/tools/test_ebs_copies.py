@@ -16,10 +16,10 @@ from e2e.soak import slow
 from ebs.other_region import OtherRegion, RegionRefusedError
 from fakes.aws_client import KEY, SECRET
 from fakes.sheepctl_bench import Bench
-from sheepfs.api import snapshot_pull
-from sheepfs.api.ebs_records import RegionRecord
-from sheepfs.api.pending_snapshots import BLOCK, LOOK_S
-from sheepfs.api.regions import add_region
+from sheepfs.api.ebs import snapshot_pull
+from sheepfs.api.ebs.pending_snapshots import BLOCK, LOOK_S
+from sheepfs.api.ebs.records import RegionRecord
+from sheepfs.api.ebs.regions import add_region
 from sheepfs.core.errors import RetryableError
 from tools.test_ebs_actions import Shop, in_shop
 from tools.test_ebs_direct import Direct, block

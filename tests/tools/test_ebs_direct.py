@@ -23,9 +23,9 @@ from ebs.resources import GIB, Service
 from ebs.writer_turns import WriterTurns
 from fakes.aws_client import AwsClient, read, signed_by_path
 from sheepfs.api import vdis
-from sheepfs.api.ebs_records import EbsSettings
-from sheepfs.api.pending_snapshots import BLOCK, LOOK_S
-from sheepfs.api.snapshot_cache import KNOWN_S
+from sheepfs.api.ebs.pending_snapshots import BLOCK, LOOK_S
+from sheepfs.api.ebs.records import EbsSettings
+from sheepfs.api.ebs.snapshot_cache import KNOWN_S
 from sheepfs.callbacks import read_bytes
 from sheepfs.core.errors import ObjectNotFoundError, OutcomeUnknownError
 from sheepfs.replication.object_reader import ObjectReader

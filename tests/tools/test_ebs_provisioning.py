@@ -7,14 +7,15 @@ from dataclasses import replace
 import pytest
 import trio
 
-from sheepfs.api import provisioning, snapshots, vdis
-from sheepfs.api.changed_blocks import Block, allocated_blocks, changed_blocks, read_block
+from sheepfs.api import snapshots, vdis
 from sheepfs.api.client import Client
-from sheepfs.api.client_tokens import ClientToken, reserve_id
-from sheepfs.api.ebs_records import PendingFacts
-from sheepfs.api.pending_snapshots import BLOCK, PendingSnapshots
-from sheepfs.api.snapshot_cache import Images
-from sheepfs.api.snapshot_upload import NotPendingError, SnapshotUploads
+from sheepfs.api.ebs import provisioning
+from sheepfs.api.ebs.changed_blocks import Block, allocated_blocks, changed_blocks, read_block
+from sheepfs.api.ebs.client_tokens import ClientToken, reserve_id
+from sheepfs.api.ebs.pending_snapshots import BLOCK, PendingSnapshots
+from sheepfs.api.ebs.records import PendingFacts
+from sheepfs.api.ebs.snapshot_cache import Images
+from sheepfs.api.ebs.snapshot_upload import NotPendingError, SnapshotUploads
 from sheepfs.api.snapshots import get as get_snapshot
 from sheepfs.core.errors import ConflictError, UsageError
 from sim.test_holders import Two, tell_two

@@ -20,11 +20,11 @@ import trio.testing
 from e2e.soak import slow
 from fakes.one_node import one_node
 from fakes.waiting import wait_until
-from sheepfs.api.feedback import SHOW_NOTE
 from sheepfs.api.transfer import archives, compression, files
 from sheepfs.api.transfer.backup import backup, restore
 from sheepfs.api.transfer.images import export_image, import_image, import_pieces, import_stream
 from sheepfs.core.errors import SheepError, UsageError
+from sheepfs.feedback import SHOW_NOTE
 from sheepfs.volume.volume import Volume
 
 PROGRAMS = ("qemu-img", "qemu-nbd", "gzip", "xz", "bzip2", "zstd", "lz4", "tar", "zip")

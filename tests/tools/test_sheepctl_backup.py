@@ -15,7 +15,6 @@ import trio
 
 from fakes.one_node import Site, one_node
 from sheepfs.api import snapshots, vdis
-from sheepfs.api.feedback import SHOW_NOTE
 from sheepfs.api.transfer import files as transfer_files
 from sheepfs.api.transfer.backup import ORIGIN, backup, restore
 from sheepfs.api.transfer.backup_stream import AlteredError, BackupError, TruncatedError
@@ -30,6 +29,7 @@ from sheepfs.core.errors import (
     VdiExistsError,
     VdiNotFoundError,
 )
+from sheepfs.feedback import SHOW_NOTE
 from sheepfs.replication.object_reader import ObjectReader
 from sheepfs.volume.volume import Volume
 

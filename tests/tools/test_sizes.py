@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from sheepfs.api.units import format_size, parse_size
 from sheepfs.core.errors import UsageError
+from sheepfs.units import format_size, parse_size
 
 
 @pytest.mark.parametrize(

@@ -8,12 +8,12 @@ from hypothesis import strategies as st
 
 from fakes.snapshot_taker import KEYS
 from sheepctl.commandline.parser import build_parser
-from sheepfs.api import units
-from sheepfs.api.feedback import SHOW_NOTE
+from sheepfs import units
 from sheepfs.api.settings import RECOVERY
 from sheepfs.api.text import moment, time_of_day
 from sheepfs.core.errors import UsageError
 from sheepfs.core.records import NameRecord, SnapshotRecord
+from sheepfs.feedback import SHOW_NOTE
 
 SEEDED = settings(derandomize=True, max_examples=300, deadline=None)
 NOW = 1_800_000_000.0

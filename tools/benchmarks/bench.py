@@ -18,8 +18,8 @@ from pathlib import Path
 
 from benchmarks import bench_beside
 from benchmarks.fio_jobs import JOBS, MIB, Result, command, evaluate, in_use, lay_out
-from sheepfs.api.units import parse_size
 from sheepfs.core.errors import UsageError
+from sheepfs.units import parse_size
 
 SUBCOMMANDS = (
     "recovery",

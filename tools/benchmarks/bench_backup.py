@@ -28,9 +28,9 @@ from sheepctl.quickstart.processes import wait_for
 from sheepfs.api.backups.directory import DirectoryStore
 from sheepfs.api.backups.s3 import S3Store
 from sheepfs.api.backups.store import Store
-from sheepfs.api.units import format_size, parse_size
 from sheepfs.core.errors import UsageError
 from sheepfs.core.geometry import BLOCK_SIZE
+from sheepfs.units import format_size, parse_size
 
 SAMPLE_S = 0.01
 WAIT_S = 60

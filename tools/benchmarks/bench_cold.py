@@ -27,10 +27,10 @@ from benchmarks.fio_jobs import JOBS, Job, command, evaluate, in_use, moved_byte
 from benchmarks.machine_counters import read_counters
 from benchmarks.own_directory import place_for, run_in, say
 from sheepctl.quickstart.processes import StartError
-from sheepfs.api.units import parse_count, parse_duration, parse_size
 from sheepfs.core.geometry import OBJECT_SIZE, data_object, make_layer
 from sheepfs.core.stripes import Code
 from sheepfs.service import argument_type
+from sheepfs.units import parse_count, parse_duration, parse_size
 from storaged.cold.pack_format import pack_id
 from storaged.store.disk import DiskHealth
 from storaged.store.entry import StoredObject

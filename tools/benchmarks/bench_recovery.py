@@ -24,8 +24,8 @@ from benchmarks.fio_jobs import lay_out
 from benchmarks.own_directory import place_for, run_in, say
 from sheepctl.quickstart.local_cluster import LocalCluster
 from sheepctl.quickstart.processes import StartError, wait_for
-from sheepfs.api.units import format_size, parse_size
 from sheepfs.core.errors import UsageError
+from sheepfs.units import format_size, parse_size
 
 PATIENCE_S = 3600.0
 LOOK_EVERY_S = 0.5

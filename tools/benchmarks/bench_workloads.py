@@ -21,9 +21,9 @@ from benchmarks import postgres
 from benchmarks.own_directory import place_for, run_in, say
 from benchmarks.workload_runs import Run, Tally, run_fio, run_pgbench
 from benchmarks.workloads import ON_REQUEST, PGBENCH, WORKLOADS, LocalFiles, Testbed, Workload
-from sheepfs.api.units import format_size, parse_count, parse_duration, parse_size
 from sheepfs.core.geometry import OBJECT_SIZE
 from sheepfs.service import argument_type
+from sheepfs.units import format_size, parse_count, parse_duration, parse_size
 
 MOST_STEAL = 0.05
 ATTEMPTS = 4

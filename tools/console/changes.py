@@ -20,12 +20,10 @@ from sheepfs.api.analysis.node_groups import nowhere_to_go
 from sheepfs.api.backups import restoring, targets
 from sheepfs.api.client import Client
 from sheepfs.api.disks import LEAST_SIZE, read_bandwidth, read_iops, say_cold_policy, say_limits
-from sheepfs.api.feedback import SHOW_PROGRESS, Moved
 from sheepfs.api.hosts import known_host, maintain
 from sheepfs.api.session import Session
 from sheepfs.api.text import message
 from sheepfs.api.transfer.access import Access
-from sheepfs.api.units import format_size, parse_count, parse_duration, parse_new_size, parse_size
 from sheepfs.core.errors import (
     SheepError,
     SnapshotNotFoundError,
@@ -35,8 +33,10 @@ from sheepfs.core.errors import (
 )
 from sheepfs.core.names import DELETED, check_copies, check_vdi_name, full_name
 from sheepfs.core.records import VdiRecord
+from sheepfs.feedback import SHOW_PROGRESS, Moved
 from sheepfs.monitoring.logs import fields
 from sheepfs.tasks import first_error
+from sheepfs.units import format_size, parse_count, parse_duration, parse_new_size, parse_size
 
 if TYPE_CHECKING:
     from sheepfs.cluster.cluster import Cluster

@@ -13,8 +13,8 @@ from itertools import count
 import trio
 
 from console.changes import Done, Later, explain, tell
-from sheepfs.api.feedback import SHOW_NOTE
 from sheepfs.core.errors import UsageError
+from sheepfs.feedback import SHOW_NOTE
 
 MOST = 20
 """Jobs running at a time; also the failures that are shown, and the successes."""

@@ -11,8 +11,8 @@ from jinja2 import Environment, PackageLoader, StrictUndefined
 from console.pages import address_of, host_of
 from sheepfs.api.analysis.history import format_count
 from sheepfs.api.text import moment, printable, time_of_day
-from sheepfs.api.units import format_duration, format_size
 from sheepfs.core.names import folder_of
+from sheepfs.units import format_duration, format_size
 
 MEDIA_TYPES = {"css": "text/css", "js": "text/javascript", "svg": "image/svg+xml"}
 

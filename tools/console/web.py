@@ -55,10 +55,10 @@ from console.transfers import Transfers
 from console.uploads import Uploads
 from sheepfs.api.analysis.history import pace
 from sheepfs.api.disks import say_cold_policy
-from sheepfs.api.feedback import SHOW_NOTE
-from sheepfs.api.units import parse_count
 from sheepfs.core.curves import HOUR, SPANS, Span
 from sheepfs.core.errors import SheepError, UsageError
+from sheepfs.feedback import SHOW_NOTE
+from sheepfs.units import parse_count
 
 log = logging.getLogger(__name__)
 

@@ -97,7 +97,7 @@ def build_parser() -> argparse.ArgumentParser:
 
 def _check(args: argparse.Namespace) -> None:
     """Check the endpoint, the region and zone names, and the mount. Raises UsageError."""
-    from sheepfs.api.ebs_settings import check_name
+    from sheepfs.api.ebs.settings import check_name
     from sheepfs.api.mounts import check_mount
 
     find_endpoint(args)
@@ -114,9 +114,9 @@ async def _main(args: argparse.Namespace) -> None:
     from ebs.api import Api
     from ebs.http_server import application
     from ebs.resources import Service
-    from sheepfs.api.ebs_settings import agree
+    from sheepfs.api.ebs.settings import agree
+    from sheepfs.api.ebs.snapshot_upload import PROGRAM
     from sheepfs.api.session import open_cluster
-    from sheepfs.api.snapshot_upload import PROGRAM
     from sheepfs.monitoring.exporter import Exporter
 
     with plain_errors(), stop_signals(log) as stopped:

@@ -18,7 +18,7 @@ from ebs.api_errors import ApiError
 from ebs.libvirt import Domain, look
 from ebs.qemu_machine import QemuMachine
 from sheepfs.api.attachments import attached_vdi
-from sheepfs.api.ebs_records import InstanceRecord, VolumeFacts, facts_of
+from sheepfs.api.ebs.records import InstanceRecord, VolumeFacts, facts_of
 from sheepfs.api.hypervisor.qmp import MonitorError, QemuError, SilentError, connected
 from sheepfs.core.ebs_ids import Ids
 from sheepfs.core.errors import MALFORMED, SheepError

@@ -11,9 +11,9 @@ from ebs import performance
 from ebs.api_errors import ApiError
 from ebs.resources import Call, Service, gib, no_volume
 from ebs.volume_actions import listed, wanted_facts, wanted_size
-from sheepfs.api import provisioning
+from sheepfs.api import vdis
 from sheepfs.api.attributes import edit_attributes
-from sheepfs.api.ebs_records import VolumeFacts, facts_of, with_facts
+from sheepfs.api.ebs.records import VolumeFacts, facts_of, with_facts
 
 FILTERS = {
     "modification-state": "ModificationState",
@@ -42,7 +42,7 @@ async def modify_volume(service: Service, call: Call) -> dict[str, Any]:
     call.checked()
     started = time.time()
     if size != record.size:
-        size = (await provisioning.grow(service.client, record.id, size)).size
+        size = (await vdis.grow(service.client, record.id, size)).size
     modification = {
         **_limits("Original", old, before),
         **_limits("Target", new, gib(size)),

@@ -7,8 +7,8 @@ from typing import TypeVar
 
 from ebs.api_errors import from_sheepfs
 from ebs.resources import Call, Service
-from sheepfs.api import client_tokens
-from sheepfs.api.client_tokens import ClientToken, TokenReusedError
+from sheepfs.api.ebs import client_tokens
+from sheepfs.api.ebs.client_tokens import ClientToken, TokenReusedError
 
 _T = TypeVar("_T")
 

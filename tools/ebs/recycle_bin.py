@@ -11,7 +11,7 @@ from ebs.filters import page
 from ebs.resources import Call, EbsVolume, Service, choose, description_or, no_snapshot, no_volume
 from ebs.snapshot_actions import describe as describe_snapshot
 from sheepfs.api import trash
-from sheepfs.api.ebs_records import VolumeFacts, facts_of
+from sheepfs.api.ebs.records import VolumeFacts, facts_of
 from sheepfs.core.ebs_ids import SNAPSHOT, VOLUME
 from sheepfs.core.errors import ProtocolError, VdiExistsError, VdiNotFoundError
 from sheepfs.core.names import snapshot_file

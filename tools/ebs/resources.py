@@ -17,7 +17,8 @@ from ebs.writer_turns import WriterTurns
 from sheepfs.api import vdis
 from sheepfs.api.attachments import users, wait_released
 from sheepfs.api.client import Client
-from sheepfs.api.ebs_records import (
+from sheepfs.api.ebs.pending_snapshots import PendingSnapshots
+from sheepfs.api.ebs.records import (
     PENDING,
     EbsSettings,
     SnapshotFacts,
@@ -25,10 +26,9 @@ from sheepfs.api.ebs_records import (
     facts_of,
     tags_among,
 )
+from sheepfs.api.ebs.snapshot_cache import Images
 from sheepfs.api.mounts import wait_visible
-from sheepfs.api.pending_snapshots import PendingSnapshots
 from sheepfs.api.records import SnapshotInfo, VdiInfo
-from sheepfs.api.snapshot_cache import Images
 from sheepfs.core.ebs_ids import SNAPSHOT, VOLUME
 from sheepfs.core.errors import VdiNotFoundError
 from sheepfs.core.records import ClusterConfig, SnapshotRecord, VdiRecord

@@ -32,7 +32,7 @@ redirect(
         "sheepctl.disks": "sheepfs.api.disks",
         "sheepctl.guest_agent": "sheepfs.api.hypervisor.guest_agent",
         "sheepctl.output:moment,time_of_day": "sheepfs.api.text",
-        "sheepctl.progress_bar:steps": "sheepfs.api.feedback",
+        "sheepctl.progress_bar:steps": "sheepfs.feedback",
         "sheepctl.transfer.access": "sheepfs.api.transfer.access",
         "sheepctl.transfer.backup": "sheepfs.api.transfer.backup",
         "sheepctl.transfer.backup_stream": "sheepfs.api.transfer.backup_stream",
@@ -41,6 +41,6 @@ redirect(
         "sheepctl.transfer.images": "sheepfs.api.transfer.images",
         "sheepctl.transfer.rescue_image": "sheepctl.offline.rescue_image",
         "sheepctl.typed_names": "sheepfs.api.names",
-        "sheepctl.units": "sheepfs.api.units",
+        "sheepctl.units": "sheepfs.units",
     }
 )

@@ -69,7 +69,7 @@ def _run(arguments: argparse.Namespace) -> int:
     from sheepctl.json_errors import WatchedOutput, print_error, streams_data
     from sheepctl.output import complain, say
     from sheepctl.progress_bar import HIDDEN, progress
-    from sheepfs.api.feedback import SHOW_NOTE, SHOW_PROGRESS
+    from sheepfs.feedback import SHOW_NOTE, SHOW_PROGRESS
     from sheepfs.tasks import first_error, notes_of
 
     logging.basicConfig(level=logging.CRITICAL)

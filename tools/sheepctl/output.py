@@ -10,8 +10,8 @@ from contextlib import contextmanager
 from typing import Any
 
 from sheepfs.api.text import message, printable
-from sheepfs.api.units import format_size
 from sheepfs.core.errors import SheepError, TerminalError, UsageError
+from sheepfs.units import format_size
 
 COLOURS = {"ok": "green", "degraded": "yellow", "down": "red", "active": "green"}
 

@@ -20,10 +20,10 @@ from collections.abc import Iterator, Sequence
 from typing import NoReturn
 
 from sheepctl import progress_bar
-from sheepfs.api.feedback import SHOW_PROGRESS
 from sheepfs.api.transfer import file_copy
 from sheepfs.core.names import split_name
 from sheepfs.core.quoting import printable, quoted
+from sheepfs.feedback import SHOW_PROGRESS
 from sheepfs.service import add_version
 
 _PRESERVE = ("mode", "ownership", "timestamps", "links", "context", "xattr", "all")

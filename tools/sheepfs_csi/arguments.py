@@ -13,10 +13,10 @@ from grpc import StatusCode
 
 from sheepfs.api import disks
 from sheepfs.api.platform_volumes import Order
-from sheepfs.api.units import parse_count
 from sheepfs.core.errors import UsageError
 from sheepfs.core.geometry import MAX_VDI_SIZE
 from sheepfs.core.names import check_copies
+from sheepfs.units import parse_count
 from sheepfs_csi.filesystems import DEFAULT_FILESYSTEM, FILESYSTEMS
 from sheepfs_csi.messages import AccessMode, Message
 from sheepfs_csi.status import CallError

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from grpc import StatusCode
 
-from sheepfs.api import platform_volumes, provisioning, snapshots, vdis
+from sheepfs.api import platform_volumes, snapshots, vdis
 from sheepfs.api.records import SnapshotInfo, VdiInfo
 from sheepfs.core.errors import UsageError, VdiNotFoundError
 from sheepfs_csi.arguments import (
@@ -126,7 +126,7 @@ class Controller:
             if vdi.size > most:
                 raise CallError(StatusCode.OUT_OF_RANGE, f"{name} has {vdi.size} bytes already")
             if vdi.size < least:
-                vdi = self._run(provisioning.grow, vdi.id, least)
+                vdi = self._run(vdis.grow, vdi.id, least)
         # Also for a block volume: its loop device must be told.
         return {"capacity_bytes": vdi.size, "node_expansion_required": True}
 

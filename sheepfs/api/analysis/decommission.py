@@ -8,10 +8,10 @@ from typing import Any
 from sheepfs.api.analysis.hosts import Host, is_at
 from sheepfs.api.analysis.node_groups import holding, nowhere_to_go
 from sheepfs.api.session import Answers
-from sheepfs.api.units import format_size
 from sheepfs.core.clustermap import ClusterMap, NodeState
 from sheepfs.core.room import NEARLY_FULL, Room, room_of, rooms_by_class
 from sheepfs.metadata.etcd_identity import EtcdMember
+from sheepfs.units import format_size
 
 SAFE = 3
 """The fewest etcd members that tolerate one failure."""

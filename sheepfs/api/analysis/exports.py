@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from sheepfs.api.units import format_duration
+from sheepfs.units import format_duration
 
 
 def export_reasons(answers: Iterable[Mapping[str, Any]]) -> list[str]:

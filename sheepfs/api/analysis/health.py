@@ -16,10 +16,10 @@ from sheepfs.api.analysis.recovery import node_recoveries, sentence, whole_recov
 from sheepfs.api.analysis.restore_health import hold_lines, restore_stops
 from sheepfs.api.analysis.shortages import etcd_alarms, etcd_shortages, node_shortages
 from sheepfs.api.analysis.zones import zone_advice, zone_reasons
-from sheepfs.api.units import format_duration
 from sheepfs.core.clustermap import ClusterMap, Node, NodeState
 from sheepfs.core.room import FULL, NEARLY_FULL, Room, can_relieve, hot_rooms, room_of, writable
 from sheepfs.metadata.etcd_identity import EtcdMember
+from sheepfs.units import format_duration
 
 NO_ANSWER = "no answer"
 """Part of the error text for a node that timed out instead of refusing the connection."""

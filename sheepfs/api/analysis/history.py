@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from sheepfs.api.units import format_size
 from sheepfs.core.curves import DAY, MONTH, CurvePoint, Curves, Span
+from sheepfs.units import format_size
 
 LEAST_POINTS = 8
 """Fewer points are not enough for a forecast."""

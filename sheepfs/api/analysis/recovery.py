@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from sheepfs.api.units import format_duration
+from sheepfs.units import format_duration
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from sheepfs.api.units import format_size
 from sheepfs.core.geometry import OBJECT_SIZE
 from sheepfs.core.room import NEARLY_FULL, room_of
 from sheepfs.metadata.etcd_identity import EtcdMember
 from sheepfs.metadata.store import MAKE_ROOM
+from sheepfs.units import format_size
 
 ETCD_NEARLY_FULL = 0.8
 """Share of its quota; the same as in docs/prometheus-rules.yml."""

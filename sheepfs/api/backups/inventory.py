@@ -15,8 +15,8 @@ from sheepfs.api.backups.index import Piece
 from sheepfs.api.backups.points import Point
 from sheepfs.api.backups.repository import DATA, IN_FLIGHT, Repository, pack_name, page_name
 from sheepfs.api.backups.store import DamagedError, MissingError
-from sheepfs.api.feedback import note
 from sheepfs.core.errors import SheepError
+from sheepfs.feedback import note
 from sheepfs.tasks import for_each
 
 _MARK = "/damaged-"

@@ -20,7 +20,7 @@ from contextlib import suppress
 from sheepfs.api.backups.marking import Marks, is_ours
 from sheepfs.api.backups.repository import CONFIG, IN_FLIGHT, Listing, Repository, marker_name
 from sheepfs.api.backups.store import Bucket, DamagedError, Lock, MissingError, Versions, in_thread
-from sheepfs.api.feedback import progress
+from sheepfs.feedback import progress
 from sheepfs.tasks import for_each
 
 

@@ -11,12 +11,12 @@ from functools import reduce
 from operator import xor
 from typing import Self
 
-from sheepfs.api.feedback import note
 from sheepfs.api.names import candidates
 from sheepfs.api.text import moment
 from sheepfs.api.transfer.disk_settings import DiskSettings
 from sheepfs.core.errors import VdiNotFoundError
 from sheepfs.core.names import split_name
+from sheepfs.feedback import note
 
 
 @dataclass(frozen=True, slots=True)

@@ -40,9 +40,9 @@ from sheepfs.api.backups.store import (
     in_thread,
 )
 from sheepfs.api.backups.versions import is_overwritten
-from sheepfs.api.feedback import note, progress
 from sheepfs.api.text import command, moment
 from sheepfs.core.errors import SheepError, VdiNotFoundError
+from sheepfs.feedback import note, progress
 
 ABANDONED_AFTER_S = 86400.0
 """A backup that has stored nothing for this long is taken for dead."""

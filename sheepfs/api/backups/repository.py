@@ -32,8 +32,8 @@ from sheepfs.api.backups.store import (
     Store,
     in_thread,
 )
-from sheepfs.api.feedback import note
 from sheepfs.core.errors import MALFORMED, SheepError, UsageError, VdiNotFoundError
+from sheepfs.feedback import note
 from sheepfs.tasks import for_each
 
 FORMAT = 1

@@ -26,7 +26,6 @@ from sheepfs.api.backups.reading import read_point
 from sheepfs.api.backups.repository import Repository
 from sheepfs.api.backups.store import DamagedError
 from sheepfs.api.client import Client
-from sheepfs.api.feedback import note, progress
 from sheepfs.api.text import command
 from sheepfs.api.transfer import digests, switching
 from sheepfs.api.transfer.access import (
@@ -39,7 +38,6 @@ from sheepfs.api.transfer.access import (
 from sheepfs.api.transfer.files import check_target, new_file, write_at
 from sheepfs.api.transfer.images import incoming
 from sheepfs.api.transfer.switching import free_tag, is_same
-from sheepfs.api.units import format_size
 from sheepfs.core.backend import OpenVolume
 from sheepfs.core.errors import (
     ConflictError,
@@ -47,6 +45,8 @@ from sheepfs.core.errors import (
     VdiNotFoundError,
 )
 from sheepfs.core.geometry import OBJECT_SIZE
+from sheepfs.feedback import note, progress
+from sheepfs.units import format_size
 
 UPDATED = switching.UPDATED
 _BY_UPDATE = {UPDATED: "1"}

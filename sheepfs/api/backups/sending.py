@@ -17,11 +17,9 @@ from sheepfs.api.backups.repository import Listing, Repository
 from sheepfs.api.backups.source import Source
 from sheepfs.api.backups.writing import Base, BaseLostError, write_point
 from sheepfs.api.client import Client
-from sheepfs.api.feedback import note, progress
 from sheepfs.api.records import SnapshotInfo
 from sheepfs.api.transfer import digests
 from sheepfs.api.transfer.access import Access, ImageInfo
-from sheepfs.api.units import format_size
 from sheepfs.api.vdis import Ref
 from sheepfs.cluster.birth import Birth
 from sheepfs.core.errors import (
@@ -31,6 +29,8 @@ from sheepfs.core.errors import (
     VdiNotFoundError,
 )
 from sheepfs.core.names import INTERNAL
+from sheepfs.feedback import note, progress
+from sheepfs.units import format_size
 
 TAKEN_FOR = INTERNAL + "backup"
 """Attribute of a snapshot that `run` took: the name of the target."""

@@ -17,10 +17,10 @@ from sheepfs.api.backups import index, verifying
 from sheepfs.api.backups.repository import Repository, pack_name, page_name
 from sheepfs.api.backups.store import DamagedError
 from sheepfs.api.backups.writing import Base, BaseLostError
-from sheepfs.api.feedback import note
 from sheepfs.api.transfer import digests
 from sheepfs.api.transfer.digests import EMPTY_TABLE, PAGE_OBJECTS, UNREADABLE, WHOLE_PAGE
 from sheepfs.core.geometry import BLOCKS_PER_OBJECT
+from sheepfs.feedback import note
 from sheepfs.volume.stored_image import Change, Image
 
 AUDIT_CYCLE_S = 30 * 86400

@@ -11,10 +11,10 @@ from sheepfs.api.backups.inventory import Inventory, mark, mark_name
 from sheepfs.api.backups.points import Point, by_disk
 from sheepfs.api.backups.repository import IN_FLIGHT, Repository, pack_name, page_name
 from sheepfs.api.backups.store import DamagedError
-from sheepfs.api.feedback import Moved, note, progress
 from sheepfs.api.transfer import digests
 from sheepfs.api.transfer.digests import SUM_BYTES
 from sheepfs.core.errors import SheepError
+from sheepfs.feedback import Moved, note, progress
 from sheepfs.tasks import for_each
 
 _IS_ZERO = b"\1".ljust(256, b"\0")

@@ -16,8 +16,8 @@ from sheepfs.api.backups.store import (
     Store,
     Version,
 )
-from sheepfs.api.feedback import note
 from sheepfs.api.text import moment
+from sheepfs.feedback import note
 
 
 def is_overwritten(bucket: Bucket, name: str, history: Sequence[Version]) -> bool:

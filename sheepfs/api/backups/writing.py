@@ -21,9 +21,9 @@ from sheepfs.api.backups.repository import (
     piece_label,
 )
 from sheepfs.api.backups.store import DamagedError
-from sheepfs.api.feedback import Moved
 from sheepfs.core.errors import SheepError
 from sheepfs.core.geometry import BLOCK_SIZE
+from sheepfs.feedback import Moved
 from sheepfs.tasks import for_each, in_order, plain_errors
 from sheepfs.volume.stored_image import Change, Image
 

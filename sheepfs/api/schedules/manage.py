@@ -17,7 +17,6 @@ from sheepfs.api import snapshots, vdis
 from sheepfs.api.backups import restoring, targets
 from sheepfs.api.backups.retention import Keep
 from sheepfs.api.client import Client
-from sheepfs.api.feedback import note
 from sheepfs.api.schedules import leases, offsite, status
 from sheepfs.api.schedules.calendar import DAYS, parse_days, parse_times, parse_zone
 from sheepfs.api.schedules.outcome import Outcome
@@ -26,6 +25,7 @@ from sheepfs.api.schedules.running import opened
 from sheepfs.api.schedules.status import Status
 from sheepfs.core.errors import UsageError, VdiExistsError
 from sheepfs.core.quoting import excerpt
+from sheepfs.feedback import note
 from sheepfs.metadata.transactions import Draft
 
 MAX_LAG_S = 26 * 3600

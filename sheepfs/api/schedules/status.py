@@ -16,9 +16,9 @@ from sheepfs.api.schedules.records import (
     ScheduleRecord,
 )
 from sheepfs.api.text import moment
-from sheepfs.api.units import format_duration
 from sheepfs.core.errors import UsageError
 from sheepfs.core.record_format import Record
+from sheepfs.units import format_duration
 
 GRACE_S = 900
 """A run is overdue when it has not started this long after its slot."""

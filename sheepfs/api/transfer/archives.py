@@ -25,7 +25,7 @@ from typing import Any, cast
 from sheepfs.api.transfer.file_copy import CHUNK
 from sheepfs.api.transfer.image_formats import ImageError, shown
 from sheepfs.api.transfer.sources import Chunk, FileRange, Source
-from sheepfs.api.units import format_size
+from sheepfs.units import format_size
 
 MAX_MEMBERS = 10_000
 MAX_INDEX_BYTES = 32 << 20

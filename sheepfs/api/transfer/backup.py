@@ -17,7 +17,6 @@ from functools import partial
 
 import trio
 
-from sheepfs.api.feedback import Moved, note, progress
 from sheepfs.api.text import command, printable
 from sheepfs.api.transfer import digests
 from sheepfs.api.transfer.access import (
@@ -62,13 +61,14 @@ from sheepfs.api.transfer.image_formats import FORMATS, HEAD, identify, shown
 from sheepfs.api.transfer.images import incoming, read_exactly
 from sheepfs.api.transfer.switching import NewState, replacement, settle
 from sheepfs.api.transfer.verification import Unreadable
-from sheepfs.api.units import format_size
 from sheepfs.callbacks import read_bytes
 from sheepfs.core.backend import OpenVolume
 from sheepfs.core.errors import CorruptError, SheepError, UsageError
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
 from sheepfs.core.names import check_tag, split_name
+from sheepfs.feedback import Moved, note, progress
 from sheepfs.tasks import in_order
+from sheepfs.units import format_size
 from sheepfs.volume.stored_image import Change, Image
 
 _BATCH = 1 << 20

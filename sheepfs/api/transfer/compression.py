@@ -14,9 +14,9 @@ from typing import Any, Protocol
 
 from sheepfs.api.transfer.image_formats import ImageError, shown
 from sheepfs.api.transfer.sources import Source
-from sheepfs.api.units import format_size
 from sheepfs.core.wire import Buffer
 from sheepfs.core.zstd import zstd_module
+from sheepfs.units import format_size
 
 MAX_WINDOW_BYTES = 256 << 20
 """Of one decompressor: enough for `xz -9` and `zstd --ultra -22`."""

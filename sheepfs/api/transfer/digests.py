@@ -24,14 +24,12 @@ from sheepfs.core import withheld
 from sheepfs.core.checksums import block_digests
 from sheepfs.core.errors import CorruptError, ObjectNotFoundError, UsageError
 from sheepfs.core.geometry import BLOCK_SIZE, BLOCKS_PER_OBJECT, OBJECT_SIZE, split
-from sheepfs.core.names import INTERNAL
+from sheepfs.core.names import DIGEST as DIGEST
 from sheepfs.core.runs import ranges, set_bits
 from sheepfs.core.wire import Buffer
 from sheepfs.tasks import for_each
 from sheepfs.volume.stored_image import Image
 
-DIGEST = INTERNAL + "digest"
-"""Attribute of a snapshot: its digest, once a backup or a restore has needed it."""
 PAGE_OBJECTS = 256
 """Each GiB, a page of a backup's index, has a digest of its own."""
 WHOLE_PAGE = (1 << PAGE_OBJECTS) - 1

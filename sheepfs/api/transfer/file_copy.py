@@ -17,9 +17,9 @@ import fcntl
 import os
 from collections.abc import Iterator
 
-from sheepfs.api.feedback import Moved, progress
 from sheepfs.core.geometry import OBJECT_SIZE
 from sheepfs.core.wire import Buffer
+from sheepfs.feedback import Moved, progress
 from sheepfs.mount.mountpoint import is_sheepfs
 
 CHUNK = OBJECT_SIZE

@@ -17,9 +17,9 @@ import trio
 
 from sheepfs.api.text import printable
 from sheepfs.api.transfer.file_copy import CHUNK, pwrite_all
-from sheepfs.api.units import format_size
 from sheepfs.core.errors import SheepError, UsageError
 from sheepfs.core.wire import Buffer
+from sheepfs.units import format_size
 
 STREAM = "-"
 """The file name that means standard input or output."""

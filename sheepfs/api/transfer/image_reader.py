@@ -11,7 +11,6 @@ from functools import partial
 
 import trio
 
-from sheepfs.api.feedback import Moved, progress
 from sheepfs.api.text import printable
 from sheepfs.api.transfer import image_formats as formats
 from sheepfs.api.transfer.access import chunks
@@ -30,6 +29,7 @@ from sheepfs.api.transfer.sources import FileRange, Piece, Source
 from sheepfs.api.transfer.unpacking import CheckedImage, Unpacker, naming
 from sheepfs.core.errors import UsageError
 from sheepfs.core.names import check_vdi_size
+from sheepfs.feedback import Moved, progress
 
 Receive = Callable[[], Awaitable[bytes]]
 """Returns the next bytes of a stream; empty at its end."""

@@ -10,7 +10,6 @@ from functools import partial
 
 import trio
 
-from sheepfs.api.feedback import Moved, note, progress
 from sheepfs.api.transfer.access import (
     IN_FLIGHT,
     Access,
@@ -46,11 +45,12 @@ from sheepfs.api.transfer.image_formats import (
 from sheepfs.api.transfer.image_reader import ImageReader, Input, Receive, open_image_file
 from sheepfs.api.transfer.qemu import require, write_image
 from sheepfs.api.transfer.sources import Piece as Piece
-from sheepfs.api.units import format_size
 from sheepfs.core.errors import HeldElsewhereError, SheepError, UsageError, VdiNotFoundError
 from sheepfs.core.names import check_copies, check_vdi_size, split_name
 from sheepfs.core.wire import Buffer
+from sheepfs.feedback import Moved, note, progress
 from sheepfs.tasks import in_order
+from sheepfs.units import format_size
 from sheepfs.volume.stored_image import Change
 
 _ZEROS = bytes(1 << 20)

@@ -15,12 +15,12 @@ from typing import NamedTuple
 
 import trio
 
-from sheepfs.api.feedback import note
 from sheepfs.api.transfer.access import Access, ImageInfo
 from sheepfs.api.transfer.disk_settings import DiskSettings
 from sheepfs.core.backend import OpenVolume
 from sheepfs.core.errors import CorruptError, ObjectNotFoundError, SheepError, VdiNotFoundError
 from sheepfs.core.names import INTERNAL, is_internal
+from sheepfs.feedback import note
 
 UPDATED = INTERNAL + "updated"
 """Attribute of a snapshot that an update from a target left, and that the next one removes."""

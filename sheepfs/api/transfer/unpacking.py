@@ -20,7 +20,6 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
 
-from sheepfs.api.feedback import note
 from sheepfs.api.transfer import image_formats as formats
 from sheepfs.api.transfer.access import without_zeros
 from sheepfs.api.transfer.archives import Member, join_chunks, tar_members, zip_members
@@ -31,6 +30,7 @@ from sheepfs.api.transfer.image_formats import AS_RAW, HEAD, SECTOR, ImageError,
 from sheepfs.api.transfer.image_headers import Ranges, check_image
 from sheepfs.api.transfer.sources import FileRange, Piece, Source
 from sheepfs.core.errors import UsageError
+from sheepfs.feedback import note
 
 MAX_DEPTH = 4
 """Compressors and archives around a disk."""

@@ -111,7 +111,7 @@ def seconds(minimum: float) -> Callable[[str], float]:
     """Return an argparse type for a time in seconds."""
 
     def parse(text: str) -> float:
-        from sheepfs.api.units import parse_duration
+        from sheepfs.units import parse_duration
 
         found = parse_duration(text, "time", unit="s")
         if not minimum <= found <= 86400:
@@ -125,7 +125,7 @@ def duration_in(unit: str) -> Callable[[str], float]:
     """Return an argparse type for a time in `unit` (`ms`, `s`, `d`), unless another is typed."""
 
     def parse(text: str) -> float:
-        from sheepfs.api.units import parse_duration
+        from sheepfs.units import parse_duration
 
         return round(parse_duration(text, "time", unit) / parse_duration("1", unit=unit), 9)
 
@@ -134,7 +134,7 @@ def duration_in(unit: str) -> Callable[[str], float]:
 
 @argument_type
 def _integer(text: str) -> int:
-    from sheepfs.api.units import MAX_INTEGER, parse_count
+    from sheepfs.units import MAX_INTEGER, parse_count
 
     # The command knows the range, and says it.
     return parse_count(text, least=-MAX_INTEGER)

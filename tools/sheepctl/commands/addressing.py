@@ -9,10 +9,10 @@ from sheepfs.api import snapshots, vdis
 from sheepfs.api.client import Client
 from sheepfs.api.names import check_snapshot_names, find_either, find_id
 from sheepfs.api.records import SnapshotInfo, VdiInfo
-from sheepfs.api.units import parse_count
 from sheepfs.api.vdis import Ref
 from sheepfs.core.errors import UsageError
 from sheepfs.core.names import full_name
+from sheepfs.units import parse_count
 
 
 def literal(arguments: Namespace, text: str) -> Ref | None:

@@ -109,7 +109,7 @@ async def alert_test(arguments: Namespace) -> int:
 
 async def alert_serve(arguments: Namespace) -> int:
     # Imported late: the other commands need none of it.
-    from sheepfs.api.alerts.service import serve
+    from sheepfs.api.services.alerter import serve
     from sheepfs.http_service import stop_signals
     from sheepfs.monitoring.logs import log_to_stderr
     from sheepfs.service import notify

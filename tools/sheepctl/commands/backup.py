@@ -21,9 +21,9 @@ from sheepfs.api.backups.store import DamagedError, S3Access
 from sheepfs.api.client import Client, open_client
 from sheepfs.api.names import is_incoming, mount_name
 from sheepfs.api.text import command, moment, printable
-from sheepfs.api.units import format_size, parse_since
 from sheepfs.core.errors import SheepError, UsageError, VdiExistsError
 from sheepfs.service import share_one_heap
+from sheepfs.units import format_size, parse_since
 
 _Item = TypeVar("_Item")
 

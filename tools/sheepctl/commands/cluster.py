@@ -21,17 +21,17 @@ from sheepfs.api.health import ClusterStatus, check_consistency, get_recovery, g
 from sheepfs.api.session import Answers, Session, open_cluster, open_session
 from sheepfs.api.settings import RECOVERY, SECURITY
 from sheepfs.api.text import printable
-from sheepfs.api.units import (
+from sheepfs.core.errors import TerminalError, UsageError
+from sheepfs.core.geometry import describe_oid
+from sheepfs.core.records import RecoveryRecord
+from sheepfs.service import go_first_without_memory
+from sheepfs.units import (
     format_duration,
     format_size,
     is_unlimited,
     parse_duration,
     parse_rate,
 )
-from sheepfs.core.errors import TerminalError, UsageError
-from sheepfs.core.geometry import describe_oid
-from sheepfs.core.records import RecoveryRecord
-from sheepfs.service import go_first_without_memory
 
 SHOWN = 20
 """Objects of each kind that `cluster check` lists as text; JSON has all."""

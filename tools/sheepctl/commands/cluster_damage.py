@@ -10,8 +10,8 @@ from sheepctl.output import answer, print_table
 from sheepfs.api.analysis.damage_search import OUTDATED, UNAVAILABLE
 from sheepfs.api.damage import DamagedFile, DamageReport, accept_outdated, list_damage
 from sheepfs.api.session import open_cluster
-from sheepfs.api.units import format_size
 from sheepfs.service import go_first_without_memory
+from sheepfs.units import format_size
 
 SHOWN = 5
 """Ranges of each file; --json gives all."""

@@ -14,10 +14,10 @@ from sheepfs.api.losses import LINKS_S as LINKS_S
 from sheepfs.api.losses import accept_loss, assess_loss
 from sheepfs.api.losses import token_of as token_of
 from sheepfs.api.text import moment
-from sheepfs.api.units import format_size
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.geometry import OBJECT_SIZE
 from sheepfs.service import go_first_without_memory
+from sheepfs.units import format_size
 
 
 async def cluster_recover(arguments: Namespace) -> int:

@@ -13,8 +13,8 @@ from sheepctl.output import answer, confirm, or_dash, print_table, say, size_or_
 from sheepfs.api import cold_deletion, cold_pools
 from sheepfs.api.cold_pools import ColdPoolInfo, ColdStatus, Packing, Plan
 from sheepfs.api.session import open_session
-from sheepfs.api.units import format_duration, parse_duration
 from sheepfs.core.errors import UsageError
+from sheepfs.units import format_duration, parse_duration
 
 
 def _after_s(arguments: Namespace) -> float | None:

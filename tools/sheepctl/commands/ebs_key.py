@@ -6,8 +6,8 @@ import shlex
 from argparse import Namespace
 
 from sheepctl.output import answer, print_facts, print_json, print_list, read_secret
-from sheepfs.api.access_keys import all_keys, create_key, delete_key
-from sheepfs.api.ebs_records import SETTINGS, EbsSettings
+from sheepfs.api.ebs.access_keys import all_keys, create_key, delete_key
+from sheepfs.api.ebs.records import SETTINGS, EbsSettings
 from sheepfs.api.session import open_session
 from sheepfs.api.text import moment
 from sheepfs.core.errors import UsageError

@@ -6,8 +6,8 @@ from argparse import Namespace
 from pathlib import Path
 
 from sheepctl.output import answer, print_list, read_secret
-from sheepfs.api.ebs_records import RegionRecord
-from sheepfs.api.regions import add_region, all_regions, remove_region
+from sheepfs.api.ebs.records import RegionRecord
+from sheepfs.api.ebs.regions import add_region, all_regions, remove_region
 from sheepfs.api.session import open_session
 from sheepfs.core.errors import UsageError
 from sheepfs.identity.files import read_pem

@@ -11,8 +11,8 @@ from sheepctl.output import print_json
 from sheepfs.api.events import Event, follow_events, list_events
 from sheepfs.api.session import open_session
 from sheepfs.api.text import moment, printable
-from sheepfs.api.units import format_duration, parse_since
 from sheepfs.core.records import EventRecord
+from sheepfs.units import format_duration, parse_since
 
 WORTH_A_MARK = ("warning", "error", "critical")
 

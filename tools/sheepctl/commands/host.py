@@ -14,11 +14,11 @@ from sheepfs.api.hosts import LONGEST_MAINTENANCE_S, all_hosts, known_host, main
 from sheepfs.api.nodes import StopCheck
 from sheepfs.api.session import open_session
 from sheepfs.api.text import printable
-from sheepfs.api.units import format_duration, parse_duration
 from sheepfs.core.errors import UsageError
 from sheepfs.identity.roles import Role
 from sheepfs.metadata.store import parse_endpoints
 from sheepfs.net.transport import TCP
+from sheepfs.units import format_duration, parse_duration
 
 
 async def host_list(arguments: Namespace) -> int:

@@ -23,12 +23,12 @@ from sheepfs.api.analysis.shard_gaps import ShardGaps
 from sheepfs.api.hosts import hosts_with
 from sheepfs.api.nodes import silent_nodes
 from sheepfs.api.session import Session, open_session
-from sheepfs.api.units import format_duration, parse_duration
 from sheepfs.core.errors import UnreachableError, UsageError, VdiNotFoundError
 from sheepfs.core.kv import Put, Transaction
 from sheepfs.core.records import Purpose
 from sheepfs.core.stripes import COLD_POOLS
 from sheepfs.metadata.store import NO_ANSWER, LeaseGoneError, leased
+from sheepfs.units import format_duration, parse_duration
 
 LONGEST_S = 900.0
 """Below TimeoutStopSec of sheepfs-linger.service."""

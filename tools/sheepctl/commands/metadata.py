@@ -32,10 +32,10 @@ from sheepfs.api.transfer.foreign_files import (
     read_stream,
     write_file,
 )
-from sheepfs.api.units import format_size
 from sheepfs.core.errors import ProtocolError, SheepError, UsageError
 from sheepfs.core.metadata_export import EPOCH_GAP, Export, check_start
 from sheepfs.metadata.transfer import accept, export_metadata, import_metadata, propose_acceptance
+from sheepfs.units import format_size
 from storaged.offline.offline_directory import OfflineDirectory
 from storaged.offline.salvage import Salvage
 

@@ -25,13 +25,13 @@ from sheepfs.api.nodes import (
 from sheepfs.api.session import open_session
 from sheepfs.api.settings import DAY_S, FLAPPING, HUNG_DISKS, QUARANTINE
 from sheepfs.api.text import moment, time_of_day
-from sheepfs.api.units import format_duration, parse_count, parse_duration, parse_number
 from sheepfs.core.clustermap import NodeState
 from sheepfs.core.errors import UsageError
 from sheepfs.core.outliers import SLOW_FACTOR
 from sheepfs.core.records import (
     MAX_WEIGHT,
 )
+from sheepfs.units import format_duration, parse_count, parse_duration, parse_number
 
 
 def print_nodes(rows: list[dict[str, Any]]) -> None:

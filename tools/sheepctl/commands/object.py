@@ -8,7 +8,6 @@ from typing import Any
 from sheepctl.output import print_facts, print_json, print_table
 from sheepfs.api.names import find_either
 from sheepfs.api.session import ask_node, open_cluster
-from sheepfs.api.units import format_size, parse_offset
 from sheepfs.core.clustermap import ClusterMap
 from sheepfs.core.errors import UsageError
 from sheepfs.core.geometry import (
@@ -23,6 +22,7 @@ from sheepfs.core.records import SnapshotRecord
 from sheepfs.core.wire import Op
 from sheepfs.replication.object_reader import ObjectReader
 from sheepfs.tasks import gather
+from sheepfs.units import format_size, parse_offset
 from sheepfs.volume.stored_image import Image
 
 

@@ -15,10 +15,10 @@ from sheepctl.progress_bar import progress
 from sheepfs.api.names import mount_name
 from sheepfs.api.text import excerpt, moment, printable
 from sheepfs.api.transfer.foreign_files import check_target, new_file
-from sheepfs.api.units import format_size
 from sheepfs.core.errors import UsageError, VdiNotFoundError
 from sheepfs.core.geometry import OBJECT_SIZE, tag_of
 from sheepfs.core.metadata_export import NamedMap, named_maps
+from sheepfs.units import format_size
 from storaged.offline.offline_directory import OfflineDirectory
 from storaged.offline.salvage import Salvage
 from storaged.offline.storedmap import StoredMap, map_layers, read_map

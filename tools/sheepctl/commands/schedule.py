@@ -16,15 +16,15 @@ from sheepctl.output import answer, complain, print_list, say
 from sheepfs.api.backups.retention import Keep
 from sheepfs.api.client import open_client
 from sheepfs.api.connection import connect_async
-from sheepfs.api.feedback import SHOW_NOTE, SHOW_PROGRESS
 from sheepfs.api.hypervisor import guests
 from sheepfs.api.schedules import manage, running, status
-from sheepfs.api.schedules.service import Scheduler
+from sheepfs.api.services.scheduler import Scheduler
 from sheepfs.api.text import moment
-from sheepfs.api.units import format_duration, parse_duration
+from sheepfs.feedback import SHOW_NOTE, SHOW_PROGRESS
 from sheepfs.monitoring.exporter import Exporter
 from sheepfs.monitoring.logs import log_to_stderr
 from sheepfs.service import notify, share_one_heap
+from sheepfs.units import format_duration, parse_duration
 
 
 async def schedule_add(arguments: Namespace) -> int:

@@ -13,9 +13,9 @@ from sheepfs.api.scrub import DamagedObject, NodeScrub, get_scrub_status, scrub_
 from sheepfs.api.session import open_cluster, open_session
 from sheepfs.api.settings import DAY_S, MIN_RATE, SCRUB, SCRUB_DAYS
 from sheepfs.api.text import excerpt, moment, printable
-from sheepfs.api.units import format_size, parse_duration, parse_rate
 from sheepfs.core.errors import UsageError
 from sheepfs.core.geometry import BLOCK_SIZE
+from sheepfs.units import format_size, parse_duration, parse_rate
 
 
 async def scrub_status(arguments: Namespace) -> int:

@@ -26,10 +26,10 @@ from sheepfs.api.analysis.ancestry import draw
 from sheepfs.api.client import Client, open_client
 from sheepfs.api.records import SnapshotInfo
 from sheepfs.api.text import moment, printable
-from sheepfs.api.units import format_size, parse_until
 from sheepfs.core.errors import SnapshotNotFoundError, UsageError
 from sheepfs.core.names import check_tag
 from sheepfs.metadata.trash_records import TRASH_KEEP_S
+from sheepfs.units import format_size, parse_until
 
 NONE_YET = "No snapshots yet. Take one: sheepctl vdi snapshot vm1 --tag daily"
 

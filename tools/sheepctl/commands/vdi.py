@@ -31,12 +31,12 @@ from sheepfs.api.disks import (
 from sheepfs.api.names import vdi_only
 from sheepfs.api.records import Deleted, SpaceUsed, VdiCold, VdiInfo
 from sheepfs.api.text import command, moment, printable
-from sheepfs.api.units import format_size, is_relative, parse_new_size
 from sheepfs.api.vdis import Ref
 from sheepfs.core.errors import UsageError, VdiNotFoundError
 from sheepfs.core.names import check_copies, check_tag, check_vdi_name, snapshot_file
 from sheepfs.core.records import VdiRecord
 from sheepfs.metadata.trash_records import TRASH_KEEP_S
+from sheepfs.units import format_size, is_relative, parse_new_size
 
 
 def _facts(vdi: VdiInfo) -> dict[str, Any]:

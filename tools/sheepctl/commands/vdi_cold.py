@@ -10,8 +10,8 @@ from sheepctl.output import answer
 from sheepfs.api import cold_policies, cold_pools, vdis
 from sheepfs.api.client import open_client
 from sheepfs.api.disks import say_cold_policy
-from sheepfs.api.units import parse_duration
 from sheepfs.core.errors import UsageError
+from sheepfs.units import parse_duration
 
 
 async def vdi_cold(arguments: Namespace) -> int:

@@ -25,8 +25,8 @@ from sheepfs.api.transfer.images import (
     export_image,
     import_image,
 )
-from sheepfs.api.units import format_size
 from sheepfs.service import share_one_heap
+from sheepfs.units import format_size
 
 Outcome: TypeAlias = Imported | Exported | BackedUp | Restored | Differences
 

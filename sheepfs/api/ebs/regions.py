@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import re
 
-from sheepfs.api.ebs_records import SETTINGS, EbsSettings, RegionRecord
-from sheepfs.api.ebs_settings import check_name
+from sheepfs.api.ebs.records import SETTINGS, EbsSettings, RegionRecord
+from sheepfs.api.ebs.settings import check_name
 from sheepfs.core.errors import UsageError, VdiNotFoundError
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.transactions import Draft

@@ -14,9 +14,9 @@ import time
 from datetime import datetime
 from fractions import Fraction
 
-from sheepfs.api.feedback import note
 from sheepfs.core.errors import UsageError
 from sheepfs.core.quoting import excerpt
+from sheepfs.feedback import note
 
 MAX_INTEGER = (1 << 63) - 1
 """Of sizes and counts: what the wire format and etcd can hold."""

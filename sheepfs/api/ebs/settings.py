@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Any
 
-from sheepfs.api.ebs_records import SETTINGS, EbsSettings
+from sheepfs.api.ebs.records import SETTINGS, EbsSettings
 from sheepfs.core.errors import UsageError
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.transactions import Draft

@@ -11,8 +11,9 @@ from typing import TypeVar
 
 from sheepfs.api import disks, snapshots, vdis
 from sheepfs.api.client import Client
-from sheepfs.api.client_tokens import ClientToken, create_once, reserve_id
+from sheepfs.api.ebs.client_tokens import ClientToken, create_once, reserve_id
 from sheepfs.api.records import SnapshotInfo, VdiInfo
+from sheepfs.api.vdis import grow
 from sheepfs.cluster.birth import Birth
 from sheepfs.cluster.group_snapshots import Wanted
 from sheepfs.core.errors import VdiNotFoundError
@@ -48,16 +49,6 @@ async def create_vdi(
     made = await create_once(client, token, _finder(client, vdis.get), make)
     # A step of its own, because an older mount that holds the source cannot clone with a size.
     return await grow(client, made.id, size) if made.size < size else made
-
-
-async def grow(client: Client, vdi: int, size: int) -> VdiInfo:
-    """Make a disk at least `size` bytes large.
-
-    Unlike `vdis.resize`, it accepts a disk that is larger: another request may have overtaken it.
-    """
-    async with client.connect() as cluster:
-        await cluster.grow(vdi, size)
-    return await vdis.get(client, vdi)
 
 
 async def create_snapshot(

@@ -17,7 +17,7 @@ from typing import Generic, Protocol, TypeAlias, TypeVar
 
 import trio
 
-from sheepfs.api.ebs_records import InstanceRecord
+from sheepfs.api.ebs.records import InstanceRecord
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.cluster.holder_requests import (
     OnProgress,

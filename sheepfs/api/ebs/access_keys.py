@@ -9,7 +9,7 @@ from collections.abc import Mapping
 
 import trio
 
-from sheepfs.api.ebs_records import KeyRecord
+from sheepfs.api.ebs.records import KeyRecord
 from sheepfs.core.errors import UnreachableError, UsageError, VdiExistsError, VdiNotFoundError
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.transactions import Draft

@@ -18,10 +18,10 @@ from typing import NamedTuple, Protocol
 
 import trio
 
-from sheepfs.api.ebs_records import PENDING, PendingFacts, RegionRecord, SnapshotFacts, facts_of
-from sheepfs.api.pending_snapshots import BLOCK, LOOK_S, Pending, PendingSnapshots
-from sheepfs.api.regions import find_region
-from sheepfs.api.snapshot_upload import take_from_dead
+from sheepfs.api.ebs.pending_snapshots import BLOCK, LOOK_S, Pending, PendingSnapshots
+from sheepfs.api.ebs.records import PENDING, PendingFacts, RegionRecord, SnapshotFacts, facts_of
+from sheepfs.api.ebs.regions import find_region
+from sheepfs.api.ebs.snapshot_upload import take_from_dead
 from sheepfs.callbacks import OperationError, completion
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.core.ebs_ids import Ids

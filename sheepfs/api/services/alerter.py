@@ -20,10 +20,11 @@ from pathlib import Path
 import trio
 
 from sheepfs.api import session as sessions
-from sheepfs.api.alerts import cache, checks, conditions, receivers, status
+from sheepfs.api.alerts import cache, conditions, receivers, status
 from sheepfs.api.alerts.courier import Courier
 from sheepfs.api.alerts.ledger import Debouncer, Ledger
 from sheepfs.api.client import Client
+from sheepfs.api.services import alert_checks
 from sheepfs.api.session import Session
 from sheepfs.core.errors import SheepError, UsageError
 from sheepfs.core.kv import Put, Transaction, Unchanged
@@ -197,7 +198,7 @@ class Service:
     async def _send(self, client: Client, own_revision: int) -> None:
         """Do the sender's work."""
         before, revision = await status.read_ledger(self._catalog)
-        found = await checks.find_conditions(client, before)
+        found = await alert_checks.find_conditions(client, before)
         results = dict(self._courier.results)
         now = self._catalog.records.clock()
         ledger = before.settled(self._receiver_ids(), results, now)
@@ -236,7 +237,7 @@ class Service:
         if self._outage_began is None:
             self._outage_began = trio.current_time()
         outage_s = trio.current_time() - self._outage_began
-        is_up = await checks.any_daemon_answers(self._cached.witnesses, self._cached.cluster)
+        is_up = await alert_checks.any_daemon_answers(self._cached.witnesses, self._cached.cluster)
         return is_turn(self._cached.rank, outage_s, is_up)
 
     def _receiver_ids(self) -> list[str]:

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 
 import trio
 
-from sheepfs.api.pending_snapshots import BLOCK
+from sheepfs.api.ebs.pending_snapshots import BLOCK
 from sheepfs.core.geometry import BLOCK_SIZE, OBJECT_SIZE
 from sheepfs.volume.stored_image import Image
 

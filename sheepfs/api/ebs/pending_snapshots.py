@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 from sheepfs.api import snapshots, vdis
 from sheepfs.api.client import Client
-from sheepfs.api.ebs_records import PENDING, PendingFacts, facts_of
+from sheepfs.api.ebs.records import PENDING, PendingFacts, facts_of
 from sheepfs.cluster.birth import ORIGIN, Birth
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.core.ebs_ids import Ids

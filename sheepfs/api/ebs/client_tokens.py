@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from typing import TypeVar
 
 from sheepfs.api.client import Client
-from sheepfs.api.ebs_records import TokenRecord
+from sheepfs.api.ebs.records import TokenRecord
 from sheepfs.core.errors import ConflictError, SheepError
 from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.transactions import Draft

@@ -19,8 +19,8 @@ from pathlib import Path
 
 import trio
 
-from sheepfs.api.ebs_records import PENDING, PendingFacts, facts_of
-from sheepfs.api.pending_snapshots import BLOCK, DIGEST, Pending, PendingSnapshots, whole_size
+from sheepfs.api.ebs.pending_snapshots import BLOCK, DIGEST, Pending, PendingSnapshots, whole_size
+from sheepfs.api.ebs.records import PENDING, PendingFacts, facts_of
 from sheepfs.callbacks import OperationError, completion, read_bytes
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.core.errors import (

@@ -1,0 +1,1 @@
+"""What only the EBS service needs: its records, idempotent creation, and snapshots by block."""

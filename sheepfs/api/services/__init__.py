@@ -1,0 +1,1 @@
+"""The two daemons: one runs the schedules, the other sends the alerts."""
