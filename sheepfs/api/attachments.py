@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import trio
 
+from sheepfs.api.client import with_catalog, with_cluster
 from sheepfs.api.records import VdiInfo
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.core.errors import HeldElsewhereError
@@ -11,12 +12,14 @@ from sheepfs.core.records import Purpose
 from sheepfs.metadata.catalog import Catalog
 
 
+@with_catalog
 async def users(catalog: Catalog) -> dict[int, str]:
     """Return the holder of each VDI that is in use; a brief lock, as for a snapshot, is no use."""
     locks = await catalog.vdis.locks()
     return {vdi: lock.owner for vdi, lock in locks.items() if lock.purpose == Purpose.USE}
 
 
+@with_catalog
 async def attached_vdi(catalog: Catalog, vdi: int) -> VdiInfo:
     """Return a VDI, without its holder; also one that was deleted while a machine has it open.
 
@@ -26,6 +29,7 @@ async def attached_vdi(catalog: Catalog, vdi: int) -> VdiInfo:
     return VdiInfo.of(name, record)
 
 
+@with_cluster
 async def wait_released(cluster: Cluster, vdi: int, timeout_s: float) -> bool:
     """Wait until no mount holds a VDI; return False on timeout."""
     async with cluster.store.watch(cluster.keys.lock(vdi)) as hints:
@@ -36,12 +40,14 @@ async def wait_released(cluster: Cluster, vdi: int, timeout_s: float) -> bool:
     return False
 
 
+@with_cluster
 async def lock_revision(cluster: Cluster, vdi: int) -> int:
     """Return the revision that identifies a VDI's current lock; 0 if it is not locked."""
     found = await cluster.store.get(cluster.keys.lock(vdi))
     return found.create_revision if found else 0
 
 
+@with_cluster
 async def force_detach(cluster: Cluster, vdi: int, revision: int) -> None:
     """Take a VDI from its holder and fence its writes, unless it has lost the VDI since.
 

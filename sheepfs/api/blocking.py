@@ -275,7 +275,7 @@ class Connection:
 
     def health(self) -> health.Health:
         """Return the verdict (`ok`, `degraded`, `down`), its reasons, and the free space."""
-        return self._run(lambda client: health.get_health(client.session))
+        return self._run(health.get_health)
 
     def damage(self, *, deep: bool = False) -> DamageReport:
         """Return the disks, snapshots and byte ranges that are damaged; `deep` reads all data."""
@@ -283,28 +283,28 @@ class Connection:
 
     def nodes(self) -> list[nodes.NodeStatus]:
         """Return the storage nodes."""
-        return self._run(lambda client: nodes.list_nodes(client.session))
+        return self._run(nodes.list_nodes)
 
     def set_node_class(self, node: int, device_class: str) -> str:
         """Set a node's class: `ssd`, `hdd` or `auto`. Returns the one that it has then."""
         vdis.check_whole(node=node)
-        return self._run(lambda client: classes.set_node_class(client.session, node, device_class))
+        return self._run(classes.set_node_class, node, device_class)
 
     def default_copies(self) -> int:
         """Return how many copies a new disk gets if its creator names no number."""
-        return self._run(lambda client: get_default_copies(client.session))
+        return self._run(get_default_copies)
 
     def set_default_copies(self, copies: int) -> int:
         """Set that number for the whole cluster. Existing disks keep theirs."""
-        return self._run(lambda client: set_default_copies(client.session, copies))
+        return self._run(set_default_copies, copies)
 
     def hot_class(self) -> classes.HotClass:
         """Return the device class of all replicated data."""
-        return self._run(lambda client: classes.get_hot_class(client.session))
+        return self._run(classes.get_hot_class)
 
     def set_hot_class(self, device_class: str) -> classes.HotClass:
         """Have all replicated data moved to `ssd` or `hdd` nodes, or to `any`."""
-        return self._run(lambda client: classes.set_hot_class(client.session, device_class))
+        return self._run(classes.set_hot_class, device_class)
 
     # -- cold pools ---------------------------------------------------------------------------
 
@@ -320,28 +320,27 @@ class Connection:
         yes: bool = False,
     ) -> cold_pools.ColdPoolInfo:
         """Create a cold pool. The first one, which is one-way, and a weak one need `yes`."""
-        create = partial(
-            cold_pools.create_pool, code=code, device_class=device_class, compress=compress,
+        return self._run(
+            cold_pools.create_pool, name, code=code, device_class=device_class, compress=compress,
             default=default, after_s=_seconds(after), yes=yes,
         )  # fmt: skip
-        return self._run(lambda client: create(client.session, name))
 
     def delete_cold_pool(self, name: str) -> None:
         """Delete a cold pool that holds no data, and that no policy names."""
-        self._run(lambda client: cold_deletion.delete_pool(client.session, name))
+        self._run(cold_deletion.delete_pool, name)
 
     def cold_status(self) -> cold_pools.ColdStatus:
         """Return the cold pools, and what packing waits for."""
-        return self._run(lambda client: cold_pools.get_status(client.session))
+        return self._run(cold_pools.get_status)
 
     def set_cold_default(self, pool: str | None, *, after: Age = None) -> cold_pools.Packing:
         """Set the cold pool of all disks without a policy; None: their data stays as it is."""
         after_s = _seconds(after)
-        return self._run(lambda client: cold_pools.set_default(client.session, pool, after_s))
+        return self._run(cold_pools.set_default, pool, after_s)
 
     def pause_packing(self, paused: bool = True) -> cold_pools.Packing:
         """Pause packing and unpacking on all nodes; with False, resume."""
-        return self._run(lambda client: cold_pools.set_paused(client.session, paused))
+        return self._run(cold_pools.set_paused, paused)
 
 
 @dataclass(frozen=True, slots=True)

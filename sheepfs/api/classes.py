@@ -9,6 +9,7 @@ from collections.abc import Collection
 from dataclasses import dataclass, replace
 
 from sheepfs.api.analysis.classes import changed, cold_problem, hot_problem
+from sheepfs.api.client import with_session
 from sheepfs.api.features import require_feature
 from sheepfs.api.nodes import all_wishes, known_nodes, wish
 from sheepfs.api.session import Session
@@ -51,6 +52,7 @@ def parse_class(text: str, none: str = ANY) -> str:
     return "" if text == none else text
 
 
+@with_session
 async def wished_map(session: Session) -> ClusterMap:
     """Return the map with the classes and drains that the leader has yet to act upon."""
     found, _ = await session.known_map()
@@ -63,6 +65,7 @@ async def wished_map(session: Session) -> ClusterMap:
     return replace(found, class_rules={**found.class_rules, HOT: hot})
 
 
+@with_session
 async def set_node_class(session: Session, node: int, device_class: str) -> str:
     """Set a node's class; with `auto`, its daemon decides. Return the class that it has then.
 
@@ -83,6 +86,7 @@ async def set_node_class(session: Session, node: int, device_class: str) -> str:
     return wanted or own
 
 
+@with_session
 async def get_hot_class(session: Session) -> HotClass:
     """Return the class of all replicated pools, and how far their data is on it."""
     found = await wished_map(session)
@@ -96,6 +100,7 @@ async def get_hot_class(session: Session) -> HotClass:
     )
 
 
+@with_session
 async def set_hot_class(session: Session, device_class: str) -> HotClass:
     """Have all replicated data moved to the nodes of a class; `any` ends the rule.
 

@@ -1,20 +1,28 @@
-"""What every operation takes first: etcd, and a way to reach the storage daemons."""
+"""What every operation takes first: etcd, and a way to reach the storage daemons.
+
+Always holds: every operation accepts a `Client`. One that needs only a part of it declares that
+part, and a `with_…` decorator supplies it; a caller that has the part may pass it instead.
+"""
 
 from __future__ import annotations
 
-from argparse import Namespace
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
+from functools import wraps
+from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar
 
 from sheepfs.api import session as sessions
-from sheepfs.api.session import Session
+from sheepfs.api.session import Session, Where
 from sheepfs.core.records import ClusterConfig
 from sheepfs.metadata.catalog import Catalog
 
 if TYPE_CHECKING:
     from sheepfs.cluster.cluster import Cluster
+
+_P = ParamSpec("_P")
+_T = TypeVar("_T")
+_Part = TypeVar("_Part")
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,6 +42,11 @@ class Client:
     checks_etcd: bool = True
 
     @classmethod
+    def at(cls, where: Where, session: Session) -> Client:
+        """Return a client that connects to the daemons for each operation that needs them."""
+        return cls(session, lambda: sessions.open_cluster(where))
+
+    @classmethod
     def over(cls, cluster: Cluster, config: ClusterConfig | None = None) -> Client:
         """Return a client that does everything through an open connection.
 
@@ -41,7 +54,7 @@ class Client:
             config: None will do for disks and snapshots, which need only the cluster's id.
         """
         config = config or ClusterConfig(cluster.router.map.cluster)
-        session = Session(cluster.store, cluster.keys, cluster.catalog, config)  # type: ignore[arg-type]
+        session = Session.over(cluster.catalog, config)
         return cls(session, lambda: nullcontext(cluster), cluster.names_changed, checks_etcd=False)
 
     @property
@@ -57,10 +70,48 @@ class Client:
 
 
 @asynccontextmanager
-async def open_client(arguments: Namespace) -> AsyncIterator[Client]:
+async def open_client(arguments: Where) -> AsyncIterator[Client]:
     """Connect to etcd now, and to the storage daemons for each operation that needs them.
 
     Raises: see `open_session`.
     """
     async with sessions.open_session(arguments) as session:
-        yield Client(session, lambda: sessions.open_cluster(arguments))
+        yield Client.at(arguments, session)
+
+
+def session_of(handle: Client | Session) -> Session:
+    """Return the session, in a method or wherever else `with_session` does not fit."""
+    return handle.session if isinstance(handle, Client) else handle
+
+
+@dataclass(frozen=True, slots=True)
+class WithPart(Generic[_Part]):
+    """A decorator that lets an operation take a `Client` for its first argument.
+
+    Attributes:
+        lend: yields what the operation declares, for the time of the call.
+    """
+
+    lend: Callable[[Client], AbstractAsyncContextManager[_Part]]
+
+    def __call__(
+        self, operation: Callable[Concatenate[_Part, _P], Awaitable[_T]]
+    ) -> Callable[Concatenate[Client | _Part, _P], Awaitable[_T]]:
+        """Decorate."""
+        first = operation.__code__.co_varnames[0]
+
+        @wraps(operation)
+        async def run(*args: Any, **kwargs: Any) -> _T:
+            if not args and first in kwargs:
+                args = (kwargs.pop(first),)
+            if not (args and isinstance(args[0], Client)):
+                return await operation(*args, **kwargs)
+            async with self.lend(args[0]) as part:
+                return await operation(part, *args[1:], **kwargs)
+
+        return run
+
+
+with_catalog: WithPart[Catalog] = WithPart(lambda client: nullcontext(client.catalog))
+with_session: WithPart[Session] = WithPart(lambda client: nullcontext(client.session))
+with_cluster: WithPart[Cluster] = WithPart(lambda client: client.connect())

@@ -16,6 +16,7 @@ from math import inf
 import trio
 
 from sheepfs.api.analysis.node_groups import groups_of, waits
+from sheepfs.api.client import with_session
 from sheepfs.api.cold_pools import MAP_PATIENCE_S, POLL_S, get_status, pool_named, pool_records
 from sheepfs.api.cold_survey import ask_running
 from sheepfs.api.features import require_feature
@@ -34,6 +35,7 @@ CLEANUP_POLL_S = 0.5
 NAMED_VDIS = 5
 
 
+@with_session
 async def delete_pool(session: Session, name: str) -> ColdPoolRecord:
     """Delete a cold pool, and wait until it has left the cluster map. Its name is free again.
 

@@ -10,7 +10,7 @@ import time
 from collections import Counter
 from dataclasses import replace
 
-from sheepfs.api.client import Client
+from sheepfs.api.client import Client, with_session
 from sheepfs.api.cold_pools import (
     DEFAULT,
     NONE,
@@ -35,6 +35,7 @@ from sheepfs.metadata.transactions import Draft
 from sheepfs.units import format_size
 
 
+@with_session
 async def get_policy(session: Session, vdi: int) -> VdiColdPolicy:
     """Return the policy that a disk follows: its own, or the default."""
     own = await session.catalog.records.get(session.keys.cold_policy(vdi), ColdPolicy)
@@ -56,6 +57,7 @@ def _too_few(pool: ColdPoolRecord, copies: int) -> str:
     )
 
 
+@with_session
 async def check_choice(session: Session, pool: str, copies: int) -> ColdPoolRecord | None:
     """Return a pool by its name; None for `none` and `default`.
 
@@ -70,12 +72,14 @@ async def check_choice(session: Session, pool: str, copies: int) -> ColdPoolReco
     return record
 
 
+@with_session
 async def first_policy(session: Session, pool: str, copies: int) -> ColdPolicy | None:
     """Return the policy of a new disk; None: it follows the default. Raises as `check_choice`."""
     record = await check_choice(session, pool, copies)
     return None if pool == DEFAULT else ColdPolicy(record.id if record else NO_POOL)
 
 
+@with_session
 async def check_same(session: Session, vdi: VdiInfo, pool: str) -> None:
     """Raise ConflictError unless a disk has this choice of a pool."""
     found = await get_policy(session, vdi.id)
@@ -83,6 +87,7 @@ async def check_same(session: Session, vdi: VdiInfo, pool: str) -> None:
         raise ConflictError(f"{vdi.name!r} exists, but its cold pool is {there}, not {pool}")
 
 
+@with_session
 async def check_new_copies(session: Session, vdi: VdiInfo, copies: int) -> None:
     """Refuse too few copies for a disk's own pool (UsageError); for the default, explain."""
     policy = await get_policy(session, vdi.id)
@@ -207,6 +212,7 @@ async def _writers(session: Session, layers: set[int]) -> list[str]:
     return sorted({names.get(each.vdi, "") for each in found if each})
 
 
+@with_session
 async def note_clone(session: Session, source: int, clone: VdiInfo) -> None:
     """Say that a clone does not take over the policy of the disk `source`, if that has one."""
     own = await session.catalog.records.get(session.keys.cold_policy(source), ColdPolicy)

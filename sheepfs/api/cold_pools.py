@@ -16,6 +16,7 @@ import trio
 from sheepfs.api.analysis.cold import ONE_WAY, stripe_protection, weakest, weaknesses
 from sheepfs.api.analysis.shard_gaps import ShardGaps
 from sheepfs.api.classes import ANY, parse_class, wished_map
+from sheepfs.api.client import with_session
 from sheepfs.api.cold_survey import ask_running
 from sheepfs.api.features import require_feature
 from sheepfs.api.records import Protection
@@ -111,6 +112,7 @@ class Plan:
     warnings: tuple[str, ...]
 
 
+@with_session
 async def pool_records(session: Session) -> dict[int, ColdPoolRecord]:
     """Return the pools by id; one without a name goes by its id."""
     found = await session.catalog.records.read_all(
@@ -129,6 +131,7 @@ def pool_named(pools: Mapping[int, ColdPoolRecord], name: str) -> ColdPoolRecord
     raise VdiNotFoundError(f"there is no cold pool {excerpt(name)}: {advice}")
 
 
+@with_session
 async def require_open(session: Session, draft: Draft, pool: int) -> None:
     """Have a policy that names a pool commit only while that is not being deleted (UsageError)."""
     if pool != NO_POOL:
@@ -145,6 +148,7 @@ def check_after(after_s: float | None) -> None:
         raise UsageError(f"after {excerpt(after_s)}: give a time from 0 to 1000 years")
 
 
+@with_session
 async def plan_pool(
     session: Session,
     name: str,
@@ -189,6 +193,7 @@ async def plan_pool(
     return Plan(ColdPoolRecord(number, str(chosen), name, bool(compress), of_class), (*warnings,))
 
 
+@with_session
 async def create_pool(
     session: Session,
     name: str,
@@ -260,6 +265,7 @@ async def _draft_default(session: Session, draft: Draft, pool: int, after_s: flo
     draft.put(key, replace(old, default_pool=pool, default_after_s=after_s))
 
 
+@with_session
 async def get_packing(session: Session) -> Packing:
     """Return the settings for all pools."""
     setting = await session.setting("packing", PackingRecord())
@@ -270,6 +276,7 @@ async def get_packing(session: Session) -> Packing:
     return Packing(setting.paused, name, setting.default_after_s)
 
 
+@with_session
 async def set_default(session: Session, pool: str | None, after_s: float | None = None) -> Packing:
     """Set the pool for all disks without a policy. With None, their data stays as it is.
 
@@ -293,12 +300,14 @@ async def set_default(session: Session, pool: str | None, after_s: float | None 
     return await get_packing(session)
 
 
+@with_session
 async def set_paused(session: Session, paused: bool) -> Packing:
     """Pause or resume packing and unpacking on all nodes."""
     await session.change_setting("packing", PackingRecord(), paused=bool(paused))
     return await get_packing(session)
 
 
+@with_session
 async def get_status(session: Session, *, with_sizes: bool = True) -> ColdStatus:
     """Return all cold pools, and how packing fares."""
     records, packing = await pool_records(session), await get_packing(session)

@@ -10,18 +10,17 @@ from __future__ import annotations
 import itertools
 import logging
 import os
-import socket
 import threading
-from argparse import Namespace
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import trio
 
-from sheepfs.api.client import Client
-from sheepfs.api.session import Session, open_session
+from sheepfs.api.client import Client, open_client
+from sheepfs.api.session import Address, Session, owner_name
 from sheepfs.core.errors import SheepError, UnreachableError, UsageError
 from sheepfs.core.names import check_cluster_name
 from sheepfs.net.transport import TCP
@@ -71,7 +70,7 @@ async def connect_async(
         with _using(directory):
             async with trio.open_nursery() as nursery:
                 try:
-                    yield await nursery.start(_serve, Namespace(etcd=etcd, cluster=cluster), scope)
+                    yield await nursery.start(_serve, Address(etcd, cluster), scope)
                 finally:
                     scope.cancel()
     except BaseExceptionGroup as group:
@@ -81,14 +80,16 @@ async def connect_async(
 
 
 async def _serve(
-    where: Namespace, scope: trio.CancelScope, task_status: trio.TaskStatus[Client]
+    where: Address, scope: trio.CancelScope, task_status: trio.TaskStatus[Client]
 ) -> None:
     with scope, plain_errors():
-        async with open_session(where) as session, trio.open_nursery() as nursery:
-            daemons = _Daemons(session, nursery)
+        async with open_client(where) as client, trio.open_nursery() as nursery:
+            daemons = _Daemons(client.session, nursery)
             # A block that is cancelled still needs the connection to flush and release its disks.
             scope.shield = True
-            task_status.started(Client(session, daemons.lend, daemons.names_changed))
+            task_status.started(
+                replace(client, connect=daemons.lend, on_change=daemons.names_changed)
+            )
             await trio.sleep_forever()
 
 
@@ -147,7 +148,7 @@ class _Daemons:
         from sheepfs.cluster.connecting import join
 
         # Locks name their owner, so each connection of a process needs a name of its own.
-        owner = f"{socket.gethostname()}:{os.getpid()}:python-{next(_numbers)}"
+        owner = owner_name(f"python-{next(_numbers)}")
         session = self._session
         try:
             async with join(session.store, session.keys.cluster_name, owner) as self._cluster:

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 
 import trio
 
+from sheepfs.api.client import with_catalog
 from sheepfs.api.text import excerpt
 from sheepfs.core.errors import UnreachableError, UsageError, VdiExistsError, VdiNotFoundError
 from sheepfs.core.records import Record
@@ -54,6 +55,7 @@ def is_password_of(user: UserRecord | None, password: str) -> bool:
     return hmac.compare_digest(found, wanted)
 
 
+@with_catalog
 async def create_user(
     catalog: Catalog, name: str, *, is_read_only: bool, password: str = ""
 ) -> tuple[str, UserRecord]:
@@ -86,6 +88,7 @@ async def create_user(
     return password, record
 
 
+@with_catalog
 async def all_users(catalog: Catalog) -> dict[str, UserRecord]:
     """Return all users by name."""
     prefix = catalog.keys.console_users
@@ -96,6 +99,7 @@ async def all_users(catalog: Catalog) -> dict[str, UserRecord]:
     )
 
 
+@with_catalog
 async def delete_user(catalog: Catalog, name: str) -> None:
     """Delete a user. Raises VdiNotFoundError: there is none of that name."""
 

@@ -17,6 +17,7 @@ from sheepfs.api.analysis.damage_search import (
     Causes,
 )
 from sheepfs.api.analysis.node_groups import groups_of
+from sheepfs.api.client import with_cluster
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.cluster.space_used import stored_entries
 from sheepfs.core.errors import CorruptError, ObjectNotFoundError, UsageError
@@ -75,6 +76,7 @@ class _File(NamedTuple):
     record: VdiRecord | SnapshotRecord
 
 
+@with_cluster
 async def list_damage(cluster: Cluster, *, deep: bool = False) -> DamageReport:
     """List what is hit by the damage that nodes have on record, and by missing objects.
 
@@ -100,6 +102,7 @@ async def list_damage(cluster: Cluster, *, deep: bool = False) -> DamageReport:
     return DamageReport(tuple(found), suspects.unanswered)
 
 
+@with_cluster
 async def accept_outdated(cluster: Cluster) -> None:
     """Have the nodes that can be reached serve their outdated objects. Raises SheepError."""
 

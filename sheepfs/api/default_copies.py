@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from sheepfs.api.client import with_session
 from sheepfs.api.session import Session
 from sheepfs.api.settings import DISKS
 from sheepfs.core.errors import UsageError
@@ -9,11 +10,13 @@ from sheepfs.core.names import check_copies
 from sheepfs.core.quoting import excerpt
 
 
+@with_session
 async def get_default_copies(session: Session) -> int:
     """Return the default number of copies."""
     return await session.catalog.vdis.default_copies()
 
 
+@with_session
 async def set_default_copies(session: Session, copies: int) -> int:
     """Set and return the default; existing disks keep theirs. Raises UsageError."""
     if type(copies) is not int:

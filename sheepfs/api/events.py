@@ -7,6 +7,7 @@ from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from typing import Any
 
+from sheepfs.api.client import Client, with_session
 from sheepfs.api.session import Session
 from sheepfs.core.errors import SheepError
 from sheepfs.core.records import EventRecord
@@ -32,12 +33,14 @@ class Event:
         return {**self.record.content(), **({"name": self.vdi_name} if self.vdi_name else {})}
 
 
+@with_session
 async def list_events(session: Session, since: float = 0.0) -> list[Event]:
     """Return the events from a time on, in seconds since 1970; the oldest first."""
     kept = await EventRecords(session.catalog.records).list()
     return await _described(session, [event for event in kept if event.at >= since])
 
 
+@with_session
 async def follow_events(
     session: Session, since: float, on_events: Callable[[Sequence[Event]], None]
 ) -> None:
@@ -62,6 +65,7 @@ async def _described(session: Session, found: Sequence[EventRecord]) -> list[Eve
     return [Event(event, event_text(event, names), _name(event, names)) for event in found]
 
 
+@with_session
 async def event_names(session: Session, found: Sequence[EventRecord]) -> Mapping[int, str]:
     """Return the names of VDIs, if any event refers to one."""
     if any("vdi" in event.details for event in found):
@@ -82,6 +86,6 @@ def _name(event: EventRecord, names: Mapping[int, str]) -> str:
     return names.get(int(vdi), "") if vdi.isdecimal() else ""
 
 
-def recording(session: Session, source: str) -> AbstractAsyncContextManager[object]:
+def recording(session: Client | Session, source: str) -> AbstractAsyncContextManager[object]:
     """Add the events that this program logs in the block to the cluster's."""
     return events_kept(session.catalog.records, source)

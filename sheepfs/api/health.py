@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from sheepfs.api.analysis.health import Health, PoolHealth, assess
 from sheepfs.api.analysis.recovery import NodeRecovery, Recovery, node_recoveries, whole_recovery
+from sheepfs.api.client import with_cluster, with_session
 from sheepfs.api.cold_settings import read_settings
 from sheepfs.api.nodes import NodeStatus, node_statuses
 from sheepfs.api.session import Session
@@ -86,6 +87,7 @@ class ConsistencyReport:
     damaged: tuple[DamagedFile, ...] = ()
 
 
+@with_session
 async def get_health(session: Session) -> Health:
     """Ask all nodes and etcd's members; return the verdict and its reasons."""
     cluster_map = await session.cluster_map()
@@ -93,6 +95,7 @@ async def get_health(session: Session) -> Health:
     return assess(cluster_map, statuses, members, await read_settings(session, cluster_map))
 
 
+@with_session
 async def get_status(session: Session) -> ClusterStatus:
     """Like `get_health`, with the nodes and the number of VDIs."""
     cluster_map = await session.cluster_map()
@@ -110,6 +113,7 @@ async def get_status(session: Session) -> ClusterStatus:
     )
 
 
+@with_session
 async def get_recovery(session: Session) -> RecoveryStatus:
     """Ask all nodes what they have left to copy."""
     setting = await RECOVERY.get(session)
@@ -117,6 +121,7 @@ async def get_recovery(session: Session) -> RecoveryStatus:
     return RecoveryStatus(setting, whole_recovery(nodes), tuple(nodes))
 
 
+@with_cluster
 async def check_consistency(
     cluster: Cluster, *, repair: bool = False, keep: str | None = None
 ) -> ConsistencyReport:

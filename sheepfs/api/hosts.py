@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from sheepfs.api.analysis.hosts import Host, etcd_without, hosts_of
 from sheepfs.api.analysis.node_groups import Stopping
 from sheepfs.api.analysis.shortages import etcd_alarms
+from sheepfs.api.client import with_session
 from sheepfs.api.nodes import (
     NodeNotFoundError,
     StopCheck,
@@ -25,12 +26,14 @@ from sheepfs.metadata.etcd_identity import EtcdMember
 LONGEST_MAINTENANCE_S = 30 * 86400.0
 
 
+@with_session
 async def all_hosts(session: Session) -> list[Host]:
     """Return all hosts, with what runs there."""
     cluster_map = await session.cluster_map()
     return await hosts_with(session, cluster_map, await session.statuses(cluster_map))
 
 
+@with_session
 async def hosts_with(
     session: Session,
     cluster_map: ClusterMap,
@@ -51,6 +54,7 @@ async def hosts_with(
     return hosts_of(cluster_map, statuses, await session.store.members(), used, wishes)
 
 
+@with_session
 async def known_host(session: Session, name: str) -> Host:
     """Return a host by its name or address. Raises UsageError: there is none."""
     hosts = await all_hosts(session)
@@ -61,6 +65,7 @@ async def known_host(session: Session, name: str) -> Host:
     raise NodeNotFoundError(printable(f"there is no host {name[:255]}; there are {known}"))
 
 
+@with_session
 async def ok_to_stop(session: Session, host: Host, *, wait: bool = False) -> StopCheck:
     """Check whether a host may be switched off now.
 
@@ -82,6 +87,7 @@ def what_needs(host: Host, after: Stopping, members: Sequence[EtcdMember]) -> li
     return list(filter(None, problems))
 
 
+@with_session
 async def maintain(session: Session, host: Host, expected_s: float) -> None:
     """Let a host be down for `expected_s` before it is given up; 0: the usual timeout.
 

@@ -28,18 +28,16 @@ async def at_target(
 
 async def transfer(client: Client, work: Callable[..., Awaitable[_T]], *names: str) -> _T:
     """Do some work with an `Access` and exact names."""
-    from sheepfs.api.transfer.access import Access
+    from sheepfs.api.transfer.opening import open_access
 
     for name in names:
         vdis.check_text(name=name)
-    async with client.connect() as cluster:
-        cluster.names_changed()
-        return await work(Access(cluster, exact_names=True), *names)
+    async with open_access(client) as access:
+        return await work(access, *names)
 
 
 async def find_damage(client: Client, deep: bool) -> DamageReport:
-    """Connect, and run `list_damage`."""
+    """Load and run `list_damage`."""
     from sheepfs.api.damage import list_damage
 
-    async with client.connect() as cluster:
-        return await list_damage(cluster, deep=deep)
+    return await list_damage(client, deep=deep)

@@ -16,6 +16,7 @@ from pathlib import Path
 import trio
 
 from sheepfs.api import export_directory
+from sheepfs.api.client import with_session
 from sheepfs.api.session import Session
 from sheepfs.core.errors import SheepError
 from sheepfs.core.export_record import EXPORTS, ExportsRecord
@@ -41,17 +42,20 @@ class MetadataBackup:
     pinned: str
 
 
+@with_session
 async def expect_exports(session: Session) -> None:
     """Have health warn from now on if there is no recent export."""
     if not (await session.setting(EXPORTS, ExportsRecord())).since:
         await session.change_setting(EXPORTS, ExportsRecord(), since=time.time())
 
 
+@with_session
 async def expect_no_exports(session: Session) -> None:
     """Undo `expect_exports`, until the next `back_up`."""
     await session.change_setting(EXPORTS, ExportsRecord(), since=0.0, made=0.0, host="")
 
 
+@with_session
 async def back_up(session: Session, directory: Path) -> MetadataBackup:
     """Add an export to the generations below `directory`, and tell the cluster.
 

@@ -26,6 +26,7 @@ from sheepfs.api.analysis.node_groups import (
 )
 from sheepfs.api.analysis.shard_gaps import ShardGaps
 from sheepfs.api.analysis.shortages import etcd_alarms
+from sheepfs.api.client import with_session
 from sheepfs.api.session import Answers, Session
 from sheepfs.core.clustermap import SSD, ClusterMap, Node, NodeState
 from sheepfs.core.errors import ErrorCode, TerminalError, UnreachableError, UsageError
@@ -154,6 +155,7 @@ class Drain:
 # -- listing ----------------------------------------------------------------------------------
 
 
+@with_session
 async def list_nodes(session: Session) -> list[NodeStatus]:
     """Ask all nodes for their status; ordered by id."""
     cluster_map = await session.cluster_map()
@@ -191,6 +193,7 @@ def rows_of(cluster_map: ClusterMap, statuses: Answers) -> list[dict[str, Any]]:
     return [asdict(node) for node in node_statuses(cluster_map, statuses)]
 
 
+@with_session
 async def node_details(session: Session, node: int) -> NodeDetails:
     """Describe one node. Raises UsageError: there is none."""
     _, found = await known_nodes(session, [node])
@@ -203,12 +206,14 @@ async def node_details(session: Session, node: int) -> NodeDetails:
     )
 
 
+@with_session
 async def quarantined_objects(session: Session) -> dict[int, int]:
     """Return how many objects each node that answers has in quarantine."""
     statuses = await session.statuses(await session.cluster_map())
     return {n: int(s["quarantined"]) for n, s in statuses.items() if not isinstance(s, str)}
 
 
+@with_session
 async def known_nodes(session: Session, ids: Iterable[int]) -> tuple[list[int], ClusterMap]:
     """Return the ids without repeats, and the map. Raises UsageError: one is not in the map."""
     nodes = list(dict.fromkeys(ids))
@@ -226,6 +231,7 @@ async def known_nodes(session: Session, ids: Iterable[int]) -> tuple[list[int], 
 # -- stopping ---------------------------------------------------------------------------------
 
 
+@with_session
 async def ok_to_stop(session: Session, ids: Iterable[int], *, wait: bool = False) -> StopCheck:
     """Check whether nodes may stop now. Raises UsageError: one is unknown.
 
@@ -238,6 +244,7 @@ async def ok_to_stop(session: Session, ids: Iterable[int], *, wait: bool = False
     return StopCheck(tuple(nodes), after, (*stopped, *etcd_alarms(await session.store.members())))
 
 
+@with_session
 async def check_stop(session: Session, nodes: Sequence[int], *, wait: bool) -> Stopping:
     """Like `look_without`; with `wait`, only after resyncs that could change the answer."""
     after = await look_without(session, nodes)
@@ -258,6 +265,7 @@ def say_without(after: Stopping) -> str:
     return f"{', '.join(parts)}, and disks there stand still"
 
 
+@with_session
 async def look_without(session: Session, nodes: Sequence[int]) -> Stopping:
     """Return what happens to placement groups if these nodes stop now."""
     found = await session.cluster_map()
@@ -281,6 +289,7 @@ def silent_nodes(found: ClusterMap, statuses: Answers) -> set[int]:
 # -- changing ---------------------------------------------------------------------------------
 
 
+@with_session
 async def drain(session: Session, ids: Iterable[int], *, wait: bool = False) -> Drain:
     """Have the data of nodes moved to others. Raises UsageError: one is unknown.
 
@@ -308,6 +317,7 @@ def _keep_hot_class(found: ClusterMap, leaving: Sequence[int]) -> None:
         note(warning)
 
 
+@with_session
 async def undrain(session: Session, ids: Iterable[int]) -> Drain:
     """Let nodes take data again. Raises UsageError: one is unknown."""
     nodes, _ = await known_nodes(session, ids)
@@ -321,6 +331,7 @@ async def _groups_on(session: Session, nodes: Sequence[int]) -> dict[int, int]:
     return {node: holding(found, node).total for node in nodes}
 
 
+@with_session
 async def set_weight(session: Session, node: int, weight: float | None) -> None:
     """Set a node's share of the data; None: by the size of its disk.
 
@@ -336,6 +347,7 @@ async def set_weight(session: Session, node: int, weight: float | None) -> None:
     await wish(session, node, weight=BY_CAPACITY if weight is None else weight)
 
 
+@with_session
 async def empty(session: Session, found: ClusterMap, nodes: Sequence[int]) -> None:
     """Drain those of the nodes that are up, and wait until they are empty.
 
@@ -349,6 +361,7 @@ async def empty(session: Session, found: ClusterMap, nodes: Sequence[int]) -> No
         raise TerminalError(problem)
 
 
+@with_session
 async def remove(session: Session, node: int, *, accept_loss: bool = False) -> None:
     """Take a node out of the cluster for good.
 
@@ -420,7 +433,8 @@ async def _wait_handed_over(session: Session, nodes: Sequence[int]) -> None:
         await trio.sleep(POLL_S)
 
 
-async def wish(session: Session, node: int, **changes: Any) -> None:
+@with_session
+async def wish(session: Session, /, node: int, **changes: Any) -> None:
     """Change a node's desired state."""
     key = session.keys.wish(node)
 
@@ -461,6 +475,7 @@ async def _wait_empty(session: Session, nodes: Sequence[int]) -> str:
             await trio.sleep(POLL_S)
 
 
+@with_session
 async def all_wishes(session: Session) -> list[NodeWish]:
     """Return the desired state of each node that has one."""
     return await session.catalog.records.read_all(

@@ -172,6 +172,6 @@ async def take_snapshot(client: Client, name: str, tag: str) -> SnapshotInfo:
 async def writable_bytes(client: Client, copies: int | None) -> int:
     """Return how much can still be written to disks with that many copies."""
     copies = copies or await client.session.catalog.vdis.default_copies()
-    found = await health.get_health(client.session)
+    found = await health.get_health(client)
     pools = {pool.copies: pool.writable for pool in found.pools}
     return pools.get(copies, found.hot_free_bytes // copies)

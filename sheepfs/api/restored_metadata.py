@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from sheepfs.api.client import Client
+from sheepfs.api.client import Client, with_session
 from sheepfs.api.session import Session
 from sheepfs.cluster.unknown_layers import record_unknown_layers
 from sheepfs.core.clustermap import NodeState
@@ -27,6 +27,7 @@ class Hold:
     obstacle: str = ""
 
 
+@with_session
 async def get_hold(session: Session) -> Hold:
     """Return what the last restore has left to decide."""
     found = await session.cluster_map()
@@ -47,6 +48,7 @@ async def get_hold(session: Session) -> Hold:
     return Hold(True, tuple(reasons), tuple(awaited), obstacle)
 
 
+@with_session
 async def resume(session: Session) -> None:
     """Serve without the awaited nodes, by the newest map of the others. The hold stays."""
     await restore_hold.stop_waiting(session.store, session.keys)

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 import trio
 
 from sheepfs.api.analysis.object_users import User, users_of
+from sheepfs.api.client import Client, with_session
 from sheepfs.api.nodes import NodeNotFoundError
 from sheepfs.api.session import Answers, Session
 from sheepfs.api.settings import SCRUB
@@ -88,12 +89,17 @@ class ScrubStart:
     failed: Mapping[int, str]
 
 
-async def get_scrub_status(session: Session, connect: Connect) -> ScrubStatus:
+async def get_scrub_status(
+    session: Client | Session, connect: Connect | None = None
+) -> ScrubStatus:
     """Ask the nodes what they have found.
 
     Args:
-        connect: called only if there is damage, to find the disks that it affects.
+        connect: called only if there is damage, to find the disks that it affects. A client
+            has its own.
     """
+    if isinstance(session, Client):
+        connect = connect or session.connect
     nodes, names = [], {}
     replicas: dict[int, dict[int, DamagedReplica]] = defaultdict(dict)
     for node, found in sorted((await ask_scrubbers(session)).items()):
@@ -106,7 +112,7 @@ async def get_scrub_status(session: Session, connect: Connect) -> ScrubStatus:
             replicas[one["oid"]][node] = DamagedReplica(
                 one["what"], one["detail"], (*one["blocks"],)
             )
-    users = await _find_users(connect, list(replicas)) if replicas else {}
+    users = await _find_users(connect, list(replicas)) if replicas and connect else {}
     damaged = (
         DamagedObject(names[oid], oid, copies, _affected(copies, users.get(oid, ())))
         for oid, copies in replicas.items()
@@ -135,6 +141,7 @@ def _affected(
     )
 
 
+@with_session
 async def start_scrub(
     session: Session, *, light: bool = True, deep: bool = True, node: int | None = None
 ) -> ScrubStart:
@@ -152,6 +159,7 @@ async def start_scrub(
     return ScrubStart(tuple(kinds), tuple(sorted(answers.keys() - failed)), failed)
 
 
+@with_session
 async def ask_scrubbers(session: Session) -> Answers:
     """Ask all nodes that are not down what their scrubbing has found."""
     return await session.ask(await _nodes(session, None), Op.SCRUB, {})

@@ -1,15 +1,14 @@
-"""A command's view of the cluster: etcd, the map, and the daemons that answer."""
+"""The parts of a `Client`: etcd, the map, the daemons that answer, and how each is opened."""
 
 from __future__ import annotations
 
 import os
 import socket
-from argparse import Namespace
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar, cast
 
 import trio
 
@@ -39,6 +38,25 @@ Answers = dict[int, dict[str, Any] | str]
 """Node -> its answer, or why it gave none."""
 
 
+class Where(Protocol):
+    """Names a cluster: an `Address`, parsed options, a join token."""
+
+    @property
+    def etcd(self) -> str:
+        """`HOST:PORT[,HOST:PORT]`."""
+
+    @property
+    def cluster(self) -> str:
+        """Its name in that etcd."""
+
+
+class Address(NamedTuple):
+    """The plain `Where`."""
+
+    etcd: str
+    cluster: str
+
+
 @dataclass(frozen=True, slots=True)
 class Session:
     """An open connection to the metadata of one cluster."""
@@ -49,6 +67,11 @@ class Session:
     config: ClusterConfig
     connect: Connect = connect_node
     """Opens a link to a node for one request."""
+
+    @classmethod
+    def over(cls, catalog: Catalog, config: ClusterConfig) -> Session:
+        """Return a session on a catalog's connection to etcd."""
+        return cls(cast(Etcd, catalog.store), catalog.keys, catalog, config)
 
     @property
     def ids(self) -> Ids:
@@ -163,14 +186,14 @@ async def ask_node(
 
 
 @asynccontextmanager
-async def open_store(arguments: Namespace) -> AsyncIterator[tuple[Etcd, Keys]]:
+async def open_store(arguments: Where) -> AsyncIterator[tuple[Etcd, Keys]]:
     """Connect to etcd alone for as long as the block runs."""
     async with Etcd(arguments.etcd) as store:
         yield store, Keys(arguments.cluster)
 
 
 @asynccontextmanager
-async def open_session(arguments: Namespace) -> AsyncIterator[Session]:
+async def open_session(arguments: Where) -> AsyncIterator[Session]:
     """Connect to etcd for as long as the block runs.
 
     Raises:
@@ -179,21 +202,25 @@ async def open_session(arguments: Namespace) -> AsyncIterator[Session]:
     """
     async with open_store(arguments) as (store, keys):
         catalog = Catalog(store, keys)
-        session = Session(store, keys, catalog, await catalog.config())
+        session = Session.over(catalog, await catalog.config())
         catalog.claims.ask = session.ask_of_client
         yield session
 
 
 def open_cluster(
-    arguments: Namespace, program: str = "sheepctl"
+    arguments: Where, program: str = "sheepctl"
 ) -> AbstractAsyncContextManager[Cluster]:
     """Connect as a mount does, with a lease in etcd and links to all nodes.
 
     Args:
-        program: others see it as the holder of a disk, after the host and the process id.
+        program: see `owner_name`.
     """
     # Imported late: many commands need etcd alone, and are fast without it.
     from sheepfs.cluster.connecting import connect
 
-    owner = f"{socket.gethostname()}:{os.getpid()}:{program}"
-    return connect(arguments.etcd, arguments.cluster, owner)
+    return connect(arguments.etcd, arguments.cluster, owner_name(program))
+
+
+def owner_name(program: str) -> str:
+    """Return what others see as the holder of the disks that this process attaches."""
+    return f"{socket.gethostname()}:{os.getpid()}:{program}"

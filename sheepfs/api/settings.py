@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Generic, TypeVar
 
+from sheepfs.api.client import Client, session_of
 from sheepfs.api.session import Session
 from sheepfs.core.errors import UsageError
 from sheepfs.core.records import (
@@ -46,14 +47,14 @@ class Setting(Generic[Value]):
         except ValueError as error:
             raise UsageError(str(error)) from error
 
-    async def get(self, session: Session) -> Value:
+    async def get(self, session: Client | Session) -> Value:
         """Return the current values."""
-        return await session.setting(self.name, self.default)
+        return await session_of(session).setting(self.name, self.default)
 
-    async def change(self, session: Session, **changes: Any) -> Value:
+    async def change(self, session: Client | Session, **changes: Any) -> Value:
         """Change some fields and return all. Raises UsageError: a value is out of range."""
         self.check(**changes)
-        return await session.change_setting(self.name, self.default, **changes)
+        return await session_of(session).change_setting(self.name, self.default, **changes)
 
 
 DAY_S = 86400

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from sheepfs.api.analysis.traffic_rates import Rate, Row, Sample, node_rates, vdi_rates
+from sheepfs.api.client import Client, session_of, with_session
 from sheepfs.api.session import Session
 from sheepfs.core.curves import Curves
 from sheepfs.core.errors import UnreachableError
@@ -62,8 +63,8 @@ class TrafficRates:
 class TrafficMonitor:
     """Rates between the last two samples."""
 
-    def __init__(self, session: Session) -> None:
-        self._session = session
+    def __init__(self, session: Client | Session) -> None:
+        self._session = session_of(session)
         self._before = Sample({}, {})
         self._problems: dict[int, str] = {}
 
@@ -101,6 +102,7 @@ class TrafficMonitor:
         return Sample.of(answer for answer in answers.values() if not isinstance(answer, str))
 
 
+@with_session
 async def get_history(session: Session) -> Curves:
     """Return the cluster's load and space over the last hour, day and month."""
     records = session.catalog.records

@@ -153,7 +153,7 @@ async def _space_and_cold(
         return await _space(client, record), None
     from sheepfs.api import cold_policies, cold_space
 
-    policy = await cold_policies.get_policy(client.session, record.id)
+    policy = await cold_policies.get_policy(client, record.id)
     try:
         async with client.connected() as connected:
             space = await _space(connected, record)
@@ -219,7 +219,7 @@ async def create(
     if cold is not None:
         from sheepfs.api import cold_policies
 
-        policy = await cold_policies.first_policy(client.session, cold, copies)
+        policy = await cold_policies.first_policy(client, cold, copies)
 
     async def make() -> VdiInfo:
         record = await disks.create_vdi(
@@ -233,7 +233,7 @@ async def create(
         wanted = {"size": size, "copies": copies, "mode": mode}
         check_same(found, attributes, origin=0, **wanted)
         if cold is not None:
-            await cold_policies.check_same(client.session, found, cold)
+            await cold_policies.check_same(client, found, cold)
         return found
 
     return await make_or_find(make, find, exist_ok)
@@ -459,7 +459,7 @@ async def set_copies(
     check_whole(copies=copies)
     check_copies(copies)
     found = await get(client, vdi)
-    await cold_policies.check_new_copies(client.session, found, copies)
+    await cold_policies.check_new_copies(client, found, copies)
     async with client.connect() as cluster:
         with steps(f"copying {found.name}", OBJECT_SIZE) as shown:
             await cluster.change_copies(found.id, copies, on_progress or shown)

@@ -6,8 +6,7 @@ import argparse
 import logging
 import os
 import socket
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from functools import partial
 from typing import NoReturn
 
 import trio
@@ -68,25 +67,20 @@ async def _main(args: argparse.Namespace) -> None:
     from console.outlook import Outlook
     from console.uploads import Uploads
     from console.web import Web
+    from sheepfs.api.client import open_client
     from sheepfs.api.console_users import UserBook
     from sheepfs.api.events import recording
-    from sheepfs.api.session import open_cluster, open_session
-    from sheepfs.api.transfer.access import Access
+    from sheepfs.api.transfer.opening import open_access
 
     endpoint = find_endpoint(args)
     with plain_errors(), stop_signals(log) as stopped:
-
-        @asynccontextmanager
-        async def access() -> AsyncIterator[Access]:
-            async with open_cluster(args) as cluster:
-                yield Access(cluster)
-
-        async with open_session(args) as session, trio.open_nursery() as nursery:
-            users = UserBook(session.catalog)
-            outlook = Outlook(session, args.cluster, lambda: open_cluster(args))
+        async with open_client(args) as client, trio.open_nursery() as nursery:
+            users = UserBook(client.catalog)
+            outlook = Outlook(client.session, args.cluster, client.connect)
             await nursery.start(users.run)
             nursery.start_soon(outlook.run)
-            desk = Desk(session, lambda: open_cluster(args), access)
+            access = partial(open_access, client, exact_names=False)
+            desk = Desk(client.session, client.connect, access)
             jobs = Jobs(outlook.changed)
             await nursery.start(jobs.run)
             is_secure = endpoint.certificate is not None
@@ -97,7 +91,7 @@ async def _main(args: argparse.Namespace) -> None:
                 *, task_status: trio.TaskStatus[list[str]] = trio.TASK_STATUS_IGNORED
             ) -> None:
                 source = f"console:{os.getpid()}:{socket.gethostname()}"
-                async with recording(session, source):
+                async with recording(client, source):
                     await serve(web.application(), endpoint, stopped, task_status=task_status)
                 nursery.cancel_scope.cancel()
 

@@ -65,21 +65,21 @@ class ColdViews:
         return self.pools.peek() or ()
 
     async def _list_names(self) -> Sequence[str]:
-        pools = await cold_pools.pool_records(self._client.session) if self._is_used() else {}
+        pools = await cold_pools.pool_records(self._client) if self._is_used() else {}
         return sorted(pool.name for pool in pools.values())
 
     async def _list_pools(self) -> Sequence[ColdPoolInfo]:
         if not self._is_used():
             return ()
         with trio.move_on_after(MEASURE_S):
-            return (await cold_pools.get_status(self._client.session)).pools
-        return (await cold_pools.get_status(self._client.session, with_sizes=False)).pools
+            return (await cold_pools.get_status(self._client)).pools
+        return (await cold_pools.get_status(self._client, with_sizes=False)).pools
 
     async def _measure_disks(self) -> Mapping[int, VdiCold]:
         oldest, client = trio.current_time() - WANTED_S, self._client
         self._wanted = {vdi: at for vdi, at in self._wanted.items() if at >= oldest}
         found = {
-            vdi: VdiCold(await cold_policies.get_policy(client.session, vdi), None)
+            vdi: VdiCold(await cold_policies.get_policy(client, vdi), None)
             for vdi in reversed(list(self._wanted))
         }
         with trio.move_on_after(MEASURE_S):

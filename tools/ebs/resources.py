@@ -124,7 +124,7 @@ class Service:
     ) -> None:
         self.cluster = cluster
         self.catalog = cluster.catalog
-        self.client = Client.over(cluster, config or ClusterConfig(cluster.router.map.cluster))
+        self.client = Client.over(cluster, config)
         self.ids = self.client.session.ids
         self.settings = settings
         names = enumerate(settings.zones.split(","), 1)

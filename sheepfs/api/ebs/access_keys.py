@@ -9,6 +9,7 @@ from collections.abc import Mapping
 
 import trio
 
+from sheepfs.api.client import with_catalog
 from sheepfs.api.ebs.records import KeyRecord
 from sheepfs.core.errors import UnreachableError, UsageError, VdiExistsError, VdiNotFoundError
 from sheepfs.metadata.catalog import Catalog
@@ -18,6 +19,7 @@ KNOWN_FOR_S = 60.0
 """How long cached keys stay valid after the last successful read from etcd."""
 
 
+@with_catalog
 async def create_key(
     catalog: Catalog, name: str, *, is_read_only: bool, existing: tuple[str, str] | None = None
 ) -> tuple[str, KeyRecord]:
@@ -49,6 +51,7 @@ def _new_id() -> str:
     return "AKIA" + b32encode(secrets.token_bytes(10)).decode()
 
 
+@with_catalog
 async def all_keys(catalog: Catalog) -> dict[str, KeyRecord]:
     """Return all keys by id."""
     prefix = catalog.keys.ebs_keys
@@ -59,6 +62,7 @@ async def all_keys(catalog: Catalog) -> dict[str, KeyRecord]:
     )
 
 
+@with_catalog
 async def delete_key(catalog: Catalog, which: str) -> tuple[str, KeyRecord]:
     """Delete a key by its id, or by its name if only one has it. Returns its id and record.
 

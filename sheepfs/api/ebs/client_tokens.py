@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from typing import TypeVar
 
-from sheepfs.api.client import Client
+from sheepfs.api.client import Client, with_catalog
 from sheepfs.api.ebs.records import TokenRecord
 from sheepfs.core.errors import ConflictError, SheepError
 from sheepfs.metadata.catalog import Catalog
@@ -84,6 +84,7 @@ async def create_once(
     raise failed or SheepError("It was deleted just when it was made")
 
 
+@with_catalog
 async def reserve_id(catalog: Catalog) -> int:
     """Return an id for something that is made at once."""
     lease = await catalog.store.grant(RESERVED_S)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 
+from sheepfs.api.client import with_catalog
 from sheepfs.api.ebs.records import SETTINGS, EbsSettings, RegionRecord
 from sheepfs.api.ebs.settings import check_name
 from sheepfs.core.errors import UsageError, VdiNotFoundError
@@ -11,6 +12,7 @@ from sheepfs.metadata.catalog import Catalog
 from sheepfs.metadata.transactions import Draft
 
 
+@with_catalog
 async def add_region(catalog: Catalog, name: str, region: RegionRecord) -> None:
     """Add a region, or change its address or key.
 
@@ -37,6 +39,7 @@ async def add_region(catalog: Catalog, name: str, region: RegionRecord) -> None:
     await catalog.records.commit(decide)
 
 
+@with_catalog
 async def all_regions(catalog: Catalog) -> dict[str, RegionRecord]:
     """Return all regions by name."""
     prefix = catalog.keys.ebs_regions
@@ -47,11 +50,13 @@ async def all_regions(catalog: Catalog) -> dict[str, RegionRecord]:
     )
 
 
+@with_catalog
 async def find_region(catalog: Catalog, name: str) -> RegionRecord | None:
     """Return a region; None: there is none of that name."""
     return await catalog.records.get(catalog.keys.ebs_regions + name, RegionRecord)
 
 
+@with_catalog
 async def remove_region(catalog: Catalog, name: str) -> RegionRecord:
     """Forget a region; what was copied stays. Raises VdiNotFoundError: there is none."""
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from typing import Any
 
+from sheepfs.api.client import with_catalog
 from sheepfs.api.ebs.records import SETTINGS, EbsSettings
 from sheepfs.core.errors import UsageError
 from sheepfs.metadata.catalog import Catalog
@@ -18,6 +19,7 @@ def check_name(text: str) -> str:
     return text
 
 
+@with_catalog
 async def agree(
     catalog: Catalog, region: str | None, zones: str | None, encrypted_disks: bool
 ) -> EbsSettings:

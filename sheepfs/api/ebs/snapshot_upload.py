@@ -19,6 +19,7 @@ from pathlib import Path
 
 import trio
 
+from sheepfs.api.client import with_cluster
 from sheepfs.api.ebs.pending_snapshots import BLOCK, DIGEST, Pending, PendingSnapshots, whole_size
 from sheepfs.api.ebs.records import PENDING, PendingFacts, facts_of
 from sheepfs.callbacks import OperationError, completion, read_bytes
@@ -148,6 +149,7 @@ def _has_died(owner: str) -> bool:
     )
 
 
+@with_cluster
 async def take_from_dead(cluster: Cluster, vdi: int, owner: str) -> None:
     """Take a VDI from a killed service, unless another service took it first.
 

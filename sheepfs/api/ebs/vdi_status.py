@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 import trio
 
+from sheepfs.api.client import with_cluster
 from sheepfs.api.session import NODE_TIMEOUT_S
 from sheepfs.cluster.cluster import Cluster
 from sheepfs.core.clustermap import ClusterMap, NodeState
@@ -31,6 +32,7 @@ class VdiStatus:
     """A storage daemon reports that its requests wait."""
 
 
+@with_cluster
 async def statuses(cluster: Cluster, vdis: Mapping[str, VdiRecord]) -> dict[str, VdiStatus]:
     """Return the status of VDIs by name. Nodes that do not answer are passed over."""
     cluster_map, stalled = cluster.router.map, await _stalled(cluster)

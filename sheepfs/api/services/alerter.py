@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import logging
 import socket
-from argparse import Namespace
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
@@ -19,13 +18,12 @@ from pathlib import Path
 
 import trio
 
-from sheepfs.api import session as sessions
 from sheepfs.api.alerts import cache, conditions, receivers, status
 from sheepfs.api.alerts.courier import Courier
 from sheepfs.api.alerts.ledger import Debouncer, Ledger
 from sheepfs.api.client import Client
 from sheepfs.api.services import alert_checks
-from sheepfs.api.session import Session
+from sheepfs.api.session import Session, Where, open_store
 from sheepfs.core.errors import SheepError, UsageError
 from sheepfs.core.kv import Put, Transaction, Unchanged
 from sheepfs.metadata.catalog import Catalog
@@ -55,7 +53,7 @@ def is_turn(rank: int, outage_s: float, is_host_ahead_up: bool) -> bool:
 
 
 async def serve(
-    where: Namespace,
+    where: Where,
     stopped: Callable[[], Awaitable[None]],
     *,
     directory: Path | None = None,
@@ -65,7 +63,6 @@ async def serve(
     """Run the service until `stopped` returns, whether etcd answers or not.
 
     Args:
-        where: `etcd` and `cluster`.
         directory: keeps the receivers for a start while etcd is down.
         delay_s: how long a change must last to be reported.
 
@@ -75,7 +72,7 @@ async def serve(
     """
     host = socket.gethostname()
     with plain_errors(), cache.opened(directory, where.cluster, host) as file:
-        async with sessions.open_store(where) as (store, keys), trio.open_nursery() as nursery:
+        async with open_store(where) as (store, keys), trio.open_nursery() as nursery:
             service = Service(where, Catalog(store, keys), file, nursery, host, delay_s)
             nursery.start_soon(service.run)
             on_ready()
@@ -90,7 +87,7 @@ class Service:
 
     def __init__(
         self,
-        where: Namespace,
+        where: Where,
         catalog: Catalog,
         file: cache.Cache,
         nursery: trio.Nursery,
@@ -156,7 +153,7 @@ class Service:
     async def _round(self) -> None:
         catalog = self._catalog
         config = await catalog.config()
-        session = Session(catalog.store, catalog.keys, catalog, config)  # type: ignore[arg-type]
+        session = Session.over(catalog, config)
         known = await receivers.read_all(catalog)
         self._cached = replace(self._cached, cluster=config.cluster, receivers=known)
         revision, ahead = await self._take_place()
@@ -168,7 +165,7 @@ class Service:
             self._debouncer = Debouncer(self._delay_s)
             log.info("the sender is %s", ahead[0] if ahead else "this service")
         if self._is_sender:
-            await self._send(Client(session, lambda: sessions.open_cluster(self._where)), revision)
+            await self._send(Client.at(self._where, session), revision)
         else:
             self._courier.results.clear()
 

@@ -59,6 +59,7 @@ from sheepfs.api.transfer.files import (
 )
 from sheepfs.api.transfer.image_formats import FORMATS, HEAD, identify, shown
 from sheepfs.api.transfer.images import incoming, read_exactly
+from sheepfs.api.transfer.opening import with_access
 from sheepfs.api.transfer.switching import NewState, replacement, settle
 from sheepfs.api.transfer.verification import Unreadable
 from sheepfs.callbacks import read_bytes
@@ -98,6 +99,7 @@ class BackedUp:
         )
 
 
+@with_access
 async def backup(
     access: Access,
     source: str,
@@ -259,6 +261,7 @@ class Restored:
         )
 
 
+@with_access
 async def restore(access: Access, file: str, name: str, *, copies: int | None = None) -> Restored:
     """Create a VDI from a full backup, or apply an increment to an existing one.
 

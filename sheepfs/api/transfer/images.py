@@ -43,6 +43,7 @@ from sheepfs.api.transfer.image_formats import (
     suffix_of,
 )
 from sheepfs.api.transfer.image_reader import ImageReader, Input, Receive, open_image_file
+from sheepfs.api.transfer.opening import with_access
 from sheepfs.api.transfer.qemu import require, write_image
 from sheepfs.api.transfer.sources import Piece as Piece
 from sheepfs.core.errors import HeldElsewhereError, SheepError, UsageError, VdiNotFoundError
@@ -148,6 +149,7 @@ async def incoming(access: Access, name: str, size: int, copies: int | None) -> 
         raise
 
 
+@with_access
 async def import_image(
     access: Access,
     file: str,
@@ -174,6 +176,7 @@ async def import_image(
         return await _import(access, ImageReader(given, name, image_format, member), name, copies)
 
 
+@with_access
 async def import_stream(
     access: Access,
     receive: Receive,
@@ -222,6 +225,7 @@ async def _import(access: Access, reader: ImageReader, name: str, copies: int | 
     return replace(done, format=reader.format)
 
 
+@with_access
 async def import_pieces(
     access: Access,
     pieces: AsyncIterator[Piece],
@@ -263,6 +267,7 @@ async def import_pieces(
 # -- export ---------------------------------------------------------------------------------
 
 
+@with_access
 async def export_image(
     access: Access, source: str, file: str, *, image_format: str | None = None, force: bool = False
 ) -> Exported:
@@ -431,6 +436,7 @@ async def send_image(image: Readable, send: Send, moved: Moved) -> int:
 # -- comparison -----------------------------------------------------------------------------
 
 
+@with_access
 async def diff(access: Access, older: str, newer: str) -> Differences:
     """Compare two snapshots, or a snapshot and a VDI as it was last flushed; no data is read.
 

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from sheepctl.output import print_json, print_table
 from sheepfs.api.analysis.history import FIGURES, columns, pace
-from sheepfs.api.session import open_session
+from sheepfs.api.client import open_client
 from sheepfs.api.traffic import get_history
 from sheepfs.core.curves import SPANS
 
@@ -17,9 +17,9 @@ _BARS = " ▁▂▃▄▅▆▇█"
 
 
 async def cluster_history(arguments: Namespace) -> int:
-    async with open_session(arguments) as session:
-        now = session.catalog.records.clock()
-        curves = await get_history(session)
+    async with open_client(arguments) as client:
+        now = client.catalog.records.clock()
+        curves = await get_history(client)
     span = next(span for span in SPANS if span.name == arguments.span)
     points, full = curves[span.name], pace(curves)
     if arguments.json:

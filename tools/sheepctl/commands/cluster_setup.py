@@ -23,7 +23,7 @@ from sheepctl.setup.host_plan import (
 from sheepctl.setup.steps import carry_out
 from sheepctl.setup.token import Token
 from sheepfs.api.metadata_backups import expect_exports
-from sheepfs.api.session import open_session
+from sheepfs.api.session import Address, open_session
 from sheepfs.core.errors import UsageError
 from sheepfs.core.names import check_cluster_name
 from sheepfs.identity.authority import new_id
@@ -52,7 +52,7 @@ async def cluster_init(arguments: Namespace) -> int:
         async with Etcd(plan.etcd, identity=IDENTITY) as store:
             await keep_authority(store, plan.cluster)
         TCP.use_identity(IDENTITY)
-        async with open_session(Namespace(etcd=plan.etcd, cluster=plan.cluster)) as session:
+        async with open_session(plan) as session:
             await expect_exports(session)
         token = await _make_token(plan.etcd, plan.cluster, Role.NODE)
         print(f"This host has a cluster. Disks are files in {plan.mount}")
@@ -88,7 +88,7 @@ async def cluster_token(arguments: Namespace) -> int:
 async def _make_token(etcd: str, cluster: str, role: Role) -> str:
     """Return an encoded join token."""
     with tempfile.TemporaryDirectory() as directory:
-        async with open_session(Namespace(etcd=etcd, cluster=cluster)) as session:
+        async with open_session(Address(etcd, cluster)) as session:
             identities = Identities(session.store, session.keys)
             await identities.forget_ended()
             await identities.issue(Path(directory), new_id(role), TOKEN, days=1)

@@ -11,8 +11,8 @@ import trio
 
 from sheepctl.output import answer, confirm, or_dash, print_table, say, size_or_dash
 from sheepfs.api import cold_deletion, cold_pools
+from sheepfs.api.client import open_client
 from sheepfs.api.cold_pools import ColdPoolInfo, ColdStatus, Packing, Plan
-from sheepfs.api.session import open_session
 from sheepfs.core.errors import UsageError
 from sheepfs.units import format_duration, parse_duration
 
@@ -29,16 +29,16 @@ def cold_create(arguments: Namespace) -> int:
     how = {"device_class": arguments.device_class, "compress": not arguments.no_compress}
 
     async def plan() -> Plan:
-        async with open_session(arguments) as session:
-            return await cold_pools.plan_pool(session, name, code=arguments.code, **how)
+        async with open_client(arguments) as client:
+            return await cold_pools.plan_pool(client, name, code=arguments.code, **how)
 
     async def create(code: str) -> tuple[ColdPoolInfo, Packing]:
-        async with open_session(arguments) as session:
+        async with open_client(arguments) as client:
             made = await cold_pools.create_pool(
-                session, name, code=code, default=arguments.default, after_s=after_s, yes=True,
+                client, name, code=code, default=arguments.default, after_s=after_s, yes=True,
                 **how,
             )  # fmt: skip
-            return made, await cold_pools.get_packing(session)
+            return made, await cold_pools.get_packing(client)
 
     planned = trio.run(plan)
     for warning in planned.warnings:
@@ -58,8 +58,8 @@ def cold_create(arguments: Namespace) -> int:
 
 
 async def cold_delete(arguments: Namespace) -> int:
-    async with open_session(arguments) as session:
-        pool = await cold_deletion.delete_pool(session, arguments.name)
+    async with open_client(arguments) as client:
+        pool = await cold_deletion.delete_pool(client, arguments.name)
     facts = {"name": pool.name, "id": pool.id}
     return answer(arguments, facts, f"Deleted the cold pool {pool.name}")
 
@@ -72,11 +72,11 @@ def _say_default(packing: Packing) -> str:
 
 
 async def cold_list(arguments: Namespace) -> int:
-    async with open_session(arguments) as session:
+    async with open_client(arguments) as client:
         if arguments.names and not arguments.json:
-            pools = (await cold_pools.pool_records(session)).values()
+            pools = (await cold_pools.pool_records(client)).values()
             return answer(arguments, None, *sorted(pool.name for pool in pools))
-        status = await cold_pools.get_status(session)
+        status = await cold_pools.get_status(client)
     if status.pools and not arguments.json:
         print_table(
             ("NAME", "CODE", "CLASS", "COMPRESS", "SURVIVES", ">DATA", ">STORED"),
@@ -118,21 +118,21 @@ def _remarks(status: ColdStatus) -> list[str]:
 
 async def cold_default(arguments: Namespace) -> int:
     after_s = _after_s(arguments)
-    async with open_session(arguments) as session:
-        packing = await cold_pools.get_packing(session)
+    async with open_client(arguments) as client:
+        packing = await cold_pools.get_packing(client)
         if arguments.pool is not None or after_s is not None:
             pool = packing.default_pool if arguments.pool is None else arguments.pool
-            packing = await cold_pools.set_default(session, pool, after_s)
+            packing = await cold_pools.set_default(client, pool, after_s)
     return answer(arguments, asdict(packing), _say_default(packing))
 
 
 async def cold_pause(arguments: Namespace) -> int:
-    async with open_session(arguments) as session:
-        packing = await cold_pools.set_paused(session, True)
+    async with open_client(arguments) as client:
+        packing = await cold_pools.set_paused(client, True)
     return answer(arguments, asdict(packing), "Packing is paused until: sheepctl cold resume")
 
 
 async def cold_resume(arguments: Namespace) -> int:
-    async with open_session(arguments) as session:
-        packing = await cold_pools.set_paused(session, False)
+    async with open_client(arguments) as client:
+        packing = await cold_pools.set_paused(client, False)
     return answer(arguments, asdict(packing), "Packing goes on")

@@ -5,16 +5,16 @@ from __future__ import annotations
 from argparse import Namespace
 
 from sheepctl.output import answer, print_facts, print_json, print_list, read_secret
+from sheepfs.api.client import open_client
 from sheepfs.api.console_users import all_users, create_user, delete_user
-from sheepfs.api.session import open_session
 from sheepfs.api.text import moment
 
 
 async def console_user_create(arguments: Namespace) -> int:
     password = read_secret("Password: ") if arguments.password else ""
-    async with open_session(arguments) as session:
+    async with open_client(arguments) as client:
         made, user = await create_user(
-            session.catalog, arguments.name, is_read_only=arguments.read_only, password=password
+            client, arguments.name, is_read_only=arguments.read_only, password=password
         )
     shown = {} if password else {"password": made}
     if arguments.json:
@@ -25,8 +25,8 @@ async def console_user_create(arguments: Namespace) -> int:
 
 
 async def console_user_list(arguments: Namespace) -> int:
-    async with open_session(arguments) as session:
-        users = await all_users(session.catalog)
+    async with open_client(arguments) as client:
+        users = await all_users(client)
     return print_list(
         arguments,
         [
@@ -44,6 +44,6 @@ async def console_user_list(arguments: Namespace) -> int:
 
 
 async def console_user_delete(arguments: Namespace) -> int:
-    async with open_session(arguments) as session:
-        await delete_user(session.catalog, arguments.name)
+    async with open_client(arguments) as client:
+        await delete_user(client, arguments.name)
     return answer(arguments, {"name": arguments.name}, f"Deleted user {arguments.name}")

@@ -6,9 +6,9 @@ import shlex
 from argparse import Namespace
 
 from sheepctl.output import answer, print_facts, print_json, print_list, read_secret
+from sheepfs.api.client import open_client
 from sheepfs.api.ebs.access_keys import all_keys, create_key, delete_key
 from sheepfs.api.ebs.records import SETTINGS, EbsSettings
-from sheepfs.api.session import open_session
 from sheepfs.api.text import moment
 from sheepfs.core.errors import UsageError
 
@@ -19,10 +19,10 @@ async def ebs_key_create(arguments: Namespace) -> int:
     existing = (
         (arguments.existing, read_secret("Secret access key: ")) if arguments.existing else None
     )
-    async with open_session(arguments) as session:
-        settings = await session.setting(SETTINGS, EbsSettings())
+    async with open_client(arguments) as client:
+        settings = await client.session.setting(SETTINGS, EbsSettings())
         ident, key = await create_key(
-            session.catalog, arguments.name, is_read_only=arguments.read_only, existing=existing
+            client, arguments.name, is_read_only=arguments.read_only, existing=existing
         )
     facts = {"id": ident, "secret": key.secret, "name": key.name, "read_only": key.is_read_only}
     if arguments.json:
@@ -41,8 +41,8 @@ async def ebs_key_create(arguments: Namespace) -> int:
 
 
 async def ebs_key_list(arguments: Namespace) -> int:
-    async with open_session(arguments) as session:
-        keys = await all_keys(session.catalog)
+    async with open_client(arguments) as client:
+        keys = await all_keys(client)
     facts = [
         {"id": ident, "name": key.name, "read_only": key.is_read_only, "created": key.created}
         for ident, key in sorted(keys.items(), key=lambda item: (item[1].name, item[0]))
@@ -61,6 +61,6 @@ async def ebs_key_list(arguments: Namespace) -> int:
 
 
 async def ebs_key_delete(arguments: Namespace) -> int:
-    async with open_session(arguments) as session:
-        ident, key = await delete_key(session.catalog, arguments.key)
+    async with open_client(arguments) as client:
+        ident, key = await delete_key(client, arguments.key)
     return answer(arguments, {"id": ident, "name": key.name}, f"Deleted key {key.name} ({ident})")

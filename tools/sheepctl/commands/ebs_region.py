@@ -6,9 +6,9 @@ from argparse import Namespace
 from pathlib import Path
 
 from sheepctl.output import answer, print_list, read_secret
+from sheepfs.api.client import open_client
 from sheepfs.api.ebs.records import RegionRecord
 from sheepfs.api.ebs.regions import add_region, all_regions, remove_region
-from sheepfs.api.session import open_session
 from sheepfs.core.errors import UsageError
 from sheepfs.identity.files import read_pem
 
@@ -17,15 +17,15 @@ async def ebs_region_add(arguments: Namespace) -> int:
     ca = read_certificates(arguments.ca) if arguments.ca else ""
     secret = read_secret("Secret access key: ")
     region = RegionRecord(arguments.key, secret, arguments.url, ca)
-    async with open_session(arguments) as session:
-        await add_region(session.catalog, arguments.name, region)
+    async with open_client(arguments) as client:
+        await add_region(client, arguments.name, region)
     text = f"Snapshots can be copied from {arguments.name}"
     return answer(arguments, _facts(arguments.name, region), text)
 
 
 async def ebs_region_list(arguments: Namespace) -> int:
-    async with open_session(arguments) as session:
-        regions = await all_regions(session.catalog)
+    async with open_client(arguments) as client:
+        regions = await all_regions(client)
     return print_list(
         arguments,
         [_facts(name, region) for name, region in sorted(regions.items())],
@@ -37,8 +37,8 @@ async def ebs_region_list(arguments: Namespace) -> int:
 
 
 async def ebs_region_remove(arguments: Namespace) -> int:
-    async with open_session(arguments) as session:
-        region = await remove_region(session.catalog, arguments.name)
+    async with open_client(arguments) as client:
+        region = await remove_region(client, arguments.name)
     return answer(arguments, _facts(arguments.name, region), f"Removed region {arguments.name}")
 
 

@@ -8,8 +8,8 @@ from argparse import Namespace
 from collections.abc import Sequence
 
 from sheepctl.output import print_json
+from sheepfs.api.client import open_client
 from sheepfs.api.events import Event, follow_events, list_events
-from sheepfs.api.session import open_session
 from sheepfs.api.text import moment, printable
 from sheepfs.core.records import EventRecord
 from sheepfs.units import format_duration, parse_since
@@ -28,10 +28,10 @@ async def events(arguments: Namespace) -> int:
 
     now = time.time()
     since = parse_since(arguments.since, "--since", now)
-    async with open_session(arguments) as session:
+    async with open_client(arguments) as client:
         if arguments.follow:
-            await follow_events(session, since, show_new)
-        kept = await list_events(session)
+            await follow_events(client, since, show_new)
+        kept = await list_events(client)
     found = [event for event in kept if event.record.at >= since]
     if arguments.json:
         print_json([event.content() for event in found])

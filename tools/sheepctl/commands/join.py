@@ -134,7 +134,7 @@ async def _certificate(
             raise UsageError("this token has expired: `sheepctl cluster token` makes another")
         return None
     key = make_key()
-    async with open_session(Namespace(etcd=token.etcd, cluster=token.cluster)) as session:
+    async with open_session(token) as session:
         known = {who.id for who in await Identities(session.store, session.keys).all()}
         is_valid = mine is not None and not mine.is_over and mine.id in known
         # A certificate that etcd also uses must name the host's address.

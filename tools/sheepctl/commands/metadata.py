@@ -207,7 +207,7 @@ async def metadata_resume(arguments: Namespace) -> int:
 
 async def metadata_release(arguments: Namespace) -> int:
     async with open_client(arguments) as client:
-        hold = await get_hold(client.session)
+        hold = await get_hold(client)
         facts = {"released": hold.is_held, "reasons": hold.reasons}
         if not hold.is_held:
             return answer(arguments, facts, "Collection is not held")

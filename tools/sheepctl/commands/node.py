@@ -10,6 +10,7 @@ from typing import Any
 from sheepctl.output import answer, or_dash, print_facts, print_json, print_table, size_or_dash
 from sheepctl.watch import watch
 from sheepfs.api.classes import AUTO, set_node_class
+from sheepfs.api.client import open_client
 from sheepfs.api.nodes import (
     drain,
     empty,
@@ -22,7 +23,6 @@ from sheepfs.api.nodes import (
     set_weight,
     undrain,
 )
-from sheepfs.api.session import open_session
 from sheepfs.api.settings import DAY_S, FLAPPING, HUNG_DISKS, QUARANTINE
 from sheepfs.api.text import moment, time_of_day
 from sheepfs.core.clustermap import NodeState
@@ -70,13 +70,13 @@ def _remark(row: dict[str, Any]) -> str:
 
 
 async def node_list(arguments: Namespace) -> int:
-    async with open_session(arguments) as session:
+    async with open_client(arguments) as client:
         if arguments.ids:
-            print("\n".join(map(str, sorted((await session.cluster_map()).nodes))))
+            print("\n".join(map(str, sorted((await client.session.cluster_map()).nodes))))
             return 0
 
         async def look() -> list[dict[str, Any]]:
-            return [asdict(node) for node in await list_nodes(session)]
+            return [asdict(node) for node in await list_nodes(client)]
 
         def show(rows: list[dict[str, Any]]) -> int:
             if arguments.json:
@@ -90,8 +90,8 @@ async def node_list(arguments: Namespace) -> int:
 
 async def node_info(arguments: Namespace) -> int:
     (node_id,) = _ids([arguments.node])
-    async with open_session(arguments) as session:
-        found = await node_details(session, node_id)
+    async with open_client(arguments) as client:
+        found = await node_details(client, node_id)
     node, wanted, held, status = found.node, found.wish, found.groups, found.status
     known = {} if isinstance(status, str) else status
     problem, sick = found.removal_problem, found.sick
@@ -138,8 +138,8 @@ async def node_info(arguments: Namespace) -> int:
 
 
 async def node_ok_to_stop(arguments: Namespace) -> int:
-    async with open_session(arguments) as session:
-        check = await ok_to_stop(session, _ids(arguments.node), wait=arguments.wait)
+    async with open_client(arguments) as client:
+        check = await ok_to_stop(client, _ids(arguments.node), wait=arguments.wait)
     nodes, after = check.nodes, check.groups
     names = f"node{'s' * (len(nodes) > 1)} {', '.join(map(str, nodes))}"
     if after.stopped:
@@ -156,11 +156,11 @@ async def node_ok_to_stop(arguments: Namespace) -> int:
 
 
 async def node_drain(arguments: Namespace) -> int:
-    async with open_session(arguments) as session:
+    async with open_client(arguments) as client:
         if arguments.undo:
-            found = await undrain(session, _ids(arguments.node))
+            found = await undrain(client, _ids(arguments.node))
         else:
-            found = await drain(session, _ids(arguments.node), wait=arguments.wait)
+            found = await drain(client, _ids(arguments.node), wait=arguments.wait)
     left, problem = found.groups_left, found.problem
     lines = []
     for node, count in left.items():
@@ -180,12 +180,12 @@ async def node_drain(arguments: Namespace) -> int:
 
 
 async def node_remove(arguments: Namespace) -> int:
-    async with open_session(arguments) as session:
-        nodes, found = await known_nodes(session, _ids(arguments.node))
+    async with open_client(arguments) as client:
+        nodes, found = await known_nodes(client, _ids(arguments.node))
         if arguments.drain:
-            await empty(session, found, nodes)
+            await empty(client, found, nodes)
         for node in nodes:
-            await remove(session, node, accept_loss=getattr(arguments, "accept_loss", False))
+            await remove(client, node, accept_loss=getattr(arguments, "accept_loss", False))
             if not arguments.json:
                 print(f"node {node} is removed")
     return answer(arguments, [{"node": node, "removed": True} for node in nodes])
@@ -193,8 +193,8 @@ async def node_remove(arguments: Namespace) -> int:
 
 async def node_weight(arguments: Namespace) -> int:
     (node,), weight = _ids([arguments.node]), _weight(arguments.weight)
-    async with open_session(arguments) as session:
-        await set_weight(session, node, weight)
+    async with open_client(arguments) as client:
+        await set_weight(client, node, weight)
     if weight is None:
         text = f"node {node} gets data by the size of its disk, or as its daemon says"
     else:
@@ -204,8 +204,8 @@ async def node_weight(arguments: Namespace) -> int:
 
 async def node_class(arguments: Namespace) -> int:
     (node,), is_auto = _ids([arguments.node]), arguments.device_class == AUTO
-    async with open_session(arguments) as session:
-        found = await set_node_class(session, node, arguments.device_class)
+    async with open_client(arguments) as client:
+        found = await set_node_class(client, node, arguments.device_class)
     return answer(
         arguments,
         {"node": node, "device_class": found, "auto": is_auto},
@@ -224,9 +224,9 @@ async def node_flapping(arguments: Namespace) -> int:
     disk_changes: dict[str, Any] = {}
     if arguments.disk is not None:
         disk_changes["limit_s"] = float(_within("--disk", arguments.disk, least=1))
-    async with open_session(arguments) as session:
-        nodes = await FLAPPING.change(session, **changes)
-        disks = await HUNG_DISKS.change(session, **disk_changes)
+    async with open_client(arguments) as client:
+        nodes = await FLAPPING.change(client, **changes)
+        disks = await HUNG_DISKS.change(client, **disk_changes)
     return answer(
         arguments,
         {**nodes.content(), "disk_limit_s": disks.limit_s},
@@ -245,9 +245,9 @@ async def node_quarantine(arguments: Namespace) -> int:
     changes: dict[str, Any] = {}
     if arguments.keep is not None:
         changes["keep_s"] = parse_duration(arguments.keep, "--keep")
-    async with open_session(arguments) as session:
-        setting = await QUARANTINE.change(session, **changes)
-        counts = await quarantined_objects(session)
+    async with open_client(arguments) as client:
+        setting = await QUARANTINE.change(client, **changes)
+        counts = await quarantined_objects(client)
     lines = [
         f"node {node} has {count} objects in quarantine"
         for node, count in sorted(counts.items())

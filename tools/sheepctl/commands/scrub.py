@@ -9,8 +9,8 @@ from dataclasses import asdict
 from typing import Any
 
 from sheepctl.output import answer, print_facts, print_json, print_table
+from sheepfs.api.client import open_client
 from sheepfs.api.scrub import DamagedObject, NodeScrub, get_scrub_status, scrub_state, start_scrub
-from sheepfs.api.session import open_cluster, open_session
 from sheepfs.api.settings import DAY_S, MIN_RATE, SCRUB, SCRUB_DAYS
 from sheepfs.api.text import excerpt, moment, printable
 from sheepfs.core.errors import UsageError
@@ -19,8 +19,8 @@ from sheepfs.units import format_size, parse_duration, parse_rate
 
 
 async def scrub_status(arguments: Namespace) -> int:
-    async with open_session(arguments) as session:
-        found = await get_scrub_status(session, lambda: open_cluster(arguments))
+    async with open_client(arguments) as client:
+        found = await get_scrub_status(client)
     if arguments.json:
         rows = [{"node": one.node, "problem": one.problem, **one.report} for one in found.nodes]
         print_json({"nodes": rows, "unrepairable": [asdict(one) for one in found.unrepairable]})
@@ -34,8 +34,8 @@ async def scrub_status(arguments: Namespace) -> int:
 
 async def scrub_start(arguments: Namespace) -> int:
     light, deep = arguments.light or not arguments.deep, arguments.deep or not arguments.light
-    async with open_session(arguments) as session:
-        done = await start_scrub(session, light=light, deep=deep, node=arguments.node)
+    async with open_client(arguments) as client:
+        done = await start_scrub(client, light=light, deep=deep, node=arguments.node)
     asked = sorted({*done.nodes, *done.failed})
     answer(arguments, asdict(done), *(f"node {n}: {done.failed.get(n, 'started')}" for n in asked))
     return 1 if done.failed else 0
@@ -70,8 +70,8 @@ def _days(option: str, text: str) -> float:
 
 async def _change(arguments: Namespace, **changes: Any) -> int:
     """Apply any changes to the settings, and show them."""
-    async with open_session(arguments) as session:
-        new = await SCRUB.change(session, **changes)
+    async with open_client(arguments) as client:
+        new = await SCRUB.change(client, **changes)
     if arguments.json:
         print_json(new.content())
     else:

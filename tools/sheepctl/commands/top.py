@@ -9,7 +9,7 @@ import trio
 
 from sheepctl.output import print_json, print_table
 from sheepctl.watch import watch
-from sheepfs.api.session import open_session
+from sheepfs.api.client import open_client
 from sheepfs.api.text import printable
 from sheepfs.api.traffic import TrafficMonitor
 from sheepfs.core.traffic import KINDS
@@ -67,8 +67,8 @@ async def top(arguments: Namespace) -> int:
             _print(found)
         return 0
 
-    async with open_session(arguments) as session:
-        state = TrafficMonitor(session)
+    async with open_client(arguments) as client:
+        state = TrafficMonitor(client)
         await state.begin()
         await trio.sleep(arguments.interval)
         return await watch(None if arguments.once else arguments.interval, state.look, show)

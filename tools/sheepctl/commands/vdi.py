@@ -358,7 +358,7 @@ async def vdi_clone(arguments: Namespace) -> int:
         from sheepfs.api.cold_policies import note_clone  # Late: completion lists disks.
 
         origin = source.id if isinstance(source, VdiInfo) else source.vdi_id
-        await note_clone(client.session, origin, made)
+        await note_clone(client, origin, made)
     facts = {"name": new, "id": made.id, "source": source.name, "seconds": took_s}
     return answer(arguments, facts, f"{new} is a clone of {source.name} ({1000 * took_s:.0f} ms)")
 

@@ -22,7 +22,7 @@ async def vdi_cold(arguments: Namespace) -> int:
     async with open_client(arguments) as client:
         vdi = await find_vdi(client, arguments, arguments.name)
         if pool is None:
-            policy = await cold_policies.get_policy(client.session, vdi.id)
+            policy = await cold_policies.get_policy(client, vdi.id)
         else:
             policy = await vdis.set_cold(
                 client, vdi.id, pool, after_s=after_s, now=arguments.now, wait=not arguments.no_wait
