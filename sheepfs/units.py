@@ -11,9 +11,9 @@ from __future__ import annotations
 import math
 import re
 import time
-from datetime import datetime
 from fractions import Fraction
 
+from sheepfs import dates
 from sheepfs.core.errors import UsageError
 from sheepfs.core.quoting import excerpt
 from sheepfs.feedback import note
@@ -259,27 +259,45 @@ def parse_date(text: str, what: str = "date") -> float:
     Raises:
         UsageError: this is no such date, or not in the years 1970 to 2999.
     """
+    return _date(text, what).start
+
+
+def _date(text: str, what: str) -> dates.Period:
     tidy = _tidy(text, what)
     try:
-        date = datetime.fromisoformat(re.sub(r" ?(UTC|z)$", "Z", tidy))
-    except ValueError:
-        date = None
-    if date is None or not _is_date(tidy) or not 1970 <= date.year < 3000:
-        raise _refusal(what, text, "write a date like 2027-01-31 or '2027-01-31 18:00'")
-    return date.timestamp()
+        period, meaning = dates.read(tidy)
+    except ValueError as error:
+        raise _refusal(what, text, str(error)) from None
+    if meaning:
+        note(f"{what} {tidy} means {meaning}")
+    return period
 
 
 def _is_date(text: str) -> bool:
-    return re.match(r"\d{4}-", text, _FLAGS) is not None
+    """Return whether it is meant as one: nobody writes `18.30` or `20270131` for seconds."""
+    compact = r"20\d\d(0[1-9]|1[0-2])(0[1-9]|[12]\d|3[01])$"
+    forms = rf"\d{{4}}-|\d{{8}}T|\d+[:/]|\d+\.\d+\.|(?!0\.)[0-3]?\d\.[0-5]\d$|{compact}"
+    return re.match(forms, text, _FLAGS) is not None
+
+
+def parse_period(text: str, what: str = "time", now: float | None = None) -> dates.Period:
+    """Return all that a date stands for, or seconds since 1970 as in JSON, or a time ago (`2h`).
+
+    Raises: UsageError.
+    """
+    tidy = _tidy(text, what)
+    if stamp := re.fullmatch(r"@?([12]\d{9}(?:\.(\d+))?)", tidy, _FLAGS):
+        return dates.Period(float(stamp[1]), float(stamp[1]) + 10 ** -len((stamp[2] or "")[:6]))
+    if _is_date(tidy):
+        return _date(tidy, what)
+    then = (time.time() if now is None else now) - parse_duration(tidy.removesuffix(" ago"), what)
+    return dates.Period(then, then)
 
 
 def parse_since(text: str, what: str = "time", now: float | None = None) -> float:
     """Return seconds since 1970 for a date, or for a time ago (`2h`). Raises UsageError."""
     now = time.time() if now is None else now
-    tidy = _tidy(text, what)
-    if not _is_date(tidy):
-        return now - parse_duration(tidy.removesuffix(" ago"), what)
-    if (since := parse_date(tidy, what)) > now:
+    if (since := parse_period(text, what, now).start) > now:
         raise _refusal(what, text, "this is in the future")
     return since
 

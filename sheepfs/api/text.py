@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 import unicodedata
 from collections.abc import Iterable
+from datetime import datetime
 
 from sheepfs.core.quoting import command, excerpt, message, printable, quoted
 from sheepfs.feedback import note
@@ -83,8 +84,21 @@ def _plain(char: str) -> str:
 
 
 def moment(seconds: float, pattern: str = "%Y-%m-%d %H:%M") -> str:
-    """Format a timestamp as local date and time; empty for 0 (unknown)."""
+    """Format a timestamp as local date and time; empty for 0 (unknown).
+
+    In the hour that repeats when the clocks go back, a full date gets its zone.
+    """
+    if "%d %H:%M" in pattern and "%z" not in pattern.lower() and seconds and _is_repeated(seconds):
+        pattern += "%z"
     return _local(seconds, pattern) if seconds else ""
+
+
+def _is_repeated(seconds: float) -> bool:
+    try:
+        wall = datetime.fromtimestamp(seconds)
+        return wall.replace(fold=0).timestamp() != wall.replace(fold=1).timestamp()
+    except (OverflowError, OSError, ValueError):
+        return False
 
 
 def time_of_day(seconds: float) -> str:

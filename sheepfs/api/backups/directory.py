@@ -9,9 +9,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from sheepfs.api.backups.repository import CONFIG
 from sheepfs.api.backups.store import DamagedError, DeniedError, Listed, MissingError
 from sheepfs.api.text import printable
-from sheepfs.core.errors import NoSpaceError, SheepError
+from sheepfs.core.errors import NoSpaceError, SheepError, UnreachableError
 
 _ERRORS: dict[int | None, type[SheepError]] = {
     errno.ENOENT: MissingError,
@@ -25,19 +26,41 @@ _READ_ERRORS = _ERRORS | dict.fromkeys((errno.EIO, errno.EBADMSG, errno.EUCLEAN)
 class DirectoryStore:
     """A `Store` with a file for each object.
 
-    The directory itself is never made here: if it is missing, its drive is not mounted.
+    The directory itself is never made here: if it is missing, its drive is not mounted. Nor is
+    the mount point that a drive leaves behind written to, or taken for a target that lost all.
     """
 
     def __init__(self, path: str) -> None:
         self.url = path
         self._root = Path(path)
+        self._identity: tuple[int, int] | None = None
+
+    @contextmanager
+    def _mounted(self) -> Iterator[None]:
+        """Raise UnreachableError, in place of any result, if the drive has left since first use."""
+        self._check_mounted()
+        try:
+            yield
+        finally:
+            self._check_mounted()
+
+    def _check_mounted(self) -> None:
+        with _errors(self._root):
+            identity = None
+            with suppress(FileNotFoundError):
+                status = self._root.stat()
+                identity = status.st_dev, status.st_ino
+            # A share that was mounted again has another device number.
+            if self._identity not in (None, identity) and not (self._root / CONFIG).exists():
+                raise UnreachableError(f"{printable(self.url)} has gone: mount its drive")
+            self._identity = identity or self._identity
 
     def put(self, name: str, data: bytes) -> None:
         """Write an object. A kill may leave `<name>.<random>.part`, which prune removes."""
         path = self._root / name
         part = path.with_name(f"{path.name}.{secrets.token_hex(4)}.part")
         folders = [self._root / folder for folder in Path(name).parents]
-        with _errors(path):
+        with self._mounted(), _errors(path):
             for folder in folders[-2::-1]:
                 folder.mkdir(exist_ok=True)
             try:
@@ -56,7 +79,8 @@ class DirectoryStore:
 
     def get(self, name: str, offset: int = 0, length: int | None = None) -> bytes:
         """Read an object, or a range of it."""
-        with _errors(self._root / name, _READ_ERRORS), open(self._root / name, "rb") as file:
+        path = self._root / name
+        with self._mounted(), _errors(path, _READ_ERRORS), open(path, "rb") as file:
             file.seek(offset)
             return file.read(length)
 
@@ -65,7 +89,7 @@ class DirectoryStore:
         path = self._root / folder
         with _errors(path):
             try:
-                with os.scandir(path) as found:
+                with self._mounted(), os.scandir(path) as found:
                     entries = {
                         each.name + "/" * each.is_dir(follow_symlinks=False): each for each in found
                     }
@@ -75,8 +99,11 @@ class DirectoryStore:
                 if name.endswith("/"):
                     yield from self.list(folder + name)
                     continue
-                with suppress(FileNotFoundError):
+                try:
                     status = entries[name].stat()
+                except FileNotFoundError:
+                    self._check_mounted()
+                else:
                     yield Listed(folder + name, status.st_size, status.st_mtime)
 
     def delete(self, names: Sequence[str]) -> None:
@@ -85,7 +112,7 @@ class DirectoryStore:
             with _errors(self._root / name):
                 (self._root / name).unlink(missing_ok=True)
         for folder in {Path(name).parent for name in names}:
-            with _errors(self._root / folder), suppress(FileNotFoundError):
+            with self._mounted(), _errors(self._root / folder), suppress(FileNotFoundError):
                 _sync(self._root / folder)
             # Folders at the top stay: a `put` may be about to use them.
             if len(folder.parts) > 1:

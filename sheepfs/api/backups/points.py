@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import json
+import math
+import re
 import sys
-from collections import defaultdict
+import time
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, fields
 from functools import reduce
@@ -14,9 +17,10 @@ from typing import Self
 from sheepfs.api.names import candidates
 from sheepfs.api.text import moment
 from sheepfs.api.transfer.disk_settings import DiskSettings
-from sheepfs.core.errors import VdiNotFoundError
+from sheepfs.core.errors import UsageError, VdiNotFoundError
 from sheepfs.core.names import split_name
 from sheepfs.feedback import note
+from sheepfs.units import parse_period
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,6 +146,45 @@ def disk_name(points: Sequence[Point], text: str) -> str:
     raise VdiNotFoundError(f"there is no backup of {text!r}: sheepctl backup list shows all")
 
 
+def listed_times(points: Sequence[Point]) -> dict[str, str]:
+    """Return each point's time by its id, so exactly that `choose_at` finds that point by it."""
+    taken = {(point.name, point.created) for point in points}
+    sharing = Counter((name, created // 1) for name, created in taken)
+    times = {}
+    for point in points:
+        second, rest = divmod(point.created, 1)
+        fraction = f"{rest:.9f}"[1:8] if sharing[point.name, second] > 1 else ""
+        times[point.id] = moment(point.created, f"%Y-%m-%d %H:%M:%S{fraction}")
+    return times
+
+
+def choose_at(points: Sequence[Point], texts: Sequence[str], at: str) -> list[Point]:
+    """Like `choose`, for a time as it is printed or typed: `18:30` includes 18:30:59.
+
+    Raises:
+        UsageError: this is no time, or a future one that no point has.
+    """
+    start, end = parse_period(at, "--at")
+    # A fraction of a second may have been rounded up.
+    meant = [point for point in points if start - 1e-6 <= point.created < end]
+    if re.fullmatch(r"\d{4}-\d\d-\d\d-\d{6}", stamp := at.strip()):
+        # The time in a tag is before the snapshot's, and may be in another zone.
+        meant = [point for point in points if stamp in point.tag] or meant
+    if start > time.time() and not meant:
+        raise UsageError(f"--at {stamp!r}: this is in the future")
+    ids = {point.id for point in meant}
+    # Those go last: after a clock was set back, a newer point has an earlier time.
+    early = [point for point in points if point.created < end and point.id not in ids] + meant
+    when = f" from {moment(math.nextafter(end, 0))} or before"
+    chosen = _choose(points, early, texts, when)
+    counts = Counter(name for name, _ in {(point.name, point.created) for point in meant})
+    for point in chosen:
+        if point.id in ids and (counts[point.name] > 1 or end - start > 60):
+            taken = moment(point.created, "%Y-%m-%d %H:%M:%S")
+            note(f"--at {stamp} means up to its end: taking {point} of {taken}")
+    return chosen
+
+
 def choose(points: Sequence[Point], texts: Sequence[str], until: float | None) -> list[Point]:
     """Return the newest point as of a time for each `vm1`, `vm1@tag` or id; without any, of all.
 
@@ -150,6 +193,12 @@ def choose(points: Sequence[Point], texts: Sequence[str], until: float | None) -
     """
     early = [point for point in points if until is None or point.created <= until]
     when = "" if until is None else f" from {moment(until)} or before"
+    return _choose(points, early, texts, when)
+
+
+def _choose(
+    points: Sequence[Point], early: Sequence[Point], texts: Sequence[str], when: str
+) -> list[Point]:
     chosen = []
     for text in texts:
         fitting = [point for point in early if point.id == text]

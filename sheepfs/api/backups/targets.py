@@ -7,10 +7,11 @@ import re
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing
 from dataclasses import asdict, dataclass, field
+from pathlib import Path
 
 import trio
 
-from sheepfs.api.backups import history
+from sheepfs.api.backups import history, locations
 from sheepfs.api.backups.directory import DirectoryStore
 from sheepfs.api.backups.repository import Repository
 from sheepfs.api.backups.sealing import Key
@@ -21,6 +22,7 @@ from sheepfs.api.text import printable
 from sheepfs.api.transfer.files import absolute, file_errors, write_file
 from sheepfs.core.errors import ConflictError, UsageError, VdiNotFoundError
 from sheepfs.core.records import Record
+from sheepfs.feedback import note
 from sheepfs.metadata.transactions import Draft
 
 _MAX_KEY_FILE_BYTES = 1 << 16
@@ -48,7 +50,7 @@ class Target:
 
 def is_url(text: str) -> bool:
     """Return whether a text is a target's location, not its name."""
-    return "/" in text
+    return any(mark in text for mark in "/:\\")
 
 
 async def add(
@@ -57,6 +59,7 @@ async def add(
     """Give a target a name in this cluster, or renew its credentials. Returns it, and if it is new.
 
     An empty location becomes a new target; `key_file` is then made, unless it exists.
+    One that this cluster knows never does: its drive is not mounted, or the server is another.
 
     Raises:
         ConflictError: the name is that of another location.
@@ -65,18 +68,27 @@ async def add(
     """
     if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}", name):
         raise UsageError(f"name of a target {name!r}: use 1 to 64 letters, digits, '_', '.' or '-'")
-    url = _location(url)
+    known = await list_all(client)
+    url = locations.parse(url, may_be_new=all(each.url != url for each in known))
     slot = client.catalog.keys.backup_targets + name
     _check_same(name, url, await client.catalog.records.get(slot, TargetRecord))
     if url.startswith("s3://"):
         from sheepfs.api.backups.s3 import resolve_access
 
         access = await trio.to_thread.run_sync(resolve_access, access)
+        same = [
+            t for t in known if t.url == url and (t.name == name or t.endpoint == access.endpoint)
+        ]
     else:
         if access != _FROM_ENVIRONMENT:
             raise UsageError(f"{url} is a directory: it takes no endpoint and no credentials")
         if os.path.commonpath([url, absolute(key_file)]) == url:
             raise UsageError("keep the key outside of the target, or encryption protects nothing")
+        same = await in_thread(_around, url, known)
+    for each in same:
+        with closing(await _store(each.url, access)) as store:
+            await _check_present(store, each.name)
+    if not url.startswith("s3://"):
         with file_errors(url):
             await trio.Path(url).mkdir(mode=0o700, parents=True, exist_ok=True)
     with closing(await _store(url, access)) as store:
@@ -89,6 +101,23 @@ async def add(
 
     await client.catalog.records.commit(decide)
     return _public(name, record), is_new
+
+
+def _around(path: str, known: list[Target]) -> list[Target]:
+    """Return the targets that a directory is, or is in, also by way of a link. Blocks."""
+    # Their own paths are not resolved: one may be on a share that hangs.
+    paths = Path(path), Path(os.path.realpath(path))
+    return [each for each in known if any(one.is_relative_to(each.url) for one in paths)]
+
+
+async def _check_present(store: Store, name: str) -> None:
+    """Raise UsageError if there is nothing where a target should be."""
+    if await in_thread(lambda: next(store.list(""), None)) is None:
+        is_bucket = store.url.startswith("s3://")
+        advice = "Check the server and the prefix" if is_bucket else "Mount its drive"
+        if name:
+            advice += f"; to start anew there, first: sheepctl backup target remove {name}"
+        raise UsageError(f"{store.url} is not a backup target: it is empty or missing. {advice}")
 
 
 def _check_same(name: str, url: str, known: TargetRecord | None) -> None:
@@ -111,6 +140,8 @@ async def _set_up(store: Store, key_file: str) -> tuple[Key, bool]:
         # First, and durably: a target without its key would be of no use.
         heading = "# The key of a sheepfs backup target. Without it, no backup can be restored."
         await write_file(key_file, f"{heading}\n{repository.key.text}\n".encode())
+    else:
+        note(f"{store.url} was empty. If it should have backups, check the location and its mount")
     await repository.create()
     return repository.key, True
 
@@ -177,10 +208,14 @@ async def opened_at(
     Args:
         as_of: read it as it was at this time, by its own clock.
     """
-    with closing(await _store(_location(url), access)) as store:
+    with closing(await _store(locations.parse(url), access)) as store:
         shown = store if as_of is None else await in_thread(PastStore, store, as_of)
         repository = Repository(shown, key, name)
-        await repository.check()
+        try:
+            await repository.check()
+        except UsageError:
+            await _check_present(store, name)
+            raise
         yield repository
 
 
@@ -193,19 +228,6 @@ async def _record(client: Client, name: str) -> TargetRecord:
 
 def _public(name: str, record: TargetRecord) -> Target:
     return Target(name, record.url, record.s3.get("endpoint", ""))
-
-
-def _location(url: str) -> str:
-    scheme, is_remote, rest = url.partition("://")
-    if not is_remote or scheme == "file":
-        return absolute(rest or url)
-    # The URL is not quoted back: it may hold a password.
-    if scheme.lower() != "s3" or "@" in rest.partition("/")[0]:
-        raise UsageError(
-            "a target is a directory or s3://BUCKET/PREFIX; the server and the credentials are"
-            " given separately"
-        )
-    return "s3://" + rest.rstrip("/")
 
 
 async def _store(url: str, access: S3Access) -> Store:

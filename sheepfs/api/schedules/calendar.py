@@ -75,10 +75,10 @@ class Calendar:
 
 
 def parse_times(text: str) -> tuple[time, ...]:
-    """Parse `02:00` or `2:00,14:30`. Raises UsageError."""
+    """Parse `02:00`, `18.30` or `2:00,14:30`. Raises UsageError."""
     found = set()
     for part in text.split(",") if text else ():
-        match = re.fullmatch(r"([01]?\d|2[0-3]):([0-5]\d)", part.strip(), re.ASCII)
+        match = re.fullmatch(r"([01]?\d|2[0-3])[:.]([0-5]\d)", part.strip(), re.ASCII)
         if match is None:
             raise UsageError(f"time of day {excerpt(part)}: write 00:00 to 23:59")
         found.add(time(int(match[1]), int(match[2])))

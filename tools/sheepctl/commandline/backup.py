@@ -153,7 +153,7 @@ AREA = Area(
             completer=VDIS,
         ),
         flag("--all", "every disk that the target has"),
-        Argument("--at", metavar="TIME", help="as of a date, or of a time ago (2d)"),
+        Argument("--at", metavar="TIME", help="as listed, a date, or a time ago (2d)"),
         Argument("--name", metavar="NAME", help="another name for the disk"),
         Argument("--copies", metavar="N", type=int, help="of a new disk (default: as it had)"),
         flag("--update", "bring an existing disk up to date, unless it has changes of its own"),

@@ -117,6 +117,7 @@ async def backup_list(arguments: Namespace) -> int:
     async with _opened(arguments) as repository:
         known = await repository.points()
     names = [points.disk_name(known, text) for text in arguments.names]
+    times = points.listed_times(known)
     return print_list(
         arguments,
         [_facts(point) for point in known if not names or point.name in names],
@@ -124,7 +125,7 @@ async def backup_list(arguments: Namespace) -> int:
         f"No backups yet. Make one: {command('sheepctl backup run', arguments.target)} VDI",
         ("POINT", "DISK", "SNAPSHOT", "TAKEN", ">SIZE", ">ADDED", "SCHEDULE"),
         lambda point: (
-            *(point["id"], point["name"], point["tag"], moment(point["created"])),
+            *(point["id"], point["name"], point["tag"], times[point["id"]]),
             *(format_size(point["size"]), format_size(point["stored"]), point["schedule"] or "-"),
         ),
     )
@@ -132,14 +133,17 @@ async def backup_list(arguments: Namespace) -> int:
 
 async def backup_restore(arguments: Namespace) -> int:
     _check_restore(arguments)
-    until = parse_since(arguments.at, "--at") if arguments.at else None
     async with AsyncExitStack() as stack:
         client = None
         if not arguments.file:
             client = await stack.enter_async_context(open_client(arguments))
             client = await stack.enter_async_context(client.connected())
         repository = await stack.enter_async_context(_opened(arguments, client))
-        chosen = points.choose(await repository.points(), arguments.names, until)
+        known = await repository.points()
+        if arguments.at:
+            chosen = points.choose_at(known, arguments.names, arguments.at)
+        else:
+            chosen = points.choose(known, arguments.names, None)
 
         async def work(point: Point) -> tuple[str, dict[str, Any]]:
             try:

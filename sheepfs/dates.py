@@ -1,0 +1,98 @@
+"""The grammar of dates. `datetime.fromisoformat` alone misreads `18.30`, and forgets precision.
+
+Always holds:
+- Every character of a date counts, or the date is refused.
+"""
+
+from __future__ import annotations
+
+import re
+from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
+from typing import NamedTuple
+
+ADVICE = "write a date like 2027-01-31 or '2027-01-31 18:00'"
+_DATE = re.compile(
+    r"""(?P<day> \d{4}-\d\d-\d\d | \d{4}-W\d\d(?:-\d)? | \d{8}(?=T) )
+    (?: (?: ,\ | [ T_/,@:.-] ) (?P<hour> \d\d | \d(?!\d) )
+        (?: (?P<mark> [:.h]? ) (?P<minute> \d\d )
+            (?: (?P=mark) (?P<second> \d\d ) (?: [.,] (?P<fraction> \d+ ) )? )? )?
+        (?: \ ? (?P<half> [ap] ) (?: m\b | \.m\. ) )? )?
+    \ ? (?P<zone> [a-z+-][\w/:+-]* )?""",
+    re.ASCII | re.IGNORECASE | re.VERBOSE,
+)
+_OFFSET = re.compile(r"(?:UTC|GMT)?([+-])([01]\d|2[0-3]|\d(?!\d))(?::?([0-5]\d)(?::?00)?)?")
+
+
+class Period(NamedTuple):
+    """All that a written time stands for, such as the minute `18:30`; in seconds since 1970."""
+
+    start: float
+    end: float
+
+
+def read(text: str) -> tuple[Period, str]:
+    """Return what a date stands for and, if it is ambiguous, which meaning that is.
+
+    Raises:
+        ValueError: it says what to write.
+    """
+    found = _DATE.fullmatch(text)
+    if not found or (wall := _wall_clock(found)) is None:
+        raise ValueError(ADVICE)
+    first = wall.replace(tzinfo=_zone(found["zone"], wall) if found["zone"] else None)
+    start = first.timestamp()
+    if not found["hour"]:
+        return Period(start, (first + timedelta(1)).timestamp()), ""
+    length_s = 10 ** -len((found["fraction"] or "")[:6])
+    if not found["second"]:
+        length_s = 60 if found["minute"] else 3600
+    meaning = ""
+    if (again := first.replace(fold=1).timestamp()) > start:
+        offset = f"{datetime.fromtimestamp(again, UTC).astimezone(first.tzinfo):%z}"
+        meaning = f"the time before the clocks went back; for the one after, give the zone {offset}"
+    return Period(start, start + length_s), meaning
+
+
+def _wall_clock(found: re.Match[str]) -> datetime | None:
+    hour, minute, second = (int(found[part] or 0) for part in ("hour", "minute", "second"))
+    if found["half"]:
+        if not 1 <= hour <= 12:
+            return None
+        hour = hour % 12 + 12 * (found["half"] in "pP")
+    # In `18-15` and `2027-01-31+18:00`, what looks like a zone may be the time.
+    if not found["minute"] and re.match(
+        r"-\d\d?$" if found["hour"] else "[+-]", found["zone"] or ""
+    ):
+        return None
+    microsecond = int((found["fraction"] or "")[:6].ljust(6, "0"))
+    try:
+        day, clock = date.fromisoformat(found["day"]), time(hour, minute, second, microsecond)
+    except ValueError:
+        return None
+    return datetime.combine(day, clock) if 1970 <= day.year < 3000 else None
+
+
+def _zone(name: str, wall: datetime) -> tzinfo:
+    """Return the zone for `+01:00`, `Europe/Berlin` or `CET`; this host's abbreviations win."""
+    short = name.upper()
+    if short in ("Z", "UTC", "GMT"):
+        return UTC
+    if offset := _OFFSET.fullmatch(short):
+        distance = timedelta(hours=int(offset[2]), minutes=int(offset[3] or 0))
+        return timezone(-distance if offset[1] == "-" else distance)
+
+    def offsets(*zones: tzinfo | None) -> set[timedelta | None]:
+        times = (wall.replace(tzinfo=z, fold=fold).astimezone(z) for z in zones for fold in (0, 1))
+        return {each.utcoffset() for each in times if (each.tzname() or "").upper() == short}
+
+    if not (meant := offsets(None)):
+        from zoneinfo import ZoneInfo, available_timezones
+
+        known = available_timezones()
+        if "/" in name and name in known:
+            return ZoneInfo(name)
+        meant = offsets(*map(ZoneInfo, known))
+    if len(meant) != 1:
+        problem = "names several time zones" if meant else "is no time zone on that day"
+        raise ValueError(f"{name} {problem}; write one like +01:00, UTC or Europe/Berlin")
+    return timezone(meant.pop() or timedelta())
